@@ -54,8 +54,12 @@ concept cuda_communicator = communicator<C> && std::same_as<typename C::context_
 
 namespace detail {
 
-//! Throws unless the context's stream belongs to the current device.
+//! Throws unless the context's stream belongs to the current device. A capturing stream is not
+//! checked: CUDA refuses cudaStreamGetDevice then, and invalidates the capture.
 inline void expect_current_device(caller who, cuda_context const& ctx) {
+  auto capture = cudaStreamCaptureStatusNone;
+  check_cuda(cudaStreamIsCapturing(ctx.stream, &capture), who, "cudaStreamIsCapturing");
+  if (capture != cudaStreamCaptureStatusNone) return;
   int current = 0, own = 0;
   check_cuda(cudaGetDevice(&current), who, "cudaGetDevice");
   check_cuda(cudaStreamGetDevice(ctx.stream, &own), who, "cudaStreamGetDevice");

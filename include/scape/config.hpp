@@ -31,6 +31,14 @@
 #define SCAPE_ALWAYS_INLINE inline
 #endif
 
+//! Marks a name that stays for programs written against an earlier release (docs/upgrading.md).
+//! Define SCAPE_NO_DEPRECATION_WARNINGS to silence the warnings.
+#if defined(SCAPE_NO_DEPRECATION_WARNINGS)
+#define SCAPE_DEPRECATED(advice)
+#else
+#define SCAPE_DEPRECATED(advice) [[deprecated(advice)]]
+#endif
+
 namespace scape {
 
 //! One word of a packed mask: bit i of word w is element 64 w + i.

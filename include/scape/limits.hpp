@@ -1,0 +1,33 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Upper limits on sizes. A larger value throws argument_error before anything is allocated.
+
+#include <cstdint>
+#include <string>
+#include <string_view>
+
+#include <scape/error.hpp>
+
+namespace scape {
+
+inline constexpr int max_lag = 1024;           //!< steps between selecting a mask and using it
+inline constexpr int max_shards = 1 << 20;     //!< shards of a layout
+inline constexpr int max_thread_ranks = 1024;  //!< ranks of a thread_group
+inline constexpr int max_pool_threads = 4096;  //!< threads of a host_pool
+inline constexpr int max_in_flight = 4096;     //!< thread_options::in_flight
+
+namespace detail {
+
+//! Throws argument_error with both numbers if `value` exceeds `limit`.
+inline void expect_at_most(caller who, std::string_view name, std::int64_t value,
+                           std::int64_t limit) {
+  expect(value <= limit, who, [&] {
+    return std::string(name) + " is " + std::to_string(value) + ", the limit is " +
+           std::to_string(limit);
+  });
+}
+
+}  // namespace detail
+}  // namespace scape

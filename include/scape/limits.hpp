@@ -5,8 +5,10 @@
 //! Upper limits on sizes. A larger value throws argument_error before anything is allocated.
 
 #include <cstdint>
+#include <new>
 #include <string>
 #include <string_view>
+#include <system_error>
 
 #include <scape/error.hpp>
 
@@ -27,6 +29,26 @@ inline void expect_at_most(caller who, std::string_view name, std::int64_t value
     return std::string(name) + " is " + std::to_string(value) + ", the limit is " +
            std::to_string(limit);
   });
+}
+
+//! Rethrows the exception being handled. std::bad_alloc and std::system_error become a
+//! resource_error that names the request, such as 8 "threads".
+[[noreturn]] inline void rethrow_as_resource_error(caller who, std::int64_t count,
+                                                   std::string_view what) {
+  auto const refusal = [&](char const* cause) {
+    return resource_error(std::string(who.operation),
+                          "the system cannot provide " + std::to_string(count) + " " +
+                              std::string(what) + " (" + cause +
+                              "); ask for fewer, or raise the process's limits",
+                          who.rank, who.size);
+  };
+  try {
+    throw;
+  } catch (std::bad_alloc const&) {
+    throw refusal("out of memory");
+  } catch (std::system_error const& e) {
+    throw refusal(e.what());
+  }
 }
 
 }  // namespace detail

@@ -188,6 +188,7 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   job.rest = memory.take<composite>(topk_tuning::rest_capacity).data();
   job.mask = mask.data();
   job.exclude = options.exclude.empty() ? nullptr : options.exclude.data();
+  job.nan_last = options.nan == nan_policy::last;
   job.order = {topk_index_bits(layout)};
   topk_launcher<F> const launcher(who, ctx, statistic, job);
 

@@ -23,11 +23,15 @@
 
 namespace scape {
 
+//! Where a NaN ranks: before infinity, so that it is sent and seen, or after zero.
+enum class nan_policy : std::uint8_t { first, last };
+
 struct topk_options {
   //! Words of the shard; these elements are taken only if a group has fewer than k others, and
   //! then in index order.
   std::span<mask_word const> exclude = {};
   std::span<topk_hint> hints = {};  //!< one per selection group of the shard, or none
+  nan_policy nan = nan_policy::first;
 };
 
 namespace detail {
@@ -104,7 +108,8 @@ void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_p
     if (k == group.length) {
       for (auto const& range : group.ranges) detail::set_range(mask, range);
     } else if (k > 0) {
-      detail::topk::selection(ctx, group.ranges, group.length, exclude, statistic, k, mask.data())
+      detail::topk::selection(ctx, group.ranges, group.length, exclude, statistic, k, mask.data(),
+                              options.nan == nan_policy::last)
           .run(options.hints.empty() ? nullptr : &options.hints[g]);
     }
   }

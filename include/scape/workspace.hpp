@@ -106,6 +106,8 @@ class arena {
   std::size_t used_ = 0;
 };
 
+using carver SCAPE_DEPRECATED("use scape::arena") = arena;
+
 //! A zero-filled, aligned, fixed-size block for callers that have no memory of their own.
 class host_buffer {
  public:

@@ -15,20 +15,24 @@
 #include <vector>
 
 #include <scape/error.hpp>
+#include <scape/limits.hpp>
 
 namespace scape {
 
 //! `threads - 1` waiting workers; the caller of `run` is the last one. Not for concurrent callers.
 class host_pool {
  public:
+  //! Throws argument_error outside 1 ... max_pool_threads, and resource_error if the system cannot
+  //! start the threads.
   explicit host_pool(int threads) : threads_(threads) {
     detail::expect(threads >= 1, "host_pool", "at least one thread is needed");
-    workers_.reserve(static_cast<std::size_t>(threads - 1));
+    detail::expect_at_most("host_pool", "the number of threads", threads, max_pool_threads);
     try {
+      workers_.reserve(static_cast<std::size_t>(threads - 1));
       for (int i = 1; i < threads; ++i) workers_.emplace_back([this, i] { work(i); });
     } catch (...) {
       stop();
-      throw;
+      detail::rethrow_as_resource_error("host_pool", threads, "threads");
     }
   }
   host_pool(host_pool const&) = delete;

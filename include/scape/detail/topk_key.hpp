@@ -45,6 +45,16 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE key key_of_magnitude(std::int32_t magnitud
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE key key_of(float x) noexcept {
   return key_of_magnitude(magnitude_of(x));
 }
+//! For nan_policy::last: a NaN becomes the smallest magnitude, and every number moves up by one.
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::int32_t with_nan_last(std::int32_t magnitude) noexcept {
+  return magnitude > 0x7f800000 ? 0 : magnitude + 1;
+}
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE key key_with_nan_last(key t) noexcept {
+  return key_of_magnitude(with_nan_last(t - 1));
+}
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE key key_of(float x, bool nan_last) noexcept {
+  return nan_last ? key_with_nan_last(key_of(x)) : key_of(x);
+}
 //! Those above it have a key of at least t, which is not 0.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::int32_t magnitude_below(key t) noexcept {
   return t <= largest_key ? t - 2 : 0x7fffffff;

@@ -52,6 +52,7 @@ struct topk_job {
   topk::composite_order order;
   bool whole;  //!< all elements can be collected
   bool last;   //!< there is no further pass
+  bool nan_last;
 
   [[nodiscard]] __device__ bool excludes(std::int64_t i) const {
     return exclude != nullptr && (exclude[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0;
@@ -87,7 +88,7 @@ __device__ composite_range topk_sample(F const& statistic, range_table const& ta
     bool const exists = table.at[r].begin <= i && i < table.at[r].end;
     auto c = no_element;
     if (exists) {
-      c = job.order.of(job.excludes(i) ? 0 : topk::key_of(statistic(i)), i);
+      c = job.order.of(job.excludes(i) ? 0 : topk::key_of(statistic(i), job.nan_last), i);
       ++mine;
     }
     job.candidates[s] = c;
@@ -219,6 +220,12 @@ __device__ int topk_tile(F const& statistic, range_table const& table, topk_job 
     keys[e] = -1;
     if (Whole || (lanes[e / 2] >> (e % 2 * warp_size + lane) & 1) != 0) {
       keys[e] = topk::key_of(statistic(i));
+    }
+  }
+  if (job.nan_last) {
+#pragma unroll
+    for (int e = 0; e < 2 * words; ++e) {
+      if (keys[e] >= 0) keys[e] = topk::key_with_nan_last(keys[e]);
     }
   }
   if (job.exclude != nullptr) {

@@ -106,7 +106,8 @@ class selection {
  public:
   //! Elements under `exclude`, which may be null, come last.
   selection(host_context const& ctx, std::span<index_range const> ranges, std::int64_t length,
-            mask_word const* exclude, F const& statistic, std::int64_t k, mask_word* out)
+            mask_word const* exclude, F const& statistic, std::int64_t k, mask_word* out,
+            bool nan_last)
       : ctx_(ctx),
         candidates_(arena(ctx.scratch, "partitioned_topk_mask").take<composite>(capacity(length))),
         ranges_(ranges),
@@ -114,7 +115,8 @@ class selection {
         exclude_(exclude),
         statistic_(statistic),
         k_(k),
-        out_(out) {}
+        out_(out),
+        nan_last_(nan_last) {}
 
   //! Sets the bits. `hint` may be null.
   void run(topk_hint* hint) {
@@ -150,7 +152,7 @@ class selection {
   }
   [[nodiscard]] composite composite_of(std::int64_t i) const {
     bool const last = (excluded(i / mask_word_bits) >> (i % mask_word_bits) & 1) != 0;
-    return order.of(last ? 0 : key_of(statistic_(i)), i);
+    return order.of(last ? 0 : key_of(statistic_(i), nan_last_), i);
   }
 
   //! A range with the k-th element, unless the sample, one element of each of many equal stretches,
@@ -216,6 +218,9 @@ class selection {
         x.at[l] = magnitude_of(f(first + l));
       }
     }
+    if (nan_last_) [[unlikely]] {
+      for (auto& magnitude : x.at) magnitude = with_nan_last(magnitude);
+    }
   }
 
   //! Sets the bits above the range and collects what is inside. True if the k-th element was there,
@@ -275,6 +280,7 @@ class selection {
   F const& statistic_;
   std::int64_t k_;
   mask_word* out_;
+  bool nan_last_;
   range range_ = {};                                   //!< that was tried last
   std::atomic<std::int64_t> above_, inside_, listed_;  //!< what was found there
 };

@@ -20,6 +20,8 @@
 #include <scape/config.hpp>
 #include <scape/detail/xxh64.hpp>
 #include <scape/error.hpp>
+#include <scape/limits.hpp>
+#include <scape/wire.hpp>
 
 namespace scape {
 
@@ -29,6 +31,10 @@ enum class span_policy : std::uint8_t {
   always,  //!< in every mask (the usual choice for 1-D tensors)
   frozen   //!< in no mask: never sent, never changed, its gradient never looked at; padding too
 };
+
+//! The members after one of this type can only be initialized by name. It turns a positional
+//! initializer written for another member order into a compile error.
+struct end_of_positional {};
 
 //! A tensor, or any other contiguous part of the flat vector, in elements.
 struct parameter_span {
@@ -40,6 +46,9 @@ struct parameter_span {
   //! within the shard at the density of the step.
   std::optional<double> density = std::nullopt;
   int group = 0;  //!< of tensors with a learning rate and weight decay of their own
+  end_of_positional by_name = {};
+  float lr_scale = 1;     //!< multiplies the learning rate of the span's group
+  float decay_scale = 1;  //!< multiplies its weight decay
 };
 
 //! Elements [begin, end).
@@ -65,6 +74,8 @@ struct layout_options {
 struct send_plan {
   std::vector<std::int64_t> counts;   //!< values per shard, P of them
   std::vector<std::int64_t> group_k;  //!< values per selection group
+  //! Prefix sums of `counts`, P + 1 of them. A hand-made plan may leave this empty.
+  std::vector<std::int64_t> offsets = {};
   [[nodiscard]] std::int64_t total() const { return std::reduce(counts.begin(), counts.end()); }
 };
 
@@ -91,24 +102,40 @@ class layout {
     bool frozen = false;
   };
 
+  //! Shard-relative elements that share their scales; together they cover the shard.
+  struct scale_range {
+    index_range range = {};
+    float lr_scale = 1;
+    float decay_scale = 1;
+    bool frozen = false;
+  };
+
   //! One sparse span of n elements.
   layout(std::int64_t n, int shards, layout_options const& options = {})
       : layout(n, shards, {{.name = "parameters", .offset = 0, .length = n}}, options) {}
 
-  //! Spans in ascending order, covering [0, n) without gaps or overlaps.
+  //! Spans in ascending order, covering [0, n) without gaps or overlaps. Takes time linear in
+  //! spans + shards. Throws argument_error for invalid spans or more than max_shards shards.
   layout(std::int64_t n, int shards, std::vector<parameter_span> spans,
          layout_options const& options = {})
       : size_(n), shards_(shards), spans_(std::move(spans)) {
     detail::expect(shards >= 1, "layout",
                    "the number of shards is " + std::to_string(shards) + ", expected at least 1");
+    detail::expect_at_most("layout", "the number of shards", shards, max_shards);
     auto const most = largest / (shards + std::int64_t{1});
     detail::expect(
         n >= 0 && n <= most, "layout",
         "the length n is " + std::to_string(n) + ", expected 0 to " + std::to_string(most));
     place_shards(options);
     check_spans();
-    for (auto const& span : spans_) parameter_groups_ = std::max(parameter_groups_, span.group + 1);
-    for (int p = 0; p < shards_; ++p) add_shard(p, options.scope);
+    for (auto const& span : spans_) {
+      parameter_groups_ = std::max(parameter_groups_, span.group + 1);
+      has_scales_ = has_scales_ || span.lr_scale != 1 || span.decay_scale != 1;
+    }
+    std::size_t next_span = 0;
+    for (int p = 0; p < shards_; ++p) add_shard(p, options.scope, next_span);
+    has_frozen_ = std::ranges::any_of(ranges_, &group_range::frozen);
+    mask_counts_.assign(at(shards_), words_per_shard());
   }
 
   [[nodiscard]] std::int64_t size() const noexcept { return size_; }
@@ -129,9 +156,11 @@ class layout {
   }
   //! Words of a global mask.
   [[nodiscard]] std::int64_t mask_words() const noexcept { return shards_ * words_per_shard(); }
+  //! words_per_shard() for each shard: the counts of an all-gather of uncompressed masks.
+  [[nodiscard]] std::span<std::int64_t const> mask_counts() const noexcept { return mask_counts_; }
   //! Words of a mask of what is trained: none if that is everything.
   [[nodiscard]] std::int64_t trained_words() const noexcept {
-    return std::ranges::any_of(ranges_, &group_range::frozen) ? mask_words() : 0;
+    return has_frozen_ ? mask_words() : 0;
   }
 
   [[nodiscard]] std::span<selection_group const> groups(int shard) const noexcept {
@@ -147,6 +176,12 @@ class layout {
   [[nodiscard]] std::span<group_range const> group_ranges(int shard) const noexcept {
     return std::span(ranges_).subspan(first_range_[at(shard)],
                                       first_range_[at(shard) + 1] - first_range_[at(shard)]);
+  }
+  //! Whether any span has an lr_scale or a decay_scale other than 1.
+  [[nodiscard]] bool has_scales() const noexcept { return has_scales_; }
+  [[nodiscard]] std::span<scale_range const> scales(int shard) const noexcept {
+    return std::span(scales_).subspan(first_scale_[at(shard)],
+                                      first_scale_[at(shard) + 1] - first_scale_[at(shard)]);
   }
 
   //! k of one group of `length` elements: the nearest integer to density * length, at least 1 if
@@ -166,6 +201,7 @@ class layout {
       return exponent == 1 ? d : std::pow(d, exponent);
     };
     plan.counts.assign(static_cast<std::size_t>(shards_), 0);
+    plan.offsets.assign(at(shards_) + 1, 0);
     plan.group_k.assign(groups_.size(), 0);
     for (int p = 0; p < shards_; ++p) {
       for (auto g = first_group_[at(p)]; g != first_group_[at(p) + 1]; ++g) {
@@ -175,6 +211,7 @@ class layout {
         plan.group_k[g] = k_of(d, group.length);
         plan.counts[at(p)] += plan.group_k[g];
       }
+      plan.offsets[at(p) + 1] = plan.offsets[at(p)] + plan.counts[at(p)];
     }
   }
   [[nodiscard]] send_plan plan(double density, double exponent = 1) const {
@@ -191,6 +228,10 @@ class layout {
       hash.add(std::as_bytes(std::span(span.name)));
       mix(static_cast<std::uint64_t>(span.length));
       mix(static_cast<std::uint64_t>(span.group));
+      if (has_scales_) {
+        mix(std::bit_cast<std::uint32_t>(span.lr_scale));
+        mix(std::bit_cast<std::uint32_t>(span.decay_scale));
+      }
     }
     for (auto const b : begins_) mix(static_cast<std::uint64_t>(b));
     for (auto const& group : groups_) {
@@ -203,6 +244,25 @@ class layout {
     }
     return hash.value();
   }
+  //! A hash of n and of the spans' lengths, policies and densities, however they are sharded.
+  [[nodiscard]] inline std::uint64_t model_fingerprint() const noexcept;
+
+  //! Bytes of the plan's values in all shards but `rank`, without padding and block scales. Here
+  //! and below, `plan` must have one count per shard.
+  [[nodiscard]] inline std::int64_t value_wire_bytes(send_plan const& plan, int rank,
+                                                     std::size_t value_bytes) const noexcept;
+  //! Bytes a rank receives in an all-gather of uncompressed masks.
+  [[nodiscard]] inline std::int64_t mask_wire_bytes() const noexcept;
+  //! Bytes of the other shards' Elias-Fano coded masks under this plan.
+  [[nodiscard]] inline std::int64_t mask_wire_bytes(send_plan const& plan, int rank) const noexcept;
+  //! Whether lists of 16-bit indices would be shorter than uncompressed masks, and the 16-bit words
+  //! of such a list for one shard and for all. Masks are not sent in this form.
+  SCAPE_DEPRECATED("use mask_wire_bytes(plan, rank)")
+  [[nodiscard]] inline bool mask_as_indices(send_plan const& plan) const noexcept;
+  SCAPE_DEPRECATED("use mask_wire_bytes(plan, rank)")
+  [[nodiscard]] inline std::int64_t index_words(send_plan const& plan, int shard) const noexcept;
+  SCAPE_DEPRECATED("use mask_wire_bytes(plan, rank)")
+  [[nodiscard]] inline std::int64_t index_words(send_plan const& plan) const noexcept;
 
  private:
   //! Keeps shards * shard length within 64 bits.
@@ -251,27 +311,42 @@ class layout {
                          std::to_string(most_groups - 1));
       detail::expect(!s.density || (*s.density >= 0 && *s.density <= 1), "layout",
                      name + " has a density outside [0, 1]");
+      detail::expect(detail::is_finite(s.lr_scale) && detail::is_finite(s.decay_scale), "layout",
+                     [&] { return name + " has a scale that is not finite"; });
       next += s.length;
     }
     detail::expect_equal("layout", "the end of the last span", next, size_, "spans cover [0, n)");
   }
 
-  void add_shard(int p, topk_scope scope) {
-    if (p == 0) {
-      first_group_.push_back(0);
-      first_range_.push_back(0);
-    }
-    auto const first_group = groups_.size();
-    auto const first_range = ranges_.size();
-    for (auto const& s : spans_) {
+  //! `next` is the first span that reaches beyond the shards added so far.
+  void add_shard(int p, topk_scope scope, std::size_t& next) {
+    std::optional<std::size_t> shared_sparse, shared_always;
+    auto const end = begin(p + 1);
+    for (; next < spans_.size(); ++next) {
+      auto const& s = spans_[next];
       index_range const range{std::max(s.offset, begin(p)) - begin(p),
-                              std::min(s.offset + s.length, begin(p) + shard_size(p)) - begin(p)};
-      if (range.size() <= 0) continue;
-      add_group_range(first_range, {range, s.group, s.policy == span_policy::frozen});
-      if (s.policy != span_policy::frozen) add_range(first_group, s, scope, range);
+                              std::min(s.offset + s.length, end) - begin(p)};
+      if (range.size() > 0) {
+        bool const frozen = s.policy == span_policy::frozen;
+        add_group_range(first_range_.back(), {range, s.group, frozen});
+        add_scale_range(first_scale_.back(), {range, s.lr_scale, s.decay_scale, frozen});
+        auto& shared = s.policy == span_policy::always ? shared_always : shared_sparse;
+        if (!frozen) add_range(shared, s, scope, range);
+      }
+      if (s.offset + s.length > end) break;
     }
     first_group_.push_back(groups_.size());
     first_range_.push_back(ranges_.size());
+    first_scale_.push_back(scales_.size());
+  }
+
+  void add_scale_range(std::size_t first, scale_range next) {
+    if (scales_.size() > first && scales_.back().lr_scale == next.lr_scale &&
+        scales_.back().decay_scale == next.decay_scale && scales_.back().frozen == next.frozen) {
+      scales_.back().range.end = next.range.end;
+    } else {
+      scales_.push_back(next);
+    }
   }
 
   void add_group_range(std::size_t first, group_range next) {
@@ -283,19 +358,17 @@ class layout {
     }
   }
 
-  void add_range(std::size_t first, parameter_span const& s, topk_scope scope, index_range range) {
+  //! `shared` is the index of this shard's shared group of the span's policy, once there is one.
+  void add_range(std::optional<std::size_t>& shared, parameter_span const& s, topk_scope scope,
+                 index_range range) {
     bool const alone =
         s.policy == span_policy::sparse && (s.density || scope == topk_scope::tensor);
-    auto group = groups_.end();
-    if (!alone) {
-      group = std::find_if(groups_.begin() + static_cast<std::ptrdiff_t>(first), groups_.end(),
-                           [&](auto const& g) { return g.policy == s.policy && g.shared; });
-    }
-    if (group == groups_.end()) {
+    if (alone || !shared) {
+      if (!alone) shared = groups_.size();
       groups_.push_back(
           {.policy = s.policy, .density = alone ? s.density : std::nullopt, .shared = !alone});
-      group = std::prev(groups_.end());
     }
+    auto* const group = alone ? &groups_.back() : &groups_[*shared];
     if (!group->ranges.empty() && group->ranges.back().end == range.begin) {
       group->ranges.back().end = range.end;
     } else {
@@ -311,10 +384,17 @@ class layout {
   std::vector<parameter_span> spans_;
   std::vector<std::int64_t> begins_;
   std::vector<selection_group> groups_;
-  std::vector<std::size_t> first_group_;
+  std::vector<std::size_t> first_group_ = {0};
   std::vector<group_range> ranges_;
-  std::vector<std::size_t> first_range_;
+  std::vector<std::size_t> first_range_ = {0};
+  std::vector<scale_range> scales_;
+  std::vector<std::size_t> first_scale_ = {0};
+  std::vector<std::int64_t> mask_counts_;
+  bool has_frozen_ = false;
+  bool has_scales_ = false;
   int parameter_groups_ = 1;
 };
 
 }  // namespace scape
+
+#include <scape/compat/layout.hpp>  // last: it defines members of layout

@@ -43,6 +43,12 @@ struct adams {
                                                            float age) noexcept {
     return (m + e) * (1 + age);
   }
+  //! The second moment after one dense step with gradient g, from the moments before it.
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float second_moment(float beta2,
+                                                                   float one_minus_beta2, float m,
+                                                                   float /*v*/, float g) noexcept {
+    return detail::fmadd(beta2 * m, m, (one_minus_beta2 * g) * g);
+  }
 };
 
 }  // namespace scape

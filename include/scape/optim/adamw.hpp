@@ -55,6 +55,13 @@ struct adamw {
                                                            float age) noexcept {
     return (m + e) * (1 + age);
   }
+  //! The second moment after one dense step with gradient g, from the moments before it.
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float second_moment(float beta2,
+                                                                   float one_minus_beta2,
+                                                                   float /*m*/, float v,
+                                                                   float g) noexcept {
+    return detail::fmadd(beta2, v, (one_minus_beta2 * g) * g);
+  }
 
  private:
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float running_mean(float beta, float mean,

@@ -360,6 +360,7 @@ TEST_CASE("two trainings in one folder make no common set, and lose none") {
       save_without(1 - saving, r, shared.path);
     });
     files.merge(files_in(shared.path));
+    write(shared.path / "first-save-in-progress", "");  // as a rank that died leaves it
   }
   CHECK(files.size() == 2);
   for (auto const& [name, content] : files) write(shared.path / name, content);
@@ -377,12 +378,60 @@ TEST_CASE("a set that others complete after a load is theirs") {
   auto const late = folder.path(theirs, 1);
   auto const content = content_of(late);
   fs::remove(late);
+  write(place.path / "first-save-in-progress", "");
   self_communicator self;
   lone_trainee r(self, {100, 1}, place.path);
   CHECK_FALSE(r.load());
   write(late, content);
   r.train_and_save(4);
   CHECK(folder.sets().front() == theirs);
+}
+
+TEST_CASE("a failed first save leaves an empty folder, a lost file does not") {
+  temporary_folder const place;
+  auto const run = [&](auto const& body) {
+    run_threads(2, [&](thread_communicator& comm) {
+      thread_trainee<adams> r(comm, {100, 2}, place.path);
+      body(r);
+    });
+  };
+  run([&](auto& r) {
+    r.train(1);
+    auto ctx = r.ctx;
+    if (r.rank == 1) ctx.scratch = {};  // makes this rank's save fail
+    CHECK(rejects([&] { r.folder.save(ctx, r.optimizer, r.weights); }, {"scratch"}) ==
+          (r.rank == 1));
+  });
+  CHECK(files_in(place.path).size() == 2);  // rank 0's file and the marker
+  run([&](auto& r) {
+    CHECK_FALSE(r.load());
+    r.train_and_save(1);
+  });
+  checkpoint_directory const folder(place.path);
+  auto const lost = folder.path(folder.newest().value(), 1);
+  fs::remove(lost);
+  run([&](auto& r) {
+    CHECK(raises<checkpoint_error>([&] { return r.load(); },
+                                   {lost.filename().string(), "is missing"}));
+  });
+  CHECK(files_in(place.path).size() == 1);
+}
+
+TEST_CASE("checkpoint files that belong to no set are an error, other files are not") {
+  temporary_folder const place;
+  self_communicator self;
+  lone_trainee r(self, {100, 1}, place.path);
+  for (auto const* name : {"epoch-3.scape", "run-1-2.step-9.rank-0-of-1.scape.gz"}) {
+    write(place.path / name, "state");
+    CHECK(raises<checkpoint_error>([&] { return r.load(); }, {name, "unknown name"}));
+    fs::remove(place.path / name);
+  }
+  auto const link = r.folder.path({1, 9, 2, 1}, 0);
+  fs::create_symlink(place.path / "unmounted", link);
+  CHECK(raises<checkpoint_error>([&] { return r.load(); }, {"not a regular file"}));
+  fs::remove(link);
+  write(place.path / "train.log", "text");
+  CHECK_FALSE(r.load());
 }
 
 TEST_CASE("a training goes on saving after a load that failed") {
@@ -559,8 +608,8 @@ TEST_CASE("names that save() does not give are no checkpoints") {
   for (auto const* name :
        {"run-1-2.step-007.rank-0-of-1.scape", "run-1-2.step-9.rank-00-of-1.scape",
         "run-1-2.step-9.rank-0-of-1.scape.tmp", "run-1-2.step-9.rank-0-of-2.scape",
-        "run-1-2.step-99999999999999999999.rank-0-of-1.scape", "step-9.rank-0-of-1.scape",
-        "run-9223372036854775807-1.step-1.rank-0-of-1.scape",
+        "run-1-2.step-99999999999999999999.rank-0-of-1.scape", "step-09.rank-0-of-1.scape",
+        "run-0-0.step-9.rank-0-of-1.scape", "run-9223372036854775807-1.step-1.rank-0-of-1.scape",
         "run--3-1.step-1.rank-0-of-1.scape"}) {
     write(place.path / name, "foreign");
   }

@@ -116,6 +116,12 @@ inline void remove_abandoned(std::filesystem::path const& path) noexcept {
   }
 }
 
+//! Creates an empty file unless the name exists. Several processes may do so at once.
+inline void create_if_missing(std::filesystem::path const& path) {
+  descriptor const file(::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0666));
+  if (!file && errno != EEXIST) throw_errno(errno);
+}
+
 //! Makes `path` what write(std::ostream&) writes. After a crash at any moment, the file is the old
 //! one or the new one. By way of `path`.tmp, which is locked for as long as it is written.
 template <class Write>

@@ -1,0 +1,68 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! How checkpoint_directory identifies a checkpoint.
+
+#include <compare>
+#include <cstddef>
+#include <cstdint>
+#include <string>
+#include <tuple>
+#include <type_traits>
+#include <utility>
+
+namespace scape {
+
+//! The files of all ranks of one step. A set that release c2d1980 wrote has run 0 and id 0, and its
+//! `step` does not count skipped steps.
+struct checkpoint_set {
+  std::int64_t run = 0;   //!< 1 for the first training in the folder, one more at every load()
+  std::int64_t step = 0;  //!< calls of the optimizer's step(), skipped ones too
+  std::uint32_t id = 0;   //!< of the run, by chance
+  int ranks = 0;          //!< 0: no set
+  //! Older first.
+  friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
+};
+
+//! What a training continues from. It binds as `auto [set, passed_over]`.
+struct loaded_checkpoint {
+  checkpoint_set set;
+  std::string passed_over;  //!< newer sets and what is wrong with them, for the log; or empty
+
+  // In c2d1980, load() returned the set itself.
+  std::int64_t step = set.step;
+  int ranks = set.ranks;
+  operator checkpoint_set const&() const noexcept { return set; }
+  friend bool operator==(loaded_checkpoint const& a, loaded_checkpoint const& b) noexcept {
+    return a.set == b.set;
+  }
+  friend auto operator<=>(loaded_checkpoint const& a, loaded_checkpoint const& b) noexcept {
+    return a.set <=> b.set;
+  }
+
+  template <std::size_t I>
+  [[nodiscard]] auto& get() & noexcept {
+    return std::get<I>(std::tie(set, passed_over));
+  }
+  template <std::size_t I>
+  [[nodiscard]] auto& get() const& noexcept {
+    return std::get<I>(std::tie(set, passed_over));
+  }
+  template <std::size_t I>
+  [[nodiscard]] auto&& get() && noexcept {
+    return std::move(get<I>());
+  }
+  template <std::size_t I>
+  [[nodiscard]] auto&& get() const&& noexcept {
+    return std::move(get<I>());
+  }
+};
+
+}  // namespace scape
+
+template <>
+struct std::tuple_size<scape::loaded_checkpoint> : std::integral_constant<std::size_t, 2> {};
+template <std::size_t I>
+struct std::tuple_element<I, scape::loaded_checkpoint>
+    : std::tuple_element<I, std::tuple<scape::checkpoint_set, std::string>> {};

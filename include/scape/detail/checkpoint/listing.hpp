@@ -1,0 +1,137 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The names of checkpoint files, and which of them a folder holds.
+
+#include <charconv>
+#include <cstddef>
+#include <cstdint>
+#include <filesystem>
+#include <limits>
+#include <optional>
+#include <set>
+#include <string>
+#include <string_view>
+#include <system_error>
+#include <utility>
+#include <vector>
+
+#include <scape/checkpoint_set.hpp>
+#include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/checkpoint/run.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+inline constexpr std::int64_t most_checkpoint_runs = std::int64_t{1} << 53;
+
+//! An empty file that exists until a folder's first set is complete. It distinguishes an
+//! interrupted first save, after which training starts anew, from a checkpoint that lost files.
+inline constexpr std::string_view first_save_marker = "first-save-in-progress";
+
+[[nodiscard]] inline std::string checkpoint_file_name(checkpoint_set const& set, int rank) {
+  auto const run = is_format2(set)
+                       ? std::string()
+                       : "run-" + std::to_string(set.run) + "-" + std::to_string(set.id) + ".";
+  return run + "step-" + std::to_string(set.step) + ".rank-" + std::to_string(rank) + "-of-" +
+         std::to_string(set.ranks) + ".scape";
+}
+
+//! The inverse of checkpoint_file_name(): set and rank, or nothing for any other name.
+[[nodiscard]] inline std::optional<std::pair<checkpoint_set, int>> parse_checkpoint_file_name(
+    std::string_view name) {
+  auto rest = name;
+  auto const take = [&rest](std::string_view prefix, auto& number) {
+    if (!rest.starts_with(prefix)) return false;
+    rest.remove_prefix(prefix.size());
+    auto const [end, error] = std::from_chars(rest.data(), rest.data() + rest.size(), number);
+    rest.remove_prefix(static_cast<std::size_t>(end - rest.data()));
+    return error == std::errc();
+  };
+  checkpoint_set set;
+  int rank = -1;
+  bool const has_run = take("run-", set.run) && take("-", set.id);
+  bool const valid = take(has_run ? ".step-" : "step-", set.step) && take(".rank-", rank) &&
+                     take("-of-", set.ranks) && rank >= 0 && rank < set.ranks && set.run >= 0 &&
+                     set.run <= most_checkpoint_runs && set.step >= 0 &&
+                     name == checkpoint_file_name(set, rank);
+  return valid ? std::optional(std::pair(set, rank)) : std::nullopt;
+}
+
+[[nodiscard]] inline bool is_complete(checkpoint_set const& set,
+                                      std::set<int> const& ranks) noexcept {
+  return std::ssize(ranks) == set.ranks;
+}
+
+struct checkpoint_listing {
+  checkpoint_files sets;
+  std::vector<std::filesystem::path> unfinished;  //!< temporary files of other runs
+  std::set<std::string> unusable;  //!< names that look like a checkpoint's but are part of no set
+  bool first_save = false;         //!< first_save_marker exists
+
+  //! The complete sets up to step `last`, oldest first.
+  [[nodiscard]] std::vector<checkpoint_set> complete(
+      std::int64_t last = std::numeric_limits<std::int64_t>::max()) const {
+    std::vector<checkpoint_set> result;
+    for (auto const& [set, ranks] : sets) {
+      if (is_complete(set, ranks) && set.step <= last) result.push_back(set);
+    }
+    return result;
+  }
+
+  //! Why a folder without a complete set must not be taken for empty; "" if it may.
+  [[nodiscard]] std::string why_not_empty() const {
+    if (!unusable.empty()) {
+      return "'" + *unusable.begin() + "' has an unknown name or is not a regular file";
+    }
+    for (auto entry = sets.rbegin(); entry != sets.rend(); ++entry) {
+      auto const& [set, ranks] = *entry;
+      if (first_save && !is_format2(set)) continue;
+      int missing = 0;
+      while (ranks.contains(missing)) ++missing;
+      return "'" + checkpoint_file_name(set, missing) + "' is missing";
+    }
+    return {};
+  }
+};
+
+//! Throws checkpoint_error unless it has seen the whole folder; one that does not exist is empty.
+[[nodiscard]] inline checkpoint_listing list_checkpoints(caller who,
+                                                         std::filesystem::path const& folder,
+                                                         checkpoint_run const& run) {
+  namespace fs = std::filesystem;
+  checkpoint_listing result;
+  std::error_code error;
+  fs::directory_iterator entry(folder, error);
+  if (error == std::errc::no_such_file_or_directory) return result;
+  for (; !error && entry != fs::directory_iterator(); entry.increment(error)) {
+    auto const file = entry->path().filename();
+    auto const name = file.string(), stem = file.stem().string();
+    if (name == first_save_marker) result.first_save = true;
+    auto const suffixed = parse_checkpoint_file_name(stem);  // temporary or, say, compressed
+    if (file.extension() == ".tmp") {
+      // c2d1980 did not lock its temporary files, so nobody can tell that one is abandoned.
+      if (suffixed && !is_format2(suffixed->first) && !run.owns(suffixed->first)) {
+        result.unfinished.push_back(entry->path());
+      }
+      continue;
+    }
+    if (file.extension() != ".scape" && !suffixed) continue;
+    auto const type = entry->status(error).type();
+    if (type == fs::file_type::none) break;  // the type cannot be determined
+    error.clear();                           // the file may be gone by now
+    auto const parsed = parse_checkpoint_file_name(name);
+    if (parsed && type == fs::file_type::regular) {
+      result.sets[parsed->first].insert(parsed->second);
+    } else if (type != fs::file_type::directory) {
+      result.unusable.insert(name);
+    }
+  }
+  if (error) {
+    fail_checkpoint(who, "cannot read the folder '" + folder.string() + "': " + error.message());
+  }
+  return result;
+}
+
+}  // namespace scape::detail

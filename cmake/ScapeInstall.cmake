@@ -1,14 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-# The package that is installed.
+# The installed package, and the same package usable from the build tree.
 include(CMakePackageConfigHelpers)
 
 set(package_dir ${CMAKE_INSTALL_DATADIR}/cmake/scape)
 configure_package_config_file(
   ${CMAKE_CURRENT_LIST_DIR}/scapeConfig.cmake.in ${PROJECT_BINARY_DIR}/scapeConfig.cmake
   INSTALL_DESTINATION ${package_dir})
+# Programs written against an earlier release keep working, so a request for 0.2 accepts 0.3.
 write_basic_package_version_file(
   ${PROJECT_BINARY_DIR}/scapeConfigVersion.cmake
-  COMPATIBILITY SameMinorVersion ARCH_INDEPENDENT)
+  COMPATIBILITY SameMajorVersion ARCH_INDEPENDENT)
 
 install(TARGETS scape EXPORT scapeTargets)
 install(EXPORT scapeTargets NAMESPACE scape:: DESTINATION ${package_dir})
@@ -22,3 +23,8 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}
         FILES_MATCHING PATTERN "*.hpp" PATTERN "*.cuh")
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR})
+
+foreach(module ScapeCuda FindNCCL ScapeMpi)
+  configure_file(${CMAKE_CURRENT_LIST_DIR}/${module}.cmake ${PROJECT_BINARY_DIR} COPYONLY)
+endforeach()
+export(EXPORT scapeTargets NAMESPACE scape:: FILE ${PROJECT_BINARY_DIR}/scapeTargets.cmake)

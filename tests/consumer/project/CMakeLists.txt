@@ -7,12 +7,13 @@ if(WAY STREQUAL "fetch_content")  # which does add_subdirectory
   FetchContent_Declare(scape SOURCE_DIR ${SCAPE_SOURCE})
   FetchContent_MakeAvailable(scape)
 else()
-  foreach(other 0.0.1 0.999 1.0)
+  foreach(other 0.999 1.0)
     find_package(scape ${other} QUIET CONFIG)
     if(scape_FOUND)
       message(FATAL_ERROR "scape ${VERSION} claims to be compatible with ${other}")
     endif()
   endforeach()
+  find_package(scape 0.2 REQUIRED CONFIG)  # what projects written for earlier releases ask for
   find_package(scape ${VERSION} REQUIRED CONFIG OPTIONAL_COMPONENTS cuda nccl mpi)
 endif()
 

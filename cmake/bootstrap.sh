@@ -3,10 +3,13 @@
 #
 #   sh cmake/bootstrap.sh demo    build the example train_gpt, train, write scape-demo/report.html
 #   sh cmake/bootstrap.sh test    build everything, with MPI where it is installed, and run the tests
+#   sh cmake/bootstrap.sh gpu-test     run the CUDA and NCCL tests, write scape-gpu/gpu-test.txt
+#   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
 #
 # On Debian and Ubuntu, as root or with passwordless sudo, missing packages are installed first.
 # SCAPE_OUT names another output folder, SCAPE_JOBS the number of parallel jobs.
+# docs/testing.md lists the variables of the GPU commands.
 set -eu
 
 say() { printf '== %s\n' "$*"; }
@@ -109,6 +112,7 @@ jobs=${SCAPE_JOBS:-$(nproc 2>/dev/null || echo 2)}
 case $#:${1:-} in
   1:demo) demo ;;
   1:test) run_tests ;;
+  1:gpu-test | 1:gpu-bench) . "$source/cmake/gpu.sh" && gpu_command "$1" ;;
   *:install) shift && install_packages "$@" ;;
-  *) fail 'usage: sh cmake/bootstrap.sh demo|test' ;;
+  *) fail 'usage: sh cmake/bootstrap.sh demo|test|gpu-test|gpu-bench' ;;
 esac

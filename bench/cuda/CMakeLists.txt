@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 # One executable cuda_bench_* per bench_*.cu. They run on a device, or an emulator of one.
+set(programs)
 file(GLOB sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS bench_*.cu)
 foreach(source IN LISTS sources)
   set(library scape::cuda)
@@ -15,7 +16,13 @@ foreach(source IN LISTS sources)
   target_link_libraries(${name} PRIVATE
     scape_development ${library} benchmark::benchmark benchmark::benchmark_main)
   target_include_directories(${name} PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
+  list(APPEND programs ${name})
 endforeach()
+
+# What `bootstrap.sh gpu-bench` builds and runs.
+add_custom_target(cuda_benchmarks)
+add_dependencies(cuda_benchmarks ${programs})
+file(GENERATE OUTPUT programs.txt CONTENT "$<JOIN:${programs},\n>\n")
 
 # Registers and spills of all kernels on real architectures, as a table; needs no device.
 add_custom_target(kernel_report

@@ -18,15 +18,10 @@
 #include <scape/comm/nccl.hpp>
 #include <scape/context/cuda.hpp>
 
+#include "support/devices.hpp"
 #include "support/rank_data.hpp"
 
 namespace scape::testing {
-
-inline int devices() {
-  int count = 0;
-  cudaGetDeviceCount(&count);
-  return count;
-}
 
 //! A stream of the current device and no scratch memory.
 struct rank_stream {

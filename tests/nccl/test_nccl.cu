@@ -56,7 +56,8 @@ scape::nccl_options const strict = short_deadline();
 auto const bound = 5 * strict.deadline + 5s;
 auto const within = "within " + std::to_string(strict.deadline.count()) + " ms";
 
-int some_devices() { return std::min(3, devices()); }
+//! `wanted` ranks, or as many as there are devices, which is reported as a partial skip.
+int some_devices(int wanted = 3) { return has_devices(wanted) ? wanted : devices(); }
 
 //! What rank `from` has for rank `to`, or for all of them.
 bytes data_of(int from, std::int64_t count, int to = 0) {
@@ -142,7 +143,7 @@ void check_fails(comm_t& comm, scape::cuda_context const& ctx, Call const& call)
 
 TEST_CASE("operations move the right bytes for every number of ranks") {
   for (int const ranks : {1, 2, 3, 4, 7, 8}) {
-    if (ranks > devices()) continue;
+    if (!has_devices(ranks)) continue;
     CAPTURE(ranks);
     on_ranks(ranks, relaxed, [&](comm_t& comm, scape::cuda_context const& ctx) {
       CHECK(comm.size() == ranks);
@@ -164,7 +165,7 @@ TEST_CASE("operations move the right bytes for every number of ranks") {
 }
 
 TEST_CASE("arguments are checked before anything is enqueued") {
-  int const ranks = std::min(2, devices());
+  int const ranks = some_devices(2);
   on_ranks(ranks, relaxed, [&](comm_t& comm, scape::cuda_context const& ctx) {
     array const x(10), y(10 * ranks);
     counts_t const counts(at(ranks), 10);
@@ -267,7 +268,7 @@ TEST_CASE("operations are captured and replayed") {
 
 TEST_CASE("one thread drives all ranks") {
   for (int const ranks : {1, 2, 4}) {
-    if (ranks > devices()) continue;
+    if (!has_devices(ranks)) continue;
     CAPTURE(ranks);
     std::vector<int> numbers(at(ranks));
     std::iota(numbers.rbegin(), numbers.rend(), 0);  // rank 0 on the last device
@@ -381,7 +382,7 @@ TEST_CASE("failure: a rank does not come") {
 }
 
 TEST_CASE("failure: an invalidated capture does not end the communicator") {
-  on_ranks(std::min(2, devices()), relaxed, [](comm_t& comm, scape::cuda_context const& ctx) {
+  on_ranks(some_devices(2), relaxed, [](comm_t& comm, scape::cuda_context const& ctx) {
     array const x(20), y(20 * comm.size());
     counts_t const counts(at(comm.size()), 20);
     auto const gather = [&] { comm.all_gather(ctx, x.view(), y.span(), counts).wait(ctx); };
@@ -406,7 +407,7 @@ TEST_CASE("failure: a rank leaves") {
 }
 
 TEST_CASE("failure: an exception destroys a communicator") {
-  on_ranks(std::min(2, devices()), strict, [](comm_t& comm, scape::cuda_context const& ctx) {
+  on_ranks(some_devices(2), strict, [](comm_t& comm, scape::cuda_context const& ctx) {
     meet(comm, ctx);
     if (comm.rank() == 0) {
       try {
@@ -421,7 +422,7 @@ TEST_CASE("failure: an exception destroys a communicator") {
 }
 
 TEST_CASE("failure: an exception destroys an operation, whose memory goes next") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   std::atomic<bool> over = false;
   on_ranks(2, strict, [&](comm_t& comm, scape::cuda_context const& ctx) {
     meet(comm, ctx);
@@ -443,7 +444,7 @@ TEST_CASE("failure: an exception destroys an operation, whose memory goes next")
 }
 
 TEST_CASE("failure: another thread aborts while one waits") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   on_ranks(2, strict, [](comm_t& comm, scape::cuda_context const& ctx) {
     if (comm.rank() == 1) {
       check_fails<scape::peer_error>(comm, ctx, [&] {
@@ -462,8 +463,9 @@ TEST_CASE("failure: another thread aborts while one waits") {
   });
 }
 
-TEST_CASE("failure: ranks disagree about the counts") {  // the real NCCL need not notice
-  if (devices() < 2) return;
+TEST_CASE("failure: ranks disagree about the counts") {
+  if (!emulated()) return skip_reasons::get().add("NCCL on real devices need not detect this");
+  if (!has_devices(2)) return;
   on_ranks(some_devices(), strict, [](comm_t& comm, scape::cuda_context const& ctx) {
     check_fails<scape::error>(comm, ctx, [&] { meet(comm, ctx, 10 + comm.rank()); });
   });
@@ -476,7 +478,7 @@ TEST_CASE("failure: ranks disagree about the counts") {  // the real NCCL need n
 }
 
 TEST_CASE("failure: a peer is late") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   std::atomic<int> waiting = some_devices() - 1;
   on_ranks(waiting + 1, strict, [&](comm_t& comm, scape::cuda_context const& ctx) {
     meet(comm, ctx);
@@ -494,7 +496,7 @@ TEST_CASE("failure: a peer is late") {
 }
 
 TEST_CASE("failure: a graph outlives its communicator's failure") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   on_ranks(2, strict, [](comm_t& comm, scape::cuda_context const& ctx) {
     array const x(16), y(32);
     cudaGraph_t graph = nullptr;
@@ -516,7 +518,7 @@ TEST_CASE("failure: a graph outlives its communicator's failure") {
 }
 
 TEST_CASE("failure: a trainer's communicator is not aborted") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   auto const id = scape::nccl_unique_id();
   std::atomic<bool> seen = false;
   on_devices(2, [&](int r) {
@@ -549,7 +551,7 @@ TEST_CASE("failure: a trainer's communicator is not aborted") {
 }
 
 TEST_CASE("failure: a rank's process is killed") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   auto const statuses = run_processes("die", some_devices(), scape::nccl_unique_id());
   for (int r = 0; r < std::ssize(statuses); ++r) {
     CAPTURE(r);
@@ -559,7 +561,7 @@ TEST_CASE("failure: a rank's process is killed") {
 }
 
 TEST_CASE("failure: a kernel faults") {
-  if (devices() < 2) return;
+  if (!has_devices(2)) return;
   for (int const status : run_processes("fault", 2, scape::nccl_unique_id())) CHECK(status == 0);
 }
 

@@ -16,10 +16,11 @@ namespace scape::testing {
 struct nccl_backend : cuda_backend {
   using communicator = nccl_communicator;
 
-  //! Whether there may be `size` ranks: NCCL wants a device for each.
-  static bool has_ranks(int size) { return size <= devices(); }
+  //! Whether there may be `size` ranks: NCCL wants a device for each. If not, the running case
+  //! is reported as skipped for this number of ranks.
+  static bool has_ranks(int size) { return has_devices(size); }
 
-  //! Calls f(communicator&) on every rank and throws what the first one throws; does nothing where
+  //! Calls f(communicator&) on every rank and throws what the first one throws; is skipped where
   //! there are too few devices. A rank waits for its peers no longer than the deadline.
   template <class F>
   static void ranks(int size, F const& f,

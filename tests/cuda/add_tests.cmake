@@ -1,0 +1,27 @@
+# SPDX-License-Identifier: Apache-2.0
+# Read by ctest. Registers up to three tests for a program, and none that would run no case:
+#   <name>, <name>.more  the first 15 cases and the rest, which can run in parallel
+#   <name>.failure       cases with "failure" in their name. They provoke errors of the device or of
+#                        NCCL, so no such error is expected in the other tests.
+
+function(scape_add_device_test name program labels)
+  execute_process(COMMAND ${program} --count ${ARGN} OUTPUT_VARIABLE listing ERROR_QUIET)
+  # A program that is missing or cannot start is registered too, and fails.
+  if(listing MATCHES "filters: ([0-9]+)")
+    if(CMAKE_MATCH_1 EQUAL 0 OR (CMAKE_MATCH_1 LESS 16 AND name MATCHES "\\.more$"))
+      return()
+    endif()
+  endif()
+  add_test(${name} ${program} ${ARGN})
+  set_tests_properties(${name} PROPERTIES
+    LABELS "${labels}" TIMEOUT 900 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
+  if(name MATCHES "^nccl_sparse_")  # the longest tests start first
+    set_tests_properties(${name} PROPERTIES COST 1)
+  endif()
+endfunction()
+
+function(scape_add_device_tests name program label)
+  scape_add_device_test(${name} ${program} ${label} --test-case-exclude=*failure* --last=15)
+  scape_add_device_test(${name}.more ${program} ${label} --test-case-exclude=*failure* --first=16)
+  scape_add_device_test(${name}.failure ${program} "${label};failure" --test-case=*failure*)
+endfunction()

@@ -1,0 +1,189 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: Apache-2.0
+"""Runs clang-tidy, shellcheck, ruff and mypy.
+
+Checks the given files, or all files that .ci/lint_exempt.txt does not list. A header is checked
+through the sources that include it, or alone if none does. CLANG_TIDY names another clang-tidy.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatch
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
+WORK = Path("build/lint")
+PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0")
+CLANG_FOR_CUDA_13 = 22
+NOT_PARSED = {
+    "tests/compat/quickstart_c2d1980.cpp": "a frozen copy of a released program",
+    "tests/fixtures/*": "compiles only against an earlier release",
+}
+# Exempt sources that instantiate the library's templates for the host and for CUDA.
+INSTANTIATING = ("examples/quickstart/quickstart.cpp", "bench/cuda/kernels.cu")
+# A fraction of the static analyzer's default budget per function, to keep CI short.
+ANALYZER_BUDGET = ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=15000")
+
+
+def output_of(*command: str) -> str:
+    """Returns both output streams, or nothing if the program is not installed."""
+    if not shutil.which(command[0]):
+        return ""
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    return done.stdout + done.stderr
+
+
+def relative(path: str) -> str:
+    return os.path.relpath(Path(path).resolve(), ROOT)
+
+
+def all_new_files() -> list[str]:
+    exempt = set(Path(".ci/lint_exempt.txt").read_text().splitlines())
+    found = {
+        f"{parent}/{name}" for top in FOLDERS for parent, _, names in os.walk(top) for name in names
+    }
+    return sorted(found - exempt)
+
+
+class ClangTidy:
+    """Parses files with the flags of their backend and reports findings in `files` only."""
+
+    def __init__(self, files: list[str]) -> None:
+        newest = f"clang-tidy-{CLANG_FOR_CUDA_13}"
+        self.program = os.environ.get("CLANG_TIDY") or shutil.which(newest) or "clang-tidy"
+        version = re.search(r"version (\d+)", output_of(self.program, "--version"))
+        if not version:
+            sys.exit(f"lint: cannot run {self.program}")
+        self.version = int(version[1])
+        toolkit = re.search(r"_HERE_=(.*)/bin", output_of("nvcc", "--dryrun", "-c", "none.cu"))
+        self.cuda = toolkit[1] if toolkit else None
+        self.mpi = re.findall(r"(?<!\S)-I(\S+)", output_of("mpicxx", "-show"))
+        self.line_filter = json.dumps([{"name": file} for file in files])
+        self.included: set[str] = set()
+
+    def obstacle(self, file: str) -> str | None:
+        for pattern, reason in NOT_PARSED.items():
+            if fnmatch(file, pattern):
+                return reason
+        if file.endswith((".cu", ".cuh")) and self.version < CLANG_FOR_CUDA_13:
+            return f"CUDA 13 needs clang-tidy {CLANG_FOR_CUDA_13}"
+        includes = re.findall(r"^#include .*", Path(file).read_text(), re.MULTILINE)
+        names = " ".join([file, *includes])
+        if not self.cuda and re.search(r"\.cuh?\b|cuda|nccl|devices", names):
+            return "the CUDA Toolkit is not installed"
+        if not self.mpi and re.search(r"\bmpi", names):
+            return "MPI is not installed"
+        return None
+
+    def flags(self, file: str) -> list[str]:
+        folders = ["include", "tests", "examples", "bench", "bench/cuda", str(WORK)]
+        system = [*self.mpi, "/usr/include/eigen3"]
+        macros = ["DOCTEST_CONFIG_SUPER_FAST_ASSERTS", "OMPI_SKIP_MPICXX", "MPICH_SKIP_MPICXX"]
+        language = ["-xc++"]
+        if self.cuda:
+            system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]
+        if file.endswith((".cu", ".cuh")):
+            language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
+        if backend := re.match(r"tests/(mpi|nccl)/", file):
+            macros.append(f"SCAPE_TEST_{backend[1].upper()}")
+        return [
+            *language,
+            *ANALYZER_BUDGET,
+            "-std=c++20",
+            *(f"-I{ROOT / folder}" for folder in folders),
+            *(f"-isystem{folder}" for folder in system),
+            *(f"-D{macro}" for macro in macros),
+        ]
+
+    def check(self, file: str) -> bool:
+        if reason := self.obstacle(file):
+            print(f"clang-tidy: not parsed: {file}: {reason}")
+            return True
+        options = ["--quiet", "--header-filter=.*", f"--line-filter={self.line_filter}"]
+        # Without "= {}" on a member, designated initializers that omit it warn under -Wextra.
+        options.append("--checks=-readability-redundant-member-init")
+        command = [self.program, *options, file, "--", "-H", *self.flags(file)]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        header = re.compile(r"^\.+ (.*)\n", re.MULTILINE)  # what -H prints
+        self.included.update(path.removeprefix(f"{ROOT}/") for path in header.findall(done.stderr))
+        if done.returncode != 0:
+            print(f"clang-tidy: FAILED: {file}\n{done.stdout or header.sub('', done.stderr)}")
+        return done.returncode == 0
+
+
+def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool:
+    sources = [file for file in files if file.endswith((".cpp", ".cu"))]
+    headers = [file for file in files if file.endswith((".hpp", ".cuh"))]
+    if not sources and not headers:
+        return True
+    # Some tests include the documentation's code blocks.
+    pages = [str(page) for page in (ROOT / "README.md", *ROOT.glob("docs/*.md"))]
+    subprocess.run(["awk", "-f", f"{ROOT}/tests/docs/blocks.awk", *pages], cwd=WORK, check=True)
+    tidy = ClangTidy(sources + headers)
+    print(f"clang-tidy {tidy.version}: {len(sources)} sources, {len(headers)} headers")
+    print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
+    with ThreadPoolExecutor(jobs) as pool:
+        results = list(pool.map(tidy.check, [*more_sources, *sources]))
+        results += pool.map(tidy.check, [file for file in headers if file not in tidy.included])
+    return all(results)
+
+
+def passes(command: list[str], files: list[str]) -> bool:
+    if not files:
+        return True
+    print(f"{Path(command[0]).name}: {' '.join(files)}", flush=True)
+    return subprocess.run([*command, *files], check=False).returncode == 0
+
+
+def lint_shell(files: list[str]) -> bool:
+    scripts = [file for file in files if file.endswith(".sh") or file == ".ci/run"]
+    return passes(["shellcheck", "--external-sources", "--source-path=SCRIPTDIR"], scripts)
+
+
+def lint_python(files: list[str]) -> bool:
+    modules = [file for file in files if file.endswith(".py")]
+    if not modules:
+        return True
+    tools = WORK / "env/bin"
+    if not (tools / "pip").exists():
+        subprocess.run([sys.executable, "-m", "venv", tools.parent], check=True)
+    install = [f"{tools}/pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]
+    subprocess.run([*install, *PYTHON_TOOLS], check=True)
+    ruff = ["--no-cache", "--quiet", "--config=.ci/ruff.toml"]
+    mypy = ["--strict", "--follow-imports=silent", "--ignore-missing-imports"]
+    typed = [file for file in modules if not file.startswith("tests/")]
+    results = [
+        passes([f"{tools}/ruff", "check", *ruff], modules),
+        passes([f"{tools}/ruff", "format", "--diff", *ruff], modules),
+        passes([f"{tools}/mypy", *mypy, f"--cache-dir={WORK}/mypy"], typed),
+    ]
+    return all(results)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("files", nargs="*", type=relative)
+    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
+    arguments = parser.parse_args()
+    os.chdir(ROOT)
+    for file in arguments.files:
+        if not Path(file).is_file():
+            parser.error(f"{file} is not a file")
+    WORK.mkdir(parents=True, exist_ok=True)
+    files = arguments.files or all_new_files()
+    more_sources = () if arguments.files else INSTANTIATING
+    results = [lint_shell(files), lint_python(files), lint_cpp(files, more_sources, arguments.jobs)]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

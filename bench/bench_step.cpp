@@ -6,7 +6,6 @@
 #include <benchmark/benchmark.h>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/host/passes.hpp>
 
 #include "support/bandwidth.hpp"
 #include "support/step_data.hpp"

@@ -30,7 +30,10 @@ if(doctest_FOUND)
     else()
       scape_add_test(${name})
       # Tests of kernels run longer than they compile, the others the other way round.
-      if(name MATCHES "mask|float16|rules")
+      if(name MATCHES "^test_compat")
+        target_compile_definitions(${name} PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
+        target_compile_options(${name} PRIVATE $<$<CONFIG:Release>:-O0>)
+      elseif(name MATCHES "mask|float16|rules")
         target_compile_options(${name} PRIVATE -O1)
       elseif(name MATCHES "test_(checkpoint|sparse_optimizer)$")
         # All of it holds under -ffast-math too; the other tests look for NaN themselves.

@@ -7,7 +7,7 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/host/passes.hpp>
+#include <scape/detail/host/mask_codec.hpp>
 #include <scape/detail/mask_code.hpp>
 
 #include "support/raises.hpp"
@@ -17,7 +17,6 @@ namespace scape::testing {
 namespace {
 
 using detail::mask_code;
-using passes = detail::passes<host_context>;
 
 //! k of n bits; `seed` 0: the first ones, 1: the last ones, others at random.
 std::vector<mask_word> some_mask(std::int64_t n, std::int64_t k, std::uint64_t seed) {
@@ -37,8 +36,8 @@ TEST_CASE("every mask comes back from its code") {
         auto const mask = some_mask(n, k, seed);
         mask_code const code(n, k);
         std::vector<mask_word> words(at(code.words()), 7), back(mask.size(), 7);
-        passes::encode_mask("test", {}, mask, code, words);
-        passes::decode_mask("test", {}, words, code, back, 0);
+        detail::encode_mask("test", {}, mask, code, words);
+        detail::decode_mask("test", {}, words, code, back, 0);
         REQUIRE(back == mask);
       }
     }
@@ -63,7 +62,7 @@ TEST_CASE("words that are no mask's code are a peer's mistake") {
     std::vector<mask_word> const words(at(code.words()), rubbish);
     CHECK(names_peer(3,
                      [&] {
-                       passes::decode_mask({"test", 0, 4}, {}, words, code, mask, 3);
+                       detail::decode_mask({"test", 0, 4}, {}, words, code, mask, 3);
                      },
                      {"damaged"}));
   }

@@ -5,7 +5,7 @@
 
 #include <benchmark/benchmark.h>
 
-#include <scape/detail/cuda/passes.cuh>
+#include <scape/optim/sparse_optimizer.cuh>
 
 #include "../support/step_data.hpp"
 #include "support/device_data.cuh"

@@ -15,11 +15,12 @@
 
 #include <benchmark/benchmark.h>
 
+#include <scape/detail/host/norm.hpp>
 #include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/passes.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
+#include <scape/single_buffer_moment_rebuild.hpp>
 #include <scape/step_plan.hpp>
 #include <scape/wire.hpp>
 
@@ -32,7 +33,7 @@ enum class step_pass { accumulate, measure, update, update_adamw, apply };
 template <class Context, template <class> class Array>
 class step_data {
  public:
-  using passes = detail::passes<Context>;
+  using runtime = detail::runtime<Context>;
 
   step_data(Context const& ctx, std::int64_t n, wire format, double density)
       : layout_(n, 2),
@@ -40,7 +41,7 @@ class step_data {
         format_(format),
         density_(density),
         memory_(static_cast<std::int64_t>(message_buffers::bytes(layout_, format))),
-        scratch_(static_cast<std::int64_t>(passes::scratch_bytes(layout_))),
+        scratch_(static_cast<std::int64_t>(detail::fused_scratch_bytes<Context>(layout_))),
         gradient_(n),
         residual_(n),
         weights_(n),
@@ -66,38 +67,57 @@ class step_data {
     arena memory(memory_.span(), op);
     buffers_ = message_buffers(memory, messages_, 1);
 
-    passes::finish(op, ctx);
-    passes::copy(op, mask_.data(), mask.data(), mask_.span().size_bytes());
-    passes::copy(op, gradient_.data(), gradient.data(), gradient_.span().size_bytes());
+    runtime::finish(op, ctx);
+    runtime::copy(op, mask_.data(), mask.data(), mask_.span().size_bytes());
+    runtime::copy(op, gradient_.data(), gradient.data(), gradient_.span().size_bytes());
     auto const ranges = layout_.group_ranges(1);
-    passes::copy(op, ranges_.data(), ranges.data(), ranges.size_bytes());
+    runtime::copy(op, ranges_.data(), ranges.data(), ranges.size_bytes());
     detail::step_state const state{.scalars = {0.9F, 0.95F, 1e-8F}};
-    passes::copy(op, state_.data(), &state, sizeof(state));
-    passes::run(op, ctx, detail::set_divisor{state_.data(), 1});
-    passes::run(op, ctx, detail::begin_step{state_.data(), 2});
+    runtime::copy(op, state_.data(), &state, sizeof(state));
+    runtime::run(op, ctx, detail::set_divisor{state_.data(), 1});
+    runtime::run(op, ctx, detail::begin_step{state_.data(), 2});
     run(step_pass::accumulate, ctx);  // both ranks send the same
-    passes::finish(op, ctx);
-    passes::copy(op, buffers_.received.data(), buffers_.own.data(), buffers_.own.size());
+    runtime::finish(op, ctx);
+    runtime::copy(op, buffers_.received.data(), buffers_.own.data(), buffers_.own.size());
   }
 
   void run(step_pass pass, Context ctx) {
     ctx.scratch = scratch_.span();
-    step_plan const plan{layout_,      messages_, format_,        1,
-                         mask_.data(), nullptr,   ranges_.data(), state_.data()};
+    step_plan const plan{layout_,
+                         messages_,
+                         format_,
+                         1,
+                         mask_.data(),
+                         nullptr,
+                         ranges_.data(),
+                         state_.data(),
+                         &state_.data()->skipped,
+                         &state_.data()->coefficient};
+    auto const shards = [&] {
+      return indexed(op, ctx, detail::shards_of(plan), detail::mask_origin::topk);
+    };
     received_messages const received{buffers_.own.data(), buffers_.received.data(), 1, 2,
                                      messages_.shape(1).bytes()};
     switch (pass) {
       case step_pass::accumulate:
-        return passes::accumulate(op, ctx, plan, gradient_.data(), residual_.data(), age_.data(),
-                                  buffers_.own.data(), buffers_.others.data());
+        return pack_with_feedback(
+            op, ctx, shards(),
+            {.format = format_,
+             .data = buffers_.others.data(),
+             .own = 1,
+             .apart = buffers_.own.data()},
+            detail::error_feedback<float, detail::grow_older>{
+                gradient_.data(), residual_.data(), 0, plan.coefficient, {age_.data()}});
       case step_pass::measure:
-        return passes::measure(op, ctx, plan, received, age_.data(), square_.data());
+        return measure(op, ctx, plan, received, age_.data(), square_.data());
       case step_pass::update:
         return update<adams>(ctx, plan, received, nullptr);
       case step_pass::update_adamw:
         return update<adamw>(ctx, plan, received, v_.data());
       case step_pass::apply:  // the message to rank 0 stands for the one from there
-        return passes::apply(op, ctx, plan, buffers_.all.data(), weights_.data());
+        return unpack(op, ctx, shards(),
+                      {.format = format_, .data = buffers_.all.data(), .own = 1, .omit_own = true},
+                      detail::apply_to<float>{weights_.data(), !keeps_weights()});
     }
   }
 
@@ -107,7 +127,7 @@ class step_data {
     std::int64_t const oldest = std::lround(2 / density_) - 1;
     std::int64_t age = 0;
     for (auto& a : ages) a = static_cast<std::uint16_t>(age = age == oldest ? 1 : age + 1);
-    passes::copy(op, age_.data(), ages.data(), age_.span().size_bytes());
+    runtime::copy(op, age_.data(), ages.data(), age_.span().size_bytes());
   }
 
   //! The least bytes that a pass moves. `line`: bytes that memory moves at a time.
@@ -139,11 +159,10 @@ class step_data {
   template <class Rule>
   void update(Context const& ctx, step_plan const& plan, received_messages const& received,
               float* v) {
-    passes::template update<Rule>(
-        op, ctx, plan, received, groups_.data(),
-        {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
-        gradient_.data() + layout_.begin(1), weights_.data() + layout_.begin(1),
-        buffers_.returned.data());
+    detail::fused_rebuild<Rule>(ctx, plan, received, groups_.data(),
+                                {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
+                                gradient_.data() + layout_.begin(1),
+                                weights_.data() + layout_.begin(1), buffers_.returned.data());
   }
   [[nodiscard]] bool keeps_weights() const noexcept { return format_ != wire::float32; }
   layout layout_;

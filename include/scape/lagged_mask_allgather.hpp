@@ -10,15 +10,19 @@
 #include <exception>
 #include <optional>
 #include <span>
+#include <string>
 #include <utility>
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/host/passes.hpp>
+#include <scape/detail/host/mask_codec.hpp>
+#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/host/runtime.hpp>
 #include <scape/detail/mask_code.hpp>
-#include <scape/detail/passes.hpp>
+#include <scape/detail/overlap.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
+#include <scape/limits.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape {
@@ -36,15 +40,22 @@ class lagged_mask_allgather {
   using context_type = typename C::context_type;
 
   [[nodiscard]] static std::int64_t slots(int lag) noexcept { return std::max(lag, 1); }
-  //! Words of the caller's storage.
-  [[nodiscard]] static std::int64_t storage_words(layout const& layout, int lag) noexcept {
+  //! Words of the caller's storage. With these, the mask of step t stays valid after
+  //! start(t + lag), until wait(t + lag). Throws argument_error if the lag exceeds max_lag.
+  [[nodiscard]] static std::int64_t storage_words(layout const& layout, int lag) {
+    auto const compact = compact_storage_words(layout, lag);
+    return compact + slots(lag) * layout.mask_words();
+  }
+  //! About half of that, for callers that are done with the mask of step t at start(t + lag).
+  [[nodiscard]] static std::int64_t compact_storage_words(layout const& layout, int lag) {
+    detail::expect_at_most("lagged_mask_allgather", "the lag", lag, max_lag);
     return slots(lag) * (layout.mask_words() + layout.words_per_shard());
   }
   //! Scratch bytes.
-  [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) noexcept {
+  [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) {
     return workspace_size()
         .template add<mask_word>(layout.mask_words())
-        .add_bytes(passes::scratch_bytes(layout))
+        .add_bytes(mask_index::bytes(layout, layout.shards()))
         .bytes();
   }
 
@@ -56,12 +67,29 @@ class lagged_mask_allgather {
     detail::expect(rank >= 0 && rank < layout.shards(), who,
                    "rank " + std::to_string(rank) + " is not one of the layout's " +
                        std::to_string(layout.shards()));
-    detail::expect_equal(who, "the length of the storage", std::ssize(storage),
-                         storage_words(layout, lag), "see storage_words()");
+    auto const compact = compact_storage_words(layout, lag);
+    if (std::ssize(storage) != compact) {
+      detail::expect_equal(who, "the length of the storage", std::ssize(storage),
+                           storage_words(layout, lag), "see storage_words()");
+    }
+    inbox_ = storage.subspan(at(compact));
     in_flight_.resize(at(slots(lag)));
-    for (auto& f : in_flight_) f.codes.resize(at(layout.shards()));
     counts_.resize(at(layout.shards()));
+    for (auto& f : in_flight_) f.bits.reserve(counts_.size());
+    codes_.resize(counts_.size());
   }
+
+  SCAPE_DEPRECATED("masks are compressed without further storage")
+  static std::int64_t index_words(layout const&, int, send_plan const&) noexcept { return 0; }
+  SCAPE_DEPRECATED("masks are compressed without further storage: leave out the last argument")
+  lagged_mask_allgather(layout const& layout, int rank, int lag, std::span<mask_word> storage,
+                        std::span<std::uint16_t>)
+      : lagged_mask_allgather(layout, rank, lag, storage) {}
+
+  [[nodiscard]] int lag() const noexcept { return lag_; }
+  //! Skips the count of the bits, and its six kernel launches per mask on CUDA. Only for masks that
+  //! partitioned_topk_mask made from the plan: a wrong count is then undefined behaviour.
+  void assume_exact_counts() noexcept { checked_ = false; }
 
   //! The global mask of `step`, layout.mask_words() words; of no use while it is in flight.
   [[nodiscard]] std::span<mask_word> global(std::int64_t step) const noexcept {
@@ -80,45 +108,55 @@ class lagged_mask_allgather {
   }
 
   //! Starts gathering local(step), which has as many bits on every rank as the plan says, into the
-  //! slot. Throws argument_error if the slot's last mask is still in flight.
+  //! slot. Throws argument_error, before anything is changed, if the slot's last mask is still in
+  //! flight or the bits do not fit the plan; for the latter on CUDA, see scape::synchronize.
   void start(context_type const& ctx, C& comm, std::int64_t step, send_plan const& plan) {
-    detail::caller const who{"lagged_mask_allgather", comm.rank(), comm.size()};
-    detail::expect_equal(who, "the communicator's size", comm.size(), layout_->shards(),
-                         "a layout has one shard per rank");
-    auto& sent = in_flight_[slot(step)];
-    detail::expect(!sent.handle, who, "the slot's last mask is still in flight; wait for it first");
-    std::int64_t longest = 0;
-    for (int p = 0; p < layout_->shards(); ++p) {
-      sent.codes[at(p)] = {layout_->shard_size(p), plan.counts[at(p)]};
-      longest = std::max(longest, sent.codes[at(p)].words());
-    }
-    std::ranges::fill(counts_,
-                      longest * std::int64_t{sizeof(mask_word)});  // equal ones are fastest
-    auto const all = global(step).first(at(longest * layout_->shards()));
-    auto const own = all.subspan(at(rank_ * longest), at(longest));
-    passes::encode_mask(who, ctx, local(step), sent.codes[at(rank_)], own);
-    sent.handle = comm.all_gather(beside_.after(who, ctx), std::as_bytes(own),
-                                  std::as_writable_bytes(all), counts_);
-    sent.words = longest;
+    auto const who = expect_free(ctx, comm, step);
+    detail::expect_plan(who, *layout_, plan);
+    arena scratch(ctx.scratch, who);
+    detail::masked_shards own{layout_, rank_, std::span(plan.counts).subspan(at(rank_), 1),
+                              local(step).data()};
+    if (checked_) mask_index::check(who, ctx, own, scratch);
+    auto const longest = plan_codes(plan.counts);
+    encode_mask(who, detail::with_scratch(ctx, scratch), local(step), codes_[at(rank_)],
+                inbox(step).subspan(at(rank_ * longest), at(longest)), own.skip);
+    in_flight_[slot(step)].bits = plan.counts;
+    gather(who, ctx, comm, step, longest);
+  }
+  //! The same for masks with any number of bits, which travel uncompressed. Takes no scratch
+  //! memory.
+  void start(context_type const& ctx, C& comm, std::int64_t step) {
+    auto const who = expect_free(ctx, comm, step);
+    auto const own = local(step);
+    copy_words(who, ctx, own, inbox(step).subspan(at(rank_) * own.size()));
+    in_flight_[slot(step)].bits.clear();
+    gather(who, ctx, comm, step, std::ssize(own));
   }
 
   //! Completes the mask of `step` if it is in flight and returns it. Throws peer_error if one that
   //! arrived is not what it should be.
   std::span<mask_word const> wait(context_type const& ctx, std::int64_t step) {
     auto& sent = in_flight_[slot(step)];
-    if (!sent.handle) return global(step);
+    auto const all = global(step), own = local(step);
+    if (!sent.handle) return all;
     detail::caller const who{"lagged_mask_allgather", rank_, layout_->shards()};
+    expect_apart(who, ctx.scratch);
     arena scratch(ctx.scratch, who);
-    auto const codes = scratch.take<mask_word>(sent.words * layout_->shards());
+    auto const arrived = inbox(step).first(at(sent.words * layout_->shards()));
+    // Plain masks are complete as they arrive; codes must not lie where they are decoded to.
+    auto const codes = sent.bits.empty() ? all
+                       : inbox_.empty()  ? scratch.take<mask_word>(std::ssize(arrived))
+                                         : arrived;
     auto handle = std::move(*sent.handle);
     sent.handle.reset();
     handle.wait(ctx);
-    auto inner = ctx;
-    inner.scratch = scratch.rest();
-    auto const all = global(step), own = local(step);
-    passes::move_words(who, ctx, all.first(codes.size()), codes);
-    passes::decode_masks(who, inner, codes, sent.codes, all);
-    passes::move_words(who, ctx, own, all.subspan(at(rank_) * own.size(), own.size()));
+    copy_words(who, ctx, arrived, codes);
+    if (sent.bits.empty()) return all;
+    plan_codes(sent.bits);
+    decode_masks(who, detail::with_scratch(ctx, scratch), codes, codes_, all);
+    copy_words(who, ctx, own, all.subspan(at(rank_) * own.size()));
+    detail::masked_shards shards{layout_, 0, sent.bits, all.data()};
+    if (checked_) mask_index::check(who, ctx, shards, scratch);
     return all;
   }
 
@@ -134,13 +172,17 @@ class lagged_mask_allgather {
   [[nodiscard]] bool in_flight() const noexcept {
     return std::ranges::any_of(in_flight_, [](auto const& f) { return f.handle.has_value(); });
   }
+  //! Drops the handles of what is in flight, which leaves these masks undefined.
+  void forget() noexcept {
+    for (auto& f : in_flight_) f.handle.reset();
+  }
   //! Completes everything in flight, or gives it up if the communicator has failed: then it returns
   //! false. Nothing writes into the masks any more. Waits until an nccl_communicator_ref that
   //! failed is aborted by its owner.
   bool drain(context_type const& ctx, C& comm) {
     bool complete = true;
     detail::caller const who{"lagged_mask_allgather", comm.rank(), comm.size()};
-    passes::drain(who, beside_.after(who, ctx), comm);
+    runtime::drain(who, beside_.after(who, ctx), comm);
     for (std::int64_t s = 0; s < slots(lag_); ++s) {
       try {
         wait(ctx, s);
@@ -148,29 +190,79 @@ class lagged_mask_allgather {
         complete = false;
       }
     }
-    passes::finish(who, ctx);
+    runtime::finish(who, ctx);
     return complete;
   }
 
  private:
-  using passes = detail::passes<context_type>;
+  using runtime = detail::runtime<context_type>;
+  using mask_index = detail::mask_index<context_type>;
   struct flight {
     std::optional<typename C::handle_type> handle;
-    std::vector<detail::mask_code> codes;  // by shard
-    std::int64_t words = 0;                // of each
+    std::vector<std::int64_t> bits;  // by shard; none without a plan
+    std::int64_t words = 0;          // of each
   };
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   [[nodiscard]] std::size_t slot(std::int64_t step) const noexcept {
-    return at(step % slots(lag_));
+    return at(step) % at(slots(lag_));
+  }
+  //! Where the mask of `step` arrives.
+  [[nodiscard]] std::span<mask_word> inbox(std::int64_t step) const noexcept {
+    auto const words = at(layout_->mask_words());
+    return inbox_.empty() ? global(step) : inbox_.subspan(slot(step) * words, words);
+  }
+  static void copy_words(detail::caller who, context_type const& ctx,
+                         std::span<mask_word const> from, std::span<mask_word> to) {
+    if (from.data() == to.data()) return;
+    runtime::enqueue_copy(who, ctx, to.data(), from.data(), from.size_bytes());
+  }
+
+  void expect_apart(detail::caller who, std::span<std::byte> scratch) const {
+    using detail::named_buffer;
+    detail::expect_disjoint(
+        who, {named_buffer("the scratch memory", scratch), named_buffer("the storage", storage_)});
+  }
+  detail::caller expect_free(context_type const& ctx, C const& comm, std::int64_t step) const {
+    detail::caller const who{"lagged_mask_allgather", comm.rank(), comm.size()};
+    detail::expect_equal(who, "the communicator's size", comm.size(), layout_->shards(),
+                         "a layout has one shard per rank");
+    detail::expect_equal(who, "the communicator's rank", comm.rank(), rank_);
+    detail::expect(!in_flight_[slot(step)].handle, who,
+                   "the slot's last mask is still in flight; wait for it first");
+    expect_apart(who, ctx.scratch);
+    return who;
+  }
+  //! Fills codes_ and returns the words of the longest.
+  std::int64_t plan_codes(std::span<std::int64_t const> bits) {
+    std::int64_t longest = 0;
+    for (int p = 0; p < layout_->shards(); ++p) {
+      codes_[at(p)] = {layout_->shard_size(p), bits[at(p)]};
+      longest = std::max(longest, codes_[at(p)].words());
+    }
+    return longest;
+  }
+  //! Gathers `words` words of every rank in place; equal counts are fastest.
+  void gather(detail::caller who, context_type const& ctx, C& comm, std::int64_t step,
+              std::int64_t words) {
+    std::ranges::fill(counts_, words * std::int64_t{sizeof(mask_word)});
+    auto const all = inbox(step).first(at(words * layout_->shards()));
+    auto& sent = in_flight_[slot(step)];
+    sent.handle = comm.all_gather(beside_.after(who, ctx),
+                                  std::as_bytes(all.subspan(at(rank_ * words), at(words))),
+                                  std::as_writable_bytes(all), counts_);
+    sent.words = words;
   }
 
   layout const* layout_;
   int rank_;
   int lag_;
   std::span<mask_word> storage_;
+  std::span<mask_word> inbox_;  // its last part; empty if it is compact
+  bool checked_ = true;
+  std::vector<detail::mask_code> codes_;
   std::vector<flight> in_flight_;
-  typename passes::beside beside_;
+  typename runtime::beside beside_;
   std::vector<std::int64_t> counts_;
 };
 

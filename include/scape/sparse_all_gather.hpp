@@ -8,8 +8,7 @@
 #include <span>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/host/passes.hpp>
-#include <scape/detail/passes.hpp>
+#include <scape/detail/fused_step.hpp>
 #include <scape/step_plan.hpp>
 
 namespace scape {
@@ -22,10 +21,13 @@ namespace scape {
 template <communicator C, class Weight>
 void sparse_all_gather(typename C::context_type const& ctx, C& comm, step_plan const& plan,
                        message_buffers const& buffers, Weight* weights) {
-  if (comm.size() == 1) return;
-  comm.all_gather(ctx, buffers.returned, buffers.all, plan.messages.all()).wait(ctx);
-  detail::passes<typename C::context_type>::apply({"sparse_all_gather", comm.rank(), comm.size()},
-                                                  ctx, plan, buffers.all.data(), weights);
+  detail::caller const who{"sparse_all_gather", comm.rank(), comm.size()};
+  detail::expect_fused(who, ctx, comm, plan, buffers);
+  detail::expect_disjoint(who,
+                          {detail::non_null(who, "weights", weights, plan.layout.size()),
+                           detail::named_buffer("buffers", buffers.all)},
+                          {detail::non_null(who, "mask", plan.mask, plan.layout.mask_words())});
+  detail::fused_all_gather(ctx, comm, plan, buffers, weights, detail::mask_origin::user);
 }
 
 }  // namespace scape

@@ -7,8 +7,7 @@
 #include <cstdint>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/host/passes.hpp>
-#include <scape/detail/passes.hpp>
+#include <scape/detail/fused_step.hpp>
 #include <scape/step_plan.hpp>
 
 namespace scape {
@@ -32,15 +31,17 @@ received_messages sparse_reduce_scatter(typename C::context_type const& ctx, C& 
                                         step_plan const& plan, Gradient const* gradient,
                                         float* residual, std::uint16_t* age,
                                         message_buffers const& buffers) {
-  detail::passes<typename C::context_type>::accumulate(
-      {"sparse_reduce_scatter", comm.rank(), comm.size()}, ctx, plan, gradient, residual, age,
-      buffers.own.data(), buffers.others.data());
-  if (comm.size() > 1) {
-    comm.exchange(ctx, buffers.others, plan.messages.to(), buffers.received, plan.messages.from())
-        .wait(ctx);
-  }
-  return {buffers.own.data(), buffers.received.data(), comm.rank(), comm.size(),
-          plan.messages.shape(comm.rank()).bytes()};
+  detail::caller const who{"sparse_reduce_scatter", comm.rank(), comm.size()};
+  detail::expect_fused(who, ctx, comm, plan, buffers);
+  auto const& layout = plan.layout;
+  detail::expect_disjoint(who,
+                          {detail::non_null(who, "residual", residual, layout.size()),
+                           detail::non_null(who, "age", age, layout.shard_size(plan.rank)),
+                           detail::named_buffer("buffers", buffers.all)},
+                          {detail::non_null(who, "gradient", gradient, layout.size()),
+                           detail::non_null(who, "mask", plan.mask, layout.mask_words())});
+  return detail::fused_reduce_scatter(ctx, comm, plan, gradient, residual, age, buffers,
+                                      detail::mask_origin::user);
 }
 
 }  // namespace scape

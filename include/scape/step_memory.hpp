@@ -4,11 +4,13 @@
 //! @file
 //! For an optimizer of your own, made of the primitives: see docs/primitives.md.
 
+#include <concepts>
 #include <cstddef>
 #include <span>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/host/passes.hpp>
+#include <scape/detail/fused_step.hpp>
+#include <scape/detail/step_state.hpp>
 #include <scape/optim/rule.hpp>
 #include <scape/step_plan.hpp>
 
@@ -20,6 +22,8 @@ template <execution_context Context>
 class step_memory {
  public:
   [[nodiscard]] static std::size_t bytes(layout const& layout, int rank, wire format) {
+    detail::expect_shard(who, layout, rank);
+    detail::expect_wire(who, format);
     return workspace_size()
         .add<detail::step_state>(1)
         .template add<layout::group_range>(std::ssize(layout.group_ranges(rank)))
@@ -29,41 +33,57 @@ class step_memory {
   }
   //! Scratch bytes of each primitive.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) {
-    return passes::scratch_bytes(layout);
+    return detail::fused_scratch_bytes<Context>(layout);
   }
 
   step_memory(layout const& layout, int rank, wire format, rule_scalars const& scalars,
               std::span<std::byte> memory)
       : layout_(layout),
         messages_(layout, rank),
-        rank_(rank),
-        format_(format),
+        rank_(detail::expect_shard(who, layout, rank)),
+        format_(detail::expect_wire(who, format)),
         arena_(memory, who) {
     detail::step_state const state{.scalars = scalars};
     state_ = arena_.take<detail::step_state>(1).data();
-    passes::copy(who, state_, &state, sizeof(state));
+    runtime::copy(who, state_, &state, sizeof(state));
     auto const ranges = layout.group_ranges(rank);
     ranges_ = arena_.take<layout::group_range>(std::ssize(ranges)).data();
-    passes::copy(who, ranges_, ranges.data(), ranges.size_bytes());
+    runtime::copy(who, ranges_, ranges.data(), ranges.size_bytes());
     auto const trained = detail::trained_mask(layout);
     trained_ = arena_.take<mask_word>(layout.trained_words());
-    passes::copy(who, trained_.data(), trained.data(), trained_.size_bytes());
+    runtime::copy(who, trained_.data(), trained.data(), trained_.size_bytes());
   }
 
   //! The next step, with a global mask in the context's memory that has as many bits in each shard
-  //! as `plan` says. The result is good until the next call.
+  //! as `plan` says. The result is good until the next call. Throws argument_error if plan and mask
+  //! do not fit; on a stream the primitives check the bits (see scape::synchronize).
   [[nodiscard]] step_plan next(Context const& ctx, mask_word const* mask, send_plan const& plan) {
+    detail::expect_plan(who, layout_, plan);
+    detail::non_null(who, "mask", mask, layout_.mask_words());
+    if constexpr (std::same_as<Context, host_context>) {
+      detail::masked_shards shards{&layout_, 0, plan.counts, mask, trained_.data()};
+      detail::mask_index<Context>::check(who, ctx, shards, arena_);
+    }
     messages_.plan(layout_, plan, format_);
     auto memory = arena_;
     buffers_ = message_buffers(memory, messages_, rank_);
-    passes::run(who, ctx, detail::begin_step{state_, layout_.shards()});
-    passes::run(who, ctx, detail::end_step{state_});
-    return {layout_, messages_, format_, rank_, mask, trained_.data(), ranges_, state_};
+    runtime::run(who, ctx, detail::begin_step{state_, layout_.shards()});
+    runtime::run(who, ctx, detail::end_step{state_});
+    return {layout_,
+            messages_,
+            format_,
+            rank_,
+            mask,
+            trained_.data(),
+            ranges_,
+            state_,
+            &state_->skipped,
+            &state_->coefficient};
   }
   [[nodiscard]] message_buffers const& buffers() const noexcept { return buffers_; }
 
  private:
-  using passes = detail::passes<Context>;
+  using runtime = detail::runtime<Context>;
   static constexpr detail::caller who = "step_memory";
 
   layout const& layout_;

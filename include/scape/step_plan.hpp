@@ -12,13 +12,16 @@
 #include <span>
 
 #include <scape/config.hpp>
+#include <scape/detail/message_set.hpp>
 #include <scape/detail/messages.hpp>
-#include <scape/detail/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape {
+namespace detail {
+struct step_state;
+}  // namespace detail
 
 //! A step's mask and what follows from it.
 struct step_plan {
@@ -30,6 +33,8 @@ struct step_plan {
   mask_word const* trained;                  //!< what is not frozen, global; null if nothing is
   scape::layout::group_range const* ranges;  //!< of the own shard
   detail::step_state const* state;           //!< a skipped step changes nothing
+  bool const* skipped;       //!< of `state`, for the collectives, which do not know its type
+  float const* coefficient;  //!< likewise
 
   [[nodiscard]] mask_word const* block(int shard) const noexcept {
     return mask + shard * layout.words_per_shard();
@@ -42,18 +47,6 @@ struct owned_state {
   float* v;            //!< null for a rule without one
   std::uint16_t* age;  //!< steps since the coordinate was last sent, at most 65535
   float* rest;         //!< what the model's weights leave out of the owner's; null if nothing
-};
-
-//! The messages of all ranks for this rank's shard.
-struct received_messages {
-  std::byte const* own;
-  std::byte const* others;  //!< the other ranks', in their order
-  int rank;
-  int ranks;
-  std::int64_t bytes;  //!< of each
-  [[nodiscard]] SCAPE_HOST_DEVICE std::byte const* from(int r) const noexcept {
-    return r == rank ? own : others + (r < rank ? r : r - 1) * bytes;
-  }
 };
 
 //! The memory for the messages of a step, from the first primitive to the last.
@@ -92,4 +85,11 @@ class message_buffers {
   std::span<std::byte> returned;     //!< the own shard's part of it
 };
 
+namespace detail {
+
+[[nodiscard]] inline masked_shards shards_of(step_plan const& plan) noexcept {
+  return {&plan.layout, 0, plan.messages.values(), plan.mask, plan.trained, plan.skipped};
+}
+
+}  // namespace detail
 }  // namespace scape

@@ -18,8 +18,8 @@
 
 #include <scape/concepts.hpp>
 #include <scape/config.hpp>
+#include <scape/detail/backend.hpp>
 #include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/passes.hpp>
 #include <scape/error.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
@@ -56,7 +56,7 @@ struct mask_rig {
   //! Whether the mask of a step arrives as it was sent.
   [[nodiscard]] bool brings(context const& ctx, std::int64_t step, masked_problem const& problem) {
     auto const mask = masks.wait(ctx, step);
-    detail::passes<context>::synchronize("mask_rig", ctx, comm);
+    detail::runtime<context>::synchronize("mask_rig", ctx, comm);
     return std::ranges::equal(mask, problem.mask);
   }
 };
@@ -151,7 +151,7 @@ TEST_CASE_TEMPLATE("wrong uses are refused", Backend, COMMUNICATORS) {
   layout const l(200, 2), one(100, 1);
   typename Backend::template vector<mask_word> storage(at(masks_type::storage_words(l, 1)));
   CHECK(rejects([&] { masks_type(l, 0, -1, storage); }, {"lagged_mask_allgather", "negative"}));
-  CHECK(rejects([&] { masks_type(l, 0, 2, storage); }, {"storage", "6", "12"}));
+  CHECK(rejects([&] { masks_type(l, 0, 2, storage); }, {"storage", "10", "20"}));
   for (int const rank : {-1, 2}) {
     CHECK(rejects([&] { masks_type(l, rank, 1, storage); }, {"rank", std::to_string(rank), "2"}));
   }

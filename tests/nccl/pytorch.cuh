@@ -88,7 +88,7 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
     auto const g = normal_gradient(1, comm.rank(), t, n);
     copy_memory(gradient.bytes().data(), g.data(), n * sizeof(float));
     opt->check(at_device(weights), at_device(gradient), stream);
-    scape::detail::passes<context>::finish("pytorch_cases", ctx);
+    scape::detail::runtime<context>::finish("pytorch_cases", ctx);
     double const skip = t == 7 ? 1 : 0;
     copy_memory(opt->memory().nonfinite, &skip, sizeof(skip));
     opt->reduce(stream);

@@ -41,7 +41,7 @@ struct optimizer_state {
 template <class Backend, class Rule, class Comm = typename Backend::communicator>
 struct optimizer_rig {
   using optimizer_type = sparse_optimizer<Rule, Comm>;
-  using passes = detail::passes<typename Backend::context>;
+  using runtime = detail::runtime<typename Backend::context>;
 
   typename Backend::buffer storage, scratch;
   typename Backend::host_side_buffer residual;
@@ -61,7 +61,7 @@ struct optimizer_rig {
 
   static std::span<std::byte> spoiled(std::span<std::byte> bytes) {
     std::vector<std::byte> const rubbish(bytes.size(), std::byte{0xcb});
-    passes::copy("optimizer_rig", bytes.data(), rubbish.data(), rubbish.size());
+    runtime::copy("optimizer_rig", bytes.data(), rubbish.data(), rubbish.size());
     return bytes;
   }
 
@@ -113,7 +113,7 @@ struct optimizer_rig {
   template <class T>
   static std::vector<std::remove_const_t<T>> to_host(std::span<T> values) {
     std::vector<std::remove_const_t<T>> result(values.size());
-    passes::copy("optimizer_rig", result.data(), values.data(), values.size_bytes());
+    runtime::copy("optimizer_rig", result.data(), values.data(), values.size_bytes());
     return result;
   }
 };

@@ -149,8 +149,11 @@ class nccl_communicator {
   void check() { engine().check(); }
 
   //! Waits until all work on ctx.stream is done. Throws within the deadline if it fails, if a peer
-  //! does, or if it is not done by then.
-  void synchronize(cuda_context const& ctx) { engine().synchronize(ctx.stream); }
+  //! does, or if it is not done by then. Also throws what the device found wrong with a mask: see
+  //! scape::synchronize.
+  void synchronize(cuda_context const& ctx) {
+    detail::wait_and_report([&] { engine().synchronize(ctx.stream); }, device());
+  }
 
   //! Ends the communicator from any thread: who waits in it, or calls it later, gets an error with
   //! this message. Not from a host function on a stream, which must not wait for CUDA.

@@ -15,6 +15,7 @@
 #include <type_traits>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/cuda/fault_flags.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -122,6 +123,24 @@ class cuda_event {
   std::unique_ptr<std::remove_pointer_t<cudaEvent_t>, release> event_;
 };
 
+//! Calls wait(), then throws the fault that kernels of the device have flagged. If wait() throws,
+//! the flag is lowered, so that it does not outlive the communicator that failed.
+template <class Wait>
+void wait_and_report(Wait const& wait, int device = -1) {
+  try {
+    wait();
+  } catch (argument_error const&) {  // the wait was refused, and has not happened
+    throw;
+  } catch (...) {
+    try {
+      fault_flags::instance().throw_if_raised(device);
+    } catch (peer_error const&) {  // a consequence of what wait() reports
+    }
+    throw;
+  }
+  fault_flags::instance().throw_if_raised(device);
+}
+
 }  // namespace detail
 
 //! A stream of the current device that does not wait for the legacy default stream.
@@ -134,8 +153,10 @@ class cuda_stream {
     stream_.reset(stream);
   }
   [[nodiscard]] cudaStream_t get() const noexcept { return stream_.get(); }
+  //! Also throws what the current device found wrong with a mask: see scape::synchronize.
   void synchronize() const {
     detail::check_cuda(cudaStreamSynchronize(get()), "cuda_stream", "cudaStreamSynchronize");
+    detail::fault_flags::instance().throw_if_raised();
   }
 
  private:

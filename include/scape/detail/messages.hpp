@@ -23,12 +23,14 @@ class messages {
         shapes_(static_cast<std::size_t>(layout.shards())),
         to_(shapes_.size()),
         from_(shapes_.size()),
-        all_(shapes_.size()) {}
+        all_(shapes_.size()),
+        values_(shapes_.size()) {}
 
   void plan(layout const& layout, send_plan const& plan, wire format) {
     for (int p = 0; p < layout.shards(); ++p) {
       auto const i = static_cast<std::size_t>(p);
       shapes_[i] = message_shape(format, layout.shard_size(p), plan.counts[i]);
+      values_[i] = plan.counts[i];
     }
     for (std::size_t i = 0; i < shapes_.size(); ++i) {
       bool const own = i == static_cast<std::size_t>(rank_);
@@ -41,6 +43,8 @@ class messages {
   [[nodiscard]] message_shape const& shape(int shard) const noexcept {
     return shapes_[static_cast<std::size_t>(shard)];
   }
+  //! Values per shard.
+  [[nodiscard]] std::span<std::int64_t const> values() const noexcept { return values_; }
   //! Bytes per rank: sent in the exchange, received there, and of the all-gather.
   [[nodiscard]] std::span<std::int64_t const> to() const noexcept { return to_; }
   [[nodiscard]] std::span<std::int64_t const> from() const noexcept { return from_; }
@@ -53,7 +57,7 @@ class messages {
  private:
   int rank_;
   std::vector<message_shape> shapes_;
-  std::vector<std::int64_t> to_, from_, all_;
+  std::vector<std::int64_t> to_, from_, all_, values_;
 };
 
 }  // namespace scape::detail

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/passes.hpp>
+#include <scape/detail/host/runtime.hpp>
 #include <scape/detail/xxh64.hpp>
 #include <scape/error.hpp>
 
@@ -31,7 +31,7 @@ template <class Context>
   std::vector<std::byte> piece(std::min<std::size_t>(bytes.size(), std::size_t{1} << 20));
   while (!bytes.empty()) {
     auto const next = bytes.first(std::min(bytes.size(), piece.size()));
-    passes<Context>::copy(who, piece.data(), next.data(), next.size());
+    runtime<Context>::copy(who, piece.data(), next.data(), next.size());
     hash.add(std::span(piece).first(next.size()));
     bytes = bytes.subspan(next.size());
   }
@@ -43,15 +43,15 @@ template <class Context>
 template <communicator C>
 void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
                        start_record const& own, std::span<std::byte> memory) {
-  using passes = passes<typename C::context_type>;
+  using runtime = runtime<typename C::context_type>;
   std::vector<start_record> all(static_cast<std::size_t>(who.size), own);
   std::vector<std::int64_t> const counts(all.size(), sizeof(own));
   memory = memory.first(all.size() * sizeof(own));
   auto const place = memory.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
-  passes::copy(who, place.data(), &own, sizeof(own));
+  runtime::copy(who, place.data(), &own, sizeof(own));
   comm.all_gather(ctx, place, memory, counts).wait(ctx);
-  passes::synchronize(who, ctx, comm);
-  passes::copy(who, all.data(), memory.data(), memory.size());
+  runtime::synchronize(who, ctx, comm);
+  runtime::copy(who, all.data(), memory.data(), memory.size());
 
   auto const compare = [&](auto const& names, auto const values, bool tell) {
     for (std::size_t i = 0; i < names.size(); ++i) {

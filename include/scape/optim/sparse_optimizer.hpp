@@ -22,10 +22,12 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/checkpoint.hpp>
-#include <scape/detail/host/passes.hpp>
+#include <scape/detail/checkpoint/staging.hpp>
+#include <scape/detail/host/norm.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/messages.hpp>
 #include <scape/detail/same_start.hpp>
+#include <scape/detail/score.hpp>
 #include <scape/detail/stopwatch.hpp>
 #include <scape/float16.hpp>
 #include <scape/lagged_mask_allgather.hpp>
@@ -71,7 +73,8 @@ class sparse_optimizer {
         .template add<float>(Rule::keeps_second_moment ? shard : 0)
         .template add<float>(keeps_weights(options) ? shard : 0)
         .template add<std::uint16_t>(shard)
-        .template add<mask_word>(lagged_mask_allgather<C>::storage_words(layout, options.lag))
+        .template add<mask_word>(
+            lagged_mask_allgather<C>::compact_storage_words(layout, options.lag))
         .template add<mask_word>(layout.trained_words())
         .template add<topk_hint>(most(layout, &layout::groups))
         .template add<group_arguments>(layout.parameter_groups())
@@ -89,7 +92,7 @@ class sparse_optimizer {
                                                  sparse_optimizer_options const& options) {
     auto const messages = workspace_size()
                               .add_bytes(message_buffers::bytes(layout, options.format))
-                              .add_bytes(passes::scratch_bytes(layout))
+                              .add_bytes(detail::fused_scratch_bytes<context_type>(layout))
                               .bytes();
     auto const mask = workspace_size()
                           .template add<mask_word>(layout.words_per_shard())
@@ -152,8 +155,8 @@ class sparse_optimizer {
     report_ = {};
     report_.step = call_;
     if (options_.skip_nonfinite || most_own_norm_ != 0) {
-      passes::squared_norm(op, ctx, layout_, trained_.data(), gradient.data(), own_sum());
-      passes::run(op, ctx, detail::bound_gradient{state_, own_sum(), most_own_norm_});
+      squared_norm(op, ctx, layout_, trained_.data(), gradient.data(), own_sum());
+      runtime::run(op, ctx, detail::bound_gradient{state_, own_sum(), most_own_norm_});
       if (options_.skip_nonfinite) add_over_ranks(op, ctx, &state_->nonfinite);
     }
     report_.milliseconds.check = watch_.lap();
@@ -165,7 +168,7 @@ class sparse_optimizer {
     detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
     begin(op, part::reduce);
     auto& ms = report_.milliseconds;
-    passes::run(op, ctx, detail::begin_step{state_, comm_->size()});
+    runtime::run(op, ctx, detail::begin_step{state_, comm_->size()});
     if (options_.lag == 0) make_mask(op, ctx, call_, gradient.data());
     auto const mask = current_mask(op, ctx);
     if (Rule::scores_before_send && options_.lag > 0) {
@@ -178,11 +181,11 @@ class sparse_optimizer {
     buffers_ = message_buffers(scratch, messages_, rank());
     scratch_ = scratch.rest();
     auto const plan = plan_with(mask);
-    received_ = sparse_reduce_scatter(inner(ctx), *comm_, plan, gradient.data(), residual_.data(),
-                                      age_.data(), buffers_);
+    received_ = detail::fused_reduce_scatter(inner(ctx), *comm_, plan, gradient.data(),
+                                             residual_.data(), age_.data(), buffers_);
     ms.reduce_scatter = watch_.lap();
     if (options_.max_norm > 0) {
-      passes::measure(op, inner(ctx), plan, received_, age_.data(), own_sum());
+      measure(op, inner(ctx), plan, received_, age_.data(), own_sum());
       add_over_ranks(op, ctx, &state_->squared_norm);
     }
     next_ = part::update;
@@ -196,21 +199,21 @@ class sparse_optimizer {
     begin(op, part::update);
     auto& ms = report_.milliseconds;
     if (options_.max_norm > 0) {
-      passes::run(op, ctx, detail::clip{state_, options_.max_norm});
+      runtime::run(op, ctx, detail::clip{state_, options_.max_norm});
     }
     auto* const shard = weights.data() + layout_.begin(rank());
     auto const plan = plan_with(masks_.global(call_));
-    single_buffer_moment_rebuild<Rule>(
+    detail::fused_rebuild<Rule>(
         inner(ctx), plan, received_, groups_.data(),
         {m_.data(), v_.data(), age_.data(), rest_.empty() ? nullptr : rest_.data()},
         gradient.data() + layout_.begin(rank()), shard, buffers_.returned.data());
     ms.rebuild = watch_.lap();
-    sparse_all_gather(inner(ctx), *comm_, plan, buffers_, weights.data());
+    detail::fused_all_gather(inner(ctx), *comm_, plan, buffers_, weights.data());
     ms.all_gather = watch_.lap();
     if (options_.lag > 0) send_next_mask(op, ctx);
-    bool const capturing = passes::is_capturing(op, ctx);
+    bool const capturing = runtime::is_capturing(op, ctx);
     if (capturing) masks_.wait_all(ctx);
-    passes::run(op, ctx, detail::end_step{state_});
+    runtime::run(op, ctx, detail::end_step{state_});
     ms.select = watch_.lap();
     finish_report();
     ++call_;
@@ -223,7 +226,7 @@ class sparse_optimizer {
   //! Learning rate and weight decay of the steps to come, in the order of the context's work.
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     auto const op = who("sparse_optimizer::set_arguments");
-    detail::expect(!passes::is_capturing(op, ctx), op,
+    detail::expect(!runtime::is_capturing(op, ctx), op,
                    "a graph does not keep arguments; set them before every launch");
     detail::expect_valid(op, layout_, arguments);
     std::vector<group_arguments>& groups = group_arguments_;
@@ -232,9 +235,9 @@ class sparse_optimizer {
     } else {
       std::ranges::copy(arguments.groups, groups.begin());
     }
-    passes::enqueue_copy(op, ctx, groups_.data(), groups.data(), groups_.size_bytes());
+    runtime::enqueue_copy(op, ctx, groups_.data(), groups.data(), groups_.size_bytes());
     divisor_ = arguments.gradient_divisor;
-    passes::run(op, ctx, detail::set_divisor{state_, divisor_});
+    runtime::run(op, ctx, detail::set_divisor{state_, divisor_});
   }
 
   //! In the context's memory: see check().
@@ -281,7 +284,7 @@ class sparse_optimizer {
       masks_.wait_all(ctx);
       next_ = next;
     }
-    passes::synchronize(op, ctx, *comm_);
+    runtime::synchronize(op, ctx, *comm_);
   }
   //! The last step's report, with what only the context's memory knows. On a stream it
   //! synchronizes.
@@ -308,7 +311,7 @@ class sparse_optimizer {
     masks_.wait_all(ctx);
     next_ = part::check;
     auto const now = state(ctx);
-    typename passes::image const image(op, parts(), true);
+    detail::staged_state<context_type> const image(op, parts(), true);
     detail::save_checkpoint(op, out, file_header(now.steps, now.skipped_steps), layout_,
                             image.parts);
   }
@@ -343,7 +346,7 @@ class sparse_optimizer {
    private:
     friend class sparse_optimizer;
     friend class checkpoint_directory;
-    using image = typename detail::passes<context_type>::image;
+    using image = detail::staged_state<context_type>;
     loaded_state(image&& memory, detail::checkpoint_loader&& loader)
         : image_(std::move(memory)), loader_(std::move(loader)) {}
     image image_;
@@ -372,7 +375,7 @@ class sparse_optimizer {
       auto const mask = state.loader_.masks().subspan(at(call % slots()) * words, words);
       detail::count_into_plan(layout_, mask, restored_plans_[at(call - call_)]);
       auto const own = masks_.local(call);  // the next masks leave these out
-      passes::copy(op, own.data(), mask.data() + at(rank()) * own.size(), own.size_bytes());
+      runtime::copy(op, own.data(), mask.data() + at(rank()) * own.size(), own.size_bytes());
     }
     masks_hash_ = state.loader_.masks_hash();
     next_ = part::check;
@@ -380,7 +383,7 @@ class sparse_optimizer {
 
  private:
   friend class checkpoint_directory;
-  using passes = detail::passes<context_type>;
+  using runtime = detail::runtime<context_type>;
   //! Of a step; none while one runs, and after it has failed.
   enum class part : std::uint8_t { check, reduce, update, none };
   //! Of the small all-gathers, the first is the largest.
@@ -396,8 +399,8 @@ class sparse_optimizer {
         v_(memory.take<float>(Rule::keeps_second_moment ? shard_size() : 0)),
         rest_(memory.take<float>(keeps_weights(options_) ? shard_size() : 0)),
         age_(memory.take<std::uint16_t>(shard_size())),
-        mask_storage_(
-            memory.take<mask_word>(lagged_mask_allgather<C>::storage_words(layout_, options_.lag))),
+        mask_storage_(memory.take<mask_word>(
+            lagged_mask_allgather<C>::compact_storage_words(layout_, options_.lag))),
         masks_(layout_, comm.rank(), options_.lag, mask_storage_),
         trained_(memory.take<mask_word>(layout_.trained_words())),
         hints_(memory.take<topk_hint>(std::ssize(layout_.groups(comm.rank())))),
@@ -411,17 +414,18 @@ class sparse_optimizer {
         plan_(layout_.plan(1)),
         next_plan_(plan_) {
     auto const op = who("sparse_optimizer");
-    for (auto const& section : parts()) passes::clear(op, section.bytes);
-    passes::clear(op, std::as_writable_bytes(mask_storage_));  // this rank's own masks too
+    masks_.assume_exact_counts();
+    for (auto const& section : parts()) runtime::clear(op, section.bytes);
+    runtime::clear(op, std::as_writable_bytes(mask_storage_));  // this rank's own masks too
     if (options_.format != wire::float32 ||
         layout_.plan(options_.density).total() < layout_.plan(1, 0).total()) {
       most_own_norm_ = double{options_.max_norm} * comm.size();
     }
     auto const trained = detail::trained_mask(layout_);
-    passes::copy(op, trained_.data(), trained.data(), trained_.size_bytes());
+    runtime::copy(op, trained_.data(), trained.data(), trained_.size_bytes());
     auto const ranges = layout_.group_ranges(rank());
-    passes::copy(op, ranges_.data(), ranges.data(), ranges.size_bytes());
-    passes::copy(op, groups_.data(), group_arguments_.data(), groups_.size_bytes());
+    runtime::copy(op, ranges_.data(), ranges.data(), ranges.size_bytes());
+    runtime::copy(op, groups_.data(), group_arguments_.data(), groups_.size_bytes());
     restart(op, {});
   }
 
@@ -474,7 +478,7 @@ class sparse_optimizer {
   void expect_ready(detail::caller op, context_type const& ctx) const {
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(layout_, options_));
     expect_next(op, part::check);
-    detail::expect(!passes::is_capturing(op, ctx) || (settled() && !masks_.in_flight()), op,
+    detail::expect(!runtime::is_capturing(op, ctx) || (settled() && !masks_.in_flight()), op,
                    "a captured step needs steps before it until settled() is true, and then "
                    "synchronize()");
   }
@@ -486,18 +490,18 @@ class sparse_optimizer {
     fresh.divisor = divisor_;
     fresh.steps = header.step;
     fresh.skipped_steps = header.skipped;
-    passes::copy(op, state_, &fresh, sizeof(fresh));
+    runtime::copy(op, state_, &fresh, sizeof(fresh));
     std::vector<topk_hint> const none(hints_.size());
-    passes::copy(op, hints_.data(), none.data(), hints_.size_bytes());
+    runtime::copy(op, hints_.data(), none.data(), hints_.size_bytes());
     call_ = header.step + header.skipped;
     masks_hash_ = 0;
     started_ = false;
   }
   [[nodiscard]] detail::step_state state(context_type const& ctx) {
     auto const op = who("sparse_optimizer");
-    passes::synchronize(op, ctx, *comm_);
+    runtime::synchronize(op, ctx, *comm_);
     detail::step_state result;
-    passes::copy(op, &result, state_, sizeof(result));
+    runtime::copy(op, &result, state_, sizeof(result));
     return result;
   }
   static void fill(step_report& report, detail::step_state const& state) noexcept {
@@ -517,7 +521,7 @@ class sparse_optimizer {
                        counts_)
           .wait(ctx);
     }
-    passes::run(op, ctx, detail::add_values{sums_.data(), comm_->size(), sum});
+    runtime::run(op, ctx, detail::add_values{sums_.data(), comm_->size(), sum});
   }
 
   //! The context with the scratch memory that the messages leave.
@@ -527,8 +531,9 @@ class sparse_optimizer {
     return result;
   }
   [[nodiscard]] step_plan plan_with(std::span<mask_word const> mask) const noexcept {
-    return {layout_,     messages_,       options_.format, rank(),
-            mask.data(), trained_.data(), ranges_.data(),  state_};
+    return {layout_,          messages_,           options_.format, rank(),
+            mask.data(),      trained_.data(),     ranges_.data(),  state_,
+            &state_->skipped, &state_->coefficient};
   }
 
   //! How much is sent in a step: all before a mask can be there, what a loaded mask has, or what
@@ -551,9 +556,9 @@ class sparse_optimizer {
     if (call_ >= options_.lag) return masks_.wait(ctx, call_);
     auto const all = detail::trained_mask(layout_);
     auto const mask = masks_.global(call_);
-    passes::synchronize(op, ctx, *comm_);  // with a deadline, which the copy has not
-    passes::enqueue_copy(op, ctx, mask.data(), all.data(), mask.size_bytes());
-    passes::finish(op, ctx);
+    runtime::synchronize(op, ctx, *comm_);  // with a deadline, which the copy has not
+    runtime::enqueue_copy(op, ctx, mask.data(), all.data(), mask.size_bytes());
+    runtime::finish(op, ctx);
     return mask;
   }
 
@@ -568,7 +573,9 @@ class sparse_optimizer {
     if (options_.lag > 1) {  // not what the masks under way have
       auto const pending = scratch.take<mask_word>(layout_.words_per_shard());
       for (auto s = call_ + 1; s < call_ + options_.lag; ++s) {
-        passes::add_bits(op, ctx, masks_.local(s), pending, s == call_ + 1);
+        runtime::for_each_index(
+            op, ctx, std::ssize(pending),
+            detail::add_bits{masks_.local(s).data(), pending.data(), s == call_ + 1});
       }
       topk.exclude = pending;
     }
@@ -632,7 +639,7 @@ class sparse_optimizer {
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(layout_, options_));
     // Within a step the masks take the memory of its messages.
     if (!masks_.drain(ctx, *comm_) || next_ == part::update) next_ = part::none;
-    typename passes::image image(op, parts(), false);
+    detail::staged_state<context_type> image(op, parts(), false);
     detail::checkpoint_loader loader(op, file_header(0, 0), layout_, image.parts);
     return {std::move(image), std::move(loader)};
   }
@@ -640,7 +647,7 @@ class sparse_optimizer {
   //! Collective, before the first step and after load().
   void expect_same_start(context_type const& ctx, detail::caller op,
                          std::span<std::byte const> weights) {
-    passes::synchronize(op, ctx, *comm_);
+    runtime::synchronize(op, ctx, *comm_);
     auto const& o = options_;
     auto const number = [](auto x) { return static_cast<double>(x); };
     detail::start_record const own{

@@ -9,6 +9,7 @@
 #include <thrust/iterator/counting_iterator.h>
 #include <thrust/iterator/transform_iterator.h>
 #include <cub/device/device_scan.cuh>
+#include <cub/warp/warp_scan.cuh>
 
 #include <cstddef>
 #include <cstdint>
@@ -31,6 +32,10 @@ struct ranked_mask {
   bool paired = true;  //!< odd counts become even, as in messages
   std::int64_t const* before = nullptr;
 
+  //! If paired, one scan sums two counts: set bits below this bit, odd windows from it on. Sums may
+  //! wrap around, since only differences within a shard, of less than 2^33 elements, are used.
+  static constexpr int odd_shift = 34;
+
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t windows_per_shard() const {
     return (words_per_shard + window_words - 1) / window_words;
   }
@@ -39,14 +44,15 @@ struct ranked_mask {
     auto const at = window * window_words + w;
     return at < words_per_shard ? words[shard * words_per_shard + at] : 0;
   }
-  //! Places of the i-th window of all.
-  [[nodiscard]] __device__ std::int64_t operator()(std::int64_t i) const {
+  //! What the i-th window of all adds to the scan.
+  [[nodiscard]] __device__ std::uint64_t operator()(std::int64_t i) const {
     int count = 0;
 #pragma unroll
     for (int w = 0; w < window_words; ++w) {
       count += __popcll(word(i / windows_per_shard(), i % windows_per_shard(), w));
     }
-    return paired ? count + count % 2 : count;
+    auto const bits = static_cast<std::uint64_t>(count);
+    return paired ? bits | bits % 2 << odd_shift : bits;
   }
 };
 
@@ -54,12 +60,14 @@ struct ranked_mask {
 inline std::size_t scan_windows(caller who, ranked_mask const& mask, std::int64_t windows,
                                 std::span<std::byte> memory, std::int64_t* before,
                                 cudaStream_t stream) {
-  thrust::transform_iterator<ranked_mask, thrust::counting_iterator<std::int64_t>, std::int64_t,
-                             std::int64_t> const counts({}, mask);
+  thrust::transform_iterator<ranked_mask, thrust::counting_iterator<std::int64_t>, std::uint64_t,
+                             std::uint64_t> const counts({}, mask);
   auto bytes = memory.size();
   static_cast<void>(cudaGetLastError());  // CUB takes an earlier call's error for one of its own
-  check_cuda(cub::DeviceScan::ExclusiveSum(memory.data(), bytes, counts, before, windows, stream),
-             who, "cub::DeviceScan");
+  check_cuda(
+      cub::DeviceScan::ExclusiveSum(memory.data(), bytes, counts,
+                                    reinterpret_cast<std::uint64_t*>(before), windows, stream),
+      who, "cub::DeviceScan");
   return bytes;
 }
 
@@ -96,8 +104,9 @@ struct shard_table {
   int count = 0;
   int own = -1;  //!< this rank's shard
   std::int64_t begin[capacity + 1] = {};
-  std::int64_t message[capacity] = {};  //!< where each one's is
-  std::int64_t scales[capacity] = {};   //!< and the scales in it
+  std::int64_t packed[capacity + 1] = {};  //!< set bits before each one
+  std::byte* message[capacity] = {};       //!< where each one's is
+  std::int64_t scales[capacity] = {};      //!< and the scales in it
 };
 
 //! One lane's view of a window.
@@ -106,6 +115,7 @@ struct warp_window {
   std::int64_t begin;   //!< in the shard
   std::int64_t length;  //!< up to 512
   std::int64_t place;   //!< of its first value in a message
+  std::int64_t packed;  //!< set bits of the shard before it
   int count;            //!< set bits
   unsigned half;        //!< of the mask: lane l has row l
   int before;           //!< set bits before row `lane`
@@ -142,14 +152,13 @@ __device__ void for_each_window(shard_table const& shards, ranked_mask const& ma
     w.length = min(window_length, n - begin);
     w.lane = lane;
     w.half = static_cast<unsigned>(word >> (lane % 2 * warp_size));
-    w.place = mask.before[block * per_shard + index] - mask.before[block * per_shard];
-    int prefix = __popc(w.half);
-    for (int step = 1; step < window_rows; step *= 2) {
-      auto const left = __shfl_up_sync(~0U, prefix, step);
-      if (lane >= step) prefix += left;
-    }
-    w.before = prefix - __popc(w.half);
-    w.count = __shfl_sync(~0U, prefix, window_rows - 1);
+    auto const sums = static_cast<std::uint64_t>(mask.before[block * per_shard + index]) -
+                      static_cast<std::uint64_t>(mask.before[block * per_shard]);
+    auto const odd = mask.paired ? sums >> mask.odd_shift : 0;
+    w.packed = static_cast<std::int64_t>(sums - (odd << mask.odd_shift));
+    w.place = w.packed + static_cast<std::int64_t>(odd);
+    cub::WarpScan<int>::TempStorage unused;  // a whole warp scans with shuffles
+    cub::WarpScan<int>(unused).ExclusiveSum(__popc(w.half), w.before, w.count);
     f(s, w);
   }
 }

@@ -3,7 +3,7 @@
 
 //! @file
 //! The one traversal of a shard under its mask: windows of 512 elements, which stay in the first
-//! cache from one loop over them to the next, and their part of a message.
+//! cache from one loop over them to the next.
 
 #include <algorithm>
 #include <array>
@@ -56,6 +56,7 @@ struct window {
   std::int64_t count;       //!< set bits
   std::int64_t place;       //!< of its first value in a message
   std::uint16_t const* at;  //!< where its set bits are, unless it is dense()
+  std::int64_t packed = 0;  //!< set bits of the shard before it
 
   //! Loops over so many values have no scalar rest, which would take longer than the vectors before
   //! it. What is behind `count` means nothing.
@@ -90,6 +91,20 @@ struct window {
     }
     for (std::int64_t r = 0; r < count; ++r) out[begin + at[r]] = in[r];
   }
+  //! Calls f(element of the shard, r) for the window's r-th set bit.
+  template <class F>
+  SCAPE_ALWAYS_INLINE void for_each_set(F const& f) const {
+    auto const first = begin, n = count;
+    if (dense()) {
+      for (std::int64_t r = 0; r < n; ++r) f(first + r, r);
+    } else {
+      for (std::int64_t r = 0; r < n; ++r) f(first + at[r], r);
+    }
+  }
+  //! Repeats the last of count > 0 values up to lanes().
+  void pad(float* values) const noexcept {
+    std::fill(values + count, values + lanes(), values[count - 1]);
+  }
   //! Asks for the cache lines of the elements under the mask. A function of its own the compiler
   //! would leave out.
   template <class T>
@@ -119,9 +134,16 @@ class windows {
       : ctx_(ctx), mask_(mask), n_(n), paired_(paired) {
     for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
       if (last == window_count(n_)) return;
-      for (auto i = first; i < last; ++i) places_[part + 1] += places(at(i, 0, nullptr));
+      for (auto i = first; i < last; ++i) {
+        auto const w = at(i, 0, nullptr);
+        places_[part + 1] += places(w);
+        packed_[part + 1] += w.count;
+      }
     });
-    for (std::size_t part = 1; part < places_.size(); ++part) places_[part] += places_[part - 1];
+    for (std::size_t part = 1; part < places_.size(); ++part) {
+      places_[part] += places_[part - 1];
+      packed_[part] += packed_[part - 1];
+    }
   }
 
   //! Calls f(window), in order on every thread. f must not throw. Of the shard's arrays that it
@@ -132,13 +154,29 @@ class windows {
       if (first == last) return;
       std::uint16_t set[2][window_length + 4];
       auto next = listed(first, places_[part], set[0]);
+      next.packed = packed_[part];
       for (auto i = first; i < last; ++i) {
         auto const w = next;
         if (i + 1 < last) {
           next = listed(i + 1, w.place + places(w), set[(i + 1 - first) % 2]);
+          next.packed = w.packed + w.count;
           (next.prefetch(in), ...);
         }
         f(w);
+      }
+    });
+  }
+  //! The same without window::at, for passes that touch packed values only.
+  template <class F>
+  void for_each_unlisted(F const& f) const {
+    for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
+      auto place = places_[part], packed = packed_[part];
+      for (auto i = first; i < last; ++i) {
+        auto w = at(i, place, nullptr);
+        w.packed = packed;
+        f(w);
+        place += places(w);
+        packed += w.count;
       }
     });
   }
@@ -174,76 +212,7 @@ class windows {
   std::int64_t n_;
   bool paired_;
   std::array<std::int64_t, host_context::most_parts> places_ = {};  // before each part
+  std::array<std::int64_t, host_context::most_parts> packed_ = {};
 };
-
-//! Writes the values of a window into a message; sent[i] becomes what values[i] is there.
-inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* SCAPE_RESTRICT sent,
-                   message_shape const& shape, std::byte* message) noexcept {
-  with_code(shape.format, [&]<class Code>(Code) {
-    auto* const to = message + w.place * Code::bits / 8;
-    auto const bytes = static_cast<std::size_t>((w.count * Code::bits + 7) / 8);
-    auto const n = w.lanes();
-    if constexpr (Code::bits == 32) {
-      std::memcpy(to, values, bytes);
-      std::memcpy(sent, values, static_cast<std::size_t>(n) * sizeof(float));
-      return;
-    }
-    std::uint32_t largest = 0;
-    if constexpr (Code::scaled) {
-      for (std::int64_t i = 0; i < w.count; ++i)
-        largest = std::max(largest, magnitude_bits(values[i]));
-    }
-    auto const scale = Code::scale_of(largest);
-    if constexpr (Code::scaled) {
-      message[shape.code_bytes() + w.index] = static_cast<std::byte>(scale);
-    }
-    window_values<typename Code::type> codes;
-    for (std::int64_t i = 0; i < n; ++i) {
-      codes[i] = Code::encode(values[i], scale);
-      sent[i] = Code::decode(codes[i], scale);
-    }
-    if constexpr (Code::bits == 4) {
-      std::uint8_t pairs[window_length / 2];
-      if (w.count < n) codes[w.count] = 0;
-      for (std::int64_t i = 0; i < n / 2; ++i) {
-        pairs[i] = static_cast<std::uint8_t>(codes[2 * i] | codes[2 * i + 1] << 4);
-      }
-      std::memcpy(to, pairs, bytes);
-    } else {
-      std::memcpy(to, codes, bytes);
-    }
-  });
-}
-
-//! The way back: returns the values, which are in `room` or where the message has them.
-inline float const* decode(window const& w, message_shape const& shape, std::byte const* message,
-                           float* SCAPE_RESTRICT room) noexcept {
-  return with_code(shape.format, [&]<class Code>(Code) -> float const* {
-    auto const* const from = message + w.place * Code::bits / 8;
-    auto const bytes = static_cast<std::size_t>((w.count * Code::bits + 7) / 8);
-    auto const n = w.lanes();
-    auto const scale =
-        Code::scaled ? std::to_integer<std::uint32_t>(message[shape.code_bytes() + w.index]) : 0U;
-    if constexpr (Code::bits == 32) {
-      auto const* const floats = reinterpret_cast<float const*>(from);
-      for (std::int64_t i = 0; i < w.count; i += mask_word_bits) prefetch_ahead(floats + i);
-      if (w.count == n) return floats;
-      std::memcpy(room, from, bytes);
-      std::fill(room + w.count, room + n, 0.0F);
-    } else if constexpr (Code::bits == 4) {
-      std::uint8_t pairs[window_length / 2] = {};
-      std::memcpy(pairs, from, bytes);
-      for (std::int64_t i = 0; i < n / 2; ++i) {
-        room[2 * i] = Code::decode(pairs[i] & 15, scale);
-        room[2 * i + 1] = Code::decode(static_cast<std::uint8_t>(pairs[i] >> 4), scale);
-      }
-    } else {
-      window_values<typename Code::type> codes = {};
-      std::memcpy(codes, from, bytes);
-      for (std::int64_t i = 0; i < n; ++i) room[i] = Code::decode(codes[i], scale);
-    }
-    return room;
-  });
-}
 
 }  // namespace scape::detail

@@ -1,0 +1,83 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! One flag per device, in mapped host memory, through which kernels report a fault. The host
+//! reads it after a synchronization, without a CUDA call if no flag is raised.
+
+#include <cuda_runtime_api.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <cstddef>
+#include <mutex>
+
+#include <scape/detail/fault.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+class fault_flags {
+ public:
+  //! The flags of this process.
+  static fault_flags& instance() {
+    static fault_flags flags;
+    return flags;
+  }
+
+  //! Writes the address by which kernels of the current device reach its flag. The first call, and
+  //! the first after cudaDeviceReset, page-locks the flags; that is allowed during a capture.
+  [[nodiscard]] cudaError_t device_address(fault_flag** address) {
+    int device = 0;
+    if (auto const code = cudaGetDevice(&device); code != cudaSuccess) return code;
+    auto mode = cudaStreamCaptureModeRelaxed;
+    cudaThreadExchangeStreamCaptureMode(&mode);
+    void* mapped = nullptr;
+    auto const code = map(&mapped);
+    cudaThreadExchangeStreamCaptureMode(&mode);
+    if (code == cudaSuccess) *address = static_cast<fault_flag*>(mapped) + slot(device);
+    return code;
+  }
+
+  //! Lowers the flag of a device, by default the current one, and throws its fault if it has one.
+  void throw_if_raised(int device = -1) {
+    if (std::ranges::none_of(flags_, is_raised)) return;
+    if (device < 0) cudaGetDevice(&device);
+    std::lock_guard const lock(mutex_);
+    auto& flag = flags_[slot(device)];
+    if (!is_raised(flag)) return;
+    auto const raised = flag;
+    std::atomic_ref(flag.raised).store(0);
+    throw_fault(raised.who, raised.what);
+  }
+
+ private:
+  static constexpr std::size_t devices = 64;
+
+  static std::size_t slot(int device) noexcept {
+    return static_cast<std::size_t>(device) % devices;
+  }
+  static bool is_raised(fault_flag& flag) noexcept {
+    return std::atomic_ref(flag.raised).load() != 0;
+  }
+
+  cudaError_t map(void** mapped) {
+    std::lock_guard const lock(mutex_);
+    if (registered_ && cudaHostGetDevicePointer(mapped, flags_.data(), 0) == cudaSuccess) {
+      return cudaSuccess;
+    }
+    auto const code = cudaHostRegister(flags_.data(), sizeof(flags_),
+                                       cudaHostRegisterPortable | cudaHostRegisterMapped);
+    if (code != cudaSuccess) return code;
+    registered_ = true;
+    return cudaHostGetDevicePointer(mapped, flags_.data(), 0);
+  }
+
+  // Static memory stays readable after cudaDeviceReset, unlike that of cudaHostAlloc.
+  alignas(4096) std::array<fault_flag, devices> flags_;
+  std::mutex mutex_;
+  bool registered_ = false;
+};
+
+}  // namespace scape::detail

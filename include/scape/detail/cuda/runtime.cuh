@@ -1,0 +1,122 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Copies, fills, synchronization and capture on a stream; host/runtime.hpp documents the members.
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/context/cuda.hpp>
+#include <scape/detail/backend.hpp>
+#include <scape/detail/cuda/float16.cuh>
+#include <scape/detail/cuda/launch.cuh>
+
+namespace scape::detail {
+
+namespace cuda {
+
+template <class F>
+__global__ void run_once(F f) {
+  f();
+}
+
+template <class F>
+struct unless_skipped {
+  F f;
+  bool const* skip;
+  __device__ void operator()(std::int64_t i) const {
+    if (skip == nullptr || !*skip) f(i);
+  }
+};
+
+inline void clear_words(caller who, cuda_context const& ctx, std::span<mask_word> words) {
+  if (words.empty()) return;
+  check_cuda(cudaMemsetAsync(words.data(), 0, words.size_bytes(), ctx.stream), who,
+             "cudaMemsetAsync");
+}
+
+}  // namespace cuda
+
+template <>
+struct runtime<cuda_context> {
+  using buffer = device_buffer;
+  using host_side_buffer = pinned_buffer;
+
+  template <class... C>
+  static void expect_usable(caller who, cuda_context const& ctx, C const&... comm) {
+    expect_current_device(who, ctx);
+    (expect_device_of(who, comm), ...);
+  }
+
+  template <class F>
+  static void for_each_index(caller who, cuda_context const& ctx, std::int64_t n, F const& f,
+                             bool const* skip = nullptr) {
+    cuda::for_each_index(who, ctx, n, cuda::unless_skipped<F>{f, skip});
+  }
+  template <class F>
+  static void run(caller who, cuda_context const& ctx, F const& f) {
+    cuda::launch(who, ctx, cuda::run_once<F>, 1, 1, f);
+  }
+  static void copy(caller who, void* to, void const* from, std::size_t bytes) {
+    if (bytes == 0) return;
+    check_cuda(cudaMemcpy(to, from, bytes, cudaMemcpyDefault), who, "cudaMemcpy");
+    // A copy from pageable memory may return before it has arrived. Null is the stream it used.
+    check_cuda(cudaStreamSynchronize(nullptr), who, "cudaStreamSynchronize");
+  }
+  //! Done after the next copy().
+  static void clear(caller who, std::span<std::byte> bytes) {
+    if (bytes.empty()) return;
+    check_cuda(cudaMemset(bytes.data(), 0, bytes.size()), who, "cudaMemset");
+  }
+  static void enqueue_copy(caller who, cuda_context const& ctx, void* to, void const* from,
+                           std::size_t bytes) {
+    if (bytes == 0) return;
+    check_cuda(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, ctx.stream), who,
+               "cudaMemcpyAsync");
+  }
+  template <class C>
+  static void synchronize(caller who, cuda_context const& ctx, C& comm) {
+    expect_no_capture(who, ctx.stream);
+    if constexpr (requires { comm.synchronize(ctx); }) {
+      wait_and_report([&] { comm.synchronize(ctx); });
+    } else {
+      wait_and_report([&] { finish(who, ctx); });
+    }
+  }
+  static void finish(caller who, cuda_context const& ctx) {
+    check_cuda(cudaStreamSynchronize(ctx.stream), who, "cudaStreamSynchronize");
+  }
+
+  //! Returns when nothing is under way on the stream any more, also because the communicator has
+  //! failed, which its next operation tells.
+  template <class C>
+  static void drain(caller who, cuda_context const& ctx, C& comm) {
+    expect_no_capture(who, ctx.stream);
+    try {
+      synchronize(who, ctx, comm);
+    } catch (cuda_error const&) {
+      throw;
+    } catch (error const&) {
+    }
+  }
+
+  static bool is_capturing(caller who, cuda_context const& ctx) {
+    return detail::is_capturing(who, ctx.stream);
+  }
+  class beside {
+   public:
+    //! A stream whose work from now on runs after what is on ctx.stream now.
+    cuda_context after(caller who, cuda_context const& ctx) const {
+      ready_.order(who, ctx.stream, stream_.get());
+      return {stream_.get(), {}};
+    }
+
+   private:
+    cuda_stream stream_;
+    cuda_event ready_{"sparse_optimizer"};
+  };
+};
+
+}  // namespace scape::detail

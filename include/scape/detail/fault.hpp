@@ -1,0 +1,58 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Errors that only the contents of a mask or message reveal, in a form that a kernel can record.
+
+#include <cstdint>
+#include <string>
+
+#include <scape/config.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+enum class fault_kind : int {
+  none,
+  bit_count,  //!< a shard's mask has `got` bits where `want` are planned
+  stray_bit,  //!< bit `got` of a shard belongs to no element, or to a frozen one
+  peer_refused,
+  peer_differs,
+  undelivered,
+  earlier  //!< CUDA: an earlier call's fault has not been reported yet
+};
+
+struct fault {
+  fault_kind kind = fault_kind::none;
+  int where = 0;  //!< a shard or a peer
+  std::int64_t got = 0;
+  std::int64_t want = 0;
+};
+
+//! Throws argument_error for a fault of this rank's mask, and peer_error for one of a peer.
+[[noreturn]] inline void throw_fault(caller who, fault const& f) {
+  auto const where = std::to_string(f.where);
+  if (f.kind == fault_kind::bit_count) {
+    who.fail("the mask has " + std::to_string(f.got) + " bits in shard " + where + ", expected " +
+             std::to_string(f.want) + "; plan_from_mask gives the counts of any mask");
+  }
+  if (f.kind == fault_kind::stray_bit) {
+    who.fail("the mask has bit " + std::to_string(f.got) + " of shard " + where +
+             " set, which is frozen or beyond the shard's " + std::to_string(f.want) + " elements");
+  }
+  auto const* const what =
+      f.kind == fault_kind::peer_refused ? " refused the call; its own error names the cause"
+      : f.kind == fault_kind::peer_differs
+          ? " passed another mask, layout, wire format or mode; all ranks must pass the same"
+          : " did not deliver its message";
+  throw peer_error(std::string(who.operation), "rank " + where + what, f.where, who.rank, who.size);
+}
+
+//! A fault with its caller, in memory that both a device and the host can reach.
+struct fault_flag {
+  int raised = 0;  //!< written last
+  fault what;
+  caller who = "";  //!< names a string literal
+};
+
+}  // namespace scape::detail

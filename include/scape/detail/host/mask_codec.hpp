@@ -1,0 +1,89 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Elias-Fano coding of masks on the host; detail/mask_code.hpp describes the code.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <string>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/host/windows.hpp>
+#include <scape/detail/mask_code.hpp>
+#include <scape/detail/mask_ranges.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+struct set_bits {
+  mask_word* words;
+  SCAPE_HOST_DEVICE void operator()(std::uint64_t word, mask_word bits) const {
+    words[word] |= bits;
+  }
+};
+
+template <class F>
+SCAPE_ALWAYS_INLINE void for_each_bit(std::span<mask_word const> words, F const& f) {
+  std::uint16_t set[window_length + 4];
+  for (std::size_t first = 0; first < words.size(); first += window_words) {
+    auto const part =
+        words.subspan(first, std::min<std::size_t>(window_words, words.size() - first));
+    auto const* const end = list_bits(part.data(), part.data() + part.size(), set);
+    for (auto const* bit = set; bit < end; ++bit) {
+      f(static_cast<std::int64_t>(first * mask_word_bits + *bit));
+    }
+  }
+}
+
+//! A shard's mask as its code, in as many words as `out` has or fewer.
+inline void encode_mask(caller, host_context const&, std::span<mask_word const> mask,
+                        mask_code const& code, std::span<mask_word> out,
+                        bool const* /*refused*/ = nullptr) {
+  if (code.low == mask_code::nothing) return;
+  if (code.low == mask_code::plain) {
+    std::copy_n(mask.begin(), mask_words(code.elements), out.begin());
+    return;
+  }
+  std::ranges::fill(out, mask_word{0});
+  std::int64_t i = 0;
+  for_each_bit(mask, [&](std::int64_t index) { code.add(i++, index, set_bits{out.data()}); });
+}
+//! The way back, for the mask that rank `from` sent.
+inline void decode_mask(caller who, host_context const&, std::span<mask_word const> in,
+                        mask_code const& code, std::span<mask_word> mask, int from) {
+  std::ranges::fill(mask, mask_word{0});
+  if (code.low == mask_code::plain) {
+    std::copy_n(in.begin(), mask_words(code.elements), mask.begin());
+  } else if (code.low == mask_code::nothing) {
+    if (code.bits > 0) set_range(mask, {0, code.elements});
+  } else {
+    std::int64_t i = 0;
+    auto const upper = in.first(static_cast<std::size_t>(code.upper_words()));
+    for_each_bit(upper, [&](std::int64_t at) {
+      if (i == code.bits) return;
+      auto const index = static_cast<std::uint64_t>(code.index(in.data(), i, at));
+      ++i;
+      if (index >= static_cast<std::uint64_t>(code.elements)) return;
+      mask[index / mask_word_bits] |= mask_word{1} << (index % mask_word_bits);
+    });
+  }
+  if (count_bits(mask) == code.bits && count_bits(mask, {0, code.elements}) == code.bits) return;
+  throw peer_error(std::string(who.operation),
+                   "the mask that rank " + std::to_string(from) + " sent is damaged", from,
+                   who.rank, who.size);
+}
+//! The blocks of a global mask, but for this rank's, from as many codes in blocks of one length.
+inline void decode_masks(caller who, host_context const& ctx, std::span<mask_word const> in,
+                         std::span<mask_code const> codes, std::span<mask_word> mask) {
+  auto const length = in.size() / codes.size(), words = mask.size() / codes.size();
+  for (std::size_t p = 0; p < codes.size(); ++p) {
+    if (static_cast<int>(p) == who.rank) continue;
+    decode_mask(who, ctx, in.subspan(p * length, length), codes[p], mask.subspan(p * words, words),
+                static_cast<int>(p));
+  }
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,120 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Validates a mask on the host, and walks over the elements that it selects.
+
+#include <algorithm>
+#include <bit>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/backend.hpp>
+#include <scape/detail/host/windows.hpp>
+#include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/masked_shards.hpp>
+#include <scape/detail/message_set.hpp>
+#include <scape/detail/verdict.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+template <>
+struct mask_index<host_context> {
+  //! Scratch bytes of build() and check() together, for so many shards of the layout.
+  static std::size_t bytes(layout const&, int) noexcept { return 0; }
+
+  //! Prepares `shards` for the passes. The host counts bits as it goes.
+  static void build(caller, host_context const&, masked_shards&, arena&) noexcept {}
+
+  //! Throws argument_error unless each shard has its count of bits, all on trained elements.
+  //! Initializes `outcome` if that is given.
+  static void check(caller who, host_context const&, masked_shards& shards, arena&,
+                    verdict* outcome = nullptr) {
+    std::uint64_t fingerprint = 0;
+    auto const words = shards.words();
+    for (int s = 0; s < shards.size(); ++s) {
+      auto const* const block = shards.block(s);
+      auto const* const trained = shards.trained_block(s);
+      auto const length = shards.length(s);
+      std::int64_t count = 0;
+      for (std::int64_t w = 0; w < words; ++w) {
+        if (auto const stray = block[w] & ~allowed_bits(trained, w, length); stray != 0) {
+          throw_fault(who, {fault_kind::stray_bit, shards.first + s,
+                            w * mask_word_bits + std::countr_zero(stray), length});
+        }
+        count += std::popcount(block[w]);
+        if (outcome != nullptr) fingerprint += hash_word(block[w], s * words + w);
+      }
+      if (count != shards.count(s)) {
+        throw_fault(who, {fault_kind::bit_count, shards.first + s, count, shards.count(s)});
+      }
+    }
+    if (outcome != nullptr) *outcome = {.who = who, .fingerprint = fingerprint};
+  }
+
+  //! Throws the verdict's fault, if it has one.
+  static void report(verdict const* outcome) {
+    if (outcome->failed) throw_fault(outcome->who, outcome->first);
+  }
+
+  //! Writes the bits of the elements of `shards` that are not frozen.
+  static void mark_trained(caller, host_context const&, masked_shards const& shards,
+                           std::span<mask_word> trained) {
+    std::ranges::fill(trained, mask_word{0});
+    for_each_trained_range(shards, [&](index_range bits) { set_range(trained, bits); });
+  }
+};
+
+//! Calls f(first, last) for the runs of the window's elements that are trained.
+template <class F>
+SCAPE_ALWAYS_INLINE void for_each_trained(window const& w, mask_word const* trained, F const& f) {
+  auto const end = w.begin + w.length;
+  if (trained == nullptr) return f(w.begin, end);
+  for (auto i = w.begin; i < end; i += mask_word_bits) {
+    for (auto word = trained[i / mask_word_bits]; word != 0;) {
+      auto const first = std::countr_zero(word), last = first + std::countr_one(word >> first);
+      f(i + first, i + last);
+      word &= ~lanes_of(0, first, last);
+    }
+  }
+}
+
+//! Calls f(window) for shard s. Prefetches the elements of `functor.dense`, if it has that member.
+template <class Functor, class F>
+void for_each_window(host_context const& ctx, masked_shards const& shards, int s,
+                     Functor const& functor, F const& f) {
+  windows const all(ctx, shards.block(s), shards.length(s));
+  if constexpr (requires { functor.dense; }) {
+    all.for_each(f, functor.dense + shards.begin(s));
+  } else {
+    all.for_each(f);
+  }
+}
+
+//! Calls each(element) for every element, then selected(element, packed index) if its bit is set.
+template <class Selected, class Each = ignore_element>
+void for_each_selected(caller, host_context const& ctx, masked_shards const& shards,
+                       Selected const& selected, Each const& each = {}) {
+  if (is_skipped(shards.skip)) return;
+  for_each_message(shards, no_messages, [&](shard_message const& m) {
+    for_each_window(ctx, shards, m.shard, selected, [&](window const& w) {
+      auto const begin = shards.begin(m.shard), packed = m.packed + w.packed;
+      auto const local = each;  // stores cannot alias a copy, so the loop vectorizes
+      for (auto i = begin + w.begin, end = i + w.length; i < end; ++i) local(i);
+      w.for_each_set([&](std::int64_t i, std::int64_t r) { selected(begin + i, packed + r); });
+    });
+  });
+}
+
+//! Calls f(shard, address of the bytes after its message) for every shard.
+template <class F>
+void for_each_trailer(caller, host_context const&, masked_shards const& shards,
+                      message_set const& messages, F const& f) {
+  for_each_message(shards, messages,
+                   [&](shard_message const& m) { f(m.shard, m.data + m.shape.bytes()); });
+}
+
+}  // namespace scape::detail

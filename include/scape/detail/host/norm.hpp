@@ -1,0 +1,144 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Gradient norms on the host.
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/host/reduce.hpp>
+#include <scape/detail/norm.hpp>
+#include <scape/detail/staleness.hpp>
+#include <scape/detail/step_state.hpp>
+#include <scape/step_plan.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+//! Sums that a warp, or a block, can make too: so many lanes, then these in pairs.
+template <std::int64_t Lanes = 32>
+class lane_sum {
+ public:
+  static constexpr std::int64_t lanes = Lanes;
+  [[nodiscard]] double& operator[](std::int64_t i) noexcept {
+    return sums_[static_cast<std::size_t>(i % lanes)];
+  }
+  //! Replaces every lane's sum by f(lane, sum).
+  template <class F>
+  SCAPE_ALWAYS_INLINE void add(F const& f) noexcept {
+    for (std::int64_t l = 0; l < lanes; ++l) {
+      auto& sum = sums_[static_cast<std::size_t>(l)];
+      sum = f(l, sum);
+    }
+  }
+  [[nodiscard]] double total() noexcept {
+    for (auto step = lanes / 2; step > 0; step /= 2) {
+      for (std::int64_t l = 0; l < step; ++l) (*this)[l] += (*this)[l + step];
+    }
+    return sums_[0];
+  }
+
+ private:
+  std::array<double, lanes> sums_ = {};
+};
+
+//! Of window i of n elements.
+template <class Gradient>
+double square_of_window(Gradient const* g, std::int64_t i, std::int64_t n,
+                        mask_word const* trained) noexcept {
+  lane_sum sum;
+  auto const end = std::min((i + 1) * window_length, n);
+  for (auto row = i * window_length; row < end; row += sum.lanes) {
+    auto const square = [&](std::int64_t lane, double old) {
+      auto const x = static_cast<double>(static_cast<float>(g[row + lane]));
+      return fmadd(x, x, old);
+    };
+    auto const word = trained == nullptr ? ~mask_word{0} : trained[row / mask_word_bits];
+    if (word == ~mask_word{0} && row + sum.lanes <= n) {
+      prefetch_ahead(g + row);
+      sum.add(square);
+    } else {
+      for (std::int64_t lane = 0; lane < std::min(sum.lanes, n - row); ++lane) {
+        if (is_trained(trained, row + lane)) sum[lane] = square(lane, sum[lane]);
+      }
+    }
+  }
+  return sum.total();
+}
+//! As one block of a GPU adds them.
+inline double sum_of(std::span<double const> values) noexcept {
+  lane_sum<sum_lanes> sum;
+  std::int64_t i = 0;
+  for (auto const x : values) sum[i++] += x;
+  return sum.total();
+}
+
+//! Of what is trained; Inf or NaN if an element is.
+template <class Gradient>
+void squared_norm(caller who, host_context const& ctx, layout const& layout,
+                  mask_word const* trained, Gradient const* gradient, double* square) {
+  arena scratch(ctx.scratch, who);
+  auto const squares = scratch.take<double>(most_windows(layout));
+  auto const windows = for_each_range(
+      layout, trained,
+      [&](std::int64_t begin, std::int64_t n, mask_word const* bits, std::int64_t before) {
+        ctx.parallel(n, [&](int part, int parts) {
+          auto const [first, last] = part_of(window_count(n), part, parts);
+          for (auto i = first; i < last; ++i) {
+            squares[static_cast<std::size_t>(before + i)] =
+                square_of_window(gradient + begin, i, n, bits);
+          }
+        });
+      });
+  *square = sum_of(squares.first(static_cast<std::size_t>(windows)));
+}
+
+//! The squared norm of the clipped mean gradient's part that arrived for this rank's shard.
+inline void measure(caller who, host_context const& ctx, step_plan const& s,
+                    received_messages const& received, std::uint16_t const* age, double* square) {
+  *square = 0;
+  if (s.state->skipped) return;
+  auto const n = s.layout.shard_size(s.rank);
+  arena scratch(ctx.scratch, who);
+  auto const squares = scratch.take<double>(window_count(n));
+  auto const& c = s.state->scalars;
+  auto const mean = s.state->mean;
+  windows(ctx, s.block(s.rank), n).for_each([&](window const& w) {
+    alignas(64) window_values<> room, u;
+    alignas(64) window_values<std::uint16_t> ages;
+    lane_sum sum;
+    if (w.count == 0) return static_cast<void>(squares[static_cast<std::size_t>(w.index)] = 0);
+    auto const* const sums = sum_messages(w, s.messages.shape(s.rank), received, room);
+    auto const* const steps = w.load(age, ages);
+    auto const add_squares = [&](auto const& tau) {
+      auto const g = [&](std::int64_t r) { return mean_gradient(sums[r] * mean, tau(r), c); };
+      if (w.count == window_length) {
+        for (std::int64_t row = 0; row < window_length; row += sum.lanes) {
+          sum.add([&](std::int64_t lane, double old) {
+            return add_square(old, g(row + lane), tau(row + lane));
+          });
+        }
+      } else {
+        for (std::int64_t r = 0; r < w.lanes(); ++r) u[r] = g(r);
+        for (std::int64_t r = 0; r < w.count; ++r) {
+          auto& lane = sum[w.dense() ? r : w.at[r]];
+          lane = add_square(lane, u[r], tau(r));
+        }
+      }
+    };
+    if (all_one(steps, w.count)) {
+      add_squares([](std::int64_t) { return 1.0F; });
+    } else {
+      add_squares([=](std::int64_t r) { return static_cast<float>(steps[r]); });
+    }
+    squares[static_cast<std::size_t>(w.index)] = sum.total();
+  });
+  *square = sum_of(squares);
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,91 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Compacts and quantizes the selected values into messages, on the host.
+
+#include <cstddef>
+#include <cstdint>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/error_feedback.hpp>
+#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/host/value_codec.hpp>
+#include <scape/detail/message_set.hpp>
+
+namespace scape::detail {
+
+template <class Gradient>
+void add_gradient(window const& w, mask_word const* trained, float coefficient,
+                  Gradient const* SCAPE_RESTRICT gradient,
+                  float* SCAPE_RESTRICT residual) noexcept {
+  auto const* const g = gradient + w.begin;
+  auto* const e = residual + w.begin;
+  auto const add = [=](std::int64_t j) {
+    e[j] = fmadd(coefficient, static_cast<float>(g[j]), e[j]);
+  };
+  if (trained != nullptr) {
+    for_each_trained(w, trained, [&](std::int64_t first, std::int64_t last) {
+      for (auto i = first - w.begin; i < last - w.begin; ++i) add(i);
+    });
+  } else if (w.length == window_length) {
+    for (std::int64_t i = 0; i < window_length; i += mask_word_bits) {
+      prefetch_ahead(g + i);
+      prefetch_ahead(e + i);
+      for (auto j = i; j < i + mask_word_bits; ++j) add(j);
+    }
+  } else {
+    for (std::int64_t i = 0; i < w.length; ++i) add(i);
+  }
+}
+
+inline void send_window(window const& w, float* residual, message_shape const& shape,
+                        std::byte* message) noexcept {
+  alignas(64) window_values<> taken, sent, rest;
+  auto const* const u = w.load<float>(residual, taken);
+  encode(w, u, sent, shape, message);
+  for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = rest_of(u[i], sent[i]);
+  w.expand<float>(rest, residual);
+}
+
+//! Accumulates the gradient into the residual and moves the selected part into the messages.
+template <class Gradient, class Visitor>
+void pack_with_feedback(caller, host_context const& ctx, masked_shards const& shards,
+                        message_set const& messages, error_feedback<Gradient, Visitor> const& in) {
+  if (is_skipped(shards.skip)) return;
+  for_each_message(shards, messages, [&](shard_message const& m) {
+    auto const* const g = in.gradient + shards.begin(m.shard);
+    auto* const e = in.residual + shards.begin(m.shard);
+    auto const* const trained = shards.trained_block(m.shard);
+    for_each_window(ctx, shards, m.shard, in, [&](window const& w) {
+      add_gradient(w, trained, in.factor(), g, e);
+      if (m.shard == messages.own) {
+        for_each_trained(w, trained,
+                         [g, visit = in.visit_own](std::int64_t first, std::int64_t last) {
+                           for (auto i = first; i < last; ++i) visit(i, g[i]);
+                         });
+      }
+      if (w.count > 0) send_window(w, e, m.shape, m.data);
+    });
+  });
+}
+
+//! Encodes source(element, packed index) for every selected element.
+template <class Source>
+void pack(caller, host_context const& ctx, masked_shards const& shards, message_set const& messages,
+          Source const& source) {
+  if (is_skipped(shards.skip)) return;
+  for_each_message(shards, messages, [&](shard_message const& m) {
+    for_each_window(ctx, shards, m.shard, source, [&](window const& w) {
+      if (w.count == 0) return;
+      alignas(64) window_values<> values, sent;
+      auto const begin = shards.begin(m.shard), packed = m.packed + w.packed;
+      w.for_each_set(
+          [&](std::int64_t i, std::int64_t r) { values[r] = source(begin + i, packed + r); });
+      w.pad(values);
+      encode(w, values, sent, m.shape, m.data);
+    });
+  });
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,70 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Copies, fills and synchronization on the host.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+#include <span>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/backend.hpp>
+#include <scape/error.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+template <>
+struct runtime<host_context> {
+  using buffer = host_buffer;
+  using host_side_buffer = host_buffer;
+
+  //! Checks that the context, and the communicator if one is given, belong to the current device.
+  template <class... C>
+  static void expect_usable(caller, host_context const&, C const&...) noexcept {}
+
+  //! Calls f(i) for i < n, in any order, unless `skip` points to true.
+  template <class F>
+  static void for_each_index(caller, host_context const& ctx, std::int64_t n, F const& f,
+                             bool const* skip = nullptr) {
+    if (skip != nullptr && *skip) return;
+    ctx.parallel(n, [&](int part, int parts) {
+      auto const [first, last] = part_of(n, part, parts);
+      auto const local = f;  // stores cannot alias a copy, so the loop vectorizes
+      for (auto i = first; i < last; ++i) local(i);
+    });
+  }
+  //! Calls f once.
+  template <class F>
+  static void run(caller, host_context const&, F const& f) {
+    f();
+  }
+  //! Copies between the context's memory and the host's, done when it returns.
+  static void copy(caller, void* to, void const* from, std::size_t bytes) {
+    if (bytes > 0) std::memcpy(to, from, bytes);
+  }
+  static void clear(caller, std::span<std::byte> bytes) { std::ranges::fill(bytes, std::byte{}); }
+  //! Copies from the host on, in the order of the context's work.
+  static void enqueue_copy(caller, host_context const&, void* to, void const* from,
+                           std::size_t bytes) {
+    if (bytes > 0) std::memcpy(to, from, bytes);
+  }
+
+  //! Waits for the context's work, and, as long as it thinks fit, for the communicator.
+  template <class C>
+  static void synchronize(caller, host_context const&, C&) noexcept {}
+  template <class C>
+  static void drain(caller, host_context const&, C&) noexcept {}
+  static void finish(caller, host_context const&) noexcept {}
+
+  static bool is_capturing(caller, host_context const&) noexcept { return false; }
+  //! Where work can go on beside the context's.
+  struct beside {
+    host_context const& after(caller, host_context const& ctx) const noexcept { return ctx; }
+  };
+};
+
+}  // namespace scape::detail

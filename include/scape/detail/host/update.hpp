@@ -1,0 +1,197 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Applies an update rule to the selected coordinates of the owner's shard, on the host.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/host/reduce.hpp>
+#include <scape/detail/host/value_codec.hpp>
+#include <scape/detail/message_set.hpp>
+#include <scape/detail/replica.hpp>
+#include <scape/detail/staleness.hpp>
+#include <scape/detail/update.hpp>
+
+namespace scape::detail {
+
+//! The elements under the mask, side by side, to be written to.
+inline float* copied(window const& w, float* in, float* room) noexcept {
+  if (w.dense()) return in + w.begin;
+  w.load<float>(in, room);
+  return room;
+}
+
+//! Calls f(group, first, last) for the runs of the window's values that are of one group.
+template <class F>
+void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
+  auto range =
+      std::ranges::upper_bound(ranges, w.begin, {}, [](auto const& r) { return r.range.end; });
+  for (std::int64_t first = 0; first < w.count; ++range) {
+    auto const end = std::min(range->range.end - w.begin, w.length);
+    auto const last = end == w.length ? w.count : w.rank(end);
+    if (last > first) f(range->group, first, last == w.count ? w.lanes() : last);
+    first = last;
+  }
+}
+
+template <class Rule, class Gradient>
+void observe(window const& w, step_state const& state, mask_word const* trained,
+             Gradient const* SCAPE_RESTRICT gradient, std::uint16_t const* SCAPE_RESTRICT age,
+             float* SCAPE_RESTRICT v) noexcept {
+  auto const& c = state.scalars;
+  auto const scale = state.observed;
+  for_each_trained(w, trained, [=, &c](std::int64_t first, std::int64_t last) {
+    for (auto i = first; i < last; ++i) {
+      auto const h = within(static_cast<float>(gradient[i]) * scale, largest_gradient);
+      auto seen = v[i];
+      Rule::observe(c, h, seen);
+      bool const counts = static_cast<int>(age[i] <= longest_silence) | static_cast<int>(h != 0);
+      v[i] = select(counts, seen, v[i]);
+    }
+  });
+}
+
+template <class Rule>
+void update_run(rule_scalars const& SCAPE_RESTRICT c, group_arguments const& SCAPE_RESTRICT group,
+                float mean, std::int64_t n, float const* SCAPE_RESTRICT sums,
+                std::uint16_t const* SCAPE_RESTRICT tau, float* SCAPE_RESTRICT m,
+                float* SCAPE_RESTRICT v, float* SCAPE_RESTRICT w) noexcept {
+  auto const most = c.largest_sum;
+  if (all_one(tau, n)) {  // dense, or always sent: what depends on tau alone leaves the loop
+    auto const one = static_cast<float>(tau[0]);  // as a constant it would keep gcc from vectors
+    for (std::int64_t i = 0; i < n; ++i) {
+      Rule::update(c, group, within(sums[i] * mean, most), one, m[i], v[i], w[i]);
+    }
+  } else {
+    for (std::int64_t i = 0; i < n; ++i) {
+      Rule::update(c, group, within(sums[i] * mean, most), static_cast<float>(tau[i]), m[i], v[i],
+                   w[i]);
+    }
+  }
+}
+
+inline void clear_ages(window const& w, std::uint16_t* ages) noexcept {
+  if (w.dense()) return static_cast<void>(std::fill_n(ages + w.begin, w.length, 0));
+  for (std::int64_t i = 0; i < w.count; ++i) ages[w.begin + w.at[i]] = 0;
+}
+
+//! Moves a window's weights from `replica` by `sent`; `rest` keeps what they then lack of `now`.
+template <class Weight>
+void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent,
+                   float const* SCAPE_RESTRICT now, Weight const* replica, Weight* weights,
+                   float* rest) noexcept {
+  alignas(64) window_values<Weight> moved;
+  alignas(64) window_values<> lacking;
+  auto const n = w.lanes();
+  for (std::int64_t i = 0; i < n; ++i) moved[i] = followed(whole, replica[i], sent[i]);
+  w.expand<Weight>(moved, weights);
+  if (rest == nullptr) return;
+  for (std::int64_t i = 0; i < n; ++i) lacking[i] = now[i] - static_cast<float>(moved[i]);
+  w.expand<float>(lacking, rest);
+}
+
+//! Reads the sums of a window and writes its new weights.
+template <class Values>
+struct window_io;
+
+template <>
+struct window_io<encoded_values> {
+  encoded_values values;
+  message_shape shape;
+
+  window_io(encoded_values const& encoded, masked_shards const& shard)
+      : values(encoded), shape(encoded.format, shard.length(0), shard.count(0)) {}
+  float const* read_sums(window const& w, float* room) const noexcept {
+    return sum_messages(w, shape, values.received, room);
+  }
+  template <class Weight>
+  void write(window const& w, float const* now, Weight const* replica, Weight* weights,
+             float* rest) const noexcept {
+    alignas(64) window_values<> delta, sent;
+    bool const whole = shape.format == wire::float32;
+    for (std::int64_t i = 0; !whole && i < w.lanes(); ++i)
+      delta[i] = change(false, replica[i], now[i]);
+    encode(w, whole ? now : delta, sent, shape, values.message);
+    store_weights(w, whole, sent, now, replica, weights, rest);
+  }
+};
+
+template <>
+struct window_io<packed_values> {
+  packed_values values;
+
+  window_io(packed_values const& packed, masked_shards const&) : values(packed) {}
+  float const* read_sums(window const& w, float* room) const noexcept {
+    if (w.count == w.lanes()) return values.sums + w.packed;
+    std::copy_n(values.sums + w.packed, w.count, room);
+    w.pad(room);
+    return room;
+  }
+  template <class Weight>
+  void write(window const& w, float const* now, Weight const* replica, Weight* weights,
+             float* rest) const noexcept {
+    if (values.updated == nullptr) return store_weights(w, true, now, now, replica, weights, rest);
+    std::copy_n(now, w.count, values.updated + w.packed);
+  }
+};
+
+//! Updates the one shard. Its ages already count this step; those under the mask become 0.
+template <class Rule, class Gradient, class Weight, class Values>
+void update_shard(caller, host_context const& ctx, masked_shards const& shard,
+                  update_job<Gradient, Weight> const& job, Values const& values) {
+  if (is_skipped(shard.skip)) return;
+  auto const ranges = shard.layout->group_ranges(shard.first);
+  auto const own = job.own;
+  auto* const weights = job.weights;
+  window_io<Values> const io(values, shard);
+  windows(ctx, shard.mask, shard.length(0)).for_each([&](window const& w) {
+    alignas(64) window_values<> unobserved;
+    bool const observes =
+        observing_rule<Rule> && !(w.dense() && all_one(own.age + w.begin, w.length));
+    if constexpr (observing_rule<Rule>) {
+      if (observes) {
+        std::copy_n(w.load<float>(own.v, unobserved), w.lanes(), unobserved);
+        observe<Rule>(w, *job.state, shard.trained, job.gradient, own.age, own.v);
+      }
+    }
+    if (w.count == 0) return;
+    alignas(64) window_values<> u, room[4];
+    alignas(64) window_values<std::uint16_t> ages;
+    alignas(64) window_values<Weight> old;
+    auto const n = w.lanes();
+    w.prefetch(weights);  // as much as this one window earlier would be too much
+    w.prefetch(own.m);
+    w.prefetch(own.v);
+    w.prefetch(own.rest);
+    auto const* const sums = io.read_sums(w, u);
+    auto* const m = copied(w, own.m, room[0]);
+    auto* const v = Rule::keeps_second_moment ? copied(w, own.v, room[1]) : room[1];
+    auto const* const tau = w.load(own.age, ages);
+    for (std::int64_t i = 0; observes && i < n; ++i) {
+      v[i] = tau[i] == 1 ? unobserved[i] : v[i];  // what arrives now is all there is to see
+    }
+    auto const* const replica = w.load<Weight>(weights, old);
+    auto* const now = room[2];
+    for (std::int64_t i = 0; i < n; ++i) now[i] = static_cast<float>(replica[i]);
+    if (own.rest != nullptr) {
+      auto const* const rest = w.load<float>(own.rest, room[3]);
+      for (std::int64_t i = 0; i < n; ++i) now[i] += rest[i];
+    }
+    for_each_group(w, ranges, [&](int group, std::int64_t first, std::int64_t last) {
+      update_run<Rule>(job.state->scalars, job.groups[group], job.state->mean, last - first,
+                       sums + first, tau + first, m + first, v + first, now + first);
+    });
+    w.expand(m, own.m);
+    if (Rule::keeps_second_moment) w.expand(v, own.v);
+    clear_ages(w, own.age);
+    io.write(w, now, replica, weights, own.rest);
+  });
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,51 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The order in which norms are summed, which gives the same bits on every backend.
+
+#include <cstdint>
+
+#include <scape/config.hpp>
+#include <scape/layout.hpp>
+#include <scape/optim/rule.hpp>
+#include <scape/wire.hpp>
+
+namespace scape::detail {
+
+//! What squared_norm() adds up first: windows of shards, or, where nothing is frozen, of the whole
+//! vector. Calls f(first element, elements, bits of what is trained, windows before it) for each
+//! and returns how many windows there are.
+template <class F>
+std::int64_t for_each_range(layout const& layout, mask_word const* trained, F const& f) {
+  if (trained == nullptr) {
+    f(std::int64_t{0}, layout.size(), trained, std::int64_t{0});
+    return window_count(layout.size());
+  }
+  std::int64_t windows = 0;
+  for (int p = 0; p < layout.shards(); ++p) {
+    auto const n = layout.shard_size(p);
+    f(layout.begin(p), n, trained + p * layout.words_per_shard(), windows);
+    windows += window_count(n);
+  }
+  return windows;
+}
+//! No fewer: a double in scratch memory for each.
+[[nodiscard]] inline std::int64_t most_windows(layout const& layout) noexcept {
+  return window_count(layout.size()) + layout.shards();
+}
+inline constexpr int sum_lanes = 1024;  //!< of the sums over windows
+
+//! Of the tau steps that u sums up.
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float mean_gradient(float u, float tau,
+                                                          rule_scalars const& c) noexcept {
+  return u * c.inverse_one_minus_beta1 / tau;
+}
+//! Adds tau times the square of their mean gradient to the squared norm.
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE double add_square(double sum, float gradient,
+                                                        float tau) noexcept {
+  auto const g = static_cast<double>(gradient);
+  return fmadd(g * g, static_cast<double>(tau), sum);
+}
+
+}  // namespace scape::detail

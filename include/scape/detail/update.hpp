@@ -1,0 +1,42 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The arguments of the pass that applies an update rule to the owner's shard.
+
+#include <cstddef>
+#include <cstdint>
+
+#include <scape/detail/message_set.hpp>
+#include <scape/detail/step_state.hpp>
+#include <scape/layout.hpp>
+#include <scape/optim/rule.hpp>
+#include <scape/step_plan.hpp>
+
+namespace scape::detail {
+
+//! Pointers are to the context's memory; vectors start at the shard's first element.
+template <class Gradient, class Weight>
+struct update_job {
+  step_state const* state;
+  layout::group_range const* ranges;
+  group_arguments const* groups;
+  owned_state own;
+  Gradient const* gradient;
+  Weight* weights;
+};
+
+//! Fused: sums the ranks' messages, and encodes the change of the weights into `message`.
+struct encoded_values {
+  received_messages received;
+  wire format;
+  std::byte* message;
+};
+
+//! Standalone: reads packed sums and writes packed new weights, or the weights in place if null.
+struct packed_values {
+  float const* sums;
+  float* updated;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,11 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! single_buffer_moment_rebuild with a cuda_context. Buffers are device memory. Calls enqueue their
+//! work on ctx.stream, outside of any NCCL group, and can be captured into a graph. The bits of a
+//! mask are checked on the device: see scape::synchronize.
+
+#include <scape/detail/cuda/update.cuh>
+#include <scape/single_buffer_moment_rebuild.hpp>
+#include <scape/synchronize.cuh>

@@ -46,10 +46,13 @@ find_nvcc() {
   nvcc=$gpu_tools/cuda/nvidia/cu13/bin/nvcc
 }
 
+# Prints nothing unless both the header and the library are there.
 nccl_version() {
-  printf '#include <nccl.h>\nscape_nccl NCCL_VERSION_CODE\n' >"$gpu_build/nccl_version.cpp"
-  "$nvcc" -E -Xcompiler=-P ${NCCL_ROOT:+"-I$NCCL_ROOT/include"} "$gpu_build/nccl_version.cpp" \
-    2>/dev/null | sed -n 's/^scape_nccl \([0-9]*\)$/\1/p'
+  printf '#include <nccl.h>\nint main() { return NCCL_VERSION_CODE; }\n' >"$gpu_build/nccl.cpp"
+  set -- "$nvcc" "$gpu_build/nccl.cpp"
+  [ -z "${NCCL_ROOT:-}" ] || set -- "$@" "-I$NCCL_ROOT/include" "-L$NCCL_ROOT/lib,$NCCL_ROOT/lib64"
+  "$@" --no-device-link -l:libnccl.so.2 -o "$gpu_build/nccl" 2>/dev/null || return 0
+  "$@" -E -Xcompiler=-P | sed -n 's/^int main() { return \([0-9]*\); }$/\1/p'
 }
 
 find_nccl() {

@@ -46,27 +46,26 @@ find_nvcc() {
   nvcc=$gpu_tools/cuda/nvidia/cu13/bin/nvcc
 }
 
-# Prints nothing unless both the header and the library are there.
-nccl_version() {
-  printf '#include <nccl.h>\nint main() { return NCCL_VERSION_CODE; }\n' >"$gpu_build/nccl.cpp"
-  set -- "$nvcc" "$gpu_build/nccl.cpp"
-  [ -z "${NCCL_ROOT:-}" ] || set -- "$@" "-I$NCCL_ROOT/include" "-L$NCCL_ROOT/lib,$NCCL_ROOT/lib64"
-  "$@" --no-device-link -l:libnccl.so.2 -o "$gpu_build/nccl" 2>/dev/null || return 0
-  "$@" -E -Xcompiler=-P | sed -n 's/^int main() { return \([0-9]*\); }$/\1/p'
+installed_nccl() {
+  set -- --fresh -S "$source/cmake/find_nccl" -B "$gpu_build/find_nccl"
+  if command -v ninja >/dev/null; then set -- "$@" -G Ninja; fi
+  cmake "$@" "-DCUDAToolkit_ROOT=$toolkit" 2>/dev/null | sed -n 's/^-- NCCL //p'
 }
 
+# Sets $nccl to the version and the library's path.
 find_nccl() {
-  version=$(nccl_version)
-  [ "${version:-0}" -lt 22700 ] || return 0
+  nccl=$(installed_nccl)
+  case $nccl in *" in ${NCCL_ROOT:-}"*) return ;; esac
   [ -z "${NCCL_ROOT:-}" ] || fail "NCCL_ROOT=$NCCL_ROOT does not hold NCCL 2.27 or later"
   install_wheels nccl 'nvidia-nccl-cu13==2.28.*'
   export NCCL_ROOT="$gpu_tools/nccl/nvidia/nccl"
   ln -sf libnccl.so.2 "$NCCL_ROOT/lib/libnccl.so"
+  nccl=$(installed_nccl)
   # An older NCCL on the library path must not win; an emulator's must.
   $emulated || export LD_LIBRARY_PATH="$NCCL_ROOT/lib${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 }
 
-# Sets $architectures and $emulated. Asks the CUDA runtime, not nvidia-smi, so that
+# Sets $toolkit, $architectures and $emulated. Asks the CUDA runtime, not nvidia-smi, so that
 # CUDA_VISIBLE_DEVICES, a driver that is too old, and an emulator all count.
 list_devices() {
   toolkit=$("$nvcc" --dryrun -c none.cu 2>&1 | sed -n 's/^#\$ _HERE_=\(.*\)\/bin$/\1/p')
@@ -95,16 +94,16 @@ prepare_gpu_build() {
   install_packages $build_tools $example_libraries doctest-dev libbenchmark-dev
   find_nvcc
   list_devices
-  find_nccl
   find_cmake
-  say "nvcc $("$nvcc" --version | sed -n 's/.*, V//p'), NCCL $(nccl_version)"
+  find_nccl
+  say "nvcc $("$nvcc" --version | sed -n 's/.*, V//p'), NCCL $nccl"
   # Under an emulator the host code's speed does not matter, and -O0 compiles sooner.
   if $emulated; then level=-O0; else level=-O2; fi
   # CMake reads CUDACXX only once, so another toolkit needs a new cache.
   export CUDACXX="$toolkit/bin/nvcc"
-  if [ "$(cat "$gpu_build/toolchain" 2>/dev/null)" != "$CUDACXX ${NCCL_ROOT:-}" ]; then
+  if [ "$(cat "$gpu_build/toolchain" 2>/dev/null)" != "$CUDACXX $nccl" ]; then
     rm -rf "$gpu_build/CMakeCache.txt" "$gpu_build/CMakeFiles"
-    echo "$CUDACXX ${NCCL_ROOT:-}" >"$gpu_build/toolchain"
+    echo "$CUDACXX $nccl" >"$gpu_build/toolchain"
   fi
   # shellcheck disable=SC2086 # a list of options
   configure "$gpu_build" -DSCAPE_CUDA=ON -DSCAPE_TEST_PACKAGE=OFF -DSCAPE_FETCH_DEPENDENCIES=ON \

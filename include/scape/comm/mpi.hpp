@@ -31,6 +31,7 @@
 #include <thread>
 #include <utility>
 
+#include <scape/comm/typed_operations.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
 #include <scape/detail/collective_arguments.hpp>
@@ -83,8 +84,9 @@ using mpi_handle = detail::basic_handle<detail::mpi_engine, detail::mpi_operatio
 //! Operations check their arguments first (argument_error, nothing started) and return at once.
 //! `counts` may change after the call, buffers must stay until wait returns. Without
 //! mpi_options::progress_thread, long messages move on only while somebody waits or asks whether an
-//! operation is ready.
-class mpi_operations {
+//! operation is ready. Typed reductions stage the peers' blocks in memory that grows on first use.
+class mpi_operations
+    : public typed_operations<mpi_operations, host_context, mpi_handle, detail::host_reductions> {
  public:
   using context_type = host_context;
   using handle_type = mpi_handle;
@@ -93,6 +95,7 @@ class mpi_operations {
   [[nodiscard]] int size() const noexcept { return size_; }
   [[nodiscard]] MPI_Comm native_handle() const { return engine("native_handle").native_handle(); }
 
+  using typed_operations::all_gather;
   mpi_handle all_gather(host_context const&, std::span<std::byte const> send,
                         std::span<std::byte> recv, std::span<std::int64_t const> counts) {
     detail::expect_all_gather(caller("all_gather"), send, recv, counts);
@@ -123,6 +126,18 @@ class mpi_operations {
   ~mpi_operations() = default;
 
  private:
+  friend typed_operations;
+
+  mpi_handle start_transfer(host_context const&, detail::typed_call const& call,
+                            detail::fold_function fold = nullptr) const {
+    auto& own = engine(name_of(call.kind));
+    return {own, own.start(call, fold)};
+  }
+  template <class T, class Op>
+  mpi_handle start_reduction(host_context const& ctx, detail::typed_call const& call) const {
+    return start_transfer(ctx, call, detail::fold_blocks<T, Op>);
+  }
+
   //! Leaks, on purpose, what MPI may still use.
   struct closer {
     void operator()(detail::mpi_engine* engine) const noexcept {

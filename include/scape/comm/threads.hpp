@@ -27,6 +27,7 @@
 #include <utility>
 #include <vector>
 
+#include <scape/comm/typed_operations.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
 #include <scape/detail/collective_arguments.hpp>
@@ -34,7 +35,9 @@
 #include <scape/detail/host/run_ranks.hpp>
 #include <scape/detail/host/thread_call.hpp>
 #include <scape/detail/host/thread_group.hpp>
+#include <scape/detail/threads/typed_collectives.hpp>
 #include <scape/error.hpp>
+#include <scape/limits.hpp>
 
 namespace scape {
 
@@ -54,7 +57,9 @@ using thread_handle =
 //! Operations check their arguments first (argument_error, nothing started) and otherwise return at
 //! once unless thread_options::in_flight are incomplete. They allocate nothing. `counts` may change
 //! after the call, buffers must stay until wait returns.
-class thread_communicator {
+//! The queues of `send` and `recv` grow to the most messages that were ever in flight.
+class thread_communicator : public typed_operations<thread_communicator, host_context,
+                                                    thread_handle, detail::host_reductions> {
  public:
   using context_type = host_context;
   using handle_type = thread_handle;
@@ -76,6 +81,7 @@ class thread_communicator {
   [[nodiscard]] int rank() const noexcept { return rank_; }
   [[nodiscard]] int size() const noexcept { return size_; }
 
+  using typed_operations::all_gather;
   thread_handle all_gather(host_context const&, std::span<std::byte const> send,
                            std::span<std::byte> recv, std::span<std::int64_t const> counts) {
     detail::expect_all_gather(caller("all_gather"), send, recv, counts);
@@ -107,15 +113,40 @@ class thread_communicator {
 
  private:
   friend class thread_group;
+  friend class self_communicator;
+  friend typed_operations;
   thread_communicator(detail::thread_engine& engine, int rank) noexcept
       : engine_(&engine), rank_(rank), size_(engine.size()) {}
 
   [[nodiscard]] detail::caller caller(std::string_view operation) const noexcept {
     return {operation, rank_, size_};
   }
-  thread_handle start(detail::thread_call const& call) {
+  thread_handle start(detail::thread_call const& call) const {
     auto& own = engine(call.operation);
     return {own, own.start(rank_, call)};
+  }
+  thread_handle start(detail::typed_call const& call,
+                      decltype(detail::thread_call::produce) produce) const {
+    return start({.operation = name_of(call.kind),
+                  .bytes = call.bytes(),
+                  .counts = call.counts,
+                  .send = call.send,
+                  .recv = call.recv,
+                  .produce = produce,
+                  .typed = call});
+  }
+  thread_handle start_transfer(host_context const&, detail::typed_call const& call) const {
+    if (call.kind == detail::call_kind::all_gather) return start(call, detail::produce_all_gather);
+    if (!call.is_message()) return start(call, detail::produce_broadcast);
+    auto& own = engine(name_of(call.kind));
+    auto const ticket = own.start_message(rank_, call);
+    return ticket ? thread_handle(own, *ticket) : thread_handle();
+  }
+  template <class T, class Op>
+  thread_handle start_reduction(host_context const&, detail::typed_call const& call) const {
+    if (call.kind == detail::call_kind::all_reduce)
+      return start(call, detail::produce_all_reduce<T, Op>);
+    return start(call, detail::produce_reduce_scatter<T, Op>);
   }
   [[nodiscard]] detail::thread_engine& engine(std::string_view operation) const {
     detail::expect(engine_ != nullptr, caller(operation), "the communicator has been moved from");
@@ -130,8 +161,14 @@ class thread_communicator {
 //! The shared state of `size` rank threads.
 class thread_group {
  public:
-  explicit thread_group(int size, thread_options const& options = {})
-      : engine_(expect_valid(size, options), options.in_flight, options.deadline) {}
+  //! Reserves 16 * size * size * in_flight bytes. Throws argument_error above max_thread_ranks or
+  //! max_in_flight, and resource_error if the memory is not available.
+  explicit thread_group(int size, thread_options const& options = {}) try
+      : engine_(expect_valid(size, options), options.in_flight, options.deadline) {
+  } catch (...) {
+    detail::rethrow_as_resource_error("thread_group", size,
+                                      "ranks with in_flight " + std::to_string(options.in_flight));
+  }
 
   [[nodiscard]] int size() const noexcept { return engine_.size(); }
 
@@ -157,6 +194,8 @@ class thread_group {
                    "the size is " + std::to_string(size) + ", expected 1 or more");
     detail::expect(options.in_flight >= 1, "thread_group",
                    "in_flight is " + std::to_string(options.in_flight) + ", expected 1 or more");
+    detail::expect_at_most("thread_group", "the size", size, max_thread_ranks);
+    detail::expect_at_most("thread_group", "in_flight", options.in_flight, max_in_flight);
     detail::expect(options.deadline.count() >= 0, "thread_group", "the deadline is negative");
     return size;
   }
@@ -166,7 +205,8 @@ class thread_group {
 
 //! Runs fn(thread_communicator&) on one new thread per rank and joins them all. Rethrows the
 //! exception that ended the group, not those it caused on other ranks; group.failure() names its
-//! rank. If ranks only disagree or leave, throws peer_error.
+//! rank. If ranks only disagree or leave, throws peer_error. If the system cannot start all
+//! threads, throws resource_error before any rank runs.
 template <class F>
 void run_threads(thread_group& group, F&& fn) {
   static_assert(std::invocable<F&, thread_communicator&>);

@@ -6,20 +6,25 @@
 
 #include <cstddef>
 #include <exception>
+#include <future>
 #include <thread>
 #include <utility>
 #include <vector>
 
 #include <scape/detail/host/thread_group.hpp>
 #include <scape/error.hpp>
+#include <scape/limits.hpp>
 
 namespace scape::detail {
 
-//! Calls fn(ranks[r]) on thread r; ranks[r] is gone when its thread ends.
+//! Calls fn(ranks[r]) on thread r; ranks[r] is gone when its thread ends. Calls none, and throws
+//! resource_error, unless all threads can be started.
 template <class Communicator, class F>
 void run_ranks(thread_engine& engine, std::vector<Communicator> ranks, F& fn) {
   std::vector<std::exception_ptr> exceptions(ranks.size());
-  auto const run = [&](std::size_t r) noexcept {
+  std::promise<bool> all_started;
+  auto const run = [&, go = all_started.get_future().share()](std::size_t r) noexcept {
+    if (!go.get()) return;
     auto comm = std::move(ranks[r]);
     int const rank = comm.rank();
     try {
@@ -36,9 +41,12 @@ void run_ranks(thread_engine& engine, std::vector<Communicator> ranks, F& fn) {
   try {
     threads.reserve(ranks.size());
     for (std::size_t r = 0; r < ranks.size(); ++r) threads.emplace_back(run, r);
-  } catch (std::exception const& e) {
-    engine.fail(static_cast<int>(threads.size()), e.what(), std::current_exception(), false);
+  } catch (...) {
+    all_started.set_value(false);
+    for (auto& thread : threads) thread.join();
+    rethrow_as_resource_error("run_threads", engine.size(), "threads");
   }
+  all_started.set_value(true);
   for (auto& thread : threads) thread.join();
 
   if (auto const cause = engine.cause()) std::rethrow_exception(cause);

@@ -7,11 +7,13 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
 
 #include <scape/detail/collective_arguments.hpp>
+#include <scape/detail/typed_call.hpp>
 
 namespace scape::detail {
 
@@ -25,9 +27,11 @@ struct thread_call {
   std::byte* recv = nullptr;
   //! Makes what rank `rank` receives.
   void (*produce)(std::span<thread_call const> calls, int rank) noexcept = nullptr;
+  std::optional<call_signature> typed = {};  //!< of a typed operation, whose counts are elements
 };
 
 inline std::string describe(thread_call const& call) {
+  if (call.typed) return describe(*call.typed);
   auto const bytes = call.recv_counts.empty() ? call.bytes : -1;
   return describe(collective_name{call.operation, bytes});
 }
@@ -35,7 +39,17 @@ inline std::string describe(thread_call const& call) {
 //! "" if the calls agree, otherwise "rank <b> started <call>, rank <a> <call>".
 inline std::string disagreement(int a, thread_call const& first, int b, thread_call const& second) {
   std::string more_first, more_second;
-  if (first.operation == second.operation && !first.recv_counts.empty()) {
+  if (first.typed != second.typed) {
+    if (first.typed && second.typed && describe(first) == describe(second)) {
+      auto const more = [&](call_signature const& call) {
+        return first.typed->op != second.typed->op
+                   ? " with " + std::string(call.op)
+                   : " of " + std::to_string(call.element_size) + " bytes each";
+      };
+      more_first = more(*first.typed);
+      more_second = more(*second.typed);
+    }
+  } else if (first.operation == second.operation && !first.recv_counts.empty()) {
     auto const sent = first.counts[static_cast<std::size_t>(b)];
     auto const expected = second.recv_counts[static_cast<std::size_t>(a)];
     if (sent == expected) return {};
@@ -54,9 +68,10 @@ inline std::string disagreement(int a, thread_call const& first, int b, thread_c
 
 inline void produce_all_gather(std::span<thread_call const> calls, int rank) noexcept {
   auto* to = calls[static_cast<std::size_t>(rank)].recv;
+  auto const unit = calls[0].typed ? calls[0].typed->element_size : 1;
   for (std::size_t r = 0; r < calls.size(); ++r) {
-    copy_bytes(to, calls[r].send, calls[r].counts[r]);
-    to += calls[r].counts[r];
+    copy_bytes(to, calls[r].send, calls[r].counts[r] * unit);
+    to += calls[r].counts[r] * unit;
   }
 }
 

@@ -9,6 +9,9 @@
 //! waits for it, so no rank depends on another one's call of wait. A slot is free for operation
 //! s + R as soon as all parts of s are done.
 //!
+//! Of the two ranks of a message, the one that starts its side first leaves it in the mail; the
+//! other one copies, within its start, from buffer to buffer.
+//!
 //! After a failure no operation starts any more, so buffers published in a slot that is not ready
 //! are never touched. Operations that were ready still complete, unless a rank takes its buffers
 //! back (`revoked`): then no further part is begun and those that run are waited for.
@@ -20,6 +23,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <exception>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <span>
@@ -31,6 +35,7 @@
 
 #include <scape/context/host.hpp>
 #include <scape/detail/host/thread_call.hpp>
+#include <scape/detail/threads/mail.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -43,12 +48,13 @@ struct thread_failure {
 
 namespace detail {
 
-//! What a rank waits for.
+//! What a rank waits for: operation `sequence`, or a message.
 struct thread_ticket {
   int rank = -1;
   std::string_view operation = {};
   std::int64_t sequence = 0;
-  unsigned seen = 0;  //!< the version of its slot that was looked at
+  thread_message* message = nullptr;
+  unsigned seen = 0;  //!< the version of its state that was looked at
 };
 
 class thread_engine {
@@ -57,12 +63,15 @@ class thread_engine {
       : deadline_(std::min<std::chrono::milliseconds>(deadline, std::chrono::hours(24 * 365))),
         spins_(static_cast<unsigned>(size) <= std::thread::hardware_concurrency() ? 2000 : 0),
         ranks_(static_cast<std::size_t>(size)),
+        mail_(size),
+        counts_(
+            new std::int64_t[2 * ranks_.size() * ranks_.size() * static_cast<std::size_t>(slots)]),
         slots_(static_cast<std::size_t>(slots)) {
     for (std::size_t i = 0; i < slots_.size(); ++i) {
       auto& s = slots_[i];
       s.sequence = static_cast<std::int64_t>(i) - slots;
       s.calls.resize(ranks_.size());
-      s.counts.resize(2 * ranks_.size() * ranks_.size());
+      s.counts = counts_.get() + 2 * ranks_.size() * ranks_.size() * i;
       s.started.assign(ranks_.size(), 0);
       s.claimed.assign(ranks_.size(), 0);
     }
@@ -141,7 +150,7 @@ class thread_engine {
     }
     auto const r = static_cast<std::size_t>(rank);
     s.calls[r] = call;
-    auto* counts = s.counts.data() + 2 * r * ranks_.size();
+    auto* counts = s.counts + 2 * r * ranks_.size();
     for (auto* const own : {&s.calls[r].counts, &s.calls[r].recv_counts}) {
       auto* const end = std::ranges::copy(*own, counts).out;
       *own = {std::exchange(counts, end), end};
@@ -151,9 +160,36 @@ class thread_engine {
     if (++s.arrived == size()) {
       if (blame_disagreement(s)) throw_failure(lock, rank, call.operation);
       s.parts = parts_of(call);
-      notify(s);
+      notify(s.state);
     }
     return {.rank = rank, .operation = call.operation, .sequence = sequence};
+  }
+
+  //! Starts a rank's side of a message. Nothing to wait for if the other side was there.
+  std::optional<thread_ticket> start_message(int rank, typed_call const& call) {
+    std::unique_lock lock(mutex_, std::defer_lock);
+    acquire(lock);
+    if (failure_) throw_failure(lock, rank, name_of(call.kind));
+    auto* const other = mail_.match(rank, call);
+    if (other == nullptr) {
+      auto& message = mail_.post(rank, call);
+      return thread_ticket{.rank = rank, .operation = name_of(call.kind), .message = &message};
+    }
+    auto const& send = call.is_send() ? call : other->call;
+    auto const& recv = call.is_send() ? other->call : call;
+    if (auto const text = disagreement(send, recv); !text.empty()) {
+      blame(send.root, recv.root,
+            text + " as message " + std::to_string(other->number) +
+                "; messages from one rank to another are received in the order they are sent");
+      throw_failure(lock, rank, name_of(call.kind));
+    }
+    other->matched = true;
+    lock.unlock();
+    copy_bytes(recv.recv, send.send, send.bytes());
+    acquire(lock);
+    other->done = true;
+    notify(state(other->rank).mail);
+    return std::nullopt;
   }
 
   static void expect_thread(thread_ticket const&) noexcept {}  // any may wait
@@ -169,12 +205,12 @@ class thread_engine {
   //! Whether it is complete by now, with this thread's help, but without waiting. Then, or if it
   //! throws, the ticket is used up.
   bool ready(thread_ticket& ticket) {
-    auto& s = slot_of(ticket.sequence);
-    if (s.version.load(std::memory_order_acquire) == ticket.seen) return false;
+    if (state_of(ticket).version.load(std::memory_order_acquire) == ticket.seen) return false;
     std::unique_lock lock(mutex_, std::defer_lock);
     acquire(lock);
     auto const at = advance(lock, ticket, false);
-    ticket.seen = s.version.load(std::memory_order_relaxed);
+    ticket.seen = state_of(ticket).version.load(std::memory_order_relaxed);
+    if (at == progress::complete || at == progress::failed) release(ticket);
     if (at == progress::failed) throw_failure(lock, ticket.rank, ticket.operation);
     return at == progress::complete;
   }
@@ -189,17 +225,29 @@ class thread_engine {
   void abandon(thread_ticket const& ticket) noexcept {
     std::unique_lock lock(mutex_);
     if (!failure_) unexplained_ = true;
+    auto* const message = ticket.message;
     blame(ticket.rank, -1,
           "rank " + std::to_string(ticket.rank) + " abandoned " + std::string(ticket.operation) +
-              numbered(ticket.sequence) + " because of an exception");
+              (message != nullptr ? numbered(*message) : numbered(ticket.sequence)) +
+              " because of an exception");
+    if (message != nullptr) {
+      while (message->matched && !message->done) pause(lock, state_of(ticket), std::nullopt);
+      return mail_.release(*message);
+    }
     auto& s = slot_of(ticket.sequence);
     if (s.sequence != ticket.sequence) return;
     s.revoked = true;
-    while (s.running > 0) pause(lock, s, std::nullopt);
+    while (s.running > 0) pause(lock, s.state, std::nullopt);
   }
 
  private:
   using clock = std::chrono::steady_clock;
+
+  //! Something that threads wait for a change of.
+  struct changing {
+    std::condition_variable changed;
+    std::atomic<unsigned> version = 1;  // for those who look without the mutex
+  };
 
   enum class progress { complete, running, waiting, failed };
 
@@ -208,22 +256,23 @@ class thread_engine {
     std::int64_t runs = 0;     // communicators that this rank has had
     bool present = false;      // the last one lives
     bool told = false;         // the failure was thrown at it
+    changing mail;             // messages that it started first
+    thread_ticket const* waits = nullptr;
   };
 
   struct slot {
     std::int64_t sequence = 0;
-    std::vector<thread_call> calls;    // by rank
-    std::vector<std::int64_t> counts;  // by rank: what the spans of calls[r] refer to
-    std::vector<char> started;         // by rank
-    std::vector<char> claimed;         // by part
-    int arrived = 0;                   // ranks that started
-    int parts = 0;                     // -1 until all have started and agree
+    std::vector<thread_call> calls;  // by rank
+    std::int64_t* counts = nullptr;  // by rank: what the spans of calls[r] refer to
+    std::vector<char> started;       // by rank
+    std::vector<char> claimed;       // by part
+    int arrived = 0;                 // ranks that started
+    int parts = 0;                   // -1 until all have started and agree
     int claims = 0;
     int running = 0;
     int done = 0;
     bool revoked = false;
-    std::condition_variable changed;
-    std::atomic<unsigned> version = 1;  // for those who look without the mutex
+    changing state;
   };
 
   [[nodiscard]] rank_state& state(int rank) noexcept {
@@ -232,9 +281,15 @@ class thread_engine {
   [[nodiscard]] slot& slot_of(std::int64_t sequence) noexcept {
     return slots_[static_cast<std::size_t>(sequence) % slots_.size()];
   }
+  [[nodiscard]] changing& state_of(thread_ticket const& ticket) noexcept {
+    return ticket.message != nullptr ? state(ticket.rank).mail : slot_of(ticket.sequence).state;
+  }
 
   static std::string numbered(std::int64_t sequence) {
     return " (operation " + std::to_string(sequence) + ")";
+  }
+  static std::string numbered(thread_message const& message) {
+    return " (message " + std::to_string(message.number) + ")";
   }
 
   //! One part per rank, but a small operation is done whole: waking a thread would take longer.
@@ -243,28 +298,30 @@ class thread_engine {
     return call.bytes < small ? 1 : size();
   }
 
-  static void notify(slot& s) noexcept {
-    s.version.fetch_add(1, std::memory_order_release);
-    s.changed.notify_all();
+  static void notify(changing& state) noexcept {
+    state.version.fetch_add(1, std::memory_order_release);
+    state.changed.notify_all();
   }
   void notify_all() noexcept {
-    for (auto& s : slots_) notify(s);
+    for (auto& s : slots_) notify(s.state);
+    for (auto& r : ranks_) notify(r.mail);
   }
 
-  //! Gives up the lock until the slot has changed or the time is over, or for no reason.
-  void pause(std::unique_lock<std::mutex>& lock, slot& s,
+  //! Gives up the lock until the state has changed or the time is over, or for no reason.
+  void pause(std::unique_lock<std::mutex>& lock, changing& state,
              std::optional<clock::time_point> until) const {
     if (spins_ > 0) {
-      auto const seen = s.version.load(std::memory_order_relaxed);
+      auto const seen = state.version.load(std::memory_order_relaxed);
       lock.unlock();
-      for (int i = 0; i < spins_ && s.version.load(std::memory_order_acquire) == seen; ++i) relax();
+      for (int i = 0; i < spins_ && state.version.load(std::memory_order_acquire) == seen; ++i)
+        relax();
       acquire(lock);
-      if (s.version.load(std::memory_order_relaxed) != seen) return;
+      if (state.version.load(std::memory_order_relaxed) != seen) return;
     }
     if (until) {
-      s.changed.wait_until(lock, *until);
+      state.changed.wait_until(lock, *until);
     } else {
-      s.changed.wait(lock);
+      state.changed.wait(lock);
     }
   }
 
@@ -285,20 +342,36 @@ class thread_engine {
   //! Works on what the ticket is for and waits for it. True: complete. False: it failed, and nobody
   //! touches its buffers any more.
   bool finish(std::unique_lock<std::mutex>& lock, thread_ticket const& ticket) {
+    // Nobody else starts the other side of a message to oneself.
+    bool const alone = ticket.message != nullptr && ticket.message->call.root == ticket.rank;
     std::optional<clock::time_point> until;
+    state(ticket.rank).waits = &ticket;
     auto at = progress::waiting;
     while (at = advance(lock, ticket, until && clock::now() >= *until),
            at == progress::waiting || at == progress::running) {
       if (at == progress::waiting && !until) {
-        until = clock::now() + deadline_;
+        until = clock::now() + (alone ? std::chrono::milliseconds(0) : deadline_);
       }
-      pause(lock, slot_of(ticket.sequence), at == progress::waiting ? until : std::nullopt);
+      pause(lock, state_of(ticket), at == progress::waiting ? until : std::nullopt);
     }
+    state(ticket.rank).waits = nullptr;
+    release(ticket);
     return at == progress::complete;
+  }
+
+  void release(thread_ticket const& ticket) noexcept {
+    if (ticket.message != nullptr) mail_.release(*ticket.message);
   }
 
   //! Does what there is to do without waiting. `late`: ends the group if a rank is missing.
   progress advance(std::unique_lock<std::mutex>& lock, thread_ticket const& ticket, bool late) {
+    if (ticket.message != nullptr) {
+      auto const& message = *ticket.message;
+      if (message.done) return progress::complete;
+      if (message.matched) return progress::running;
+      if (!failure_) blame_absent(message, late);
+      return failure_ ? progress::failed : progress::waiting;
+    }
     auto& s = slot_of(ticket.sequence);
     while (s.sequence == ticket.sequence && s.done != s.parts) {
       bool const agreed = s.parts > 0 && !s.revoked;
@@ -325,7 +398,7 @@ class thread_engine {
     for (int p = part; p < end; ++p) s.calls[0].produce(s.calls, p);
     acquire(lock);
     --s.running;
-    if (++s.done == s.parts || (s.revoked && s.running == 0)) notify(s);
+    if (++s.done == s.parts || (s.revoked && s.running == 0)) notify(s.state);
   }
 
   //! The group's failure is the first one. `other` is the peer to name to `rank` itself.
@@ -347,6 +420,8 @@ class thread_engine {
         if (!started(other)) continue;
         auto text = compare(other, r);
         if (text.empty()) text = compare(r, other);
+        // Only an exchange differs by pair: other calls agree with all ranks if they do with one.
+        if (text.empty() && s.calls[static_cast<std::size_t>(r)].recv_counts.empty()) break;
         if (text.empty()) continue;
         blame(r, other,
               text + " as operation " + std::to_string(s.sequence) +
@@ -362,7 +437,7 @@ class thread_engine {
     std::string names;
     int first = -1, absent = 0;  // the one that is behind the others
     bool any_left = false;
-    auto const left = [&](rank_state const& r) { return !r.present && r.runs >= state(rank).runs; };
+    auto const left = [&](rank_state const& r) { return has_left(r, rank); };
     for (auto const& r : ranks_) any_left |= left(r) && r.started <= s.sequence;
     if (!any_left && !late) return;
     if (blame_disagreement(s)) return;
@@ -375,7 +450,60 @@ class thread_engine {
                 (any_left ? " left without starting " : " did not start ") +
                 describe(s.calls[static_cast<std::size_t>(rank)]) + numbered(s.sequence);
     if (!any_left) text += " within " + std::to_string(deadline_.count()) + " ms";
+    auto const* const waits = state(first).waits;
+    if (waits != nullptr && waits->message != nullptr) return blame_cause(first, rank, text);
     blame(first, rank, std::move(text));
+  }
+
+  //! Ends the group if the other side of a message will never be started or is too late.
+  void blame_absent(thread_message const& message, bool late) {
+    int const peer = message.call.root;
+    bool const left = has_left(state(peer), message.rank);
+    if (!left && !late) return;
+    auto const what = describe(message.call.other_side(message.rank)) + numbered(message);
+    auto text = "rank " + std::to_string(peer);
+    if (left) {
+      text += " left without starting " + what;
+    } else if (peer == message.rank) {
+      text += " waits without having started " + what;
+    } else {
+      text += " did not start " + what + " within " + std::to_string(deadline_.count()) + " ms";
+    }
+    blame_cause(peer, message.rank, text);
+  }
+
+  //! Whether `peer` has left the run that `rank` is in.
+  [[nodiscard]] bool has_left(rank_state const& peer, int rank) noexcept {
+    return !peer.present && peer.runs >= state(rank).runs;
+  }
+
+  //! Blames `absent`, or the rank that holds it up.
+  void blame_cause(int absent, int rank, std::string text) {
+    int const cause = cause_of(absent, rank);
+    if (cause != absent) {
+      text += "; rank " + std::to_string(absent) + " waits for rank " + std::to_string(cause);
+    }
+    blame(cause, rank, std::move(text));
+  }
+
+  //! The rank that `absent` waits for, the one that this one waits for, and so on; `absent` itself
+  //! if that comes back to it or to `rank`.
+  [[nodiscard]] int cause_of(int absent, int rank) {
+    int cause = absent;
+    for (int step = 0; step < size(); ++step) {
+      auto const* const ticket = state(cause).waits;
+      if (ticket == nullptr) return cause;
+      if (ticket->message != nullptr) {
+        cause = ticket->message->call.root;
+      } else {
+        auto const late = std::ranges::find_if(
+            ranks_, [&](rank_state const& r) { return r.started <= ticket->sequence; });
+        if (late == ranks_.end()) return cause;
+        cause = static_cast<int>(late - ranks_.begin());
+      }
+      if (cause == absent || cause == rank) break;
+    }
+    return absent;
   }
 
   //! A rank that unwinds reports its exception after it has abandoned its operations, which is
@@ -384,7 +512,7 @@ class thread_engine {
                                   std::string_view operation) {
     auto const until = clock::now() + std::min(deadline_, std::chrono::milliseconds(1000));
     while (unexplained_ && failure_->rank != rank && clock::now() < until) {
-      pause(lock, slots_[0], until);
+      pause(lock, slots_[0].state, until);
     }
     if (clock::now() >= until) unexplained_ = false;
     state(rank).told = true;
@@ -396,6 +524,8 @@ class thread_engine {
   std::chrono::milliseconds deadline_;
   int spins_;  // before sleeping; about as long as a wake-up takes, 0 with fewer cores than ranks
   std::vector<rank_state> ranks_;
+  thread_mail mail_;
+  std::unique_ptr<std::int64_t[]> counts_;  // of all slots: too large a group fails at once
   std::vector<slot> slots_;
   std::optional<thread_failure> failure_;
   int other_ = -1;

@@ -15,7 +15,9 @@
 #include <cstddef>
 #include <cstdint>
 #include <exception>
+#include <limits>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <span>
 #include <string>
@@ -29,10 +31,17 @@
 #include <scape/detail/mpi/operation.hpp>
 #include <scape/detail/mpi/roll_call.hpp>
 #include <scape/detail/mpi/support.hpp>
+#include <scape/detail/mpi/typed_collective.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape {
+
+//! Another spelling of mpi_options::progress_thread.
+enum class mpi_progress {
+  caller,
+  thread SCAPE_DEPRECATED("use mpi_options::progress_thread"),
+};
 
 struct mpi_options {
   //! How long a rank waits for others to do their part of an operation, and for the transfer.
@@ -40,6 +49,10 @@ struct mpi_options {
   //! Moves long messages on while the rank computes, which MPI by itself hardly does, for a
   //! twentieth of a core. Needs MPI_THREAD_MULTIPLE.
   bool progress_thread = false;
+  //! The most elements (bytes, in the byte operations) per call of MPI; longer messages are split.
+  //! Equal on all ranks.
+  std::int64_t count_limit = std::numeric_limits<int>::max();
+  mpi_progress progress = mpi_progress::caller;
 };
 
 namespace detail {
@@ -54,7 +67,11 @@ class mpi_engine {
             std::min<std::chrono::milliseconds>(options.deadline, std::chrono::hours(24 * 365))) {
     expect(deadline_.count() >= 0, who_, "the deadline is negative");
     check_mpi(MPI_Query_thread(&thread_level_), who_, "MPI_Query_thread");
-    expect(!options.progress_thread || thread_level_ == MPI_THREAD_MULTIPLE, who_,
+    wire_.count_limit = options.count_limit;
+    expect(wire_.count_limit >= 1 && wire_.count_limit <= std::numeric_limits<int>::max(), who_,
+           "count_limit is " + std::to_string(wire_.count_limit) + ", expected 1 to INT_MAX");
+    bool const threaded = options.progress_thread || options.progress != mpi_progress::caller;
+    expect(!threaded || thread_level_ == MPI_THREAD_MULTIPLE, who_,
            "progress_thread needs MPI_THREAD_MULTIPLE, but MPI was initialised with " +
                std::string(mpi_thread_name(thread_level_)));
     expect_thread(name);
@@ -68,7 +85,11 @@ class mpi_engine {
               "MPI_Comm_get_attr");
     if (found != 0) wire_.largest_tag = *largest_tag;
     roll_.emplace(wire_.comm, rank(), size());
-    if (options.progress_thread) progress_.emplace(wire_.comm, mpi_wire::unused_tag);
+    if (!threaded) return;
+    progress_.emplace(wire_.comm, mpi_wire::unused_tag, [this] {
+      // Never blocks: whoever holds the mutex may be joining this thread.
+      if (std::unique_lock const lock(mutex_, std::try_to_lock); lock) follow_up({});
+    });
   }
   mpi_engine(mpi_engine const&) = delete;
   mpi_engine& operator=(mpi_engine const&) = delete;
@@ -100,20 +121,33 @@ class mpi_engine {
     return &operation;
   }
 
+  //! Starts a typed operation. `fold` is null unless it reduces.
+  mpi_operation* start(typed_call const& call, fold_function fold) {
+    if (call.is_message()) return start_message(call);
+    std::lock_guard const lock(mutex_);
+    auto& collective = unused_collective();
+    collective.prepare(call, fold);
+    auto& operation = begin({name_of(call.kind)});
+    operation.set_type(call);
+    collective.start(operation);
+    if (operation.has_follow_up) follow_ups_.push_back(&collective);
+    return &operation;
+  }
+
   //! Returns when the operation is complete; throws if it never will be.
-  void wait(mpi_operation* operation, host_context const&) {
-    if (!finish(*operation)) throw_failure(operation->name.operation);
+  void wait(mpi_operation* operation, host_context const& ctx) {
+    if (!finish(*operation, ctx)) throw_failure(operation->name.operation);
   }
 
   //! Whether the operation is complete by now. Throws if it never will be.
   bool ready(mpi_operation* operation) {
-    if (advance(*operation, false)) return true;
+    if (advance(*operation, false, {})) return true;
     if (failure_) throw_failure(operation->name.operation);
     return false;
   }
 
   //! Waits and does not throw: a failure shows at the rank's next operation.
-  void settle(mpi_operation* operation) noexcept { finish(*operation); }
+  void settle(mpi_operation* operation) noexcept { finish(*operation, {}); }
 
   //! Ends the communicator because an exception destroys the operation's handle.
   void abandon(mpi_operation const* operation) noexcept {
@@ -196,6 +230,10 @@ class mpi_engine {
   }
 
   [[nodiscard]] mpi_operation& begin(collective_name const& name) {
+    return begin(name, roll_->started());
+  }
+  //! `started` counts the operations among which this one is numbered.
+  [[nodiscard]] mpi_operation& begin(collective_name const& name, std::int64_t& started) {
     expect_thread(name.operation);
     if (failure_) throw_failure(name.operation);
     if (unused_.empty()) {
@@ -205,8 +243,38 @@ class mpi_engine {
     auto& operation = *unused_.back();
     unused_.pop_back();
     operation.begin(name);
-    operation.number = roll_->started()++;
+    operation.number = started++;
     return operation;
+  }
+
+  mpi_operation* start_message(typed_call const& call) {
+    auto& operation = begin({name_of(call.kind)}, roll_->started(call));
+    operation.set_type(call);
+    auto const bytes = static_cast<std::size_t>(call.bytes());
+    if (call.is_send()) {
+      operation.post(wire_, std::span(call.send, bytes), call.root);
+    } else {
+      operation.post(wire_, std::span(call.recv, bytes), call.root);
+    }
+    return &operation;
+  }
+
+  [[nodiscard]] mpi_typed_collective& unused_collective() {
+    for (auto const& collective : collectives_) {
+      if (collective->operation() == nullptr) return *collective;
+    }
+    follow_ups_.reserve(collectives_.size() + 1);
+    return *collectives_.emplace_back(
+        std::make_unique<mpi_typed_collective>(wire_, rank(), size()));
+  }
+
+  //! Continues the typed collectives whose first round is complete. Every wait does this, because a
+  //! peer may be waiting for another operation. Oldest first, so all ranks post in the same order.
+  void follow_up(host_context const& ctx) {
+    while (!follow_ups_.empty() && !failure_ && follow_ups_.front()->operation()->complete()) {
+      follow_ups_.front()->follow_up(ctx);
+      follow_ups_.erase(follow_ups_.begin());
+    }
   }
 
   //! Calls f(r, block r) for every peer, the next rank first: not all turn to the same one at once.
@@ -224,21 +292,29 @@ class mpi_engine {
   }
 
   //! False: the operation failed.
-  bool finish(mpi_operation& operation) {
+  bool finish(mpi_operation& operation, host_context const& ctx) {
+    if (operation.is_message() && operation.typed->root == rank() &&
+        roll_->started(operation.typed->other_side(rank())) <= operation.number) {
+      fail({rank(), "rank " + std::to_string(rank()) + " waits without having started " +
+                        describe_awaited(operation, rank())});
+    }
     auto const until = clock::now() + deadline_;
-    for (mpi_backoff pause; !advance(operation, clock::now() >= until); pause()) {
+    for (mpi_backoff pause; !advance(operation, clock::now() >= until, ctx); pause()) {
       if (failure_) return false;
     }
     return true;
   }
 
   //! Whether the operation is complete. Ends the communicator if it is late or never will be.
-  bool advance(mpi_operation& operation, bool late) {
-    if (operation.complete()) {
-      unused_.push_back(&operation);
+  bool advance(mpi_operation& awaited, bool late, host_context const& ctx) {
+    std::lock_guard const lock(mutex_);
+    follow_up(ctx);
+    if (!awaited.has_follow_up && awaited.complete()) {
+      unused_.push_back(&awaited);
       return true;
     }
     if (failure_) return false;
+    auto& operation = awaited.has_follow_up ? *follow_ups_.front()->operation() : awaited;
     if (operation.code != MPI_SUCCESS) {
       fail(mpi_text(operation.code) + " in " + detail::describe(operation), operation.code);
     } else if (late || (roll_->listen() && (roll_->broken() || roll_->deserter(operation) >= 0))) {
@@ -249,6 +325,7 @@ class mpi_engine {
 
   //! Ends the communicator by what this rank knows.
   void fail(mpi_failure failure) noexcept {
+    std::lock_guard const lock(mutex_);
     if (failure_) return;
     roll_->tell(mpi_ending::failed, failure.peer, failure.message);
     end(std::move(failure));
@@ -323,6 +400,9 @@ class mpi_engine {
 
   std::vector<std::unique_ptr<mpi_operation>> operations_;
   std::vector<mpi_operation*> unused_;
+  std::vector<std::unique_ptr<mpi_typed_collective>> collectives_;
+  std::vector<mpi_typed_collective*> follow_ups_;  // oldest first
+  std::recursive_mutex mutex_;  // keeps the progress thread off follow_ups_ and failure_
   std::optional<mpi_roll_call> roll_;
   std::optional<mpi_failure> failure_;
   std::optional<mpi_progress_thread> progress_;

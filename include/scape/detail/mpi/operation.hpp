@@ -11,7 +11,8 @@
 //! A message's tag is a hash of all that its two ranks must agree on, as long as MPI's tags allow
 //! (18 bits or more in usual ones): what disagrees does not meet, and whoever waits for it finds
 //! the other message at the deadline. What agrees meets in the right order even if tags collide,
-//! since MPI keeps the order of equal ones.
+//! since MPI keeps the order of equal ones. That holds within an mpi_channel, and channels share no
+//! tags.
 
 #include <mpi.h>
 
@@ -19,6 +20,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <limits>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -26,6 +28,7 @@
 #include <vector>
 
 #include <scape/detail/collective_arguments.hpp>
+#include <scape/detail/typed_call.hpp>
 #include <scape/detail/xxh64.hpp>
 
 namespace scape::detail {
@@ -40,19 +43,48 @@ struct mpi_wire {
 
   MPI_Comm comm = MPI_COMM_NULL;
   int largest_tag = 32767;
+  std::int64_t count_limit = std::numeric_limits<int>::max();  //!< elements per call of MPI
 };
+
+//! Sequences of messages that sender and receiver post in the same order.
+enum class mpi_channel { collective, second_round, point_to_point };
 
 //! Serves one operation after the other and keeps its memory for the next.
 class mpi_operation {
  public:
   collective_name name;
-  std::int64_t number = 0;  //!< among the communicator's
-  int code = MPI_SUCCESS;   //!< of the call of MPI that failed
+  std::int64_t number = 0;              //!< among the collectives, or the messages of its direction
+  int code = MPI_SUCCESS;               //!< of the call of MPI that failed
+  std::optional<call_signature> typed;  //!< of a typed operation
+  bool has_follow_up = false;  //!< a reduction or a second round is due once its messages arrive
+
+  [[nodiscard]] bool is_message() const noexcept { return typed && typed->is_message(); }
 
   //! Followed by `post` for every peer, once in each direction.
   void begin(collective_name const& what) noexcept {
     name = what;
     code = MPI_SUCCESS;
+    typed.reset();
+    fingerprint_ = 0;
+    begin_round(mpi_channel::collective);
+  }
+
+  //! After `begin`, for a typed operation: its tags also cover types, operator, root and counts.
+  void set_type(typed_call const& call) noexcept {
+    typed = call;
+    xxh64 hash;
+    hash.add(std::as_bytes(std::span(call.element)));
+    hash.add(std::as_bytes(std::span(call.op)));
+    hash.add(std::as_bytes(call.counts));
+    hash.add(static_cast<std::uint64_t>(call.total));
+    hash.add(static_cast<std::uint64_t>(call.is_message() ? -1 : call.root));
+    fingerprint_ = hash.value();
+    if (call.is_message()) channel_ = mpi_channel::point_to_point;
+  }
+
+  //! Forgets the messages posted so far, which have all arrived.
+  void begin_round(mpi_channel channel) noexcept {
+    channel_ = channel;
     pieces_.clear();
     done_ = 0;
   }
@@ -61,15 +93,19 @@ class mpi_operation {
   //! no rank completes an operation that a peer never starts.
   template <class Byte>
   void post(mpi_wire const& wire, std::span<Byte> data, int peer) {
-    int const tag = tag_of(wire, name.operation, data.size());
+    int const tag = tag_of(wire, is_message() ? "message" : name.operation, data.size());
+    auto const limit =
+        static_cast<std::size_t>(wire.count_limit * (typed ? typed->element_size : 1));
     do {
-      auto const part = data.first(std::min(data.size(), mpi_piece_bytes));
+      auto const part = data.first(std::min({data.size(), limit, mpi_piece_bytes}));
       int const n = static_cast<int>(part.size());
       auto* const request =
           &pieces_.emplace_back(piece{MPI_REQUEST_NULL, peer, n, std::is_const_v<Byte>}).request;
       int result = MPI_SUCCESS;
       if constexpr (std::is_const_v<Byte>) {
-        result = MPI_Isend(part.data(), n, MPI_BYTE, peer, tag, wire.comm, request);
+        // A point-to-point send completes only once its receive has started.
+        result = (is_message() ? MPI_Issend : MPI_Isend)(part.data(), n, MPI_BYTE, peer, tag,
+                                                         wire.comm, request);
       } else {
         result = MPI_Irecv(part.data(), n, MPI_BYTE, peer, tag, wire.comm, request);
       }
@@ -98,6 +134,7 @@ class mpi_operation {
   //! What this rank and a missing peer started in the same place. "" if the peer's message is not
   //! there, or came in pieces.
   [[nodiscard]] std::string disagreement(mpi_wire const& wire, int rank, int peer) const {
+    if (typed) return {};  // the roll call names both calls
     int here = 0, sent = 0;
     MPI_Status status;
     MPI_Iprobe(peer, MPI_ANY_TAG, wire.comm, &here, &status);
@@ -147,18 +184,31 @@ class mpi_operation {
     xxh64 hash;
     hash.add(std::as_bytes(std::span(operation)));
     hash.add(static_cast<std::uint64_t>(number));
-    hash.add(bytes);
-    auto const tags = static_cast<std::uint64_t>(wire.largest_tag - mpi_wire::first_tag + 1);
-    return mpi_wire::first_tag + static_cast<int>(hash.value() % tags);
+    hash.add(bytes ^ fingerprint_ ^ static_cast<std::uint64_t>(wire.count_limit) << 32);
+    constexpr int channels = 3;
+    int const tags = (wire.largest_tag - mpi_wire::first_tag + 1) / channels;
+    return mpi_wire::first_tag + static_cast<int>(channel_) * tags +
+           static_cast<int>(hash.value() % static_cast<std::uint64_t>(tags));
   }
 
+  mpi_channel channel_ = mpi_channel::collective;
+  std::uint64_t fingerprint_ = 0;
   std::vector<piece> pieces_;
   std::size_t done_ = 0;  // those before this one have arrived
 };
 
 //! "all_gather of 12 bytes (operation 3)".
 inline std::string describe(mpi_operation const& operation) {
-  return describe(operation.name) + " (operation " + std::to_string(operation.number) + ")";
+  return (operation.typed ? describe(*operation.typed) : describe(operation.name)) +
+         (operation.is_message() ? " (message " : " (operation ") +
+         std::to_string(operation.number) + ")";
+}
+
+//! Describes the call that peers must start to complete this operation of rank `rank`.
+inline std::string describe_awaited(mpi_operation const& operation, int rank) {
+  if (!operation.is_message()) return describe(operation);
+  return describe(operation.typed->other_side(rank)) + " (message " +
+         std::to_string(operation.number) + ")";
 }
 
 }  // namespace scape::detail

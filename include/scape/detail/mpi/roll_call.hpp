@@ -29,9 +29,10 @@ enum class mpi_ending : std::int32_t {
 
 struct mpi_notice {
   mpi_ending ending = mpi_ending::none;
-  int peer = -1;                 //!< whom it blames, or waited for
-  std::array<char, 320> text{};  //!< what happened, or what it waited for
-  std::int64_t started = 0;      //!< operations
+  int peer = -1;                      //!< whom it blames, or waited for
+  std::array<char, 320> text{};       //!< what happened, or what it waited for
+  std::int64_t started = 0;           //!< collective operations
+  std::int64_t sends = 0, recvs = 0;  //!< messages started with the rank that gets the notice
 };
 static_assert(std::is_trivially_copyable_v<mpi_notice>);
 
@@ -45,24 +46,31 @@ struct mpi_failure {
 class mpi_roll_call {
  public:
   mpi_roll_call(MPI_Comm comm, int rank, int size)
-      : comm_(comm), rank_(rank), heard_(static_cast<std::size_t>(size)) {}
+      : comm_(comm), rank_(rank), heard_(static_cast<std::size_t>(size)), told_(heard_.size()) {}
 
   //! How many operations this rank has started.
-  [[nodiscard]] std::int64_t& started() noexcept { return told_.started; }
+  [[nodiscard]] std::int64_t& started() noexcept { return started_; }
+  //! How many messages this rank has started with the same peer and direction.
+  [[nodiscard]] std::int64_t& started(call_signature const& message) noexcept {
+    auto& told = told_[static_cast<std::size_t>(message.root)];
+    return message.is_send() ? told.sends : told.recvs;
+  }
 
   //! Starts to tell every peer how this rank ended. Only the first time.
   void tell(mpi_ending ending, int peer, std::string_view text) {
     if (!silent(rank_)) return;
-    told_.ending = ending;
-    told_.peer = peer;
-    text.copy(told_.text.data(), told_.text.size() - 1);
     sends_.assign(heard_.size(), MPI_REQUEST_NULL);
     for (int r = 0; r < size(); ++r) {
+      auto& told = told_[static_cast<std::size_t>(r)];
+      told.ending = ending;
+      told.peer = peer;
+      told.started = started_;
+      text.copy(told.text.data(), told.text.size() - 1);
       if (r == rank_) continue;
-      MPI_Isend(&told_, sizeof told_, MPI_BYTE, r, mpi_wire::notice_tag, comm_,
+      MPI_Isend(&told, sizeof told, MPI_BYTE, r, mpi_wire::notice_tag, comm_,
                 &sends_[static_cast<std::size_t>(r)]);
     }
-    heard_[static_cast<std::size_t>(rank_)] = told_;
+    heard_[static_cast<std::size_t>(rank_)] = told_[static_cast<std::size_t>(rank_)];
   }
 
   //! Whether the notice needs no more memory.
@@ -103,6 +111,11 @@ class mpi_roll_call {
   }
   //! The lowest peer that has left without starting its part of the operation, -1 if there is none.
   [[nodiscard]] int deserter(mpi_operation const& operation) const noexcept {
+    if (operation.is_message()) {
+      int const r = operation.typed->root;
+      auto const sides = operation.typed->is_send() ? at(r).recvs : at(r).sends;
+      return at(r).ending == mpi_ending::left && sides <= operation.number ? r : -1;
+    }
     for (int r = 0; r < size(); ++r) {
       if (r != rank_ && at(r).ending == mpi_ending::left && at(r).started <= operation.number) {
         return r;
@@ -119,23 +132,31 @@ class mpi_roll_call {
       return {at(r).peer == rank_ ? r : at(r).peer, at(r).text.data()};
     }
     if (int const r = deserter(operation); r >= 0) {
-      return {r, rank_name(r) + " left without starting " + describe(operation)};
+      return {r, rank_name(r) + " left without starting " + describe_awaited(operation, rank_)};
     }
     if (std::ranges::any_of(missing, [&](int r) { return silent(r); })) {
       std::erase_if(missing, [&](int r) { return !silent(r); });
     }
     std::string text = missing.size() == 1 ? "rank" : "ranks";
     for (int const r : missing) text += (r == missing[0] ? " " : ", ") + std::to_string(r);
-    text += " did not start or finish " + describe(operation) + late;
+    text += " did not start or finish " + describe_awaited(operation, rank_) + late;
 
     int const blamed = missing[0], next = at(blamed).peer;
     text += "; " + rank_name(blamed) +
             (next < 0 ? " does not answer, look there for an error"
                       : " waited for " + rank_name(next) + " in " + at(blamed).text.data());
-    return {blamed, text};
+    if (operation.typed && next >= 0) text += "; check that types, counts and operators agree";
+    return {operation.is_message() ? cause_of(blamed) : blamed, text};
   }
 
  private:
+  //! The end of the chain of waiting ranks that begins at `absent`; `absent` if it is a cycle.
+  [[nodiscard]] int cause_of(int absent) const noexcept {
+    for (int step = 0, r = absent; step < size(); ++step, r = at(r).peer) {
+      if (at(r).peer < 0) return r;
+    }
+    return absent;
+  }
   [[nodiscard]] int size() const noexcept { return static_cast<int>(heard_.size()); }
   [[nodiscard]] mpi_notice const& at(int rank) const noexcept {
     return heard_[static_cast<std::size_t>(rank)];
@@ -147,7 +168,8 @@ class mpi_roll_call {
   int rank_;
   bool any_ = false;
   std::vector<mpi_notice> heard_;  // by rank, the own one among them
-  mpi_notice told_;
+  std::vector<mpi_notice> told_;   // by rank
+  std::int64_t started_ = 0;
   std::vector<MPI_Request> sends_;
 };
 

@@ -72,11 +72,14 @@ class mpi_backoff {
 //! elsewhere.
 class mpi_progress_thread {
  public:
-  //! Nobody sends with this tag: a probe that finds something does not look further.
-  mpi_progress_thread(MPI_Comm comm, int unused_tag)
+  //! Nobody sends with this tag: a probe that finds something does not look further. The thread
+  //! calls after_probe() after each one.
+  template <class F>
+  mpi_progress_thread(MPI_Comm comm, int unused_tag, F after_probe)
       : thread_([=, this] {
           for (int here = 0; !stopping_;) {
             MPI_Iprobe(MPI_ANY_SOURCE, unused_tag, comm, &here, MPI_STATUS_IGNORE);
+            after_probe();
             std::this_thread::sleep_for(std::chrono::microseconds(200));
           }
         }) {}

@@ -14,7 +14,6 @@
 #include <bit>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <istream>
 #include <span>
 #include <string>
@@ -24,6 +23,7 @@
 #include <scape/config.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/fnv1a.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
@@ -32,23 +32,7 @@ namespace scape::detail::format2 {
 
 inline constexpr std::uint32_t version = 2;
 
-//! FNV-1a over 64-bit words. Each add() pads its last word with zeros, so a field may only be read
-//! in pieces that are multiples of 8 bytes.
-class fnv1a {
- public:
-  void add(std::uint64_t word) noexcept { hash_ = (hash_ ^ word) * 0x100000001b3U; }
-  void add(std::span<std::byte const> bytes) noexcept {
-    for (std::size_t i = 0; i < bytes.size(); i += sizeof(std::uint64_t)) {
-      std::uint64_t word = 0;
-      std::memcpy(&word, bytes.data() + i, std::min(sizeof(word), bytes.size() - i));
-      add(word);
-    }
-  }
-  [[nodiscard]] std::uint64_t value() const noexcept { return hash_; }
-
- private:
-  std::uint64_t hash_ = 0xcbf29ce484222325U;
-};
+//! The hash pads each read to whole words, so a field may only be split at multiples of 8 bytes.
 using reader = basic_hashing_reader<fnv1a>;
 
 [[nodiscard]] inline std::uint64_t name_hash(std::string_view name) noexcept {
@@ -71,18 +55,6 @@ using reader = basic_hashing_reader<fnv1a>;
         hash.add(static_cast<std::uint64_t>(range.end));
       }
     }
-  }
-  return hash.value();
-}
-
-//! c2d1980's hash of the tensors, however they are sharded.
-[[nodiscard]] inline std::uint64_t model_fingerprint(layout const& layout) noexcept {
-  fnv1a hash;
-  hash.add(static_cast<std::uint64_t>(layout.size()));
-  for (auto const& tensor : layout.spans()) {
-    hash.add(static_cast<std::uint64_t>(tensor.length));
-    hash.add(static_cast<std::uint64_t>(tensor.policy));
-    hash.add(std::bit_cast<std::uint64_t>(tensor.density.value_or(-1.0)));
   }
   return hash.value();
 }
@@ -111,7 +83,7 @@ inline header read_header(reader& from, checkpoint_header const& expected, layou
     from.fail("the update rule in the format 2 file is not " + expected.rule);
   }
   // c2d1980 compared the first when it loaded one file, and the second when it resharded.
-  if (shards != layout_fingerprint(layout) && model != model_fingerprint(layout)) {
+  if (shards != layout_fingerprint(layout) && model != layout.model_fingerprint()) {
     from.fail(
         "the model's fingerprint does not match; a format 2 file needs tensors with the lengths, "
         "order, policies and own densities that it was saved with");

@@ -84,4 +84,11 @@ predict flat --flops 1  # efficiencies that differ in their last digits only
 predict ring --route ring
 between 0 "$(cell ring 'SCAPE 4 %' 10240 efficiency)" "$(cell default 'SCAPE 4 %' 10240 efficiency)"
 
+# Flags of c2d1980.
+predict alias --algorithm ring
+cmp -s alias/scaling.csv ring/scaling.csv || fail "--algorithm is not --route"
+predict tree --algorithm tree --parameters 1024 --density 1 --to 4 --value-bytes 2 --parameter-bytes 2
+[ "$(cell tree 'SCAPE 100 %' 4 value_bytes)" = 1536 ] || fail "--value-bytes"
+refuse 'set both' --value-bytes 2
+
 finish

@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <filesystem>
 #include <map>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -37,7 +38,8 @@ struct settings {
   std::vector<double> densities = {0.1, 0.04};
   int from = 1, to = 10'240;  // ranks
   int lag = 1;
-  machine on = {.gradient_bytes = 2};  // compute is that of the whole batch on one rank
+  scape::wire format = scape::wire::float4;  // of the sparse runs
+  machine on = {.gradient_bytes = 2};        // compute is that of the whole batch on one rank
   std::filesystem::path out = "scaling_out";
   table assumptions = {"Parameters", {"parameter", "value", "basis"}, {}};
 };
@@ -47,8 +49,10 @@ settings parse_settings(int argc, char const* const* argv) {
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 3600, inside_us = 3.4, memory_gb = 3400;
   std::string way = "grid";
-  std::map<std::string, route> const routes{
-      {"ring", route::ring}, {"direct", route::direct}, {"grid", route::grid}};
+  std::map<std::string, route> const routes{{"ring", route::ring},
+                                            {"direct", route::direct},
+                                            {"tree", route::tree},
+                                            {"grid", route::grid}};
 
   support::command_line options(
       "Predicts the strong scaling of dense and sparse optimizer sync, and leaves scaling.csv and "
@@ -61,10 +65,10 @@ settings parse_settings(int argc, char const* const* argv) {
     std::string option, what, basis;
   };
   std::vector<assumption> listed;
-  auto const add = [&](char const* option, support::setting const& to, char const* what,
+  auto const add = [&](std::string const& option, support::setting const& to, char const* what,
                        char const* basis, support::expected const& argument) {
     options.add(option, to, what, argument);
-    listed.push_back({option, what, basis});
+    listed.push_back({option.substr(0, option.find(',')), what, basis});
   };
   add("--parameters", &s.elements, "parameters", "the paper's Llama-1.8B", support::range(1, 1e15));
   add("--tokens", &s.tokens, "tokens of the global batch", "assumed", support::range(1, 1e15));
@@ -74,8 +78,8 @@ settings parse_settings(int argc, char const* const* argv) {
       "data sheet of NDR InfiniBand", rate);
   add("--latency", &link_us, "us per message between nodes",
       "NCCL's own model of a ring, protocol Simple", latency);
-  add("--route", &way, "how blocks travel: ring, direct or grid (two hops)",
-      "assumed: what many ranks need", support::one_of({"ring", "direct", "grid"}));
+  add("--route,--algorithm", &way, "how blocks travel: ring, direct, tree or grid (two hops)",
+      "assumed: what many ranks need", support::one_of({"ring", "direct", "tree", "grid"}));
   add("--ranks-per-node", &s.on.network.ranks_per_node, "ranks per node",
       "GH200 nodes of TACC Vista", support::count());
   add("--inside-link", &inside_gbits, "Gbit/s of a rank within a node, each way",
@@ -92,7 +96,19 @@ settings parse_settings(int argc, char const* const* argv) {
               support::range(1, 1 << 20));
   options.add("--to", &s.to, "ranks of the largest run", support::range(1, 1 << 20));
   options.add("--out", &s.out, "output folder");
+  std::optional<int> value_bytes, parameter_bytes;
+  options.add("--value-bytes", &value_bytes, "bytes of a value in the sparse runs [4 bits]",
+              support::one_of({"2", "4"}));
+  options.add("--parameter-bytes", &parameter_bytes,
+              "the same: values and weights share a wire format", support::one_of({"2", "4"}));
   options.parse(argc, argv);
+  if (value_bytes.value_or(4) != parameter_bytes.value_or(4)) {
+    throw usage_error(
+        "--value-bytes and --parameter-bytes share a wire format; set both to 2 or 4");
+  }
+  if (value_bytes || parameter_bytes) {
+    s.format = value_bytes == 2 ? scape::wire::bfloat16 : scape::wire::float32;
+  }
   if (s.to < s.from) {
     throw usage_error(fmt::format("--to {} is less than --from {}", s.to, s.from));
   }
@@ -137,7 +153,7 @@ std::vector<run> sweep(settings const& s) {
   add("dense bf16", 1, scape::wire::bfloat16);
   add("dense fp32", 1, scape::wire::float32);
   for (double const d : s.densities) {
-    add(fmt::format("SCAPE {:.6g} %", 100 * d), d, scape::wire::float4);
+    add(fmt::format("SCAPE {:.6g} %", 100 * d), d, s.format);
   }
   return runs;
 }

@@ -28,4 +28,11 @@ grep -q -E 'nan|(src|href)=' all/report.html && fail "quick: report.html has nan
 [ -s stderr ] && fail "two methods: not quiet"
 grep -v -E '^(1st|2nd|adam-)' all/runs.csv | cmp -s - two/runs.csv || fail "two methods: other results"
 
+# Flags and method names of c2d1980.
+"$program" $quick --methods 2nd-bi --interval 4 --budget-interval 10 --seed 7 --warmup 2 \
+  --validate-every 5 --out old > stdout 2> stderr || fail "old flags"
+grep -q '^2nd-bilateral,1,yes,uniform,4,[^,]*,7,' old/runs.csv || fail "--interval, --seed"
+grep -q '^2nd-bilateral,8,yes,inverse,10,[^,]*,8,' old/runs.csv || fail "--budget-interval"
+grep -q 'inverse' stdout || fail "old flags: no table of refreshes"
+
 finish

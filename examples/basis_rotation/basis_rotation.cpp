@@ -23,12 +23,19 @@ namespace {
 
 using namespace basis_rotation;
 
+// What c2d1980 called the methods.
+constexpr std::pair<char const*, char const*> method_aliases[] = {
+    {"stagewise-lr", "adam-stagewise-lr"}, {"nesterov", "nadam"},
+    {"1st-uni", "1st-unilateral"},         {"1st-bi", "1st-bilateral"},
+    {"2nd-uni", "2nd-unilateral"},         {"2nd-bi", "2nd-bilateral"}};
+
 struct settings {
   struct task task;
   std::vector<std::int64_t> stages = {1, 8, 32};
   std::vector<std::string> methods;  // empty: all
   std::vector<double> rates = {1e-2, 3e-3, 1e-3, 5e-4, 2e-4, 3e-2};
-  std::uint64_t seeds = 3;
+  std::int64_t interval = 10, budget_interval = 50;  // steps between refreshes
+  std::uint64_t seed = 1, seeds = 3;
   int jobs = 1;
   std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS, out = "basis_rotation_out";
   bool quick = false, quiet = false;
@@ -38,6 +45,7 @@ struct settings {
 struct measurement {
   delayed_run run;
   std::vector<delayed_result> seeds = {};
+  bool of_budget = false;  // belongs to the comparison of refresh budgets
 
   // The mean; none if a seed did not get there.
   [[nodiscard]] std::optional<double> steps() const {
@@ -65,7 +73,7 @@ void measure(measurement& m, settings const& s, support::corpus const& text) {
     m.seeds = {std::move(result)};
     m.run.lr = rate;
   }
-  for (run = m.run; ++run.seed <= s.seeds;) {
+  for (run = m.run; ++run.seed - s.seed < s.seeds;) {
     m.seeds.push_back(train_with_delay(s.task, text, run));
   }
 }
@@ -83,8 +91,15 @@ std::vector<measurement> make_measurements(settings const& s) {
     if (how.geometry != rotation_geometry::bilateral) continue;
     for (auto const budget :
          {refresh_budget::stage_aware, refresh_budget::uniform, refresh_budget::inverse}) {
-      all.push_back({{.how = how, .stages = most, .budget = budget, .refresh_interval = 50}});
+      all.push_back(
+          {{.how = how, .stages = most, .budget = budget, .refresh_interval = s.budget_interval},
+           {},
+           true});
     }
+  }
+  for (auto& m : all) {
+    m.run.seed = s.seed;
+    if (!m.of_budget) m.run.refresh_interval = s.interval;
   }
   return all;
 }
@@ -108,7 +123,7 @@ support::table steps_table(settings const& s, std::vector<measurement> const& al
   for (auto const p : s.stages) t.columns.push_back(fmt::format("P = {}", p));
   t.columns.insert(t.columns.end(), {"slowdown", "no stashing"});
   for (auto m = all.begin(); m != all.end(); ++m) {
-    if (m->run.refresh_interval != 10) continue;
+    if (m->of_budget) continue;
     if (t.rows.empty() || t.rows.back()[0] != m->run.how.name) {
       t.rows.push_back({std::string(m->run.how.name)});
     }
@@ -122,12 +137,14 @@ support::table steps_table(settings const& s, std::vector<measurement> const& al
   return t;
 }
 
-support::table budget_table(std::vector<measurement> const& all) {
-  support::table t{"A fifth of the refreshes, distributed in three ways, at the most stages",
-                   {"method", "budget", "steps"},
-                   {}};
+support::table budget_table(settings const& s, std::vector<measurement> const& all) {
+  support::table t{
+      fmt::format("A refresh every {} steps, distributed in three ways, at the most stages",
+                  s.budget_interval),
+      {"method", "budget", "steps"},
+      {}};
   for (auto const& m : all) {
-    if (m.run.refresh_interval == 10) continue;
+    if (!m.of_budget) continue;
     t.rows.push_back({std::string(m.run.how.name), budget_name(m.run.budget), steps_cell(m)});
   }
   return t;
@@ -141,12 +158,12 @@ support::table runs_table(std::vector<measurement> const& all) {
   for (auto const& m : all) {
     for (std::size_t i = 0; i < m.seeds.size(); ++i) {
       auto const& r = m.seeds[i];
-      t.rows.push_back({std::string(m.run.how.name), std::to_string(m.run.stages),
-                        m.run.stashing ? "yes" : "no", budget_name(m.run.budget),
-                        std::to_string(m.run.refresh_interval), fmt::format("{:g}", m.run.lr),
-                        std::to_string(i + 1), r.steps ? fmt::format("{:.1f}", *r.steps) : "",
-                        fmt::format("{:.5f}", r.losses.back().second),
-                        std::to_string(r.refreshes)});
+      t.rows.push_back(
+          {std::string(m.run.how.name), std::to_string(m.run.stages), m.run.stashing ? "yes" : "no",
+           budget_name(m.run.budget), std::to_string(m.run.refresh_interval),
+           fmt::format("{:g}", m.run.lr), std::to_string(m.run.seed + i),
+           r.steps ? fmt::format("{:.1f}", *r.steps) : "",
+           fmt::format("{:.5f}", r.losses.back().second), std::to_string(r.refreshes)});
     }
   }
   return t;
@@ -163,7 +180,7 @@ support::chart steps_chart(std::vector<measurement> const& all) {
       c.curves.push_back({std::string(m.run.how.name), c.curves.size()});
     }
     auto const steps = m.steps();
-    if (!steps || !m.run.stashing || m.run.refresh_interval != 10) continue;
+    if (!steps || !m.run.stashing || m.of_budget) continue;
     c.curves.back().line.push_back({static_cast<double>(m.run.stages), *steps});
   }
   for (auto& curve : c.curves) curve.dots = curve.line;
@@ -198,7 +215,7 @@ void run_all(settings const& s, std::string const& command) {
       "the loss after {} steps where the target was not reached.",
       s.seeds, s.task.max_steps);
   auto body = "<p>" + note + "</p>\n";
-  for (auto const& t : {steps_table(s, all), budget_table(all)}) {
+  for (auto const& t : {steps_table(s, all), budget_table(s, all)}) {
     if (t.rows.empty()) continue;
     fmt::print("{}\n", support::text(t));
     body += html(t);
@@ -222,6 +239,7 @@ int main(int argc, char** argv) {
       "and with rotated Adam, and counts the steps to a validation loss.");
   std::vector<std::string> names;
   for (auto const& m : methods) names.emplace_back(m.name);
+  for (auto const& alias : method_aliases) names.emplace_back(alias.first);
   options.add("--quick", &s.quick,
               "a tiny model and few steps, whatever other options say: figures of no meaning");
   options.add("--methods", &s.methods, "to compare [all]", support::one_of(names));
@@ -230,6 +248,12 @@ int main(int argc, char** argv) {
   options.add("--seeds", &s.seeds, "runs at the fastest learning rate", range(1, 1000));
   options.add("--target", &t.target, "validation loss to reach", positive());
   options.add("--max-steps", &t.max_steps, "of a run that does not reach it", count());
+  options.add("--interval", &s.interval, "steps between refreshes of a basis", count());
+  options.add("--budget-interval", &s.budget_interval,
+              "the same where refresh budgets are compared", count());
+  options.add("--warmup", &t.warmup, "steps with a rising learning rate", count());
+  options.add("--validate-every", &t.validate_every, "steps between validations", count());
+  support::add_seed_option(options, s.seed);
   support::add_shape_options(options, t.shape);
   options.add("--batch", &t.batch, "sequences per step", count());
   options.add("--jobs", &s.jobs, "runs at a time", range(1, 1000));
@@ -238,10 +262,13 @@ int main(int argc, char** argv) {
   options.add("--quiet", &s.quiet, "no progress on stderr");
   return support::run_program("basis_rotation", [&] {
     options.parse(argc, argv);
+    for (auto const& [alias, name] : method_aliases) {
+      std::ranges::replace(s.methods, std::string(alias), name);
+    }
     if (s.quick) {
       t.shape = {.layers = 2, .width = 16, .heads = 2, .context = 16, .tied = false};
       t.batch = 4;
-      t.warmup = 5;
+      if (!options.given("--warmup")) t.warmup = 5;
       t.target = 3.6;
       t.max_steps = 60;
       t.validation_rows = 16;

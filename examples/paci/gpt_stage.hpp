@@ -23,19 +23,18 @@
 namespace paci {
 
 struct training {
-  static constexpr double warmup = 0.08;                      //!< share of the steps
-  static constexpr float beta2 = 0.99F, weight_decay = 0.1F;  //!< of AdamW
-
   support::gpt_shape shape{.layers = 6, .width = 32, .heads = 4, .context = 16, .tied = false};
   std::int64_t batch = 16;  //!< sequences per optimizer step and replica, in every schedule
   std::int64_t steps = 3000;
   double lr = 1.5e-3;
   double density = 1;  //!< 1: dense, in float32
-  float clip = 1;      //!< of the norm of a stage's gradient; 0: none
+  double clip = 1;     //!< of the norm of a stage's gradient; 0: none
   //! Minimum times of a stage's passes per sequence. It sleeps for what is left of them, so that a
   //! few cores can simulate many stages.
   double forward_ms = 0.2, backward_ms = 0.4;
   std::uint64_t seed = 1;
+  double warmup = 0.08;                                  //!< share of the steps
+  double beta1 = 0.9, beta2 = 0.99, weight_decay = 0.1;  //!< of AdamW
 };
 
 //! The model of run_stage(). Replica `replicas.rank()` learns from sequences of its own, which are
@@ -96,7 +95,7 @@ class gpt_stage {
     return !optimizer_
                 .step(context_, std::span(weights_), std::span(sum_),
                       {.lr = static_cast<float>(lr),
-                       .weight_decay = t_.weight_decay,
+                       .weight_decay = static_cast<float>(t_.weight_decay),
                        .gradient_divisor = static_cast<float>(window_)})
                 .skipped;
   }
@@ -115,8 +114,9 @@ class gpt_stage {
   [[nodiscard]] scape::sparse_optimizer_options options() const {
     return {.density = t_.density,
             .ramp_steps = t_.density < 1 ? t_.steps / 4 : 0,
-            .beta2 = t_.beta2,
-            .max_norm = t_.clip,
+            .beta1 = static_cast<float>(t_.beta1),
+            .beta2 = static_cast<float>(t_.beta2),
+            .max_norm = static_cast<float>(t_.clip),
             .format = t_.density < 1 ? scape::wire::float4 : scape::wire::float32};
   }
 

@@ -40,7 +40,10 @@ struct settings {
   std::string comm = support::launched().size > 1 ? "mpi" : "threads";
   int stages = 8, replicas = 1;
   std::vector<std::int64_t> windows = {1, 4, 8}, flush_windows = {8, 16};
-  std::uint64_t seeds = 1;
+  std::string schedule = "compare";
+  std::vector<double> slower;  // factors of the first stages' times
+  std::optional<double> target;
+  std::uint64_t seed = 1, seeds = 1;
   std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS, out = "paci_out";
   bool quick = false, quiet = false;
 };
@@ -85,6 +88,10 @@ run_result train(place<Comm>& at, settings const& s, run const& r, support::corp
   int const stage = world.rank() % s.stages;
   auto t = s.training;
   t.seed = r.seed;
+  if (stage < std::ssize(s.slower)) {
+    t.forward_ms *= s.slower[static_cast<std::size_t>(stage)];
+    t.backward_ms *= s.slower[static_cast<std::size_t>(stage)];
+  }
   gpt_stage<Comm> model(t, text, s.stages, stage, r.window, at.replicas);
   scape::host_context const ctx;
   static_cast<void>(scape::gather(ctx, world, 0));  // all are ready
@@ -136,14 +143,15 @@ std::vector<point> means(run_result const& r) {
 }
 
 // When a run is where the worst of the flushes and of PACI ends; none if it does not get there.
-std::optional<double> seconds_to_target(run_result const& r, std::vector<run_result> const& all) {
+std::optional<double> seconds_to_target(settings const& s, run_result const& r,
+                                        std::vector<run_result> const& all) {
   double target = 0;
   for (auto const& other : all) {
     bool const counts = other.run.flush || other.run.window > 1;
     if (counts && other.run.seed == r.run.seed) target = std::max(target, means(other).back().y);
   }
   for (auto const& p : means(r)) {
-    if (p.y <= target) return p.x;
+    if (p.y <= s.target.value_or(target)) return p.x;
   }
   return std::nullopt;
 }
@@ -157,7 +165,7 @@ support::table make_table(settings const& s, std::vector<run_result> const& all)
                    {}};
   double flush_loss = 0;
   for (auto const& first : all) {
-    if (first.run.seed != 1) continue;
+    if (first.run.seed != s.seed) continue;
     double busy = 0, loss = 0, end = 0, to_target = 0;
     stage_report most;
     for (auto const& r : all) {
@@ -174,26 +182,27 @@ support::table make_table(settings const& s, std::vector<run_result> const& all)
       busy += share * longest / last;
       end += share * last;
       loss += share * means(r).back().y;
-      to_target += share * seconds_to_target(r, all).value_or(HUGE_VAL);
+      to_target += share * seconds_to_target(s, r, all).value_or(HUGE_VAL);
     }
     if (flush_loss == 0) flush_loss = loss;
     t.rows.push_back({first.run.name(), fmt::format("{:.3f}", busy), std::to_string(most.drift),
                       std::to_string(most.in_flight), std::to_string(most.skipped),
-                      fmt::format("{:.4f}", loss), fmt::format("{:+.4f}", loss - flush_loss),
+                      fmt::format("{:.4f}", loss),
+                      s.flush_windows.empty() ? "-" : fmt::format("{:+.4f}", loss - flush_loss),
                       fmt::format("{:.1f}", end),
                       std::isfinite(to_target) ? fmt::format("{:.1f}", to_target) : "-"});
   }
   return t;
 }
 
-support::table make_csv(std::vector<run_result> const& all) {
+support::table make_csv(settings const& s, std::vector<run_result> const& all) {
   support::table t{
       "", {"run", "seed", "loss", "seconds", "seconds_to_target", "drift", "weights_hash"}, {}};
   for (auto const& r : all) {
     auto const drift = std::ranges::max_element(r.stages, {}, &stage_report::drift)->drift;
     std::uint64_t hash = 0;
     for (auto const& stage : r.stages) hash = support::mix(hash ^ stage.weights_hash);
-    auto const to_target = seconds_to_target(r, all);
+    auto const to_target = seconds_to_target(s, r, all);
     t.rows.push_back({r.run.name(), std::to_string(r.run.seed),
                       fmt::format("{}", means(r).back().y),
                       fmt::format("{:.3f}", r.losses.back().x),
@@ -245,7 +254,7 @@ void write_report(settings const& s, std::vector<run_result> const& all,
   }
   std::string timelines;
   for (auto const& r : all) {
-    if (r.run.seed != 1) continue;
+    if (r.run.seed != s.seed) continue;
     loss.curves.push_back({r.run.name(), loss.curves.size(), support::smooth(r.losses)});
     timelines += timeline_html(s, r, shown);
   }
@@ -263,7 +272,7 @@ template <class Comm>
 void train_all(place<Comm> at, settings const& s, support::corpus const& text,
                std::string const& command) {
   std::vector<run> runs;
-  for (std::uint64_t seed = 1; seed <= s.seeds; ++seed) {
+  for (std::uint64_t seed = s.seed; seed - s.seed < s.seeds; ++seed) {
     for (auto const m : s.flush_windows) runs.push_back({true, m, seed});
     for (auto const a : s.windows) runs.push_back({false, a, seed});
   }
@@ -274,7 +283,7 @@ void train_all(place<Comm> at, settings const& s, support::corpus const& text,
     progress.update(std::ssize(results), fmt::format("{}, seed {}: loss {:.4f}", r.name(), r.seed,
                                                      means(results.back()).back().y));
     if (at.world.rank() > 0) continue;
-    support::write_atomically(s.out / "summary.csv", csv(make_csv(results)));
+    support::write_atomically(s.out / "summary.csv", csv(make_csv(s, results)));
   }
   if (at.world.rank() == 0) write_report(s, results, command);
 }
@@ -305,7 +314,19 @@ stage_links<scape::mpi_communicator> connect(int rank, int stages) {
 }
 #endif
 
+// Keeps the windows of the runs that --schedule asks for.
+void select_schedule(settings& s, bool windows_given) {
+  if (s.schedule == "compare") return;
+  if (s.schedule == "flush") return s.windows.clear();
+  s.flush_windows.clear();
+  if (s.schedule == "async") s.windows = {1};
+  if (s.schedule == "paci" && !windows_given) std::erase(s.windows, 1);
+}
+
 void check(settings const& s) {
+  if (std::ssize(s.slower) > s.stages) {
+    throw support::usage_error("--slower has more factors than there are stages");
+  }
   support::check(s.training.shape);
   if (s.stages > s.training.shape.layers + 2) {
     throw support::usage_error(fmt::format("--stages is {}; {} blocks, embedding and head are {}",
@@ -356,6 +377,16 @@ int main(int argc, char** argv) {
   options.add("--density", &t.density, "share of the parameters that replicas send per step",
               range(1e-6, 1));
   options.add("--lr", &t.lr, "peak learning rate", positive());
+  options.add("--schedule", &s.schedule,
+              "flush (1F1B), async (a step per micro-batch), paci, or all of them",
+              one_of({"flush", "async", "paci", "compare"}));
+  options.add("--slower", &s.slower, "factors of the first stages' minimum times",
+              range(0.01, 100));
+  options.add("--target", &s.target,
+              "training loss whose time is reported [the worst final one of flush and paci]",
+              positive());
+  support::add_seed_option(options, s.seed);
+  support::add_adam_options(options, t);
   support::add_shape_options(options, t.shape);
   options.add("--corpus", &s.corpus, "file or folder to learn from");
   options.add("--out", &s.out, "output folder");
@@ -371,6 +402,7 @@ int main(int argc, char** argv) {
       t.forward_ms = t.backward_ms = 0.01;
       s.stages = 4;
     }
+    select_schedule(s, options.given("--window"));
     check(s);
     auto const text = support::read_corpus(s.corpus, t.shape.context);
     auto const command = support::command_of(argc, argv);

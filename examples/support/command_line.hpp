@@ -74,6 +74,18 @@ inline void add_shape_options(command_line& options, gpt_shape& shape) {
   options.add("--heads", &shape.heads, "attention heads", count());
   options.add("--context", &shape.context, "bytes per sequence", count());
 }
+//! For settings with these five members, all of type double.
+template <class Settings>
+void add_adam_options(command_line& options, Settings& s) {
+  options.add("--warmup", &s.warmup, "share of the steps with a rising learning rate", range(0, 1));
+  options.add("--beta1", &s.beta1, "decay of the first moment", range(0, 0.9999999));
+  options.add("--beta2", &s.beta2, "decay of the second moment", range(0, 0.9999999));
+  options.add("--weight-decay", &s.weight_decay, "decoupled weight decay", range(0, 1e6));
+  options.add("--clip", &s.clip, "limit of the mean gradient's norm, 0 for none", range(0, 1e30));
+}
+inline void add_seed_option(command_line& options, std::uint64_t& seed) {
+  options.add("--seed", &seed, "the first seed, of weights and batches", range(0, 0x1p64));
+}
 //! Throws usage_error.
 void check(gpt_shape const& shape);
 

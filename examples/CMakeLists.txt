@@ -2,6 +2,7 @@
 add_executable(quickstart quickstart/quickstart.cpp)
 target_link_libraries(quickstart PRIVATE scape_development)
 
+add_subdirectory(compose)
 add_subdirectory(support)
 if(SCAPE_CUDA AND TARGET scape_report AND TARGET scape::nccl)
   add_subdirectory(nccl_multi_gpu)

@@ -7,6 +7,7 @@
 //! vectorise.
 
 #include <cstdint>
+#include <ranges>
 #include <type_traits>
 
 #include <scape/config.hpp>
@@ -63,9 +64,18 @@ namespace detail {
 
 template <class T>
 inline constexpr bool is_16_bit_float = std::is_same_v<T, float16> || std::is_same_v<T, bfloat16>;
+//! Whether the largest value is 65504.
+template <class T>
+inline constexpr bool has_half_range = std::is_same_v<T, float16>;
 //! Of weights and gradients.
 template <class T>
 inline constexpr bool is_real = std::is_same_v<T, float> || is_16_bit_float<T>;
 
 }  // namespace detail
+
+//! A span, vector or array of float or of a 16-bit float, CUDA's included.
+template <class R>
+concept real_range = std::ranges::contiguous_range<R> && std::ranges::sized_range<R> &&
+    detail::is_real<std::ranges::range_value_t<R>>;
+
 }  // namespace scape

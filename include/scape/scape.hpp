@@ -12,10 +12,13 @@
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>
+#include <scape/global_mask.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
+#include <scape/limits.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
+#include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/published_adams.hpp>
 #include <scape/optim/rule.hpp>
@@ -24,9 +27,11 @@
 #include <scape/partitioned_topk_mask.hpp>
 #include <scape/single_buffer_moment_rebuild.hpp>
 #include <scape/sparse_all_gather.hpp>
+#include <scape/sparse_all_reduce.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
 #include <scape/step_memory.hpp>
 #include <scape/step_plan.hpp>
+#include <scape/synchronize.hpp>
 #include <scape/version.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>

@@ -5,29 +5,63 @@
 //! From the one reduced buffer back to moments and weights, on the owner of a shard.
 
 #include <cstddef>
+#include <optional>
+#include <span>
 
+#include <scape/compat/moment_rebuild.hpp>
 #include <scape/concepts.hpp>
-#include <scape/detail/fused_step.hpp>
-#include <scape/detail/host/update.hpp>
+#include <scape/detail/rebuild.hpp>
+#include <scape/float16.hpp>
+#include <scape/moment_state.hpp>
 #include <scape/optim/rule.hpp>
+#include <scape/rebuild_schedule.hpp>
 #include <scape/step_plan.hpp>
 
 namespace scape {
-namespace detail {
 
-template <class Rule, class Context, class Gradient, class Weight>
-void fused_rebuild(Context const& ctx, step_plan const& plan, received_messages const& received,
-                   group_arguments const* groups, owned_state const& state,
-                   Gradient const* gradient, Weight* weights, std::byte* message,
-                   mask_origin origin = mask_origin::topk) {
-  caller const who{"single_buffer_moment_rebuild", plan.rank, plan.layout.shards()};
-  update_shard<Rule>(
-      who, ctx, indexed(who, ctx, shards_of(plan).only(plan.rank), origin),
-      update_job<Gradient, Weight>{plan.state, plan.ranges, groups, state, gradient, weights},
-      encoded_values{received, plan.format, message});
+//! Scratch bytes: none on the host.
+template <execution_context Context>
+[[nodiscard]] std::size_t single_buffer_moment_rebuild_bytes(layout const& layout) {
+  return detail::mask_index<Context>::bytes(layout, 1);
 }
 
-}  // namespace detail
+//! One optimizer step on the schedule's shard. Under the mask, the rule updates the moments from
+//! `sums` and yields new weights; the other coordinates grow one step staler. Not collective.
+//! Blocks on the host, and enqueues on CUDA. Throws argument_error before anything is changed.
+//!
+//! @param mask      the shard's layout.words_per_shard() words, without frozen elements
+//! @param sums      one per set bit: sparse_reduce_scatter's, with schedule.gradient_coefficient()
+//! @param gradient  the shard's part of this rank's own gradient. It tells in which steps a stale
+//!                  coordinate had none. May be {} for a rule without `observe`, such as adams.
+//! @param weights   the shard's part; the rule starts from weights + state.weight_residual
+//! @param updated   one new weight per sum, for sparse_all_gather with gather_mode::delta
+//! @param ctx       scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
+template <update_rule Rule, execution_context Context, real_range Weights,
+          real_range Gradient = std::span<float const>>
+void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>& schedule,
+                                  std::span<mask_word const> mask, std::span<float const> sums,
+                                  moment_state const& state, Gradient const& gradient,
+                                  Weights const& weights, std::span<float> updated) {
+  detail::standalone_rebuild::run<Rule>(ctx, schedule, mask, sums, state,
+                                        detail::const_span(gradient), detail::const_span(weights),
+                                        updated);
+}
+
+//! The same in place: writes the new weights to `weights`, and their rounding error to
+//! state.weight_residual.
+template <update_rule Rule, execution_context Context, real_range Weights,
+          real_range Gradient = std::span<float const>>
+void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>& schedule,
+                                  std::span<mask_word const> mask, std::span<float const> sums,
+                                  moment_state const& state, Gradient const& gradient,
+                                  Weights&& weights) {
+  detail::standalone_rebuild::run<Rule>(
+      ctx, schedule, mask, sums, state, detail::const_span(gradient),
+      detail::const_span(detail::mutable_span(weights)), std::nullopt);
+}
+
+// The fused form, with a step_plan from step_memory. Pointers carry no lengths, so it checks only
+// the mask, null pointers and overlaps.
 
 //! Updates moments and weights of this rank's shard where the mask is set, by the rule, and sets
 //! the ages there to 0. How the weights changed is written to `message`, rounded to the wire, and

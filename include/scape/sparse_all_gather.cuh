@@ -9,4 +9,4 @@
 #include <scape/detail/cuda/pack.cuh>
 #include <scape/detail/cuda/unpack.cuh>
 #include <scape/sparse_all_gather.hpp>
-#include <scape/synchronize.cuh>
+#include <scape/sparse_reduce_scatter.cuh>

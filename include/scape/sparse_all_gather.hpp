@@ -2,16 +2,119 @@
 #pragma once
 
 //! @file
-//! Spreads what changed on the owners to every rank.
+//! Sends each owner's values under a common mask to every rank.
+//! sparse_reduce_scatter.hpp has the preconditions, stream behaviour and exceptions.
 
 #include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <ranges>
 #include <span>
+#include <type_traits>
 
-#include <scape/concepts.hpp>
-#include <scape/detail/fused_step.hpp>
-#include <scape/step_plan.hpp>
+#include <scape/detail/gathering.hpp>
+#include <scape/sparse_reduce_scatter.hpp>
 
 namespace scape {
+
+//! How sparse_all_gather changes a selected element x, given its owner's value.
+enum class gather_mode : std::uint8_t {
+  assign,  //!< x = quantize(value)
+  add,     //!< x += quantize(value + residual)
+  //! x += quantize(value - x), or x = value in float32. An assignment that stays precise in few
+  //! bits when x changes little, as weights do. All ranks must hold the same x.
+  delta
+};
+
+//! Scratch bytes on every rank, for this plan and any with smaller counts: about the encoded
+//! values.
+template <execution_context Context = host_context>
+[[nodiscard]] std::size_t sparse_all_gather_bytes(layout const& layout, send_plan const& plan,
+                                                  wire format) {
+  constexpr auto who = "sparse_all_gather_bytes";
+  detail::expect_plan(who, layout, plan);
+  return detail::transfer_bytes<Context>(who, detail::collective::all_gather, layout, plan.counts,
+                                         format);
+}
+
+template <communicator C, class T = float>
+using all_gather_handle = collective_handle<C, detail::gathering<T>>;
+
+//! The asynchronous forms of the two functions below: they pack and start the all-gather. `vector`
+//! changes in wait(), which reads `values` again if there is a residual. See collective_handle.
+template <communicator C, real_range Vector>
+all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
+    std::span<float const> values, Vector&& vector, wire format,
+    gather_mode mode = gather_mode::assign, std::span<float> residual = {}) {
+  detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
+  detail::expect(mode <= gather_mode::delta, call.who, "the mode is not assign, add or delta");
+  detail::expect_equal(call.who, "the number of values", std::ssize(values), call.own_count(),
+                       "as the plan says");
+  if (!residual.empty()) {
+    detail::expect_equal(call.who, "the length of residual", std::ssize(residual),
+                         call.shards.length(comm.rank()), "it covers this rank's shard");
+  }
+  call.expect_gather(detail::mutable_span(vector), values, residual);
+  detail::gathering<std::ranges::range_value_t<Vector>> job{std::ranges::data(vector),
+                                                            values.data()};
+  job.residual = residual.empty() ? nullptr : residual.data();
+  job.adds = mode == gather_mode::add;
+  job.whole = mode == gather_mode::assign || (!job.adds && format == wire::float32);
+  return job.start(call, format);
+}
+template <communicator C, real_range Vector>
+all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask, Vector&& vector,
+    wire format) {
+  detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
+  call.expect_gather(detail::mutable_span(vector));
+  detail::gathering<std::ranges::range_value_t<Vector>> job{std::ranges::data(vector)};
+  return job.start(call, format);
+}
+
+//! Changes the selected elements of `vector` on every rank, their owner included, as `mode` says,
+//! with one all-gather. Other elements are not touched. Equal vectors stay bitwise identical.
+//!
+//! @param values    plan.counts[comm.rank()] elements, packed
+//! @param vector    layout.size() elements
+//! @param residual  empty, or layout.shard_size(comm.rank()) elements. Under the mask it receives
+//!                  what x lacks of the unquantized result. `add` sends that with the next call.
+//! @param ctx       scratch: sparse_all_gather_bytes<Context>(layout, plan, format)
+template <communicator C, real_range Vector>
+void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
+                       send_plan const& plan, std::span<mask_word const> mask,
+                       std::span<float const> values, Vector&& vector, wire format,
+                       gather_mode mode = gather_mode::assign, std::span<float> residual = {}) {
+  sparse_all_gather_start(ctx, comm, layout, plan, mask, values, vector, format, mode, residual)
+      .wait(ctx);
+}
+
+//! In place: assigns the values that each owner has in its shard of `vector`, quantized.
+template <communicator C, real_range Vector>
+void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
+                       send_plan const& plan, std::span<mask_word const> mask, Vector&& vector,
+                       wire format) {
+  sparse_all_gather_start(ctx, comm, layout, plan, mask, vector, format).wait(ctx);
+}
+
+//! The typed form (see sparse_reduce_scatter.hpp): in place, for any trivially copyable type.
+//!
+//! @param ctx  scratch: sparse_collective_bytes<T>
+template <communicator C, class T>
+requires std::is_trivially_copyable_v<T>
+void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
+                       send_plan const& plan, std::span<mask_word const> mask,
+                       std::span<T> vector) {
+  detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
+  call.expect_gather(vector);
+  detail::typed_transfer<C, T>(call).all_gather(vector.data());
+}
+
+// The fused form, with a step_plan from step_memory. Pointers carry no lengths, so it checks only
+// the mask, null pointers and overlaps.
 
 //! One all-gather of the owners' messages; then the weights of the other shards change as they say.
 //! All ranks' weights are equal to the bit afterwards, if they were before.

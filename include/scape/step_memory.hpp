@@ -43,6 +43,7 @@ class step_memory {
         rank_(detail::expect_shard(who, layout, rank)),
         format_(detail::expect_wire(who, format)),
         arena_(memory, who) {
+    detail::expect_no_scales(who, layout);
     detail::step_state const state{.scalars = scalars};
     state_ = arena_.take<detail::step_state>(1).data();
     runtime::copy(who, state_, &state, sizeof(state));

@@ -34,7 +34,8 @@ struct fault {
   auto const where = std::to_string(f.where);
   if (f.kind == fault_kind::bit_count) {
     who.fail("the mask has " + std::to_string(f.got) + " bits in shard " + where + ", expected " +
-             std::to_string(f.want) + "; plan_from_mask gives the counts of any mask");
+             std::to_string(f.want) +
+             ", the number of values; plan_from_mask counts the bits of any mask");
   }
   if (f.kind == fault_kind::stray_bit) {
     who.fail("the mask has bit " + std::to_string(f.got) + " of shard " + where +

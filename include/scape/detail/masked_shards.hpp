@@ -92,6 +92,12 @@ inline void expect_one_shard_per_rank(caller who, layout const& layout) {
                "a layout has one shard per rank");
 }
 
+//! For primitives that take learning rates by parameter group alone.
+inline void expect_no_scales(caller who, layout const& layout) {
+  expect(!layout.has_scales(), who,
+         "a span has an lr_scale or decay_scale; give it a parameter group instead");
+}
+
 //! Returns `shard` if the layout has it.
 inline int expect_shard(caller who, layout const& layout, int shard) {
   expect(shard >= 0 && shard < layout.shards(), who, [&] {

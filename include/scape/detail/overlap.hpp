@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <initializer_list>
+#include <ranges>
 #include <span>
 #include <string>
 #include <string_view>
@@ -14,6 +15,16 @@
 #include <scape/error.hpp>
 
 namespace scape::detail {
+
+//! A contiguous range as a span of dynamic extent.
+template <class Range>
+[[nodiscard]] std::span<std::ranges::range_value_t<Range> const> const_span(Range const& range) {
+  return {std::ranges::data(range), std::ranges::size(range)};
+}
+template <class Range>
+[[nodiscard]] std::span<std::ranges::range_value_t<Range>> mutable_span(Range& range) {
+  return {std::ranges::data(range), std::ranges::size(range)};
+}
 
 //! The addresses of a buffer, and its name in error messages. In templates, spell out the type in a
 //! list of them: nvcc mistranslates nested braces there.

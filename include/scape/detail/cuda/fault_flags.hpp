@@ -26,6 +26,10 @@ class fault_flags {
     return flags;
   }
 
+  ~fault_flags() {
+    if (registered_) cudaHostUnregister(flags_.data());
+  }
+
   //! Writes the address by which kernels of the current device reach its flag. The first call, and
   //! the first after cudaDeviceReset, page-locks the flags; that is allowed during a capture.
   [[nodiscard]] cudaError_t device_address(fault_flag** address) {

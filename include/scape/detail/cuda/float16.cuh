@@ -17,5 +17,7 @@ template <>
 inline constexpr bool is_16_bit_float<__half> = true;
 template <>
 inline constexpr bool is_16_bit_float<__nv_bfloat16> = true;
+template <>
+inline constexpr bool has_half_range<__half> = true;
 
 }  // namespace scape::detail

@@ -1,0 +1,110 @@
+// SPDX-License-Identifier: Apache-2.0
+//! @file
+//! composed_adam beside the library's optimizer, in a trainer that makes its own ncclComm_t for
+//! every GPU and drives each from a thread. Exits with 77 if there is no GPU.
+
+#include <cuda_runtime.h>
+#include <nccl.h>
+
+#include <cstddef>
+#include <cstdio>
+#include <cstdlib>
+#include <exception>
+#include <span>
+#include <stdexcept>
+#include <thread>
+#include <vector>
+
+#include <scape/comm/nccl.hpp>
+#include <scape/scape.cuh>
+
+#include "composed_adam.hpp"
+#include "problem.hpp"
+
+namespace {
+
+//! Ends all ranks.
+[[noreturn]] void fail(std::exception const& error) {
+  std::fprintf(stderr, "%s\n", error.what());
+  std::_Exit(1);
+}
+
+void check(cudaError_t code) {
+  if (code != cudaSuccess) throw std::runtime_error(cudaGetErrorString(code));
+}
+void check(ncclResult_t code) {
+  if (code != ncclSuccess) throw std::runtime_error(ncclGetErrorString(code));
+}
+
+__global__ void backward(float const* weights, float* gradient, int rank, int step) {
+  auto const i = blockIdx.x * blockDim.x + threadIdx.x;
+  if (i < compose::parameters) gradient[i] = compose::gradient_of(weights[i], i, rank, step);
+}
+
+struct model {
+  compose::allocator<scape::device_buffer> memory;
+  std::span<float> weights = memory.zeros<float>(compose::parameters);
+  std::span<float> gradient = memory.zeros<float>(compose::parameters);
+
+  template <class Optimizer>
+  std::vector<float> train(Optimizer& optimizer, int rank, cudaStream_t stream) {
+    constexpr unsigned threads = 256, blocks = (compose::parameters + threads - 1) / threads;
+    check(cudaMemsetAsync(weights.data(), 0, weights.size_bytes(), stream));
+    for (int step = 0; step < compose::steps; ++step) {
+      backward<<<blocks, threads, 0, stream>>>(weights.data(), gradient.data(), rank, step);
+      optimizer.step(weights, gradient, {.lr = compose::lr, .weight_decay = compose::weight_decay});
+    }
+    optimizer.synchronize();
+    std::vector<float> result(weights.size());
+    check(cudaMemcpy(result.data(), weights.data(), weights.size_bytes(), cudaMemcpyDefault));
+    return result;
+  }
+};
+
+template <class Rule>
+void run(ncclComm_t trainers_own) {
+  scape::nccl_communicator_ref comm(trainers_own);  // borrows it, and never destroys it
+  scape::cuda_stream const stream;
+  scape::layout const layout(compose::parameters, comm.size());
+  auto const options = compose::options();
+  model net;
+  auto library = scape::make_optimizer<Rule>(comm, layout, options, stream.get());
+  compose::composed_adam<Rule, scape::nccl_communicator_ref, scape::device_buffer> composed(
+      scape::cuda_context(stream.get(), {}), comm, layout, options.density, options.format);
+  try {
+    auto const weights = net.train(composed, comm.rank(), stream.get());
+    compose::compare(Rule::name, comm.rank(), weights,
+                     net.train(library, comm.rank(), stream.get()));
+  } catch (std::exception const& error) {
+    fail(error);  // before cudaFree waits for a collective that cannot end
+  }
+}
+
+void rank_main(ncclUniqueId id, int rank, int ranks) try {
+  check(cudaSetDevice(rank));
+  ncclComm_t comm = nullptr;
+  check(ncclCommInitRank(&comm, ranks, id, rank));
+  run<scape::adams>(comm);
+  run<scape::adamw>(comm);
+  check(ncclCommDestroy(comm));
+} catch (std::exception const& error) {
+  fail(error);
+}
+
+}  // namespace
+
+int main() try {
+  setenv("CUDA_MODULE_LOADING", "EAGER", 0);  // loading a kernel lazily may wait for a collective
+  int devices = 0;
+  if (cudaGetDeviceCount(&devices) != cudaSuccess || devices == 0) {
+    std::puts("skipped: there is no CUDA device");
+    return 77;
+  }
+  ncclUniqueId id;
+  check(ncclGetUniqueId(&id));
+  std::vector<std::jthread> ranks;
+  ranks.reserve(static_cast<std::size_t>(devices));
+  for (int rank = 0; rank < devices; ++rank) ranks.emplace_back(rank_main, id, rank, devices);
+} catch (std::exception const& error) {
+  fail(error);
+}

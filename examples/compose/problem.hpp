@@ -1,0 +1,48 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What both programs train: a noisy quadratic whose minimum has all weights at 1.
+
+#include <cstdint>
+#include <cstdio>
+#include <cstring>
+#include <span>
+#include <stdexcept>
+#include <string>
+#include <string_view>
+
+#include <scape/scape.hpp>
+
+namespace compose {
+
+inline constexpr std::int64_t parameters = 5000;
+inline constexpr int steps = 40;
+inline constexpr float lr = 3e-2F, weight_decay = 0.01F;
+
+inline scape::sparse_optimizer_options options() {
+  return {.density = 0.1, .ramp_steps = 0, .format = scape::wire::float4};
+}
+
+//! The noise differs by element, rank and step.
+SCAPE_HOST_DEVICE inline float gradient_of(float weight, unsigned element, int rank, int step) {
+  auto hash = element * 0x9e3779b1U + static_cast<unsigned>(rank * steps + step) * 0x85ebca6bU;
+  hash = (hash ^ hash >> 15) * 0xc2b2ae35U;
+  return weight - 1.5F + static_cast<float>(hash >> 16) * 0x1p-16F;
+}
+
+//! Prints the loss on rank 0. Throws if the two optimizers differ by a bit.
+inline void compare(std::string_view rule, int rank, std::span<float const> composed,
+                    std::span<float const> library) {
+  std::string const name(rule);
+  if (std::memcmp(composed.data(), library.data(), composed.size_bytes()) != 0) {
+    throw std::runtime_error(name + ": the weights differ from sparse_optimizer's");
+  }
+  if (rank != 0) return;
+  double loss = 0;
+  for (double const weight : composed) loss += 0.5 * (weight - 1) * (weight - 1) / parameters;
+  std::printf("%s: loss 0.5 -> %.5f in %d steps; weights bitwise identical to sparse_optimizer's\n",
+              name.c_str(), loss, steps);
+}
+
+}  // namespace compose

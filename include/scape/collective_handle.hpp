@@ -1,0 +1,45 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What the `_start` form of a sparse collective returns.
+
+#include <utility>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/transfer.hpp>
+
+namespace scape {
+
+//! A sparse collective in flight. Until wait() returns, the communicator, layout, plan, mask,
+//! residual, outputs and the scratch memory of the start must stay alive and untouched, so each
+//! collective in flight needs scratch memory of its own. Movable. A handle that is destroyed
+//! without wait() writes no output.
+//!
+//! Name the type as reduce_scatter_handle, all_gather_handle or all_reduce_handle.
+template <communicator C, class Finish>
+class [[nodiscard]] collective_handle {
+ public:
+  using context_type = typename C::context_type;
+
+  //! Completes the collective and writes its outputs; a second call does nothing. On CUDA it orders
+  //! ctx.stream after the stream of the start, and enqueues the remaining kernels there. The
+  //! scratch memory of `ctx` is not used. Throws peer_error, or what the communicator throws.
+  void wait(context_type const& ctx) {
+    transfer_.complete(ctx, [&] { finish_(ctx, transfer_); });
+  }
+
+  //! On the host: advances the communication, which MPI without a progress thread needs, and tells
+  //! whether the peers' messages have arrived. wait() is still required. Throws as wait() does.
+  bool ready(context_type const& ctx) { return transfer_.ready(ctx); }
+
+ private:
+  friend Finish;
+  collective_handle(detail::transfer<C>&& transfer, Finish const& finish)
+      : transfer_(std::move(transfer)), finish_(finish) {}
+
+  detail::transfer<C> transfer_;
+  Finish finish_;
+};
+
+}  // namespace scape

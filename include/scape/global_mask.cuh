@@ -1,0 +1,41 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! global_mask.hpp with a cuda_context; masks and values are device memory.
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/detail/cuda/mask_index.cuh>
+#include <scape/global_mask.hpp>
+#include <scape/packed_bitmask.cuh>
+#include <scape/synchronize.cuh>
+
+namespace scape {
+
+//! Enqueues one kernel per shard. `predicate` is copied, and has a __device__ call operator.
+template <class Predicate>
+void pack_global_mask(cuda_context const& ctx, layout const& layout, Predicate const& predicate,
+                      std::span<mask_word> mask) {
+  detail::pack_blocks(layout, predicate, mask, [&](std::int64_t n, auto const& bit, auto words) {
+    packed_bitmask::pack_if(ctx, n, bit, words);
+  });
+}
+
+//! Message sizes are the host's to know, so this synchronizes ctx.stream and copies the mask. It
+//! cannot be captured. In a training loop, prefer layout::plan and partitioned_topk_mask.
+[[nodiscard]] inline send_plan plan_from_mask(cuda_context const& ctx, layout const& layout,
+                                              std::span<mask_word const> mask) {
+  constexpr auto who = "plan_from_mask";
+  detail::expect_global_mask(who, layout, mask);
+  detail::expect_no_capture(who, ctx.stream);
+  std::vector<mask_word> copy(mask.size());
+  detail::runtime<cuda_context>::enqueue_copy(who, ctx, copy.data(), mask.data(),
+                                              mask.size_bytes());
+  synchronize(ctx);
+  return plan_from_mask(host_context{}, layout, copy);
+}
+
+}  // namespace scape

@@ -1,0 +1,58 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The optimizer state of one shard, in the caller's memory.
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/detail/masked_shards.hpp>
+#include <scape/detail/overlap.hpp>
+#include <scape/detail/scratch_lease.hpp>
+#include <scape/error.hpp>
+
+namespace scape {
+
+//! layout.shard_size(shard) elements each, all zeros before the first step.
+struct moment_state {
+  std::span<float> m;            //!< first moment
+  std::span<float> v;            //!< second moment; empty for a rule that keeps none
+  std::span<std::uint16_t> age;  //!< staleness: steps since the coordinate was last sent
+  //! What the weights lack of the owner's float values, because they have 16 bits or travel
+  //! quantized: the residual of sparse_all_gather. Empty if that error is dropped.
+  std::span<float> weight_residual = {};
+};
+
+namespace detail {
+
+//! Checks the buffers of a rebuild, without reading them.
+template <class Rule, class Weight>
+void expect_rebuild(caller who, layout const& layout, int shard, std::span<std::byte> scratch,
+                    std::span<mask_word const> mask, named_buffer sums, named_buffer gradient,
+                    moment_state const& state, std::span<Weight> weights,
+                    std::span<float> updated) {
+  auto const n = layout.shard_size(expect_shard(who, layout, shard));
+  constexpr auto advice = "pass the shard's part alone";
+  expect_equal(who, "the length of mask", std::ssize(mask), layout.words_per_shard(), advice);
+  expect_equal(who, "the length of m", std::ssize(state.m), n);
+  expect_equal(who, "the length of v", std::ssize(state.v), Rule::keeps_second_moment ? n : 0,
+               "only a rule that keeps a second moment has one");
+  expect_equal(who, "the length of age", std::ssize(state.age), n);
+  expect_equal(who, "the length of weights", std::ssize(weights), n, advice);
+  if (!state.weight_residual.empty()) {
+    expect_equal(who, "the length of weight_residual", std::ssize(state.weight_residual), n);
+  }
+  expect_disjoint(
+      who,
+      {named_buffer("m", state.m), named_buffer("v", state.v), named_buffer("age", state.age),
+       named_buffer("weight_residual", state.weight_residual), named_buffer("weights", weights),
+       named_buffer("updated", updated), named_buffer("the scratch memory", scratch)},
+      {named_buffer("the mask", mask), sums, gradient});
+  scratch_lease::expect_free(who, scratch);
+}
+
+}  // namespace detail
+
+}  // namespace scape

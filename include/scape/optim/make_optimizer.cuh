@@ -1,0 +1,24 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! make_optimizer for CUDA communicators.
+
+#include <scape/optim/make_optimizer.hpp>
+#include <scape/optim/sparse_optimizer.cuh>
+
+namespace scape {
+
+//! An optimizer that allocates on the current device and enqueues its steps on `stream`. `comm` and
+//! `stream` must outlive it. Throws argument_error for invalid options or if they belong to another
+//! device, and cuda_error if memory runs out.
+template <update_rule Rule, cuda_communicator C>
+[[nodiscard]] owning_optimizer<Rule, C> make_optimizer(C& comm, layout const& layout,
+                                                       sparse_optimizer_options const& options,
+                                                       cudaStream_t stream) {
+  cuda_context const where(stream, {});
+  detail::expect_device_of({"make_optimizer", comm.rank(), comm.size()}, where, comm);
+  return {comm, layout, options, where};
+}
+
+}  // namespace scape

@@ -1,0 +1,109 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! A sparse_optimizer that owns its memory and its context:
+//!
+//!     auto opt = scape::make_optimizer<scape::adamw>(comm, layout, options);
+//!     opt.step(weights, gradient, {.lr = lr});
+
+#include <concepts>
+#include <exception>
+#include <istream>
+#include <ostream>
+#include <span>
+
+#include <scape/context/host.hpp>
+#include <scape/float16.hpp>
+#include <scape/optim/sparse_optimizer.hpp>
+
+namespace scape {
+
+namespace detail {
+
+//! A base class, so that the memory is made before the optimizer and freed after it.
+template <class Optimizer>
+struct optimizer_memory {
+  using backend = runtime<typename Optimizer::context_type>;
+  typename backend::buffer owned_storage, owned_scratch;
+  typename backend::host_side_buffer owned_residual;
+
+  optimizer_memory(layout const& layout, sparse_optimizer_options const& options)
+      : owned_storage(Optimizer::storage_bytes(layout, options)),
+        owned_scratch(Optimizer::scratch_bytes(layout, options)),
+        owned_residual(options.offload_residual ? Optimizer::residual_bytes(layout) : 0) {}
+};
+
+}  // namespace detail
+
+//! A sparse_optimizer whose common members need no context. For the others, and for
+//! checkpoint_directory, pass context(). Not movable: initialize a member from make_optimizer(), or
+//! pass the constructor's arguments to std::make_unique.
+template <update_rule Rule, communicator C>
+class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule, C>>,
+                         public sparse_optimizer<Rule, C> {
+  using base = sparse_optimizer<Rule, C>;
+
+ public:
+  using context_type = typename C::context_type;
+
+  //! Runs on the pool or stream of `where`, whose scratch memory is not used.
+  owning_optimizer(C& comm, layout const& layout, sparse_optimizer_options const& options,
+                   context_type const& where)
+      : detail::optimizer_memory<base>(layout, options),
+        base(comm, layout, options, this->owned_storage.bytes(), this->owned_residual.bytes()),
+        context_(where) {
+    context_.scratch = this->owned_scratch.bytes();
+  }
+  //! On CUDA, waits for enqueued work within the communicator's timeout. Call synchronize() first
+  //! to see its errors.
+  ~owning_optimizer() {
+    if (std::same_as<context_type, host_context> || std::uncaught_exceptions() > exceptions_)
+      return;
+    try {
+      synchronize();
+    } catch (std::exception const&) {  // a failed communicator reports it again on its next use
+    }
+  }
+
+  [[nodiscard]] context_type const& context() const noexcept { return context_; }
+
+  using base::load;
+  using base::report;
+  using base::save;
+  using base::set_arguments;
+  using base::step;
+  using base::synchronize;
+
+  template <real_range Weights, real_range Gradient>
+  step_report const& step(Weights&& weights, Gradient const& gradient,
+                          step_arguments const& arguments) {
+    return base::step(context_, weights, gradient, arguments);
+  }
+  template <real_range Weights, real_range Gradient>
+  step_report const& step(Weights&& weights, Gradient const& gradient) {
+    return base::step(context_, weights, gradient);
+  }
+  void set_arguments(step_arguments const& arguments) { base::set_arguments(context_, arguments); }
+  void synchronize() { base::synchronize(context_); }
+  [[nodiscard]] step_report report() { return base::report(context_); }
+  void save(std::ostream& out) { base::save(context_, out); }
+  void load(std::istream& in) { base::load(context_, in); }
+  void load(std::span<std::istream* const> files) { base::load(context_, files); }
+
+ private:
+  context_type context_;
+  int exceptions_ = std::uncaught_exceptions();
+};
+
+//! An optimizer on the host. It copies `layout` and `options`; `comm` and `pool` must outlive it.
+//! Throws argument_error for invalid options. The .cuh has the overload that takes a stream.
+template <update_rule Rule, communicator C>
+requires std::same_as<typename C::context_type, host_context>
+[[nodiscard]] owning_optimizer<Rule, C> make_optimizer(C& comm, layout const& layout,
+                                                       sparse_optimizer_options const& options,
+                                                       host_pool* pool = nullptr) {
+  return {comm, layout, options, host_context{{}, pool}};
+}
+
+}  // namespace scape

@@ -1,0 +1,97 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Sums the values under a common mask over the ranks; every rank receives all sums.
+//! sparse_reduce_scatter.hpp has the preconditions, stream behaviour and exceptions.
+
+#include <cstddef>
+#include <functional>
+#include <span>
+
+#include <scape/sparse_reduce_scatter.hpp>
+
+namespace scape {
+
+//! Scratch bytes on every rank, for this plan and any with smaller counts: about three times the
+//! encoded values, and one shard's sums.
+template <execution_context Context = host_context>
+[[nodiscard]] std::size_t sparse_all_reduce_bytes(layout const& layout, send_plan const& plan,
+                                                  wire format) {
+  constexpr auto who = "sparse_all_reduce_bytes";
+  detail::expect_plan(who, layout, plan);
+  return detail::transfer_bytes<Context>(who, detail::collective::all_reduce, layout, plan.counts,
+                                         format);
+}
+
+template <communicator C>
+using all_reduce_handle = collective_handle<C, detail::reduction<detail::collective::all_reduce>>;
+
+//! The asynchronous forms of the two functions below: they pack and start the all-to-all. wait()
+//! runs the all-gather, so all ranks must wait in the same order. See collective_handle.
+template <communicator C, real_range Dense>
+all_reduce_handle<C> sparse_all_reduce_start(typename C::context_type const& ctx, C& comm,
+                                             std::reference_wrapper<layout const> layout,
+                                             std::reference_wrapper<send_plan const> plan,
+                                             std::span<mask_word const> mask, Dense const& dense,
+                                             std::span<float> sums, wire format) {
+  detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
+  return detail::reduction<detail::collective::all_reduce>::start(call, detail::const_span(dense),
+                                                                  sums, format);
+}
+template <communicator C, real_range Gradient>
+all_reduce_handle<C> sparse_all_reduce_start(typename C::context_type const& ctx, C& comm,
+                                             std::reference_wrapper<layout const> layout,
+                                             std::reference_wrapper<send_plan const> plan,
+                                             std::span<mask_word const> mask,
+                                             Gradient const& gradient, std::span<float> residual,
+                                             float coefficient, std::span<float> sums,
+                                             wire format) {
+  detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
+  return detail::reduction<detail::collective::all_reduce>::start(
+      call, detail::const_span(gradient), residual, coefficient, sums, format);
+}
+
+//! A sparse reduce-scatter, then an all-gather of the sums, which are quantized to `format` again.
+//! All ranks get the same bits. scatter_selected() turns them into a dense vector.
+//!
+//! @param dense  layout.size() elements
+//! @param sums   plan.total() elements, packed
+//! @param ctx    scratch: sparse_all_reduce_bytes<Context>(layout, plan, format)
+template <communicator C, real_range Dense>
+void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
+                       send_plan const& plan, std::span<mask_word const> mask, Dense const& dense,
+                       std::span<float> sums, wire format) {
+  sparse_all_reduce_start(ctx, comm, layout, plan, mask, dense, sums, format).wait(ctx);
+}
+
+//! The same with the error feedback of sparse_reduce_scatter. The owner of a sum also adds the
+//! error of the second quantization to its residual.
+template <communicator C, real_range Gradient>
+void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
+                       send_plan const& plan, std::span<mask_word const> mask,
+                       Gradient const& gradient, std::span<float> residual, float coefficient,
+                       std::span<float> sums, wire format) {
+  sparse_all_reduce_start(ctx, comm, layout, plan, mask, gradient, residual, coefficient, sums,
+                          format)
+      .wait(ctx);
+}
+
+//! The typed form (see sparse_reduce_scatter.hpp), for a layout with any number of shards.
+//!
+//! @param values  plan.total() sums, rounded once to Wire
+//! @param ctx     scratch: sparse_collective_bytes<Wire>
+template <communicator C, class Wire, class Gradient>
+void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
+                       send_plan const& plan, std::span<mask_word const> mask,
+                       std::span<Gradient const> gradient, std::span<float> residual,
+                       float coefficient, std::span<Wire> values) {
+  detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask,
+                                        /*one_shard_per_rank=*/false);
+  call.expect_reduction(gradient, residual, coefficient, values, call.total());
+  detail::typed_transfer<C, Wire>(call).all_reduce(
+      detail::accumulate_element<Gradient>{gradient.data(), residual.data(), coefficient},
+      values.data());
+}
+
+}  // namespace scape

@@ -1,0 +1,302 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The standalone collectives against their serial references, bitwise, on every backend. On CUDA
+//! the second step of each case runs as a captured graph.
+
+#include <doctest/doctest.h>
+
+#include <algorithm>
+#include <cmath>
+#include <cstdint>
+#include <numeric>
+#include <span>
+#include <thread>
+#include <vector>
+
+#include "support/collective_rig.hpp"
+
+namespace scape::testing {
+
+template <class Backend>
+void check_reduce_scatter(collective_rig<Backend>& r, wire format) {
+  auto const ctx = r.with_scratch(
+      sparse_reduce_scatter_bytes<typename Backend::context>(r.p.l, r.p.plan, format));
+  auto residual = r.filled(r.p.l.size()), sums = r.filled(r.own_count()), plain = sums;
+  reference_reduction reference(r.p, format, r.comm.size());
+  for (int const step : {0, 1}) {
+    auto const input = r.upload(r.p.input(r.rank, step));
+    r.run(step == 1, [&] {
+      sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask, input, plain, format);
+      sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask, input, residual, 0.25F, sums,
+                            format);
+    });
+    reference_reduction fresh(r.p, format, r.comm.size());
+    CHECK(same_bits(plain, r.p.packed_part(fresh.reduce(step, 1), r.rank)));
+    CHECK(same_bits(sums, r.p.packed_part(reference.reduce(step, 0.25F), r.rank)));
+    CHECK(same_bits(residual, reference.residuals[at(r.rank)]));
+  }
+}
+
+template <class Backend>
+void check_all_reduce(collective_rig<Backend>& r, wire format) {
+  auto const ctx =
+      r.with_scratch(sparse_all_reduce_bytes<typename Backend::context>(r.p.l, r.p.plan, format));
+  auto residual = r.filled(r.p.l.size()), sums = r.filled(r.p.plan.total()), plain = sums;
+  auto dense = r.filled(r.p.l.size(), 7);
+  reference_reduction reference(r.p, format, r.comm.size());
+  for (int const step : {0, 1}) {
+    auto const input = r.upload(r.p.input(r.rank, step));
+    r.run(step == 1, [&] {
+      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, input, plain, format);
+      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, input, residual, 0.25F, sums, format);
+      scatter_selected(ctx, r.p.l, r.p.plan, r.mask, sums, dense);
+    });
+    CHECK(same_bits(plain, reference_reduction(r.p, format, r.comm.size()).all_reduce(step, 1)));
+    CHECK(same_bits(sums, reference.all_reduce(step, 0.25F)));
+    CHECK(same_bits(residual, reference.residuals[at(r.rank)]));
+    floats scattered(dense.size(), 7);
+    for (std::size_t k = 0; k < sums.size(); ++k) scattered[r.p.selected[k]] = sums[k];
+    CHECK(same_bits(dense, scattered));
+  }
+}
+
+template <class T>
+std::vector<T> converted(floats const& values) {
+  return make_vector(std::ssize(values), [&](auto i) { return static_cast<T>(values[at(i)]); });
+}
+
+//! `residual` is dense: that of every owner.
+template <class T>
+void reference_all_gather(collective_problem const& p, floats const& values, std::vector<T>& vector,
+                          wire format, gather_mode mode, floats& residual) {
+  if (mode == gather_mode::delta && format == wire::float32) mode = gather_mode::assign;
+  auto wanted = values;
+  for (std::size_t r = 0; r < values.size(); ++r) {
+    if (mode == gather_mode::add) wanted[r] += residual[p.selected[r]];
+    if (mode == gather_mode::delta) wanted[r] -= static_cast<float>(vector[p.selected[r]]);
+  }
+  auto const sent = p.quantized(wanted, format);
+  for (std::size_t r = 0; r < values.size(); ++r) {
+    auto const i = p.selected[r];
+    auto const old = static_cast<float>(vector[i]);
+    vector[i] = static_cast<T>(mode == gather_mode::assign ? sent[r] : old + sent[r]);
+    auto const now = static_cast<float>(vector[i]);
+    residual[i] = mode == gather_mode::add ? wanted[r] - (now - old) : values[r] - now;
+  }
+}
+
+template <class T, class Backend>
+void check_all_gather(collective_rig<Backend>& r, wire format) {
+  auto const ctx =
+      r.with_scratch(sparse_all_gather_bytes<typename Backend::context>(r.p.l, r.p.plan, format));
+  auto expected = converted<T>(r.p.input(0, 9));
+  auto vector = r.upload(expected);
+  auto residual = r.filled(r.p.l.shard_size(r.rank));
+  floats kept(expected.size());
+  int step = 0;
+  for (auto const mode : {gather_mode::delta, gather_mode::add, gather_mode::assign}) {
+    auto const all = r.p.packed(r.p.input(0, step));
+    auto const values = r.upload(r.p.packed_part(all, r.rank));
+    r.run(step++ == 1, [&] {
+      sparse_all_gather(ctx, r.comm, r.p.l, r.p.plan, r.mask, values, vector, format, mode,
+                        residual);
+    });
+    reference_all_gather(r.p, all, expected, format, mode, kept);
+    CHECK(same_bits(vector, expected));
+    CHECK(same_bits(residual, r.p.dense_part(kept, r.rank)));
+  }
+
+  floats owners;  // in place, from vectors that differ by rank
+  for (int shard = 0; shard < r.comm.size(); ++shard) {
+    for (auto const x : r.p.packed_part(r.p.packed(r.p.input(shard)), shard))
+      owners.push_back(static_cast<float>(static_cast<T>(x)));
+  }
+  expected = converted<T>(r.p.input(r.rank));
+  std::ranges::copy(expected, vector.begin());
+  r.run(true, [&] { sparse_all_gather(ctx, r.comm, r.p.l, r.p.plan, r.mask, vector, format); });
+  reference_all_gather(r.p, owners, expected, format, gather_mode::assign, kept);
+  CHECK(same_bits(vector, expected));
+}
+
+//! The all-reduce on any number of shards, and the reduce-scatter if each rank has one.
+template <class Wire, class Backend>
+void check_typed_feedback(collective_rig<Backend>& r, wire format) {
+  auto const ctx = r.template with_typed_scratch<Wire>();
+  auto residual = r.filled(r.p.l.size());
+  reference_reduction reference(r.p, format, r.comm.size());
+  for (int step = 0; step < 4; ++step) {
+    bool const scatters = step >= 2;
+    if (scatters && r.p.l.shards() != r.comm.size()) break;
+    auto input = r.upload(r.p.input(r.rank, step));
+    std::ranges::replace_if(
+        input, [](float x) { return std::isnan(x); }, 0.0F);
+    std::span<float const> const gradient(input);
+    auto expected = converted<Wire>(reference.reduce(step, 0.5F));
+    if (scatters) expected = r.p.packed_part(expected, r.rank);
+    auto sums = r.upload(std::vector<Wire>(expected.size()));
+    r.run(step % 2 == 1, [&] {
+      scatters ? sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual,
+                                       0.5F, std::span(sums))
+               : sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual, 0.5F,
+                                   std::span(sums));
+    });
+    CHECK(same_bits(sums, expected));
+    CHECK(same_bits(residual, reference.residuals[at(r.rank)]));
+  }
+}
+
+template <class Backend>
+void check_typed_integers(collective_rig<Backend>& r, bool as_graph) {
+  auto const ctx = r.template with_typed_scratch<std::uint64_t>();
+  auto expected = make_vector(r.p.l.size(), [&](auto i) { return scramble(at(r.rank), at(i)); });
+  auto vector = r.upload(expected), sums = r.upload(std::vector<std::uint64_t>(at(r.own_count())));
+  r.run(as_graph, [&] {
+    sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask,
+                          std::span<std::uint64_t const>(vector), std::span(sums));
+    sparse_all_gather(ctx, r.comm, r.p.l, r.p.plan, r.mask, std::span(vector));
+  });
+  std::vector<std::uint64_t> all(r.p.selected.size());
+  for (std::size_t k = 0; k < all.size(); ++k) {
+    for (int rank = 0; rank < r.comm.size(); ++rank) all[k] += scramble(at(rank), r.p.selected[k]);
+    expected[r.p.selected[k]] = scramble(at(r.p.owner[k]), r.p.selected[k]);
+  }
+  CHECK(same_bits(sums, r.p.packed_part(all, r.rank)));
+  CHECK(same_bits(vector, expected));
+}
+
+TEST_CASE_TEMPLATE("sparse_reduce_scatter equals the serial reference", Backend, COMMUNICATORS) {
+  for_each_problem<Backend>(check_reduce_scatter<Backend>);
+}
+
+TEST_CASE_TEMPLATE("sparse_all_reduce equals the serial reference", Backend, COMMUNICATORS) {
+  for_each_problem<Backend>(check_all_reduce<Backend>);
+}
+
+TEST_CASE_TEMPLATE("sparse_all_gather equals the serial reference", Backend, COMMUNICATORS) {
+  for_each_problem<Backend>(check_all_gather<float, Backend>);
+  with_rigs<Backend>(2, {random_layout(1, 2, 2000), 0.3}, [](auto& r) {
+    for (auto const format : all_wires) check_all_gather<bfloat16>(r, format);
+  });
+}
+
+TEST_CASE_TEMPLATE("the typed collectives equal the serial reference", Backend, COMMUNICATORS) {
+  for_each_problem<Backend>([](auto& r, wire format) {
+    if (format == wire::float32) return check_typed_feedback<float>(r, format);
+    if (format == wire::bfloat16) return check_typed_feedback<bfloat16>(r, format);
+    check_typed_integers(r, format == wire::float4);
+  });
+  auto const check = [](auto& r) { check_typed_feedback<bfloat16>(r, wire::bfloat16); };
+  // More shards than one kernel launch covers; one shard; an owner of everything, who needs rounds.
+  with_rigs<Backend>(2, {random_layout(2, 70, 3000), 0.3}, check);
+  with_rigs<Backend>(3, {{1000, 1}, 0.3}, check);
+  with_rigs<Backend>(3, {{1200, 3, layout_options{.boundaries = {0, 0, 1200, 1200}}}, 1}, check);
+}
+
+TEST_CASE_TEMPLATE("float16 sums stay finite, and the residual keeps the excess", Backend,
+                   COMMUNICATORS) {
+  with_rigs<Backend>(3, {{3, 1}, 1}, [](auto& r) {
+    auto const gradient = r.upload(floats{-60000, 1e30F, 1});
+    auto residual = r.filled(3);
+    auto sums = r.upload(std::vector<float16>(3));
+    sparse_all_reduce(r.template with_typed_scratch<float16>(), r.comm, r.p.l, r.p.plan, r.mask,
+                      std::span<float const>(gradient), residual, 1, std::span(sums));
+    r.synchronize();
+    CHECK(same_bits(sums, converted<float16>({-3 * 16384, 0, 3})));
+    CHECK(same_bits(residual, floats{16384 - 60000, 1e30F, 0}));
+  });
+}
+
+TEST_CASE_TEMPLATE("Inf and NaN reach the sums and do not stay in the residual", Backend,
+                   COMMUNICATORS) {
+  with_rigs<Backend>(2, {{3, 2}, 1}, [](auto& r) {
+    auto const ctx = r.with_scratch(1 << 16);
+    auto const gradient = r.upload(r.rank == 1 ? floats{INFINITY, NAN, 1} : floats{1, 1, 1});
+    for (auto const format : all_wires) {
+      auto residual = r.filled(3), sums = residual;
+      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual, 1, sums, format);
+      r.synchronize();
+      CHECK((!std::isfinite(sums[0]) && std::isnan(sums[1]) && std::isfinite(sums[2])));
+      CHECK(std::isfinite(residual[0] + residual[1] + residual[2]));
+    }
+  });
+}
+
+TEST_CASE_TEMPLATE("buckets are in flight together and finish in any order, on any stream", Backend,
+                   COMMUNICATORS) {
+  with_rigs<Backend>(3, {random_layout(3, 3, 3000), 0.2}, [](auto& r) {
+    constexpr auto format = wire::float4;
+    typename Backend::place const other;
+    std::vector sums(3, r.filled(r.own_count()));
+    std::vector inputs(3, r.filled(0));
+    std::vector<typename Backend::context> contexts;
+    for (int b = 0; b < 3; ++b) {
+      inputs[at(b)] = r.upload(r.p.input(r.rank, b));
+      contexts.push_back(r.with_scratch(1 << 16));
+    }
+    std::vector<reduce_scatter_handle<typename Backend::communicator>> handles;
+    for (std::size_t b = 0; auto const& ctx : contexts) {  // growing, the vector moves the handles
+      handles.push_back(sparse_reduce_scatter_start(ctx, r.comm, r.p.l, r.p.plan, r.mask, inputs[b],
+                                                    sums[b], format));
+      ++b;
+    }
+    if constexpr (!Backend::cuda) {
+      inputs.clear();
+      while (!handles[1].ready(contexts[1])) std::this_thread::yield();
+    }
+    for (int b = 0; b < 4; ++b) handles[at((b + r.rank) % 3)].wait(other.with({}));  // one twice
+    synchronize(other.with({}), r.comm);
+    for (int b = 0; b < 3; ++b) {
+      CHECK(same_bits(sums[at(b)],
+                      r.p.packed_part(reference_reduction(r.p, format, 3).reduce(b, 1), r.rank)));
+    }
+  });
+}
+
+TEST_CASE_TEMPLATE("lagged_mask_allgather gathers any mask, with and without a plan", Backend,
+                   COMMUNICATORS) {
+  using ring = lagged_mask_allgather<typename Backend::communicator>;
+  for_each_problem<Backend>([](auto& r, wire format) {
+    bool const compact = format == wire::float32 || format == wire::float8;
+    auto storage = r.upload(std::vector<mask_word>(
+        at(compact ? ring::compact_storage_words(r.p.l, 1) : ring::storage_words(r.p.l, 1))));
+    ring masks(r.p.l, r.rank, 1, storage);
+    auto const ctx = r.with_scratch(ring::scratch_bytes(r.p.l));
+    for (int step = 0; step < 3; ++step) {
+      collective_problem const next(r.p.l, step == 0 ? 0.5 : 0.05, static_cast<unsigned>(step));
+      auto const words = r.p.l.words_per_shard();
+      std::copy_n(next.mask.begin() + r.rank * words, words, masks.local(step).begin());
+      std::vector const before(masks.global(step).begin(), masks.global(step).end());
+      r.run(step > 0, [&] {
+        step == 2 ? masks.start(ctx, r.comm, step) : masks.start(ctx, r.comm, step, next.plan);
+        if (!compact) CHECK(same_bits(masks.global(step), before));  // the last mask is still valid
+        masks.wait(ctx, step);
+      });
+      CHECK(same_bits(masks.global(step), next.mask));
+    }
+  });
+}
+
+struct is_flagged {
+  char const* flags;
+  SCAPE_HOST_DEVICE bool operator()(std::int64_t i) const { return flags[i] != 0; }
+};
+
+TEST_CASE_TEMPLATE("a predicate gives a global mask, and any mask a plan", Backend, COMMUNICATORS) {
+  with_rigs<Backend>(1, {random_layout(5, 6, 3000), 0.3}, [](auto& r) {
+    auto flags = r.upload(std::vector<char>(at(r.p.l.size())));
+    for (auto const i : r.p.selected) flags[i] = 1;
+    std::ranges::fill(r.mask, ~mask_word{0});
+    auto const ctx = r.with_scratch(0);
+    CHECK_THROWS_AS(static_cast<void>(plan_from_mask(ctx, r.p.l, r.mask)), argument_error);
+    pack_global_mask(ctx, r.p.l, is_flagged{flags.data()}, r.mask);
+    auto const plan = plan_from_mask(ctx, r.p.l, r.mask);
+    CHECK(same_bits(r.mask, r.p.mask));
+    CHECK(plan.counts == r.p.plan.counts);
+    CHECK(plan.offsets.back() == plan.total());
+    CHECK(std::reduce(plan.group_k.begin(), plan.group_k.end()) == plan.total());
+  });
+}
+
+}  // namespace scape::testing

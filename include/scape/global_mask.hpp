@@ -103,9 +103,9 @@ void scatter_selected(Context const& ctx, layout const& layout, send_plan const&
   detail::expect_equal(who, "the number of values", std::ssize(values), plan.total(),
                        "as the plan says");
   detail::expect_equal(who, "the length of the dense vector", std::ssize(out), layout.size());
-  detail::expect_disjoint(
-      who, {named_buffer("the dense vector", out), named_buffer("the scratch memory", ctx.scratch)},
-      {named_buffer("values", values), named_buffer("the mask", mask)});
+  named_buffer const written("the dense vector", out), scratch("the scratch memory", ctx.scratch);
+  detail::expect_disjoint(who, {written, scratch},
+                          {named_buffer("values", values), named_buffer("the mask", mask)});
   detail::scratch_lease::expect_free(who, ctx.scratch);
   for_each_selected(
       who, ctx, detail::indexed(who, ctx, shards, detail::mask_origin::user),

@@ -44,10 +44,11 @@ void expect_rebuild(caller who, layout const& layout, int shard, std::span<std::
   if (!state.weight_residual.empty()) {
     expect_equal(who, "the length of weight_residual", std::ssize(state.weight_residual), n);
   }
+  named_buffer const model("weights", weights);
   expect_disjoint(
       who,
       {named_buffer("m", state.m), named_buffer("v", state.v), named_buffer("age", state.age),
-       named_buffer("weight_residual", state.weight_residual), named_buffer("weights", weights),
+       named_buffer("weight_residual", state.weight_residual), model,
        named_buffer("updated", updated), named_buffer("the scratch memory", scratch)},
       {named_buffer("the mask", mask), sums, gradient});
   scratch_lease::expect_free(who, scratch);

@@ -26,8 +26,8 @@ template <class Range>
   return {std::ranges::data(range), std::ranges::size(range)};
 }
 
-//! The addresses of a buffer, and its name in error messages. In templates, spell out the type in a
-//! list of them: nvcc mistranslates nested braces there.
+//! The addresses of a buffer, and its name in error messages. In a template, make a variable
+//! of one whose arguments are dependent: nvcc 13 may mistranslate a braced list that has such.
 struct named_buffer {
   std::string_view name;
   std::uintptr_t begin;

@@ -10,8 +10,10 @@
 #include <cstdint>
 #include <span>
 #include <sstream>
+#include <string_view>
 #include <vector>
 
+#include <scape/compat/legacy_options.hpp>
 #include <scape/concepts.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/xxh64.hpp>
@@ -21,7 +23,7 @@ namespace scape::detail {
 
 struct start_record {
   std::array<double, 11> numbers;
-  std::array<std::uint64_t, 5> hashes;
+  std::array<std::uint64_t, 6> hashes;
 };
 
 //! Of bytes in the context's memory.
@@ -36,6 +38,20 @@ template <class Context>
     bytes = bytes.subspan(next.size());
   }
   return hash.value();
+}
+
+[[nodiscard]] inline start_record start_record_of(caller who, std::string_view rule,
+                                                  layout const& l,
+                                                  sparse_optimizer_options const& o,
+                                                  std::span<group_arguments const> groups,
+                                                  std::int64_t call, std::uint64_t masks_hash,
+                                                  std::uint64_t weights_hash) {
+  auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
+  return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm,
+                  message_shape(o.format, 0, 0).bits, o.lag, o.skip_nonfinite),
+          {hash_of<host_context>(who, std::as_bytes(std::span(rule))), l.fingerprint(),
+           hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
+           legacy_options_hash(o)}};
 }
 
 //! Collective, and waits. Throws argument_error on every rank if two differ. `memory`, the
@@ -71,7 +87,8 @@ void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
   compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
                      "epsilon", "max_norm", "bits of format", "lag", "skip_nonfinite"},
           &start_record::numbers, true);
-  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights"},
+  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
+                     "deprecated options"},
           &start_record::hashes, false);
 }
 

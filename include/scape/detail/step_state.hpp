@@ -27,6 +27,8 @@ struct step_state {
   float mean = 1;         //!< of the sums over the ranks in what the rule gets: clip factor / P
   float observed = 1;     //!< of the gradient handed in, in what the rule observes
   bool skipped = false;   //!< this step changes nothing
+  bool bias_correction = true;
+  double own_norm = 0;  //!< of this rank's gradient, after the divisor and before clipping
 
   SCAPE_HOST_DEVICE void set_clip_factor(double factor) {
     clip_factor = factor;
@@ -62,6 +64,7 @@ struct bound_gradient {
   SCAPE_HOST_DEVICE void operator()() const {
     bool const finite = is_finite(*square);
     auto const norm = std::sqrt(*square) / static_cast<double>(state->divisor);
+    state->own_norm = norm;
     state->own_clip = static_cast<float>(finite && most > 0 && norm > most ? most / norm : 1.0);
     *square = finite ? 0 : 1;
   }
@@ -73,7 +76,7 @@ struct begin_step {
   SCAPE_HOST_DEVICE void operator()() const {
     auto& s = *state;
     s.skipped = s.nonfinite != 0;
-    s.scalars.correct(s.steps + 1);
+    if (s.bias_correction) s.scalars.correct(s.steps + 1);
     s.coefficient =
         static_cast<float>((1 - static_cast<double>(s.scalars.beta1)) /
                            static_cast<double>(s.divisor) * static_cast<double>(s.own_clip));

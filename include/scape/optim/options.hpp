@@ -4,14 +4,19 @@
 //! @file
 //! What a sparse optimizer is told, and what it tells.
 
+#include <algorithm>
 #include <cmath>
 #include <cstdint>
 #include <span>
 #include <string>
 
+#include <scape/compat/adam_options.hpp>
+#include <scape/compat/rebuild_scalars.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
+#include <scape/limits.hpp>
 #include <scape/optim/rule.hpp>
+#include <scape/partitioned_topk_mask.hpp>
 #include <scape/wire.hpp>
 
 namespace scape {
@@ -41,6 +46,57 @@ struct sparse_optimizer_options {
   //! The residual, 4 bytes per parameter, is in memory of its own: for GPUs a pinned_buffer, which
   //! a step reads and writes once over the bus.
   bool offload_residual = false;
+
+  // The remaining members are for programs written against c2d1980: see docs/upgrading.md.
+
+  //! Use that release's update formula and report. Implied by the three age-scaling options.
+  bool legacy_recipe = false;
+  float weight_decay = 0;  //!< of every step and group, in place of step_arguments::weight_decay
+  bool bias_correction = true;
+  float clip_norm = 0;  //!< bounds the norm that `clip` names, before anything is sent; 0: no
+  clip_scope clip = clip_scope::own_gradient;
+  bool check_agreement = false;  //!< host only, for debugging: expect_agreement() before each step
+  std::int64_t density_ramp_steps = 0;  //!< another name of ramp_steps
+  statistic_kind statistic = statistic_kind::staleness_aware;
+  std::uint64_t seed = 0;  //!< of statistic_kind::random
+  first_mask first = first_mask::dense;
+  age_scaling moment_scaling = age_scaling::sqrt;  //!< divides the gradient in the second moment
+  age_scaling step_scaling = age_scaling::sqrt;    //!< multiplies the step
+  float tau_max = 0;                               //!< largest staleness in both; 0: no limit
+  unmasked_moment unmasked = unmasked_moment::hold;
+  nan_policy nan = nan_policy::first;
+  bool statistics = false;  //!< fill mask_overlap and residual_norm of the report (reads 4n bytes)
+  //! Most elements of an offloaded residual that may be staged on the device. None are staged.
+  std::int64_t offload_chunk = std::int64_t{1} << 22;
+
+  //! c2d1980's default: its update formula, float32 on the wire, no sparsity warm-up.
+  SCAPE_DEPRECATED("use {.density = ..., .ramp_steps = ...}")
+  [[nodiscard]] static sparse_optimizer_options staleness_aware(double density) {
+    return {.density = density, .ramp_steps = 0, .format = wire::float32, .legacy_recipe = true};
+  }
+  //! The same with masks by |beta1 m + u| and without age scaling.
+  SCAPE_DEPRECATED("use the rule published_adams")
+  [[nodiscard]] static sparse_optimizer_options literal(double density) {
+    return {.density = density,
+            .ramp_steps = 0,
+            .format = wire::float32,
+            .legacy_recipe = true,
+            .statistic = statistic_kind::literal,
+            .moment_scaling = age_scaling::none,
+            .step_scaling = age_scaling::none};
+  }
+  //! The exponent of layout::plan at `step`.
+  [[nodiscard]] double ramp(std::int64_t step) const noexcept {
+    auto const steps = std::max(ramp_steps, density_ramp_steps);
+    return step >= steps ? 1.0 : static_cast<double>(step) / static_cast<double>(steps);
+  }
+  //! The part that dense_optimizer takes. Throws argument_error if max_norm is set.
+  operator adam_options() const {
+    detail::expect(max_norm == 0, "adam_options",
+                   "max_norm needs sparse_optimizer; use it with density 1");
+    return {beta1,     beta2, epsilon,        weight_decay,   bias_correction,
+            clip_norm, clip,  skip_nonfinite, check_agreement};
+  }
 };
 
 struct step_arguments {
@@ -54,11 +110,14 @@ struct step_arguments {
 
 //! Payload bytes this rank received.
 struct step_bytes {
-  std::int64_t values = 0;   //!< of gradients
-  std::int64_t weights = 0;  //!< of changed weights
-  std::int64_t mask = 0;     //!< of the mask that was sent in this step
-  std::int64_t control = 0;  //!< of the norm and of the check for Inf and NaN
-  [[nodiscard]] std::int64_t total() const noexcept { return values + weights + mask + control; }
+  std::int64_t values = 0;      //!< of gradients
+  std::int64_t weights = 0;     //!< of changed weights
+  std::int64_t mask = 0;        //!< of the mask that was sent in this step
+  std::int64_t control = 0;     //!< of the norm and of the check for Inf and NaN
+  std::int64_t parameters = 0;  //!< c2d1980's name of `weights`; reports fill both
+  [[nodiscard]] std::int64_t total() const noexcept {
+    return values + (weights != 0 ? weights : parameters) + mask + control;
+  }
 };
 
 //! Wall time of the phases of a step; on a stream, of enqueuing them.
@@ -69,8 +128,11 @@ struct step_milliseconds {
   double rebuild = 0;     //!< norm, clipping and the rule
   double all_gather = 0;  //!< of the weights
   double select = 0;      //!< the next mask
+  double guard = 0;       //!< c2d1980's name of `check`; reports fill both
+  double mask_wait = 0;   //!< likewise of `mask`
   [[nodiscard]] double total() const noexcept {
-    return check + mask + reduce_scatter + rebuild + all_gather + select;
+    return (check != 0 ? check : guard) + (mask != 0 ? mask : mask_wait) + reduce_scatter +
+           rebuild + all_gather + select;
   }
 };
 
@@ -83,9 +145,21 @@ struct step_report {
   double clip_factor = 1;          //!< this and the three above: on a stream only from report(ctx)
   step_bytes bytes;
   step_milliseconds milliseconds;
+  //! With options.statistics; on a stream only from report(ctx).
+  double mask_overlap = 0;   //!< fraction of this step's mask that was in the previous one
+  double residual_norm = 0;  //!< of this rank, after the step
 };
 
 namespace detail {
+
+//! Checks the options that memory sizes depend on.
+inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
+  expect_at_most(op, "the lag", o.lag, max_lag);
+  expect(o.format <= wire::float4, op, [&] {
+    return "format is " + std::to_string(static_cast<int>(o.format)) +
+           ", expected wire::float32, bfloat16, float8 or float4";
+  });
+}
 
 inline void expect_valid(caller op, layout const& layout, sparse_optimizer_options const& o) {
   expect(o.beta1 >= 0 && o.beta1 < 1, op, "beta1 is outside [0, 1)");
@@ -96,6 +170,7 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
   expect(o.density >= 0 && o.density <= 1, op,
          [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
   expect(o.lag >= 0, op, "the lag is negative");
+  expect_valid_sizes(op, o);
   auto const everything = layout.plan(1, 0).total();
   expect(o.ramp_steps >= 0 || layout.plan(o.density).total() == everything, op,
          "ramp_steps is not set; a quarter of the run's steps is a good choice, 0 means no ramp");

@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <string_view>
 
+#include <scape/compat/rebuild_scalars.hpp>
 #include <scape/config.hpp>
 
 namespace scape {
@@ -103,6 +104,7 @@ struct rule_scalars {
   float second_correction = 1;  //!< 1 / sqrt(1 - beta2^t)
   decay first_decay = {};
   decay second_decay = {};
+  rebuild_scalars legacy = {};  //!< set by sparse_optimizer, for legacy_recipe
 
   rule_scalars() = default;
   SCAPE_HOST_DEVICE rule_scalars(float first_beta, float second_beta, float eps) noexcept
@@ -116,7 +118,10 @@ struct rule_scalars {
   //! For the t-th step, from 1 on.
   SCAPE_HOST_DEVICE void correct(std::int64_t t) noexcept {
     first_correction = static_cast<float>(1 / detail::one_minus_power(beta1, t));
-    second_correction = static_cast<float>(1 / std::sqrt(detail::one_minus_power(beta2, t)));
+    auto const second = detail::one_minus_power(beta2, t);
+    second_correction = static_cast<float>(1 / std::sqrt(second));
+    legacy.first_correction = first_correction;
+    legacy.second_correction = static_cast<float>(1 / second);
   }
 };
 

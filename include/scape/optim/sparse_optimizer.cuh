@@ -5,6 +5,7 @@
 //! sparse_optimizer over communicators of streams: state, scratch, weights and gradient are then
 //! device memory, and step() enqueues its work on ctx.stream and returns.
 
+#include <scape/detail/cuda/float16.cuh>
 #include <scape/detail/cuda/norm.cuh>
 #include <scape/lagged_mask_allgather.cuh>
 #include <scape/optim/sparse_optimizer.hpp>
@@ -12,3 +13,6 @@
 #include <scape/single_buffer_moment_rebuild.cuh>
 #include <scape/sparse_all_gather.cuh>
 #include <scape/sparse_reduce_scatter.cuh>
+
+template <>
+inline constexpr bool scape::detail::is_bfloat16_wire<__nv_bfloat16> = true;

@@ -5,11 +5,9 @@
 //! One whole step of sparse optimizer-state sync. Include the .cuh beside it for streams.
 
 #include <algorithm>
-#include <array>
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <istream>
 #include <ostream>
 #include <ranges>
@@ -20,14 +18,20 @@
 #include <utility>
 #include <vector>
 
+#include <scape/compat/legacy_members.hpp>
+#include <scape/compat/legacy_options.hpp>
+#include <scape/compat/legacy_step.hpp>
 #include <scape/concepts.hpp>
 #include <scape/detail/checkpoint.hpp>
 #include <scape/detail/checkpoint/staging.hpp>
+#include <scape/detail/density_schedule.hpp>
 #include <scape/detail/host/norm.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/messages.hpp>
+#include <scape/detail/optimizer_state.hpp>
 #include <scape/detail/same_start.hpp>
-#include <scape/detail/score.hpp>
+#include <scape/detail/scaled_groups.hpp>
+#include <scape/detail/score_choice.hpp>
 #include <scape/detail/stopwatch.hpp>
 #include <scape/float16.hpp>
 #include <scape/lagged_mask_allgather.hpp>
@@ -55,20 +59,24 @@ namespace scape {
 //!
 //! @tparam Rule  adams, adamw, or one of your own: see update_rule
 //! @tparam C     decides where everything is: on the host, or in device memory
+//! @tparam Wire, Statistic  deprecated: see docs/upgrading.md
 //!
 //! State and scratch are the caller's; after the first steps nothing is allocated. All methods are
 //! collective, except load(), read() and restore(), which ask no peer, and the observers.
-template <update_rule Rule, communicator C>
-class sparse_optimizer {
+template <optimizer_rule Rule, communicator C, class Wire = wire_of_options,
+          statistic_choice Statistic = statistic_of_options>
+class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C, Wire, Statistic>,
+                                                       typename C::context_type> {
  public:
   using context_type = typename C::context_type;
 
   //! Bytes of the state of one rank.
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout,
-                                                 sparse_optimizer_options const& options) {
+                                                 sparse_optimizer_options const& given) {
+    auto const options = detail::resolved<Rule, Wire>("sparse_optimizer::storage_bytes", given);
     auto const shard = layout.max_shard_size();
-    return workspace_size()
-        .add<float>(options.offload_residual ? 0 : layout.size())
+    return detail::scaled_groups<context_type>::storage(layout)
+        .template add<float>(options.offload_residual ? 0 : layout.size())
         .template add<float>(shard)
         .template add<float>(Rule::keeps_second_moment ? shard : 0)
         .template add<float>(keeps_weights(options) ? shard : 0)
@@ -76,9 +84,9 @@ class sparse_optimizer {
         .template add<mask_word>(
             lagged_mask_allgather<C>::compact_storage_words(layout, options.lag))
         .template add<mask_word>(layout.trained_words())
-        .template add<topk_hint>(most(layout, &layout::groups))
+        .template add<topk_hint>(detail::most_per_shard(layout, &layout::groups))
         .template add<group_arguments>(layout.parameter_groups())
-        .template add<layout::group_range>(most(layout, &layout::group_ranges))
+        .template add<mask_word>(detail::mask_history<context_type>::storage_words(layout, options))
         .template add<double>(start_doubles * layout.shards())
         .template add<detail::step_state>(1)
         .bytes();
@@ -89,7 +97,8 @@ class sparse_optimizer {
   }
   //! Scratch bytes of a step, also of the first ones, in which everything is sent.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
-                                                 sparse_optimizer_options const& options) {
+                                                 sparse_optimizer_options const& given) {
+    auto const options = detail::resolved<Rule, Wire>("sparse_optimizer::scratch_bytes", given);
     auto const messages = workspace_size()
                               .add_bytes(message_buffers::bytes(layout, options.format))
                               .add_bytes(detail::fused_scratch_bytes<context_type>(layout))
@@ -106,11 +115,16 @@ class sparse_optimizer {
   //! `residual` (residual_bytes()), which options.offload_residual needs. Before their memory is
   //! used for something else, synchronize().
   sparse_optimizer(C& comm, layout layout, sparse_optimizer_options const& options,
-                   std::span<std::byte> storage, std::span<std::byte> residual = {})
-      : sparse_optimizer(
-            comm, std::move(layout), options,
-            arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
-            arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
+                   std::span<std::byte> storage, std::span<std::byte> residual = {},
+                   Statistic statistic = {})
+      : sparse_optimizer(comm, std::move(layout), options,
+                         arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
+                         arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()}),
+                         std::move(statistic)) {}
+  template <std::same_as<Statistic> S>
+  sparse_optimizer(C& comm, layout layout, sparse_optimizer_options const& options,
+                   std::span<std::byte> storage, S statistic)
+      : sparse_optimizer(comm, std::move(layout), options, storage, {}, std::move(statistic)) {}
   sparse_optimizer(sparse_optimizer const&) = delete;
   sparse_optimizer& operator=(sparse_optimizer const&) = delete;
 
@@ -137,6 +151,13 @@ class sparse_optimizer {
     reduce(ctx, g);
     return update(ctx, w, g);
   }
+  //! c2d1980's spelling, step<Gradient>(...).
+  template <class Gradient>
+  step_report const& step(context_type const& ctx, std::span<float> weights,
+                          std::span<std::type_identity_t<Gradient> const> gradient,
+                          step_arguments const& arguments) {
+    return step(ctx, weights, gradient, arguments);
+  }
 
   //! The three parts of a step, for a trainer whose model is split over further groups of ranks. It
   //! may add up over these groups, behind check(), sums().nonfinite, and behind reduce(),
@@ -149,6 +170,7 @@ class sparse_optimizer {
     auto const op = who("sparse_optimizer::step");
     expect_lengths(op, weights.size(), gradient.size());
     expect_ready(op, ctx);
+    if (options_.check_agreement) this->check_agreement(op, ctx, std::as_bytes(weights));
     if (!started_) expect_same_start(ctx, op, std::as_bytes(weights));
     begin(op, part::check);
     watch_.lap();
@@ -156,8 +178,15 @@ class sparse_optimizer {
     report_.step = call_;
     if (options_.skip_nonfinite || most_own_norm_ != 0) {
       squared_norm(op, ctx, layout_, trained_.data(), gradient.data(), own_sum());
-      runtime::run(op, ctx, detail::bound_gradient{state_, own_sum(), most_own_norm_});
-      if (options_.skip_nonfinite) add_over_ranks(op, ctx, &state_->nonfinite);
+      if (detail::clips_mean_square(options_)) {
+        add_over_ranks(op, ctx, &state_->nonfinite);
+        runtime::run(op, ctx,
+                     detail::clip_mean_square{state_, own_sum(), most_own_norm_, comm_->size(),
+                                              options_.skip_nonfinite});
+      } else {
+        runtime::run(op, ctx, detail::bound_gradient{state_, own_sum(), most_own_norm_});
+        if (options_.skip_nonfinite) add_over_ranks(op, ctx, &state_->nonfinite);
+      }
     }
     report_.milliseconds.check = watch_.lap();
     next_ = part::reduce;
@@ -169,11 +198,9 @@ class sparse_optimizer {
     begin(op, part::reduce);
     auto& ms = report_.milliseconds;
     runtime::run(op, ctx, detail::begin_step{state_, comm_->size()});
-    if (options_.lag == 0) make_mask(op, ctx, call_, gradient.data());
-    auto const mask = current_mask(op, ctx);
-    if (Rule::scores_before_send && options_.lag > 0) {
-      select(op, ctx, call_ + options_.lag, gradient.data());
-    }
+    auto const mask = current_mask(op, ctx, gradient.data());
+    history_.push(op, ctx, state_, mask.data());
+    if (before_send_ && options_.lag > 0) select(op, ctx, call_ + options_.lag, gradient.data());
     messages_.plan(layout_, plan_, options_.format);
     ms.mask = watch_.lap();
 
@@ -203,19 +230,31 @@ class sparse_optimizer {
     }
     auto* const shard = weights.data() + layout_.begin(rank());
     auto const plan = plan_with(masks_.global(call_));
-    detail::fused_rebuild<Rule>(
-        inner(ctx), plan, received_, groups_.data(),
-        {m_.data(), v_.data(), age_.data(), rest_.empty() ? nullptr : rest_.data()},
-        gradient.data() + layout_.begin(rank()), shard, buffers_.returned.data());
+    detail::with_rule<Rule>(options_.legacy_recipe, [&](auto chosen) {
+      detail::fused_rebuild<typename decltype(chosen)::type>(
+          inner(ctx), plan, received_, scaled_.apply(op, ctx, groups_.data()),
+          {m_.data(), v_.data(), age_.data(), rest_.empty() ? nullptr : rest_.data()},
+          gradient.data() + layout_.begin(rank()), shard, buffers_.returned.data());
+    });
+    if (options_.unmasked == unmasked_moment::decay) {
+      runtime::for_each_index(op, ctx, shard_size(),
+                              detail::decay_unsent_moment{state_, age_.data(), m_.data()});
+    }
     ms.rebuild = watch_.lap();
     detail::fused_all_gather(inner(ctx), *comm_, plan, buffers_, weights.data());
     ms.all_gather = watch_.lap();
-    if (options_.lag > 0) send_next_mask(op, ctx);
+    if (options_.lag > 0) {
+      if (!before_send_)
+        select<std::remove_const_t<Gradient>>(op, ctx, call_ + options_.lag, nullptr);
+      masks_.start(ctx, *comm_, call_ + options_.lag, next_plan_);
+    }
     bool const capturing = runtime::is_capturing(op, ctx);
     if (capturing) masks_.wait_all(ctx);
     runtime::run(op, ctx, detail::end_step{state_});
     ms.select = watch_.lap();
-    finish_report();
+    detail::report_traffic(report_, options_, layout_, rank(), plan_, messages_,
+                           masks_.received_bytes());
+    if constexpr (std::same_as<context_type, host_context>) fill(report_, *state_);
     ++call_;
     if (capturing && ++captured_ == slots()) call_ -= std::exchange(captured_, 0);  // none has run
     next_ = part::check;
@@ -229,9 +268,10 @@ class sparse_optimizer {
     detail::expect(!runtime::is_capturing(op, ctx), op,
                    "a graph does not keep arguments; set them before every launch");
     detail::expect_valid(op, layout_, arguments);
+    auto const weight_decay = detail::weight_decay_of(op, options_, arguments);
     std::vector<group_arguments>& groups = group_arguments_;
     if (arguments.groups.empty()) {
-      std::ranges::fill(groups, group_arguments{arguments.lr, arguments.weight_decay});
+      std::ranges::fill(groups, group_arguments{arguments.lr, weight_decay});
     } else {
       std::ranges::copy(arguments.groups, groups.begin());
     }
@@ -261,10 +301,7 @@ class sparse_optimizer {
   //! be captured into CUDA graphs: slots() of them in a row, graph[slot()]. To replay, launch
   //! graph[slot()] and call replayed(). Their learning rates are what set_arguments() enqueued
   //! last. After steps without a graph, synchronize() before the next replay.
-  [[nodiscard]] bool settled() const noexcept {
-    return started_ &&
-           call_ >= std::max({std::int64_t{options_.lag}, options_.ramp_steps, restored_until_});
-  }
+  [[nodiscard]] bool settled() const noexcept { return started_ && schedule_.settled(call_); }
   [[nodiscard]] std::int64_t slots() const noexcept {
     return lagged_mask_allgather<C>::slots(options_.lag);
   }
@@ -279,7 +316,7 @@ class sparse_optimizer {
   void synchronize(context_type const& ctx) {
     auto const op = who("sparse_optimizer");
     if (next_ != part::update && masks_.in_flight()) {  // else messages are in the scratch memory
-      detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(layout_, options_));
+      detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
       auto const next = std::exchange(next_, part::none);  // for good if a mask is lost
       masks_.wait_all(ctx);
       next_ = next;
@@ -368,12 +405,10 @@ class sparse_optimizer {
     auto const& header = state.loader_.commit();
     state.image_.upload(op);
     restart(op, header);
-    restored_until_ = call_ + options_.lag;
-    restored_plans_.assign(at(options_.lag), plan_);
-    for (auto call = call_; call < restored_until_; ++call) {
+    for (auto call = call_; call < call_ + options_.lag; ++call) {
       auto const words = at(layout_.mask_words());
       auto const mask = state.loader_.masks().subspan(at(call % slots()) * words, words);
-      detail::count_into_plan(layout_, mask, restored_plans_[at(call - call_)]);
+      schedule_.add_loaded(mask);
       auto const own = masks_.local(call);  // the next masks leave these out
       runtime::copy(op, own.data(), mask.data() + at(rank()) * own.size(), own.size_bytes());
     }
@@ -381,8 +416,12 @@ class sparse_optimizer {
     next_ = part::check;
   }
 
+ protected:
+  void send_everything() noexcept { schedule_.send_everything(); }  // for dense_optimizer
+
  private:
   friend class checkpoint_directory;
+  friend class detail::legacy_members<sparse_optimizer, context_type>;
   using runtime = detail::runtime<context_type>;
   //! Of a step; none while one runs, and after it has failed.
   enum class part : std::uint8_t { check, reduce, update, none };
@@ -390,10 +429,11 @@ class sparse_optimizer {
   static constexpr std::int64_t start_doubles = sizeof(detail::start_record) / sizeof(double);
 
   sparse_optimizer(C& comm, layout&& layout, sparse_optimizer_options const& options, arena memory,
-                   arena offloaded)
+                   arena offloaded, Statistic&& statistic)
       : comm_(&comm),
         layout_(std::move(layout)),
         options_(checked(comm, layout_, options)),
+        statistic_(std::move(statistic)),
         residual_((options_.offload_residual ? offloaded : memory).take<float>(layout_.size())),
         m_(memory.take<float>(shard_size())),
         v_(memory.take<float>(Rule::keeps_second_moment ? shard_size() : 0)),
@@ -405,11 +445,12 @@ class sparse_optimizer {
         trained_(memory.take<mask_word>(layout_.trained_words())),
         hints_(memory.take<topk_hint>(std::ssize(layout_.groups(comm.rank())))),
         groups_(memory.take<group_arguments>(layout_.parameter_groups())),
-        ranges_(memory.take<layout::group_range>(std::ssize(layout_.group_ranges(comm.rank())))),
+        scaled_(who("sparse_optimizer"), layout_, comm.rank(), memory),
+        history_(layout_, options_, memory),
         sums_(memory.take<double>(start_doubles * layout_.shards())),
         state_(memory.take<detail::step_state>(1).data()),
         messages_(layout_, comm.rank()),
-        group_arguments_(groups_.size()),
+        group_arguments_(groups_.size(), {.weight_decay = options_.weight_decay}),
         counts_(static_cast<std::size_t>(comm.size()), sizeof(double)),
         plan_(layout_.plan(1)),
         next_plan_(plan_) {
@@ -417,35 +458,24 @@ class sparse_optimizer {
     masks_.assume_exact_counts();
     for (auto const& section : parts()) runtime::clear(op, section.bytes);
     runtime::clear(op, std::as_writable_bytes(mask_storage_));  // this rank's own masks too
-    if (options_.format != wire::float32 ||
-        layout_.plan(options_.density).total() < layout_.plan(1, 0).total()) {
-      most_own_norm_ = double{options_.max_norm} * comm.size();
-    }
     auto const trained = detail::trained_mask(layout_);
     runtime::copy(op, trained_.data(), trained.data(), trained_.size_bytes());
-    auto const ranges = layout_.group_ranges(rank());
-    runtime::copy(op, ranges_.data(), ranges.data(), ranges.size_bytes());
     runtime::copy(op, groups_.data(), group_arguments_.data(), groups_.size_bytes());
     restart(op, {});
   }
 
-  static sparse_optimizer_options const& checked(C const& comm, layout const& layout,
-                                                 sparse_optimizer_options const& options) {
+  static sparse_optimizer_options checked(C const& comm, layout const& layout,
+                                          sparse_optimizer_options const& given) {
     detail::caller const op{"sparse_optimizer", comm.rank(), comm.size()};
     detail::expect_equal(op, "the communicator's size", comm.size(), layout.shards(),
                          "a layout has one shard per rank");
+    auto const options = detail::resolved<Rule, Wire>(op, given);
     detail::expect_valid(op, layout, options);
+    detail::expect_valid_legacy(op, options, std::same_as<context_type, host_context>);
     return options;
   }
   static bool keeps_weights(sparse_optimizer_options const& options) noexcept {
     return options.master_weights || options.format != wire::float32;
-  }
-  //! The largest number that a shard has of something.
-  template <class Of>
-  static std::int64_t most(layout const& layout, Of of) noexcept {
-    std::size_t most = 0;
-    for (int p = 0; p < layout.shards(); ++p) most = std::max(most, (layout.*of)(p).size());
-    return static_cast<std::int64_t>(most);
   }
 
   [[nodiscard]] detail::caller who(std::string_view operation) const noexcept {
@@ -456,9 +486,6 @@ class sparse_optimizer {
     return static_cast<std::size_t>(i);
   }
   [[nodiscard]] std::int64_t shard_size() const noexcept { return layout_.shard_size(rank()); }
-  [[nodiscard]] float* own_residual() const noexcept {
-    return residual_.data() + layout_.begin(rank());
-  }
 
   void expect_lengths(detail::caller op, std::size_t weights, std::size_t gradient) const {
     detail::expect_equal(op, "the length of weights", static_cast<std::int64_t>(weights),
@@ -476,7 +503,7 @@ class sparse_optimizer {
     next_ = part::none;  // until it is done
   }
   void expect_ready(detail::caller op, context_type const& ctx) const {
-    detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(layout_, options_));
+    detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
     expect_next(op, part::check);
     detail::expect(!runtime::is_capturing(op, ctx) || (settled() && !masks_.in_flight()), op,
                    "a captured step needs steps before it until settled() is true, and then "
@@ -485,8 +512,7 @@ class sparse_optimizer {
 
   //! State of a run that has come so far.
   void restart(detail::caller op, detail::checkpoint_header const& header) {
-    detail::step_state fresh;
-    fresh.scalars = {options_.beta1, options_.beta2, options_.epsilon};
+    auto fresh = detail::initial_state(options_);
     fresh.divisor = divisor_;
     fresh.steps = header.step;
     fresh.skipped_steps = header.skipped;
@@ -494,21 +520,23 @@ class sparse_optimizer {
     std::vector<topk_hint> const none(hints_.size());
     runtime::copy(op, hints_.data(), none.data(), hints_.size_bytes());
     call_ = header.step + header.skipped;
+    schedule_.resume(call_);
+    history_.clear(op);
     masks_hash_ = 0;
     started_ = false;
   }
   [[nodiscard]] detail::step_state state(context_type const& ctx) {
     auto const op = who("sparse_optimizer");
+    // In c2d1980 the observers also waited for the masks, so a capture could follow them.
+    if (options_.legacy_recipe && ctx.scratch.size() >= scratch_bytes_) synchronize(ctx);
     runtime::synchronize(op, ctx, *comm_);
     detail::step_state result;
     runtime::copy(op, &result, state_, sizeof(result));
     return result;
   }
-  static void fill(step_report& report, detail::step_state const& state) noexcept {
-    report.skipped = state.skipped;
-    report.skipped_steps = state.skipped_steps;
-    report.clip_factor = state.clip_factor;
-    report.gradient_norm = std::sqrt(state.squared_norm);
+  void fill(step_report& report, detail::step_state const& state) const {
+    detail::report_state(report, options_, state);
+    if (options_.statistics) history_.measure(who("sparse_optimizer::report"), residual_, report);
   }
 
   //! This rank's place in the small all-gather.
@@ -531,29 +559,23 @@ class sparse_optimizer {
     return result;
   }
   [[nodiscard]] step_plan plan_with(std::span<mask_word const> mask) const noexcept {
-    return {layout_,          messages_,           options_.format, rank(),
-            mask.data(),      trained_.data(),     ranges_.data(),  state_,
-            &state_->skipped, &state_->coefficient};
-  }
-
-  //! How much is sent in a step: all before a mask can be there, what a loaded mask has, or what
-  //! the options say.
-  void plan_step(std::int64_t call, send_plan& plan) const {
-    if (call < options_.lag) return layout_.plan(1, 0, plan);
-    if (call < restored_until_) {
-      plan = restored_plans_[at(call + options_.lag - restored_until_)];
-      return;
-    }
-    auto const ramp = options_.ramp_steps;
-    auto const exponent =
-        call >= ramp ? 1.0 : static_cast<double>(call) / static_cast<double>(ramp);
-    layout_.plan(options_.density, exponent, plan);
+    return {scaled_.parameters(), messages_,           options_.format,  rank(),
+            mask.data(),          trained_.data(),     scaled_.ranges(), state_,
+            &state_->skipped,     &state_->coefficient};
   }
 
   //! The mask of this step, complete, with plan_ to match.
-  std::span<mask_word const> current_mask(detail::caller op, context_type const& ctx) {
-    plan_step(call_, plan_);
-    if (call_ >= options_.lag) return masks_.wait(ctx, call_);
+  template <class Gradient>
+  std::span<mask_word const> current_mask(detail::caller op, context_type const& ctx,
+                                          Gradient const* gradient) {
+    bool const early = call_ < options_.lag && options_.first == first_mask::statistic;
+    if (options_.lag == 0 || early) {
+      select(op, ctx, call_, gradient);
+      masks_.start(ctx, *comm_, call_, next_plan_);
+    }
+    if (early) report_.bytes.mask = masks_.received_bytes();
+    schedule_.plan(call_, plan_);
+    if (call_ >= options_.lag || early) return masks_.wait(ctx, call_);
     auto const all = detail::trained_mask(layout_);
     auto const mask = masks_.global(call_);
     runtime::synchronize(op, ctx, *comm_);  // with a deadline, which the copy has not
@@ -566,10 +588,10 @@ class sparse_optimizer {
   template <class Gradient>
   void select(detail::caller op, context_type const& ctx, std::int64_t call,
               Gradient const* gradient) {
-    plan_step(call, next_plan_);
+    schedule_.plan(call, next_plan_);
     arena scratch(ctx.scratch, op);
     auto inner = ctx;
-    topk_options topk{.hints = hints_};
+    topk_options topk{.hints = hints_, .nan = options_.nan};
     if (options_.lag > 1) {  // not what the masks under way have
       auto const pending = scratch.take<mask_word>(layout_.words_per_shard());
       for (auto s = call_ + 1; s < call_ + options_.lag; ++s) {
@@ -580,40 +602,17 @@ class sparse_optimizer {
       topk.exclude = pending;
     }
     inner.scratch = scratch.rest();
-    auto const with = [&](auto const& unsent) {
-      detail::coordinate_score<Rule, std::remove_cvref_t<decltype(unsent)>> const score{
-          &state_->scalars, m_.data(), age_.data(), unsent};
+    auto const first = layout_.begin(rank());
+    detail::shard_view<Gradient> const shard{state_,
+                                             m_.data(),
+                                             age_.data(),
+                                             residual_.data() + first,
+                                             gradient == nullptr ? nullptr : gradient + first,
+                                             first,
+                                             call - call_};
+    detail::with_score<Rule, context_type>(options_, statistic_, shard, [&](auto const& score) {
       partitioned_topk_mask(inner, layout_, next_plan_, rank(), score, masks_.local(call), topk);
-    };
-    if (gradient == nullptr) {
-      with(detail::kept{own_residual()});
-    } else {
-      with(detail::accumulated<Gradient>{own_residual(), gradient + layout_.begin(rank()), state_});
-    }
-  }
-
-  template <class Gradient>
-  void make_mask(detail::caller op, context_type const& ctx, std::int64_t call,
-                 Gradient const* gradient) {
-    select(op, ctx, call, gradient);
-    masks_.start(ctx, *comm_, call, next_plan_);
-  }
-  void send_next_mask(detail::caller op, context_type const& ctx) {
-    auto const next = call_ + options_.lag;
-    if (!Rule::scores_before_send) select<float>(op, ctx, next, nullptr);
-    masks_.start(ctx, *comm_, next, next_plan_);
-  }
-
-  void finish_report() {
-    auto const n = layout_.size();
-    report_.density = n == 0 ? 0 : static_cast<double>(plan_.total()) / static_cast<double>(n);
-    auto const small = (options_.skip_nonfinite ? 1 : 0) + (options_.max_norm > 0 ? 1 : 0);
-    report_.bytes = {
-        .values = detail::messages::total(messages_.from()),
-        .weights = detail::messages::total(messages_.all()) - messages_.shape(rank()).bytes(),
-        .mask = masks_.received_bytes(),
-        .control = small * std::int64_t{sizeof(double)} * (comm_->size() - 1)};
-    if constexpr (std::same_as<context_type, host_context>) fill(report_, *state_);
+    });
   }
 
   [[nodiscard]] detail::checkpoint_header file_header(std::int64_t steps,
@@ -636,7 +635,7 @@ class sparse_optimizer {
 
   [[nodiscard]] loaded_state start_load(context_type const& ctx) {
     auto const op = who("sparse_optimizer::load");
-    detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(layout_, options_));
+    detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
     // Within a step the masks take the memory of its messages.
     if (!masks_.drain(ctx, *comm_) || next_ == part::update) next_ = part::none;
     detail::staged_state<context_type> image(op, parts(), false);
@@ -648,23 +647,18 @@ class sparse_optimizer {
   void expect_same_start(context_type const& ctx, detail::caller op,
                          std::span<std::byte const> weights) {
     runtime::synchronize(op, ctx, *comm_);
-    auto const& o = options_;
-    auto const number = [](auto x) { return static_cast<double>(x); };
-    detail::start_record const own{
-        {number(layout_.size()), number(call_), o.density, number(o.ramp_steps), number(o.beta1),
-         number(o.beta2), number(o.epsilon), number(o.max_norm),
-         number(detail::message_shape(o.format, 0, 0).bits), number(o.lag),
-         number(o.skip_nonfinite)},
-        {detail::hash_of<host_context>(op, std::as_bytes(std::span(std::string_view(Rule::name)))),
-         layout_.fingerprint(),
-         detail::hash_of<host_context>(op, std::as_bytes(std::span(group_arguments_))), masks_hash_,
-         detail::hash_of<context_type>(op, weights)}};
+    auto const own =
+        detail::start_record_of(op, Rule::name, layout_, options_, group_arguments_, call_,
+                                masks_hash_, detail::hash_of<context_type>(op, weights));
     detail::expect_same_start(op, ctx, *comm_, own, std::as_writable_bytes(sums_));
   }
 
   C* comm_;
   layout layout_;
   sparse_optimizer_options options_;
+  Statistic statistic_;
+  bool before_send_ = detail::scores_before_send<detail::rule_of<Rule>, Statistic>(options_);
+  detail::density_schedule schedule_{layout_, options_};
   std::span<float> residual_;
   std::span<float> m_, v_;
   std::span<float> rest_;  // see owned_state
@@ -674,7 +668,8 @@ class sparse_optimizer {
   std::span<mask_word> trained_;  // empty if nothing is frozen
   std::span<topk_hint> hints_;
   std::span<group_arguments> groups_;
-  std::span<layout::group_range> ranges_;
+  detail::scaled_groups<context_type> scaled_;
+  detail::mask_history<context_type> history_;
   std::span<double> sums_;
   detail::step_state* state_;
   detail::messages messages_;
@@ -684,15 +679,14 @@ class sparse_optimizer {
   std::vector<group_arguments> group_arguments_;
   std::vector<std::int64_t> counts_;  // of one double per rank
   send_plan plan_, next_plan_;
-  double most_own_norm_ = 0;  // that a rank's gradient may have; 0: any
+  double most_own_norm_ = detail::own_norm_bound(layout_, options_);
+  std::size_t scratch_bytes_ = scratch_bytes(layout_, options_);
   float divisor_ = 1;
   std::int64_t call_ = 0;
   std::int64_t captured_ = 0;  // of the calls
   part next_ = part::check;
-  bool started_ = false;                   // a step was taken since the start or load()
-  std::uint64_t masks_hash_ = 0;           // of the masks that were loaded
-  std::int64_t restored_until_ = 0;        // the masks of the calls before were loaded ...
-  std::vector<send_plan> restored_plans_;  // ... and have so many bits
+  bool started_ = false;          // a step was taken since the start or load()
+  std::uint64_t masks_hash_ = 0;  // of the masks that were loaded
   detail::stopwatch watch_;
   step_report report_;
 };

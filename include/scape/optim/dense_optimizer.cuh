@@ -1,0 +1,8 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! dense_optimizer over communicators of streams.
+
+#include <scape/optim/dense_optimizer.hpp>
+#include <scape/optim/sparse_optimizer.cuh>

@@ -12,6 +12,7 @@
 
 #include <scape/comm/threads.hpp>
 #include <scape/gather.hpp>
+#include <scape/scape.hpp>
 #include <scape/step_memory.hpp>
 
 #include "support/optimizer_rig.hpp"
@@ -39,6 +40,30 @@ std::vector<float> train(
 }
 
 }  // namespace
+
+TEST_CASE("the collectives of the documentation") {
+  scape::run_threads(2, [](scape::thread_communicator& comm) {
+    std::vector<float> gradient(1000, 1);
+#include "collectives_1.inc"
+    CHECK(std::ranges::count(gradient, 2.0F) == 100);
+    CHECK(gradient[990] == 2);
+
+    struct bucket {
+      scape::layout layout;
+      scape::send_plan plan;
+      std::vector<scape::mask_word> mask;
+      std::vector<float> sums;
+      std::vector<float> gradient = std::vector<float>(1000), residual = gradient;
+      scape::host_buffer scratch{
+          scape::sparse_reduce_scatter_bytes(layout, plan, scape::wire::float4)};
+    };
+    std::vector<float> const own(at(plan.counts[at(comm.rank())]));
+    bucket buckets[] = {{layout, plan, mask, own}, {layout, plan, mask, own}};
+    auto const backward = [](auto& g) { std::ranges::fill(g, 4.0F); };
+#include "collectives_2.inc"
+    for (auto const& b : buckets) CHECK(b.sums == std::vector<float>(own.size(), 8));
+  });
+}
 
 TEST_CASE("an optimizer made of the primitives") {
   for (int const ranks : {1, 3}) {

@@ -11,13 +11,9 @@ int main() {
   constexpr std::int64_t n = 20'000;
 
   scape::run_threads(ranks, [](scape::thread_communicator& comm) {
-    using optimizer = scape::sparse_optimizer<scape::adams, scape::thread_communicator>;
-    auto const layout = scape::layout(n, comm.size());
+    scape::layout const layout(n, comm.size());
     scape::sparse_optimizer_options const options{.density = 0.1, .ramp_steps = steps / 4};
-    scape::host_buffer const storage(optimizer::storage_bytes(layout, options));
-    scape::host_buffer const scratch(optimizer::scratch_bytes(layout, options));
-    scape::host_context const ctx{scratch.bytes()};
-    optimizer opt(comm, layout, options, storage.bytes());
+    auto opt = scape::make_optimizer<scape::adams>(comm, layout, options);
 
     std::mt19937 random(static_cast<unsigned>(comm.rank()));  // each rank sees data of its own
     std::normal_distribution<float> noise(0.0F, 0.5F);
@@ -30,7 +26,7 @@ int main() {
         gradient[j] = error + noise(random);
       }
       auto const lr = 1e-2F * (1.0F - static_cast<float>(step) / steps);
-      auto const& report = opt.step(ctx, weights, gradient, {.lr = lr});
+      auto const& report = opt.step(weights, gradient, {.lr = lr});
       if (comm.rank() == 0 && step % 100 == 99) {
         auto const dense = 2.0 * sizeof(float) * n * (ranks - 1) / ranks;
         std::printf("step %4d  loss %.5f  bytes received %6lld (%.1f %% of dense)\n", step + 1,

@@ -23,6 +23,7 @@ float learning_rate(std::int64_t step);
 void from_adamw(scape::thread_communicator& comm, std::int64_t steps) {
 #include "cpp_1.inc"
 #include "cpp_2.inc"
+#include "cpp_3.inc"
 }
 
 void choose_layout(scape::thread_communicator& comm, std::int64_t n) {

@@ -10,8 +10,7 @@
 #include <vector>
 
 #include <scape/comm/nccl.hpp>
-#include <scape/optim/adams.hpp>
-#include <scape/optim/sparse_optimizer.cuh>
+#include <scape/scape.cuh>
 
 void readme(ncclUniqueId const& id, int rank, int size, scape::layout const& layout,
             scape::sparse_optimizer_options const& options, cudaStream_t stream,

@@ -30,8 +30,9 @@ NOT_PARSED = {
 }
 # Exempt sources that instantiate the library's templates for the host and for CUDA.
 INSTANTIATING = ("examples/quickstart/quickstart.cpp", "bench/cuda/kernels.cu")
-# A fraction of the static analyzer's default budget per function, to keep CI short.
-ANALYZER_BUDGET = ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=15000")
+# A fraction of the static analyzer's default budget per function keeps CI short. It must follow
+# small functions at any depth, or it misses that detail::expect throws.
+ANALYZER = ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=15000,ipa-always-inline-size=8")
 
 
 def output_of(*command: str) -> str:
@@ -97,7 +98,7 @@ class ClangTidy:
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
         return [
             *language,
-            *ANALYZER_BUDGET,
+            *ANALYZER,
             "-std=c++20",
             *(f"-I{ROOT / folder}" for folder in folders),
             *(f"-isystem{folder}" for folder in system),

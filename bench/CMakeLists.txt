@@ -22,6 +22,7 @@ foreach(source IN LISTS sources)
   target_compile_options(${name} PRIVATE -O3)
 endforeach()
 
+add_subdirectory(collectives)
 if(SCAPE_CUDA)
   add_subdirectory(cuda)
 endif()

@@ -19,6 +19,12 @@ foreach(source IN LISTS sources)
   list(APPEND programs ${name})
 endforeach()
 
+if(TARGET scape::nccl)
+  add_executable(cuda_bench_collectives ../collectives/nccl.cu)
+  target_link_libraries(cuda_bench_collectives PRIVATE collectives_sweep scape::nccl)
+  list(APPEND programs cuda_bench_collectives)
+endif()
+
 # What `bootstrap.sh gpu-bench` builds and runs.
 add_custom_target(cuda_benchmarks)
 add_dependencies(cuda_benchmarks ${programs})

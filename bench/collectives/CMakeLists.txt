@@ -1,0 +1,12 @@
+# SPDX-License-Identifier: Apache-2.0
+# One program per communicator. ../cuda builds NCCL's, beside the other programs that need a device.
+add_library(collectives_sweep STATIC sweep.cpp)
+target_link_libraries(collectives_sweep PUBLIC scape_development PRIVATE benchmark::benchmark)
+target_include_directories(collectives_sweep PUBLIC .. ${PROJECT_SOURCE_DIR}/tests)
+
+add_executable(collectives_threads threads.cpp)
+target_link_libraries(collectives_threads PRIVATE collectives_sweep)
+if(SCAPE_MPI)
+  add_executable(collectives_mpi mpi.cpp)
+  target_link_libraries(collectives_mpi PRIVATE collectives_sweep scape::mpi)
+endif()

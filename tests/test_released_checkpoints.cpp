@@ -188,11 +188,21 @@ void check_load(fixture const& f, int ranks, bool from_folder) {
 
 template <class Rule>
 void check_fixture(recipe const& r) {
-  fixture const f(r);
+  fixture f(r);
   for (int const ranks : {3, 1, 2, 4}) {
     check_load<Rule>(f, ranks, false);
     if (!f.is("cuda")) check_load<Rule>(f, ranks, true);
   }
+  // A skip among the first `lag` steps adds a dense mask in flight, which affects later selections.
+  if (f.is("early")) return;
+  // With the release's formula and number of ranks, the whole trajectory is the release's.
+  f.options.legacy_recipe = f.is("c2d1980");
+  on_ranks<Rule>(savers, f, [&](auto& t) {
+    t.load_streams(f.streams);
+    for (int i = 0; i < later_steps; ++i) t.step();
+    auto const near = [](float a, float b) { return std::abs(a - b) < 1e-5F; };
+    CHECK_MESSAGE(std::ranges::equal(t.weights, f.want.final_weights, near), std::string(f.name));
+  });
 }
 
 constexpr recipe format2_adamw{"c2d1980/adamw-lag1", 1, 61};

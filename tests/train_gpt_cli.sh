@@ -4,6 +4,7 @@
 # Usage: train_gpt_cli.sh <train_gpt> <ON, if built with MPI>
 set -u
 program=$1
+fixture=$(cd "$(dirname "$0")/fixtures/c2d1980/train_gpt" && pwd)
 . "$(dirname "$0")/support/program.sh"
 
 corpus > text
@@ -56,5 +57,26 @@ done=$(column steps parts/summary.csv)
 cmp -s parts/summary.csv whole/summary.csv || fail "summary.csv differs after resuming"
 cmp -s parts/scape-adams-10-seed1.csv whole/scape-adams-10-seed1.csv ||
   fail "the curves differ after resuming"
+
+# Flags of c2d1980: each one shows in the weights.
+old="$sparse --ranks 2 --width 4 --context 8 --lr 0.02"
+for flag in '--device host' '--seed 5' '--warmup 1' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' \
+  '--clip 0.01' '--lag 2' '--wire fp32' '--wire bf16' '--preset staleness_aware' '--preset literal'; do
+  "$program" $old --steps 4 $flag --out flag > stdout 2> stderr || fail "$flag"
+  column weights_hash flag/summary.csv >> hashes
+done
+[ "$(sort -u hashes | wc -l)" -eq 12 ] || fail "a flag has no effect"
+refuse '--device' $old --device cuda --out out
+
+# A run of c2d1980 continues: its curve stays, and later losses are close to that release's.
+mkdir old corrupt
+cp "$fixture"/*.checkpoint old
+head -c 20000 old/*.checkpoint > corrupt/scape-adams-90-seed1.checkpoint
+refuse 'checksum' $old --steps 100 --resume --out corrupt
+refuse 'add --steps=100$' $old --resume --out old
+"$program" $old --steps 100 --resume --out old > stdout 2> stderr || fail "resuming c2d1980"
+paste -d, "$fixture/losses.csv" old/scape-adams-10-seed1.csv |
+  awk -F, 'NR > 1 && ($1 != $3 || ($2 - $4) ^ 2 > ($1 <= 40 ? 0 : 0.2 ^ 2)) { bad = 1 }
+           END { exit bad || NR != 101 }' || fail "the losses after resuming c2d1980"
 
 finish

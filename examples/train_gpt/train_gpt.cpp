@@ -24,6 +24,7 @@
 #include <scape/comm/mpi.hpp>
 #endif
 
+#include "old_checkpoint.hpp"
 #include "report.hpp"
 #include "support/command_line.hpp"
 #include "support/corpus.hpp"
@@ -41,13 +42,15 @@ struct settings {
   std::string wire = "float4";
   std::optional<std::int64_t> ramp = {};
   std::optional<double> lr = {};
-  std::uint64_t seeds = 1;
+  double warmup = 0.08, beta1 = 0.9, beta2 = 0.95, weight_decay = 0.1, clip = 1;
+  std::string preset = {}, device = "host";
+  std::uint64_t seed = 1, seeds = 1;
 
   std::string comm = support::launched().size > 1 ? "mpi" : "threads";
   std::optional<int> ranks = {};
   std::int64_t steps = 750;
   std::int64_t batch = 4;
-  scape::sparse_optimizer_options sync{.max_norm = 1};  // of the sparse runs
+  scape::sparse_optimizer_options sync = {};  // of the sparse runs
   support::gpt_shape shape = {};
 
   std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS;
@@ -64,10 +67,37 @@ struct run {
   std::uint64_t seed = 1;
 };
 
-constexpr double warmup = 0.08;  // share of the steps with a rising learning rate
-constexpr float weight_decay = 0.1F;
-
 std::atomic<bool> stop_requested = false;
+
+// Where c2d1980 kept this run. It named sparse runs by their sparsity.
+std::filesystem::path old_checkpoint_path(settings const& s, run const& r) {
+  auto name = r.optimizer;
+  if (name.starts_with("scape")) {
+    name += fmt::format("-{:g}{}", std::round((1 - r.sync.density) * 1e8) / 1e6,
+                        s.preset == "literal" ? "-literal" : "");
+  }
+  return s.out / fmt::format("{}-seed{}.checkpoint", name, r.seed);
+}
+
+// Continues from that file and returns its curve. Defaults have changed since c2d1980, so the same
+// command may ask for another training; then the error names the flags to add.
+template <class Optimizer>
+std::vector<step_record> resume_old(scape::host_context const& ctx, Optimizer& opt,
+                                    std::span<float> weights, settings const& s, run const& r) {
+  auto const path = old_checkpoint_path(s, r);
+  try {
+    old_checkpoint const old(path);
+    old.expect_settings(
+        fmt::format("lr={}\nlag={}\nbatch={}\nsteps={}\nwarmup={}\nbeta1={}\nbeta2={}\nweight-"
+                    "decay={}\nclip={}\n"
+                    "layers={}\nwidth={}\nheads={}\ncontext={}\n",
+                    r.lr, r.sync.lag, s.batch, s.steps, s.warmup, s.beta1, s.beta2, s.weight_decay,
+                    s.clip, s.shape.layers, s.shape.width, s.shape.heads, s.shape.context));
+    return old.restore(ctx, opt, weights);
+  } catch (std::exception const& e) {
+    throw support::usage_error(fmt::format("cannot resume from '{}': {}", path.string(), e.what()));
+  }
+}
 
 // One run. Every rank calls it, and all end with the same weights. Rank 0 returns the curve.
 template <class Rule, class Comm>
@@ -97,6 +127,8 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     if (loaded && first) {
       result.steps = read_curve(curve, opt.calls());
       if (!loaded->passed_over.empty()) fmt::print(stderr, "{}\n", loaded->passed_over);
+    } else if (!loaded && std::filesystem::exists(old_checkpoint_path(s, r))) {
+      result.steps = resume_old(ctx, opt, weights, s, r);
     }
   } else if (first && std::filesystem::exists(files)) {  // of an earlier training
     auto const old = std::filesystem::path(files) += ".old";
@@ -110,11 +142,12 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     support::sample(batch, text.training, r.seed, step, comm.rank());
     float const own_loss = model.forward(weights, batch);
     model.backward(weights, batch, gradient);
-    double const lr = support::learning_rate(r.lr, warmup, step, s.steps);
+    double const lr = support::learning_rate(r.lr, s.warmup, step, s.steps);
+    scape::group_arguments const group{static_cast<float>(lr), static_cast<float>(s.weight_decay)};
     // Here this rank's gradient becomes bytes for the others (by `encode` in
     // scape/detail/host/windows.hpp), and the weights follow theirs.
-    auto const& sync = opt.step(ctx, std::span(weights), std::span(gradient),
-                                {.lr = static_cast<float>(lr), .weight_decay = weight_decay});
+    auto const& sync =
+        opt.step(ctx, std::span(weights), std::span(gradient), {.groups = {&group, 1}});
 
     struct status {
       float loss;
@@ -156,6 +189,15 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
   }
   r.name += fmt::format("-{:g}", 100 * density);
   r.sync.density = density;
+  r.sync.legacy_recipe = !s.preset.empty();
+  if (s.preset == "literal") {
+    r.name += "-literal";
+    r.lr = s.lr.value_or(4e-3);
+    r.sync.statistic = scape::statistic_kind::literal;
+    r.sync.moment_scaling = r.sync.step_scaling = scape::age_scaling::none;
+  } else if (r.sync.legacy_recipe) {
+    r.lr = s.lr.value_or(2e-3);
+  }
   r.sync.ramp_steps = s.ramp.value_or(optimizer.ends_with("published") ? s.steps
                                       : density >= 0.03                ? s.steps / 4
                                                                        : s.steps / 2);
@@ -164,7 +206,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
 
 std::vector<run> make_runs(settings const& s) {
   std::vector<run> runs;
-  for (std::uint64_t seed = 1; seed <= s.seeds; ++seed) {
+  for (std::uint64_t seed = s.seed; seed - s.seed < s.seeds; ++seed) {
     if (!s.optimizer.empty()) {
       runs.push_back(make_run(s, s.optimizer, s.sync.density, seed));
       continue;
@@ -243,7 +285,15 @@ void add_options(support::command_line& options, settings& s) {
   options.add("--batch", &s.batch, "sequences per rank and step", count());
   options.add("--lr", &s.lr, "peak learning rate [AdamS 2e-3, AdamW 8e-3]", positive());
   options.add("--wire", &s.wire, "of the values and weights that sparse runs send",
-              one_of({"float32", "bfloat16", "float8", "float4"}));
+              one_of({"float32", "bfloat16", "float8", "float4", "fp32", "bf16"}));
+  options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));
+  options.add("--preset", &s.preset, "a sparse update formula of release c2d1980",
+              one_of({"staleness_aware", "literal"}));
+  options.needs("--preset", "--optimizer");
+  options.add("--device", &s.device, "where the optimizers run; for GPUs see nccl_multi_gpu",
+              one_of({"host"}));
+  support::add_seed_option(options, s.seed);
+  support::add_adam_options(options, s);
   support::add_shape_options(options, s.shape);
 
   options.add("--corpus", &s.corpus, "file or folder to learn from");
@@ -270,6 +320,11 @@ int main(int argc, char** argv) {
   return support::run_program("train_gpt", [&] {
     options.parse(argc, argv);
     support::check(s.shape);
+    s.sync.beta1 = static_cast<float>(s.beta1);
+    s.sync.beta2 = static_cast<float>(s.beta2);
+    s.sync.max_norm = static_cast<float>(s.clip);
+    if (s.wire == "fp32") s.wire = "float32";
+    if (s.wire == "bf16") s.wire = "bfloat16";
     for (auto const format : {scape::wire::float32, scape::wire::bfloat16, scape::wire::float8}) {
       if (scape::wire_name(format) == s.wire) s.sync.format = format;
     }

@@ -1,0 +1,118 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Reads the file "<run>-seed<n>.checkpoint" in which c2d1980's train_gpt kept a whole run.
+
+#include <algorithm>
+#include <cstdint>
+#include <cstring>
+#include <filesystem>
+#include <limits>
+#include <span>
+#include <sstream>
+#include <stdexcept>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "report.hpp"
+#include "support/corpus.hpp"
+#include "support/files.hpp"
+
+namespace train_gpt {
+
+//! The magic; settings, step, weights, each rank's optimizer state, training curve, validation
+//! losses and phase times, every array after its 64-bit length; an FNV-1a hash of the whole.
+//! All members throw std::runtime_error or scape::checkpoint_error for a file that cannot be used.
+class old_checkpoint {
+ public:
+  explicit old_checkpoint(std::filesystem::path const& path) {
+    constexpr std::string_view magic = "scape train_gpt checkpoint 2\n";
+    auto const content = support::read_file(path);
+    require(content.starts_with(magic), "it is not a checkpoint of this program");
+    auto const body = std::string_view(content).substr(0, content.size() - sizeof(std::uint64_t));
+    auto in = std::string_view(content).substr(body.size());
+    require(read<std::uint64_t>(in) == support::fnv1a(std::as_bytes(std::span(body))),
+            "the checksum does not match");
+    in = body;
+    take(in, magic.size());
+    settings_ = read_text(in);
+    read<std::int64_t>(in);  // the step, which the optimizer's state has too
+    for (auto left = read<std::uint64_t>(in); left > 0; --left) weights_.push_back(read<float>(in));
+    for (auto left = read<std::uint64_t>(in); left > 0; --left) states_.push_back(read_text(in));
+    for (auto left = read<std::uint64_t>(in); left > 0; --left) curve_.push_back(read_record(in));
+    for (auto left = read<std::uint64_t>(in); left > 0; --left) {
+      auto const step = read<std::uint64_t>(in);
+      require(step >= 1 && step <= curve_.size(), "a validation loss belongs to no step");
+      curve_[step - 1].validation = read<double>(in);
+    }
+  }
+
+  //! `expected` has lines "flag=value". The error lists the flags that make them match the file.
+  void expect_settings(std::string const& expected) const {
+    std::istringstream lines(settings_);
+    auto const all = '\n' + expected;
+    std::string flags;
+    for (std::string line; std::getline(lines, line);) {
+      bool const compared = all.find('\n' + line.substr(0, line.find('=')) + '=') != all.npos;
+      if (compared && all.find('\n' + line + '\n') == all.npos) flags += " --" + line;
+    }
+    require(flags.empty(), "it was trained with other settings; add" + flags);
+  }
+
+  //! Restores optimizer and weights on any number of ranks, and returns the curve so far.
+  template <class Optimizer>
+  std::vector<step_record> restore(scape::host_context const& ctx, Optimizer& opt,
+                                   std::span<float> weights) const {
+    require(weights.size() == weights_.size(), "it has another number of weights");
+    std::vector<std::istringstream> streams(states_.begin(), states_.end());
+    std::vector<std::istream*> files(streams.size());
+    std::ranges::transform(streams, files.begin(), [](auto& in) { return &in; });
+    opt.load(ctx, std::span(files));
+    require(opt.calls() == std::ssize(curve_),
+            "its curve and its optimizer are of different steps");
+    std::ranges::copy(weights_, weights.begin());
+    return curve_;
+  }
+
+ private:
+  static void require(bool ok, std::string_view why) {
+    if (!ok) throw std::runtime_error(std::string(why));
+  }
+  static std::string_view take(std::string_view& in, std::size_t bytes) {
+    require(bytes <= in.size(), "it ends early");
+    auto const taken = in.substr(0, bytes);
+    in.remove_prefix(bytes);
+    return taken;
+  }
+  template <class T>
+  static T read(std::string_view& in) {
+    T value{};
+    std::memcpy(&value, take(in, sizeof(T)).data(), sizeof(T));
+    return value;
+  }
+  static std::string read_text(std::string_view& in) {
+    return std::string(take(in, read<std::uint64_t>(in)));
+  }
+  static step_record read_record(std::string_view& in) {
+    step_record r;
+    r.step = read<std::int64_t>(in);
+    for (auto* value : {&r.loss, &r.lr, &r.sync.density}) *value = read<double>(in);
+    auto& b = r.sync.bytes;
+    for (auto* bytes : {&b.values, &b.weights, &b.mask, &b.control})
+      *bytes = read<std::int64_t>(in);
+    take(in, 2 * sizeof(double));  // mask overlap and residual norm, which the curve does not show
+    r.sync.gradient_norm = read<double>(in);
+    r.sync.skipped = take(in, 8).front() != 0;  // a bool and its padding
+    r.validation = std::numeric_limits<double>::quiet_NaN();
+    return r;
+  }
+
+  std::string settings_;
+  std::vector<float> weights_;
+  std::vector<std::string> states_;
+  std::vector<step_record> curve_;
+};
+
+}  // namespace train_gpt

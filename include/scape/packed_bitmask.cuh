@@ -9,6 +9,9 @@
 //! (argument_error); the mask's bits are not looked at, so those that do not fit the other
 //! arguments are ignored.
 
+#include <cub/block/block_reduce.cuh>
+
+#include <algorithm>
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
@@ -17,6 +20,7 @@
 #include <type_traits>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/cuda/bitmask_ops.cuh>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/windows.cuh>
 #include <scape/packed_bitmask.hpp>
@@ -57,14 +61,17 @@ struct predicate_of_value {
 };
 
 template <class Word>
-__global__ void add_set_bits(Word const* mask, std::int64_t words, unsigned long long* count) {
+__global__ void __launch_bounds__(window_threads)
+    add_set_bits(Word const* mask, std::int64_t n, unsigned long long* count) {
+  using reduce = cub::BlockReduce<unsigned, window_threads>;
+  __shared__ typename reduce::TempStorage memory;
   auto const step = std::int64_t{gridDim.x} * blockDim.x;
   unsigned bits = 0;
-  for (auto w = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x; w < words; w += step) {
-    bits += static_cast<unsigned>(__popcll(mask[w]));
-  }
-  bits = __reduce_add_sync(~0U, bits);
-  if (threadIdx.x % warp_size == 0) atomicAdd(count, bits);
+  auto w = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x;
+  for (; w < n / mask_word_bits; w += step) bits += static_cast<unsigned>(__popcll(mask[w]));
+  if (w < mask_words(n)) bits += static_cast<unsigned>(__popcll(mask[w] & lanes_of(w, 0, n)));
+  bits = reduce(memory).Sum(bits);
+  if (threadIdx.x == 0) atomicAdd(count, bits);
 }
 
 template <class Index>
@@ -100,11 +107,33 @@ __global__ void __launch_bounds__(window_threads)
   });
 }
 
+//! Refuses overlap among the buffers of a pass over a mask and the scratch memory that it uses.
+inline void expect_ranking_buffers(caller who, cuda_context const& ctx,
+                                   std::span<mask_word const> mask,
+                                   named_buffer const& out = {"", std::span<std::byte>()},
+                                   named_buffer const& in = {"", std::span<std::byte>()}) {
+  auto const used = std::min(ctx.scratch.size(), rank_mask_bytes(std::ssize(mask), 1));
+  expect_disjoint(who, {out, {"the scratch memory", ctx.scratch.first(used)}},
+                  {in, {"the mask", mask}});
+}
+
 }  // namespace detail::cuda
+
+namespace detail {
+
+template <class Op>
+void combine_masks(caller who, cuda_context const& ctx, mask_word const* a, mask_word const* b,
+                   bitmask_view out, Op const& op) {
+  expect_current_device(who, ctx);
+  cuda::for_each_index(who, ctx, std::ssize(out.words),
+                       cuda::combine_words<Op>{a, b, out.words.data(), out.size, op});
+}
+
+}  // namespace detail
 
 namespace packed_bitmask {
 
-//! Device scratch of for_each_set, unpack_indices, gather and scatter. The others need none.
+//! Device scratch of select, for_each_set, unpack_indices, gather and scatter. Others need none.
 [[nodiscard]] inline std::size_t scratch_bytes(std::int64_t elements) {
   return detail::cuda::rank_mask_bytes(mask_words(elements), 1);
 }
@@ -129,28 +158,37 @@ void pack_if(cuda_context const& ctx, Values const& values, Predicate const& pre
              std::span<mask_word> mask) {
   using value = std::ranges::range_value_t<Values>;
   std::span const v(values);
+  detail::expect_disjoint("packed_bitmask::pack_if", {{"the mask", mask}}, {{"the input", v}});
   pack_if(ctx, std::ssize(v),
           detail::cuda::predicate_of_value<value, Predicate>{v.data(), predicate}, mask);
 }
 
 //! *out = number of set bits.
-inline void count(cuda_context const& ctx, std::span<mask_word const> mask, std::int64_t* out) {
+inline void count(cuda_context const& ctx, const_bitmask_view mask, std::int64_t* out) {
   constexpr auto op = "packed_bitmask::count";
   detail::expect_current_device(op, ctx);
+  detail::expect_disjoint(op, {{"the output", out, 1}}, {{"the mask", mask.words}});
   detail::check_cuda(cudaMemsetAsync(out, 0, sizeof(*out), ctx.stream), op, "cudaMemsetAsync");
   constexpr auto threads = detail::cuda::window_threads;
   detail::cuda::launch(op, ctx, detail::cuda::add_set_bits<mask_word>,
-                       detail::cuda::blocks_for(op, std::ssize(mask), 8 * threads), threads,
-                       mask.data(), std::ssize(mask), reinterpret_cast<unsigned long long*>(out));
+                       detail::cuda::blocks_for(op, std::ssize(mask.words), 8 * threads), threads,
+                       mask.words.data(), mask.size, reinterpret_cast<unsigned long long*>(out));
+}
+inline void count(cuda_context const& ctx, std::span<mask_word const> mask, std::int64_t* out) {
+  count(ctx, const_bitmask_view(mask, std::ssize(mask) * mask_word_bits), out);
 }
 
 //! Calls f(element, r) for the r-th set bit, for all r, in any order.
 template <class F>
-void for_each_set(cuda_context const& ctx, std::span<mask_word const> mask, F const& f) {
+void for_each_set(cuda_context const& ctx, const_bitmask_view mask, F const& f) {
   constexpr auto op = "packed_bitmask::for_each_set";
   detail::expect_current_device(op, ctx);
-  detail::cuda::launch_over_mask(op, ctx, mask, std::ssize(mask) * mask_word_bits,
-                                 detail::cuda::visit_set<F>, f);
+  detail::cuda::expect_ranking_buffers(op, ctx, mask.words);
+  detail::cuda::launch_over_mask(op, ctx, mask.words, mask.size, detail::cuda::visit_set<F>, f);
+}
+template <class F>
+void for_each_set(cuda_context const& ctx, std::span<mask_word const> mask, F const& f) {
+  for_each_set(ctx, const_bitmask_view(mask, std::ssize(mask) * mask_word_bits), f);
 }
 
 //! Writes the indices of the set bits in rising order, as many as there is room for.
@@ -158,6 +196,8 @@ template <std::integral Index>
 void unpack_indices(cuda_context const& ctx, std::span<mask_word const> mask,
                     std::span<Index> indices) {
   detail::expect_index_type<Index>("packed_bitmask::unpack_indices", mask);
+  detail::cuda::expect_ranking_buffers("packed_bitmask::unpack_indices", ctx, mask,
+                                       {"the output", indices});
   for_each_set(ctx, mask, detail::cuda::write_index<Index>{indices.data(), std::ssize(indices)});
 }
 
@@ -170,6 +210,7 @@ void gather(cuda_context const& ctx, std::span<mask_word const> mask,
   constexpr auto op = "packed_bitmask::gather";
   detail::expect_current_device(op, ctx);
   detail::expect_mask(op, mask, std::ssize(in));
+  detail::cuda::expect_ranking_buffers(op, ctx, mask, {"the output", out}, {"the input", in});
   detail::cuda::launch_over_mask(op, ctx, mask, std::ssize(in), detail::cuda::move_set<true, T>,
                                  in.data(), std::ssize(out), out.data());
 }
@@ -183,8 +224,112 @@ void scatter(cuda_context const& ctx, std::span<mask_word const> mask,
   constexpr auto op = "packed_bitmask::scatter";
   detail::expect_current_device(op, ctx);
   detail::expect_mask(op, mask, std::ssize(out));
+  detail::cuda::expect_ranking_buffers(op, ctx, mask, {"the output", out}, {"the input", in});
   detail::cuda::launch_over_mask(op, ctx, mask, std::ssize(out), detail::cuda::move_set<false, T>,
                                  in.data(), std::ssize(in), out.data());
+}
+
+// More operations on views. All that launch a kernel are templates, so that only programs that
+// call them compile it.
+
+//! Sets bit i to predicate(i), for i < n. `mask` has n elements.
+template <class Predicate>
+void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate,
+             bitmask_view mask) {
+  detail::expect_equal("packed_bitmask::pack_if", "the size of the mask", mask.size, n);
+  pack_if(ctx, n, predicate, mask.words);
+}
+
+//! Sets bit i to predicate(values[i]). `mask` has one element per value.
+template <std::ranges::contiguous_range Values, class Predicate>
+void pack_if(cuda_context const& ctx, Values const& values, Predicate const& predicate,
+             bitmask_view mask) {
+  detail::expect_equal("packed_bitmask::pack_if", "the size of the mask", mask.size,
+                       std::ssize(values));
+  pack_if(ctx, values, predicate, mask.words);
+}
+
+//! Sets bit i where bytes[i] is not 0.
+template <std::derived_from<cuda_context> Context = cuda_context>
+void pack_bytes(Context const& ctx, std::span<std::uint8_t const> bytes, bitmask_view mask) {
+  pack_if(ctx, bytes, detail::cuda::is_nonzero{}, mask);
+}
+
+//! Sets the bits at `indices`, which may come in any order and more than once, and clears all
+//! others. Indices outside the mask are ignored.
+template <std::ranges::contiguous_range Indices>
+requires std::integral<std::ranges::range_value_t<Indices>>
+void pack_indices(cuda_context const& ctx, Indices const& indices, bitmask_view mask) {
+  constexpr auto op = "packed_bitmask::pack_indices";
+  std::span const list(indices);
+  detail::expect_disjoint(op, {{"the mask", mask.words}}, {{"the input", list}});
+  detail::expect_current_device(op, ctx);
+  if (mask.words.empty()) return;
+  detail::check_cuda(cudaMemsetAsync(mask.words.data(), 0, mask.words.size_bytes(), ctx.stream), op,
+                     "cudaMemsetAsync");
+  using set_bit = detail::cuda::set_indexed_bit<std::ranges::range_value_t<Indices>>;
+  detail::cuda::for_each_index(op, ctx, std::ssize(list),
+                               set_bit{list.data(), mask.words.data(), mask.size});
+}
+
+//! *out = number of set bits below element i, 0 <= i <= mask.size.
+inline void rank(cuda_context const& ctx, const_bitmask_view mask, std::int64_t i,
+                 std::int64_t* out) {
+  detail::expect_rank_element(mask, i);
+  count(ctx, const_bitmask_view(mask.words, i), out);
+}
+
+//! *out = the element whose bit is the r-th set one, counted from 0; -1 if there are fewer.
+//! 0 <= r < mask.size.
+template <std::derived_from<cuda_context> Context = cuda_context>
+void select(Context const& ctx, const_bitmask_view mask, std::int64_t r, std::int64_t* out) {
+  constexpr auto op = "packed_bitmask::select";
+  detail::expect_current_device(op, ctx);
+  if (r < 0 || r >= mask.size) detail::no_such_bit(mask, r);
+  detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(mask.size));
+  detail::cuda::expect_ranking_buffers(op, ctx, mask.words, {"the output", out, 1});
+  detail::check_cuda(cudaMemsetAsync(out, 0xff, sizeof(*out), ctx.stream), op, "cudaMemsetAsync");
+  for_each_set(ctx, mask, detail::cuda::write_selected{r, out});
+}
+
+//! Writes 1 or 0 to bytes[i] for each element. `bytes` has as many elements as the mask.
+template <std::derived_from<cuda_context> Context = cuda_context>
+void unpack_bytes(Context const& ctx, const_bitmask_view mask, std::span<std::uint8_t> bytes) {
+  constexpr auto op = "packed_bitmask::unpack_bytes";
+  detail::expect_current_device(op, ctx);
+  detail::expect_equal(op, "the number of bytes", std::ssize(bytes), mask.size);
+  detail::expect_disjoint(op, {{"the output", bytes}}, {{"the mask", mask.words}});
+  detail::cuda::for_each_index(op, ctx, mask.size,
+                               detail::cuda::unpack_byte{mask.words.data(), bytes.data()});
+}
+
+//! Writes the indices of the set bits in rising order, as many as there is room for.
+template <std::integral Index>
+void unpack_indices(cuda_context const& ctx, const_bitmask_view mask, std::span<Index> indices) {
+  detail::expect_index_type<Index>(mask);
+  detail::cuda::expect_ranking_buffers("packed_bitmask::unpack_indices", ctx, mask.words,
+                                       {"the output", indices});
+  for_each_set(ctx, mask, detail::cuda::write_index<Index>{indices.data(), std::ssize(indices)});
+}
+
+//! As on words; `in` has mask.size elements.
+template <class T>
+requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
+void gather(cuda_context const& ctx, const_bitmask_view mask,
+            std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+  detail::expect_equal("packed_bitmask::gather", "the length of the input", std::ssize(in),
+                       mask.size);
+  gather(ctx, mask.words, in, out);
+}
+
+//! As on words; `out` has mask.size elements.
+template <class T>
+requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
+void scatter(cuda_context const& ctx, const_bitmask_view mask,
+             std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+  detail::expect_equal("packed_bitmask::scatter", "the length of the output", std::ssize(out),
+                       mask.size);
+  scatter(ctx, mask.words, in, out);
 }
 
 }  // namespace packed_bitmask

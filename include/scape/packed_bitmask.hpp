@@ -3,7 +3,8 @@
 
 //! @file
 //! Masks of one bit per element, as the selection makes them: bit i of word w is element 64 w + i,
-//! and bits past the last element are 0.
+//! and bits past the last element are 0. A mask is a span of words, or a bitmask_view, which also
+//! knows its number of elements. An output that overlaps an input is refused.
 //!
 //! Every function takes a context first, checks its arguments before it writes anything
 //! (argument_error), needs no scratch memory and returns when done. With a pool in the context,
@@ -19,13 +20,17 @@
 #include <limits>
 #include <ranges>
 #include <span>
+#include <string>
 #include <type_traits>
 #include <utility>
 
+#include <scape/bitmask/algebra.hpp>
+#include <scape/bitmask/view.hpp>
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
 #include <scape/detail/host/windows.hpp>
 #include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/overlap.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -39,6 +44,34 @@ template <std::integral Index>
 void expect_index_type(caller who, std::span<mask_word const> mask) {
   expect(std::cmp_less_equal(mask.size(), std::numeric_limits<Index>::max() / mask_word_bits + 1),
          who, "the index type is too small for the mask");
+}
+
+inline void expect_rank_element(const_bitmask_view mask, std::int64_t i) {
+  if (i >= 0 && i <= mask.size) return;
+  throw argument_error("packed_bitmask::rank", "element " + std::to_string(i) + " is outside [0, " +
+                                                   std::to_string(mask.size) + "]");
+}
+
+[[noreturn]] inline void no_such_bit(const_bitmask_view mask, std::int64_t r) {
+  throw argument_error("packed_bitmask::select", "there is no set bit number " + std::to_string(r) +
+                                                     " in a mask of " + std::to_string(mask.size) +
+                                                     " elements");
+}
+
+template <std::integral Index>
+void expect_index_type(const_bitmask_view mask) {
+  expect(std::cmp_less_equal(mask.size, std::numeric_limits<Index>::max()),
+         "packed_bitmask::unpack_indices", "the index type is too small for the mask");
+}
+
+//! The words of a view that have no bits past the last element.
+inline std::span<mask_word const> whole_words(const_bitmask_view mask) noexcept {
+  return mask.words.first(static_cast<std::size_t>(mask.size / mask_word_bits));
+}
+//! The remaining bits; 0 if there are none.
+inline mask_word partial_word(const_bitmask_view mask) noexcept {
+  auto const lanes = lanes_of(mask.size / mask_word_bits, 0, mask.size);
+  return lanes == 0 ? 0 : mask.words.back() & lanes;
 }
 
 //! Bit i of the result: flags[i], which is 0 or 1, for i < 64.
@@ -82,6 +115,7 @@ template <std::ranges::contiguous_range Values,
 void pack_if(host_context const& ctx, Values const& values, Predicate const& predicate,
              std::span<mask_word> mask) {
   std::span const v(values);
+  detail::expect_disjoint("packed_bitmask::pack_if", {{"the mask", mask}}, {{"the input", v}});
   pack_if(
       ctx, std::ssize(v), [&, first = v.data()](std::int64_t i) { return predicate(first[i]); },
       mask);
@@ -115,6 +149,7 @@ void unpack_indices(host_context const& ctx, std::span<mask_word const> mask,
                     std::span<Index> indices) {
   constexpr auto op = "packed_bitmask::unpack_indices";
   detail::expect_index_type<Index>(op, mask);
+  detail::expect_disjoint(op, {{"the output", indices}}, {{"the mask", mask}});
   detail::expect_equal(op, "the number of indices", std::ssize(indices), count(ctx, mask));
   for_each_set(ctx, mask, [out = indices.data()](std::int64_t element, std::int64_t r) {
     out[r] = static_cast<Index>(element);
@@ -146,6 +181,8 @@ template <class T>
 requires std::is_trivially_copyable_v<T>
 void gather(host_context const& ctx, std::span<mask_word const> mask,
             std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+  detail::expect_disjoint("packed_bitmask::gather", {{"the output", out}},
+                          {{"the input", in}, {"the mask", mask}});
   detail::windows_of("packed_bitmask::gather", ctx, mask, std::ssize(in), std::ssize(out))
       .for_each(
           [&](detail::window const& w) {
@@ -162,8 +199,156 @@ template <class T>
 requires std::is_trivially_copyable_v<T>
 void scatter(host_context const& ctx, std::span<mask_word const> mask,
              std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+  detail::expect_disjoint("packed_bitmask::scatter", {{"the output", out}},
+                          {{"the input", in}, {"the mask", mask}});
   detail::windows_of("packed_bitmask::scatter", ctx, mask, std::ssize(out), std::ssize(in))
       .for_each([&](detail::window const& w) { w.expand(in.data() + w.place, out.data()); });
+}
+
+// Operations on views.
+
+//! Sets bit i to predicate(i), for i < n. `mask` has n elements.
+template <std::predicate<std::int64_t> Predicate>
+void pack_if(host_context const& ctx, std::int64_t n, Predicate const& predicate,
+             bitmask_view mask) {
+  detail::expect_equal("packed_bitmask::pack_if", "the size of the mask", mask.size, n);
+  pack_if(ctx, n, predicate, mask.words);
+}
+
+//! Sets bit i to predicate(values[i]). One read of the values.
+template <std::ranges::contiguous_range Values,
+          std::predicate<std::ranges::range_value_t<Values> const&> Predicate>
+void pack_if(host_context const& ctx, Values const& values, Predicate const& predicate,
+             bitmask_view mask) {
+  std::span const v(values);
+  detail::expect_equal("packed_bitmask::pack_if", "the size of the mask", mask.size, std::ssize(v));
+  pack_if(ctx, v, predicate, mask.words);
+}
+
+//! Sets bit i where bytes[i] is not 0.
+inline void pack_bytes(host_context const& ctx, std::span<std::uint8_t const> bytes,
+                       bitmask_view mask) {
+  pack_if(
+      ctx, bytes, [](std::uint8_t byte) { return byte != 0; }, mask);
+}
+
+//! Sets the bits at `indices`, which may come in any order and more than once, and clears all
+//! others. Runs on the calling thread.
+template <std::ranges::contiguous_range Indices>
+requires std::integral<std::ranges::range_value_t<Indices>>
+void pack_indices(host_context const&, Indices const& indices, bitmask_view mask) {
+  detail::expect_disjoint("packed_bitmask::pack_indices", {{"the mask", mask.words}},
+                          {{"the input", std::span(indices)}});
+  for (auto const index : indices) {
+    if (std::cmp_less(index, 0) || std::cmp_greater_equal(index, mask.size)) {
+      throw argument_error(
+          "packed_bitmask::pack_indices",
+          "index " + std::to_string(index) + " is outside [0, " + std::to_string(mask.size) + ")");
+    }
+  }
+  std::ranges::fill(mask.words, mask_word{0});
+  for (auto const index : indices) {
+    auto const i = static_cast<std::size_t>(index);
+    mask.words[i / mask_word_bits] |= mask_word{1} << (i % mask_word_bits);
+  }
+}
+
+//! Number of set bits.
+[[nodiscard]] inline std::int64_t count(host_context const& ctx, const_bitmask_view mask) {
+  return count(ctx, detail::whole_words(mask)) + std::popcount(detail::partial_word(mask));
+}
+
+//! Number of set bits below element i, 0 <= i <= mask.size.
+[[nodiscard]] inline std::int64_t rank(host_context const& ctx, const_bitmask_view mask,
+                                       std::int64_t i) {
+  detail::expect_rank_element(mask, i);
+  return count(ctx, const_bitmask_view(mask.words, i));
+}
+
+//! The element whose bit is the r-th set one, counted from 0. Throws argument_error if there are
+//! fewer. Runs on the calling thread.
+[[nodiscard]] inline std::int64_t select(host_context const&, const_bitmask_view mask,
+                                         std::int64_t r) {
+  auto left = r;
+  for (std::int64_t w = 0; left >= 0 && w < std::ssize(mask.words); ++w) {
+    auto word = mask.words[static_cast<std::size_t>(w)] & detail::lanes_of(w, 0, mask.size);
+    if (left < std::popcount(word)) {
+      for (; left > 0; --left) word &= word - 1;
+      return w * mask_word_bits + std::countr_zero(word);
+    }
+    left -= std::popcount(word);
+  }
+  detail::no_such_bit(mask, r);
+}
+
+//! Calls f(element, r) for the r-th set bit, for all r; in order on each thread.
+template <std::invocable<std::int64_t, std::int64_t> F>
+void for_each_set(host_context const& ctx, const_bitmask_view mask, F const& f) {
+  for_each_set(ctx, mask.words, [&](std::int64_t element, std::int64_t r) {
+    if (element < mask.size) f(element, r);
+  });
+}
+
+//! Writes 1 or 0 to bytes[i] for each element. `bytes` has as many elements as the mask.
+inline void unpack_bytes(host_context const& ctx, const_bitmask_view mask,
+                         std::span<std::uint8_t> bytes) {
+  detail::expect_equal("packed_bitmask::unpack_bytes", "the number of bytes", std::ssize(bytes),
+                       mask.size);
+  detail::expect_disjoint("packed_bitmask::unpack_bytes", {{"the output", bytes}},
+                          {{"the mask", mask.words}});
+  ctx.parallel(mask.size, [=](int part, int parts) {
+    auto const [first, last] = detail::part_of(std::ssize(mask.words), part, parts);
+    for (auto w = first; w < last; ++w) {
+      auto const word = mask.words[static_cast<std::size_t>(w)];
+      auto* const to = bytes.data() + w * mask_word_bits;
+      auto const n = std::min(mask_word_bits, mask.size - w * mask_word_bits);
+      for (std::int64_t i = 0; i < n; ++i) to[i] = static_cast<std::uint8_t>(word >> i & 1);
+    }
+  });
+}
+
+//! Writes the indices of the set bits in rising order; there must be as many as `indices` has.
+template <std::integral Index>
+void unpack_indices(host_context const& ctx, const_bitmask_view mask, std::span<Index> indices) {
+  constexpr auto op = "packed_bitmask::unpack_indices";
+  detail::expect_index_type<Index>(mask);
+  detail::expect_disjoint(op, {{"the output", indices}}, {{"the mask", mask.words}});
+  detail::expect_equal(op, "the number of indices", std::ssize(indices), count(ctx, mask));
+  for_each_set(ctx, mask, [out = indices.data()](std::int64_t element, std::int64_t r) {
+    out[r] = static_cast<Index>(element);
+  });
+}
+
+//! out[r] = in[i], with i the r-th set bit. `in` has one value per element, `out` one per set bit;
+//! they do not overlap. Only memory near set bits is read.
+template <class T>
+requires std::is_trivially_copyable_v<T>
+void gather(host_context const& ctx, const_bitmask_view mask,
+            std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+  constexpr auto op = "packed_bitmask::gather";
+  detail::expect_equal(op, "the length of the input", std::ssize(in), mask.size);
+  detail::expect_disjoint(op, {{"the output", out}}, {{"the input", in}, {"the mask", mask.words}});
+  detail::expect_equal(op, "the length of the output", std::ssize(out), count(ctx, mask),
+                       "it takes one value per set bit");
+  for_each_set(ctx, mask, [from = in.data(), to = out.data()](std::int64_t i, std::int64_t r) {
+    to[r] = from[i];
+  });
+}
+
+//! out[i] = in[r], with i the r-th set bit; other elements of `out` are not touched. `in` has one
+//! value per set bit, `out` one per element; they do not overlap.
+template <class T>
+requires std::is_trivially_copyable_v<T>
+void scatter(host_context const& ctx, const_bitmask_view mask,
+             std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+  constexpr auto op = "packed_bitmask::scatter";
+  detail::expect_equal(op, "the length of the output", std::ssize(out), mask.size);
+  detail::expect_disjoint(op, {{"the output", out}}, {{"the input", in}, {"the mask", mask.words}});
+  detail::expect_equal(op, "the length of the input", std::ssize(in), count(ctx, mask),
+                       "it gives one value per set bit");
+  for_each_set(ctx, mask, [from = in.data(), to = out.data()](std::int64_t i, std::int64_t r) {
+    to[i] = from[r];
+  });
 }
 
 }  // namespace packed_bitmask

@@ -176,8 +176,8 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   static_assert(std::is_trivially_copyable_v<F>, "the statistic is passed to kernels by value");
   detail::expect_current_device(who, ctx);
   detail::expect_selection(who, layout, plan, shard, mask, options);
-  detail::expect_scratch(who, ctx.scratch.size(),
-                         partitioned_topk_mask_bytes<cuda_context>(layout));
+  detail::expect_selection_memory(who, ctx.scratch,
+                                  partitioned_topk_mask_bytes<cuda_context>(layout), mask, options);
 
   arena memory(ctx.scratch, who);
   topk_job job = {};

@@ -16,6 +16,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/topk.hpp>
 #include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/overlap.hpp>
 #include <scape/detail/topk_key.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
@@ -67,6 +68,17 @@ inline void expect_selection(caller who, layout const& layout, send_plan const& 
   }
 }
 
+//! Checks that the scratch memory has `needed` bytes, and that no buffers of a selection overlap.
+inline void expect_selection_memory(caller who, std::span<std::byte> scratch, std::size_t needed,
+                                    std::span<mask_word> mask, topk_options const& options) {
+  expect_scratch(who, scratch.size(), needed);
+  expect_disjoint(who,
+                  {{"the mask", mask},
+                   {"options.hints", options.hints},
+                   {"the scratch memory", scratch.first(needed)}},
+                  {{"options.exclude", options.exclude}});
+}
+
 }  // namespace detail
 
 //! Scratch bytes for any shard of the layout and any number of threads: a quarter of a byte per
@@ -88,14 +100,16 @@ std::size_t partitioned_topk_mask_bytes(layout const& layout) {
 //!                   elements of other than sparse spans
 //! @param mask       layout.words_per_shard() words
 //! @param ctx        scratch: partitioned_topk_mask_bytes(layout); blocks until done
-//! Throws argument_error before anything is changed.
+//! Throws argument_error before anything is changed, also if mask, exclude, hints or scratch
+//! overlap.
 template <score F>
 void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_plan const& plan,
                            int shard, F const& statistic, std::span<mask_word> mask,
                            topk_options const& options = {}) {
   constexpr auto op = "partitioned_topk_mask";
   detail::expect_selection(op, layout, plan, shard, mask, options);
-  detail::expect_scratch(op, ctx.scratch.size(), partitioned_topk_mask_bytes(layout));
+  detail::expect_selection_memory(op, ctx.scratch, partitioned_topk_mask_bytes(layout), mask,
+                                  options);
 
   std::ranges::fill(mask, mask_word{0});
   auto const* const exclude = options.exclude.empty() ? nullptr : options.exclude.data();

@@ -34,10 +34,12 @@
 #include <utility>
 #include <vector>
 
+#include <scape/comm/typed_operations.hpp>
 #include <scape/context/cuda.hpp>
 #include <scape/detail/collective_arguments.hpp>
 #include <scape/detail/handle.hpp>
 #include <scape/detail/nccl/engine.hpp>
+#include <scape/detail/nccl/reductions.hpp>
 #include <scape/detail/nccl/support.hpp>
 #include <scape/error.hpp>
 
@@ -75,7 +77,8 @@ using nccl_handle = detail::basic_handle<detail::nccl_engine, cudaStream_t, cuda
 //! A rank with an NCCL communicator of its own. For one thread at a time, except `abort` and
 //! `check`. The destructor waits for what is enqueued, as `close` does, or aborts if the
 //! communicator failed or an exception destroys it.
-class nccl_communicator {
+class nccl_communicator : public typed_operations<nccl_communicator, cuda_context, nccl_handle,
+                                                  detail::nccl_reductions> {
  public:
   using context_type = cuda_context;
   using handle_type = nccl_handle;
@@ -103,25 +106,23 @@ class nccl_communicator {
     return ranks;
   }
 
-  [[nodiscard]] int rank() const noexcept { return engine_->rank(); }
-  [[nodiscard]] int size() const noexcept { return engine_->size(); }
+  [[nodiscard]] int rank() const noexcept { return rank_; }
+  [[nodiscard]] int size() const noexcept { return size_; }
   [[nodiscard]] int device() const { return engine().device(); }
+  //! Null once an owned communicator is closed or has failed.
+  [[nodiscard]] ncclComm_t native_handle() const { return engine().native_handle(); }
+  //! An int in device memory for the caller's kernels: 0, and 1 once the host has seen the
+  //! communicator fail. The first call allocates it.
+  [[nodiscard]] int const* failure_flag() const { return engine().failure_flag(); }
 
+  using typed_operations::all_gather;
   //! See concepts.hpp. Equal counts are fastest; unequal ones become one broadcast per rank.
   nccl_handle all_gather(cuda_context const& ctx, std::span<std::byte const> send,
                          std::span<std::byte> recv, std::span<std::int64_t const> counts) {
     auto const who = engine().name("all_gather");
     detail::expect_all_gather(who, send, recv, counts);
     return start(who, ctx, [&](ncclComm_t comm) {
-      if (std::ranges::adjacent_find(counts, std::not_equal_to<>()) == counts.end()) {
-        return ncclAllGather(send.data(), recv.data(), send.size(), ncclInt8, comm, ctx.stream);
-      }
-      ncclGroupStart();
-      for_each_block(recv, counts, [&](int root, std::span<std::byte> block) {
-        ncclBroadcast(root == who.rank ? send.data() : block.data(), block.data(), block.size(),
-                      ncclInt8, root, comm, ctx.stream);
-      });
-      return ncclGroupEnd();
+      return enqueue_all_gather(comm, ctx.stream, send.data(), recv, counts, 1);
     });
   }
 
@@ -165,16 +166,18 @@ class nccl_communicator {
 
  protected:
   explicit nccl_communicator(std::unique_ptr<detail::nccl_engine> engine) noexcept
-      : engine_(std::move(engine)) {}
+      : engine_(std::move(engine)), rank_(engine_->rank()), size_(engine_->size()) {}
 
  private:
+  friend typed_operations;
+
   [[nodiscard]] detail::nccl_engine& engine() const {
     detail::expect(engine_ != nullptr, "nccl_communicator", "it has been moved from");
     return *engine_;
   }
 
   template <class Call>
-  nccl_handle start(detail::caller who, cuda_context const& ctx, Call const& call) {
+  nccl_handle start(detail::caller who, cuda_context const& ctx, Call const& call) const {
     detail::expect_device_of(who, ctx, *this);
     detail::expect(ctx.stream != cudaStreamPerThread, who,
                    "NCCL's own threads would take cudaStreamPerThread for theirs; make a stream");
@@ -184,13 +187,74 @@ class nccl_communicator {
     return {*engine_, ctx.stream};
   }
 
+  nccl_handle start_transfer(cuda_context const& ctx, detail::typed_call const& call) const {
+    auto const bytes = static_cast<std::size_t>(call.bytes());
+    return start(engine().name(name_of(call.kind)), ctx, [&](ncclComm_t comm) {
+      if (bytes == 0) return ncclSuccess;
+      switch (call.kind) {
+        case detail::call_kind::send:
+          return ncclSend(call.send, bytes, ncclInt8, call.root, comm, ctx.stream);
+        case detail::call_kind::recv:
+          return ncclRecv(call.recv, bytes, ncclInt8, call.root, comm, ctx.stream);
+        case detail::call_kind::broadcast:
+          return ncclBroadcast(call.send, call.recv, bytes, ncclInt8, call.root, comm, ctx.stream);
+        default:
+          return enqueue_all_gather(comm, ctx.stream, call.send, {call.recv, bytes}, call.counts,
+                                    call.element_size);
+      }
+    });
+  }
+
+  template <class T, class Op>
+  nccl_handle start_reduction(cuda_context const& ctx, detail::typed_call const& call) const {
+    constexpr auto type = detail::nccl_type<T>();
+    constexpr auto op = std::same_as<Op, maximum> ? ncclMax : ncclSum;
+    std::span const all(reinterpret_cast<T const*>(call.send),
+                        static_cast<std::size_t>(call.total));
+    return start(engine().name(name_of(call.kind)), ctx, [&](ncclComm_t comm) {
+      if (all.empty()) return ncclSuccess;
+      if (call.kind == detail::call_kind::all_reduce) {
+        return ncclAllReduce(all.data(), call.recv, all.size(), type, op, comm, ctx.stream);
+      }
+      if (all_equal(call.counts)) {
+        return ncclReduceScatter(all.data(), call.recv, all.size() / call.counts.size(), type, op,
+                                 comm, ctx.stream);
+      }
+      ncclGroupStart();
+      for_each_block(all, call.counts, [&](int root, std::span<T const> block) {
+        ncclReduce(block.data(), call.recv, block.size(), type, op, root, comm, ctx.stream);
+      });
+      return ncclGroupEnd();
+    });
+  }
+
+  //! `counts` are in units of `unit` bytes.
+  ncclResult_t enqueue_all_gather(ncclComm_t comm, cudaStream_t stream, std::byte const* own,
+                                  std::span<std::byte> all, std::span<std::int64_t const> counts,
+                                  std::int64_t unit) const {
+    if (all_equal(counts)) {
+      return ncclAllGather(own, all.data(), all.size() / counts.size(), ncclInt8, comm, stream);
+    }
+    auto const broadcast_block = [&](int root, std::span<std::byte> block) {
+      ncclBroadcast(root == rank_ ? own : block.data(), block.data(), block.size(), ncclInt8, root,
+                    comm, stream);
+    };
+    ncclGroupStart();
+    for_each_block(all, counts, broadcast_block, unit);
+    return ncclGroupEnd();
+  }
+
+  static bool all_equal(std::span<std::int64_t const> counts) {
+    return std::ranges::adjacent_find(counts, std::not_equal_to<>()) == counts.end();
+  }
+
   //! Calls call(rank, its block of `whole`) for blocks that are not empty. In a group, whose end
   //! returns what a call in it did wrong.
   template <class Byte, class Call>
   static void for_each_block(std::span<Byte> whole, std::span<std::int64_t const> counts,
-                             Call const& call) {
+                             Call const& call, std::int64_t unit = 1) {
     for (int r = 0; auto const count : counts) {
-      auto const bytes = static_cast<std::size_t>(count);
+      auto const bytes = static_cast<std::size_t>(count * unit);
       if (bytes > 0) call(r, whole.first(bytes));
       whole = whole.subspan(bytes);
       ++r;
@@ -198,6 +262,8 @@ class nccl_communicator {
   }
 
   std::unique_ptr<detail::nccl_engine> engine_;
+  int rank_;
+  int size_;
 };
 
 //! A rank that uses a communicator which somebody else, such as a trainer, owns and destroys later.
@@ -209,5 +275,7 @@ class nccl_communicator_ref : public nccl_communicator {
   explicit nccl_communicator_ref(ncclComm_t comm, nccl_options const& options = {})
       : nccl_communicator(std::make_unique<detail::nccl_engine>(comm, options)) {}
 };
+
+using nccl_operations SCAPE_DEPRECATED("use scape::nccl_communicator") = nccl_communicator;
 
 }  // namespace scape

@@ -17,6 +17,8 @@ namespace scape::detail {
 //! it.
 template <class Engine, class Operation, class Context>
 class [[nodiscard]] basic_handle {
+  static constexpr bool on_host = std::same_as<Context, host_context>;
+
  public:
   //! Nothing to wait for.
   basic_handle() noexcept = default;
@@ -25,6 +27,15 @@ class [[nodiscard]] basic_handle {
   basic_handle(basic_handle&& other) noexcept { swap(other); }
   basic_handle& operator=(basic_handle&& other) noexcept {
     basic_handle(std::move(other)).swap(*this);
+    return *this;
+  }
+  //! A handle on a stream may be copied. Only the original ends the communicator on an exception.
+  basic_handle(basic_handle const& other) noexcept requires(!on_host)
+      : engine_(other.engine_),
+        operation_(other.operation_),
+        exceptions_(std::numeric_limits<int>::max()) {}
+  basic_handle& operator=(basic_handle const& other) noexcept requires(!on_host) {
+    basic_handle(other).swap(*this);
     return *this;
   }
   //! Waits on the host, and on streams leaves the operation to itself. If an exception destroys it
@@ -41,11 +52,11 @@ class [[nodiscard]] basic_handle {
   //! Returns when the result is there and the caller's buffers are free again, or will be for the
   //! work on the context's stream from now on. Throws peer_error, or what the backend throws.
   //! Waiting twice is nothing on the host; several streams may wait.
-  void wait(Context const& ctx) {
+  void wait(Context const& ctx) const {
     if (engine_ == nullptr) return;
     engine_->expect_thread(operation_);
     auto* const engine = engine_;
-    if constexpr (std::same_as<Context, host_context>) engine_ = nullptr;
+    if constexpr (on_host) engine_ = nullptr;
     exceptions_ = std::numeric_limits<int>::max();  // it has been waited for: none abandons it
     engine->wait(operation_, ctx);
   }
@@ -61,6 +72,12 @@ class [[nodiscard]] basic_handle {
     engine_ = engine;
     return false;
   }
+  //! On a stream: whether the operation, and all else on its stream, is done. Not during a capture.
+  [[nodiscard]] bool ready(Context const&) const requires(!on_host) {
+    if (engine_ != nullptr && !engine_->ready(operation_)) return false;
+    exceptions_ = std::numeric_limits<int>::max();
+    return true;
+  }
 
  private:
   void swap(basic_handle& other) noexcept {
@@ -69,9 +86,9 @@ class [[nodiscard]] basic_handle {
     std::swap(exceptions_, other.exceptions_);
   }
 
-  Engine* engine_ = nullptr;
+  mutable Engine* engine_ = nullptr;
   Operation operation_ = {};
-  int exceptions_ = std::uncaught_exceptions();
+  mutable int exceptions_ = std::uncaught_exceptions();
 };
 
 }  // namespace scape::detail

@@ -12,6 +12,8 @@
 //! can be needed are enqueued; those behind the end return at once. Composites are unique, so
 //! neither the order of the candidates nor the way taken can be seen in the mask.
 
+#include <cuda/std/functional>
+
 #include <cstdint>
 
 #include <scape/config.hpp>
@@ -72,8 +74,6 @@ __device__ composite_range topk_sample(F const& statistic, range_table const& ta
   using divider = list_divider<Tuning::sample_threads, Tuning::list_digit_bits>;
   __shared__ typename divider::storage memory;
   __shared__ int taken;
-  if (threadIdx.x == 0) taken = 0;
-  __syncthreads();
   constexpr composite no_element = ~composite{0};
   auto const stretch =
       static_cast<std::uint64_t>(table.words * mask_word_bits / Tuning::sample_size);
@@ -93,7 +93,8 @@ __device__ composite_range topk_sample(F const& statistic, range_table const& ta
     }
     job.candidates[s] = c;
   }
-  atomicAdd(&taken, mine);
+  auto const sampled = reduce_block<Tuning::sample_threads>(mine, ::cuda::std::plus<>());
+  if (threadIdx.x == 0) taken = sampled;
   __syncthreads();
   auto const m = static_cast<double>(taken);
   auto const share = static_cast<double>(job.k) / static_cast<double>(job.length);
@@ -318,10 +319,8 @@ __global__ void __launch_bounds__(Tuning::threads)
   constexpr int warps = Tuning::threads / warp_size;
   __shared__ composite kept[warps][collector::size];
   __shared__ unsigned counts[max_bins];
-  __shared__ composite all_above;
   auto const lane = static_cast<int>(threadIdx.x) % warp_size;
   auto const warp = static_cast<int>(threadIdx.x) / warp_size;
-  if (threadIdx.x == 0) all_above = 0;
   for (auto b = threadIdx.x; b < max_bins; b += Tuning::threads) counts[b] = 0;
   __syncthreads();
 
@@ -340,7 +339,8 @@ __global__ void __launch_bounds__(Tuning::threads)
     inside.flush_if_full();
   }
   inside.flush();
-  if (above != 0) atomicAdd(&all_above, static_cast<composite>(above));
+  auto const all_above =
+      reduce_block<Tuning::threads>(static_cast<composite>(above), ::cuda::std::plus<>());
   __syncthreads();
   for (auto b = threadIdx.x; b < max_bins; b += Tuning::threads) {
     if (counts[b] != 0) atomicAdd(job.totals + b, composite{counts[b]});
@@ -355,7 +355,6 @@ __global__ void __launch_bounds__(Tuning::threads) topk_settle(topk_job const jo
   if (!job.state->done) return;
   using divider = list_divider<Tuning::threads, Tuning::list_digit_bits>;
   __shared__ typename divider::storage memory;
-  __shared__ composite lowest;
   auto& state = *job.state;
   auto const size = static_cast<std::int64_t>(state.collected);
   auto const rest = state.rest;
@@ -380,8 +379,6 @@ __global__ void __launch_bounds__(Tuning::threads) topk_settle(topk_job const jo
     auto const* const list = listing ? job.rest : job.candidates;
     auto const count = listing ? state.rest_count : size;
     auto const least = divider::divide(memory, list, count, rest, state.rest_rank);
-    if (threadIdx.x == 0) lowest = rest.hi;
-    __syncthreads();
     auto mine = rest.hi;
     for (auto i = std::int64_t{threadIdx.x}; i < count; i += Tuning::threads) {
       auto const c = list[i];
@@ -389,8 +386,8 @@ __global__ void __launch_bounds__(Tuning::threads) topk_settle(topk_job const jo
       job.take(c);
       mine = topk::lesser(mine, c);
     }
-    if (mine != rest.hi) atomicMin(&lowest, mine);
-    __syncthreads();
+    auto const lowest = reduce_block<Tuning::threads>(
+        mine, [](composite a, composite b) { return topk::lesser(a, b); });
     threshold = job.order.key_of(lowest);
   }
   if (threadIdx.x == 0 && job.hint != nullptr) {

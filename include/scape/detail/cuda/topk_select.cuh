@@ -4,6 +4,7 @@
 //! @file
 //! Elements as unique integers in the order of selection, and the search for one rank among them.
 
+#include <cub/block/block_reduce.cuh>
 #include <cub/block/block_scan.cuh>
 #include <cuda/std/bit>
 
@@ -129,6 +130,14 @@ class list_divider {
     }
   }
 };
+
+//! Reduces one value of every thread of a block; thread 0 gets the result. Once per kernel.
+template <int Threads, class T, class Op>
+__device__ T reduce_block(T value, Op op) {
+  using reduce = cub::BlockReduce<T, Threads>;
+  __shared__ typename reduce::TempStorage memory;
+  return reduce(memory).Reduce(value, op);
+}
 
 //! True in the last of `blocks` blocks to come here, which sees what the others wrote before.
 __device__ inline bool is_last_block(unsigned* arrived, unsigned blocks) {

@@ -25,6 +25,7 @@
 #include <utility>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/nccl/failure_flag.hpp>
 #include <scape/detail/nccl/support.hpp>
 #include <scape/error.hpp>
 
@@ -80,6 +81,22 @@ class nccl_engine {
     return {operation, rank_, size_};
   }
 
+  [[nodiscard]] ncclComm_t native_handle() {
+    std::lock_guard const lock(mutex_);
+    return comm_;
+  }
+
+  //! Allocated on first use: freeing device memory waits for the device, which others are spared.
+  [[nodiscard]] int const* failure_flag() {
+    std::lock_guard const lock(mutex_);
+    if (!flag_) {
+      device_scope const scope(name("failure_flag"), device_);
+      flag_.emplace(name("failure_flag"));
+      if (failure_) raise_flag();
+    }
+    return flag_->get();
+  }
+
   //! Returns when all ranks have come.
   void await_peers() {
     await_taken_up(name("nccl_communicator"),
@@ -116,6 +133,16 @@ class nccl_engine {
     usable();
     if (stream != ctx.stream) event_->order(who, stream, ctx.stream);
   }
+  //! Whether all that was started on the stream is done.
+  [[nodiscard]] bool ready(cudaStream_t stream) {
+    caller const who = name("ready");
+    expect_no_capture(who, stream);
+    if (!taken_up(who)) return false;
+    auto const work = state_of(cudaStreamQuery, stream);
+    if (work == cudaErrorNotReady) return false;
+    check_cuda(work, who, "the work on the stream");
+    return taken_up(who);  // a collective that failed has ended too
+  }
   static void expect_thread(cudaStream_t) noexcept {}  // any may wait
   static void settle(cudaStream_t) noexcept {}
   //! Before the memory of the operation goes, which may wait for it.
@@ -145,7 +172,7 @@ class nccl_engine {
   }
 
   void abort(std::string const& why) {
-    end(std::make_exception_ptr(error("abort", why, rank_, size_)));
+    end(std::make_exception_ptr(nccl_error(name("abort"), ncclInvalidUsage, why)));
   }
 
   void close() {
@@ -239,12 +266,21 @@ class nccl_engine {
     std::lock_guard const lock(mutex_);
     if (failure_ || comm_ == nullptr) return;
     failure_ = failure;
+    if (flag_) raise_flag();  // first, so that kernels after an aborted collective see it
     if (owner_) give_up(ncclCommAbort);
   }
 
-  std::recursive_mutex mutex_;  // of comm_, event_, failure_ and ended_
+  void raise_flag() noexcept try {
+    device_scope const scope(name("failure_flag"), device_);
+    flag_->raise();
+    poll([&] { return flag_->written(); });
+  } catch (error const&) {  // the device is lost, and its kernels with it
+  }
+
+  std::recursive_mutex mutex_;  // of comm_, event_, failure_, flag_ and ended_
   ncclComm_t comm_ = nullptr;
   std::exception_ptr failure_;
+  std::optional<device_failure_flag> flag_;
   std::future<void> ended_;
   bool owner_;
   int rank_ = 0;

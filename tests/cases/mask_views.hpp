@@ -151,8 +151,8 @@ void check_mask_overlaps() {
   typename Backend::template vector<mask_word> words(3, 1);
   typename Backend::template vector<std::int64_t> values(128);
   typename Backend::template vector<float> const scores(128);
-  bitmask_view const mask(words, 128), shifted(std::span(words).subspan(1), 128);
-  std::span const all(values);
+  bitmask_view const mask(words, 128), shifted{std::span(words).subspan(1), 128};
+  auto const all = std::span(values);
   std::span const as_indices(reinterpret_cast<std::int64_t*>(words.data()), 2);
   std::span const as_bytes(reinterpret_cast<std::uint8_t*>(words.data()), 8);
   layout const shape(128, 1);

@@ -51,7 +51,8 @@ TEST_CASE("an optimizer's lag is at most max_lag") {
 }
 
 TEST_CASE("an invalid wire format is an argument_error") {
-  check_refused({.ramp_steps = 0, .format = static_cast<wire>(4)}, "format is 4");
+  // NOLINTNEXTLINE(clang-analyzer-optin.core.EnumCastOutOfRange): the input under test
+  check_refused({.ramp_steps = 0, .format = wire{4}}, "format is 4");
 }
 
 // A constructor that is quadratic in either way needs 10^10 operations for these.

@@ -95,6 +95,9 @@ class legacy_members {
   }
 
  private:
+  friend Optimizer;
+  legacy_members() = default;
+
   [[nodiscard]] Optimizer& self() noexcept { return static_cast<Optimizer&>(*this); }
   [[nodiscard]] Optimizer const& self() const noexcept {
     return static_cast<Optimizer const&>(*this);

@@ -100,7 +100,7 @@ class transfer {
   }
   //! Waits for it and writes the sums of this rank's shard.
   void finish_exchange(context_type const& ctx, float* sums) {
-    handle_->wait(ctx);
+    if (handle_) handle_->wait(ctx);
     for_each_trailer(who_, ctx, shards_, sent_, verify_exchange{own_, received_});
     index::report(own_.outcome);
     reduce_messages(who_, ctx, unless_failed().only(who_.rank), format_, received_, sums);
@@ -121,7 +121,7 @@ class transfer {
   //! Waits for it and hands the values of all shards to `sink`.
   template <class Sink>
   void finish_gather(context_type const& ctx, Sink const& sink) {
-    handle_->wait(ctx);
+    if (handle_) handle_->wait(ctx);
     for_each_trailer(who_, ctx, shards_, gathered_, own_);
     index::report(own_.outcome);
     unpack(who_, ctx, unless_failed(), gathered_, sink);
@@ -138,7 +138,7 @@ class transfer {
   }
   [[nodiscard]] bool ready(context_type const& ctx) {
     bool result = true;
-    if (lease_.held()) guarded([&] { result = handle_->ready(ctx); });
+    if (lease_.held()) guarded([&] { result = !handle_ || handle_->ready(ctx); });
     return result;
   }
 

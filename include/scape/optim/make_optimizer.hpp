@@ -62,7 +62,7 @@ class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule,
       return;
     try {
       synchronize();
-    } catch (std::exception const&) {  // a failed communicator reports it again on its next use
+    } catch (std::exception const&) {  // NOLINT(bugprone-empty-catch): destructors cannot throw
     }
   }
 

@@ -66,8 +66,7 @@ __global__ void __launch_bounds__(Threads)
       bool const set = w.set(r);
       auto const i = w.place + w.rank(r);
       if (!set || i >= code.bits) continue;
-      auto const index =
-          code.index(in.words + p * in.words_per_shard, i, w.begin + r * warp_size + w.lane);
+      auto const index = code.index(in.words + p * in.words_per_shard, i, w.element(r));
       if (index < code.elements) {
         auto const bit = mask_word{1} << (index % mask_word_bits);
         store_lanes(block + index / mask_word_bits, bit, bit);

@@ -69,7 +69,7 @@ __global__ void __launch_bounds__(window_threads)
     for (int r = 0; r < window_rows; ++r) {
       bool const set = w.set(r);
       auto const packed = shards.packed[s] + w.packed + w.rank(r);
-      auto const element = shards.begin[s] + w.begin + r * warp_size + w.lane;
+      auto const element = shards.begin[s] + w.element(r);
       if (w.inside(r)) each(element);
       if (set) selected(element, packed);
     }

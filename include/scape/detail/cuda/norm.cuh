@@ -29,13 +29,13 @@ template <class Gradient>
 __global__ void squared_norm(Gradient const* gradient, std::int64_t n, mask_word const* trained,
                              double* squares) {
   auto const step = std::int64_t{gridDim.x} * blockDim.x;
-  int const lane = threadIdx.x % warp_size;
+  auto const lane = static_cast<int>(threadIdx.x) % warp_size;
   for (auto i = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x;
        i / warp_size < window_count(n); i += step) {
     auto const window = i / warp_size;
     double sum = 0;
     for (int r = 0; r < window_rows; ++r) {
-      auto const j = window * window_length + r * warp_size + lane;
+      auto const j = window * window_length + std::int64_t{r} * warp_size + lane;
       if (j >= n || !is_trained(trained, j)) continue;
       auto const x = static_cast<double>(static_cast<float>(gradient[j]));
       sum = fmadd(x, x, sum);
@@ -56,7 +56,7 @@ __global__ void __launch_bounds__(window_threads)
       bool const set = w.set(r);
       auto const rank = w.rank(r);
       if (!set || is_skipped(skip)) continue;
-      auto const i = w.begin + r * warp_size + w.lane;
+      auto const i = w.element(r);
       auto const tau = static_cast<float>(age[i]);
       square =
           add_square(square, mean_gradient(sums(w, rank) * state->mean, tau, state->scalars), tau);
@@ -71,7 +71,7 @@ template <int Lanes>
 __global__ void __launch_bounds__(Lanes)
     add_squares(double const* squares, std::int64_t count, double* sum) {
   __shared__ double sums[Lanes];
-  int const lane = threadIdx.x;
+  auto const lane = static_cast<int>(threadIdx.x);
   double total = 0;
 #pragma unroll 8  // loads under way
   for (std::int64_t i = lane; i < count; i += Lanes) total += squares[i];

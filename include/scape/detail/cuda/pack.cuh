@@ -26,7 +26,7 @@ __global__ void __launch_bounds__(window_threads)
   auto const* const gradient = in.gradient;
   auto* const residual = in.residual;
   for_each_window(shards, ranks, [&](int s, warp_window const& w) {
-    auto const first = shards.begin[s] + w.begin;
+    auto const first = shards.begin[s];
     bool const owns = shards.first + s == shards.own;
     auto const* const bits =
         trained == nullptr ? nullptr : trained + (shards.first + s) * ranks.words_per_shard;
@@ -34,17 +34,17 @@ __global__ void __launch_bounds__(window_threads)
     std::uint32_t largest = 0;
 #pragma unroll
     for (int r = 0; r < window_rows; ++r) {
-      auto const j = first + r * warp_size + w.lane;
+      auto const j = first + w.element(r);
       bool const set = w.set(r);
       if (!w.inside(r)) continue;
-      bool const changes = is_trained(bits, w.begin + r * warp_size + w.lane);
+      bool const changes = is_trained(bits, w.element(r));
       u[r] =
           changes ? fmadd(coefficient, static_cast<float>(gradient[j]), residual[j]) : residual[j];
       if (set) largest = max(largest, magnitude_bits(u[r]));
     }
     for (int r = 0; owns && r < window_rows; ++r) {  // apart: a store above would part the loads
-      auto const i = w.begin + r * warp_size + w.lane;
-      if (w.inside(r) && is_trained(bits, i)) in.visit_own(i, gradient[shards.begin[s] + i]);
+      auto const i = w.element(r);
+      if (w.inside(r) && is_trained(bits, i)) in.visit_own(i, gradient[first + i]);
     }
     auto* const message = shards.message[s];
     auto const scale = w.count == 0 ? 0U : write_scale<Code>(w, largest, message, shards.scales[s]);
@@ -59,7 +59,7 @@ __global__ void __launch_bounds__(window_threads)
         codes.put(rank, code);
         u[r] = rest_of(u[r], Code::decode(code, scale));
       }
-      residual[first + r * warp_size + w.lane] = u[r];
+      residual[first + w.element(r)] = u[r];
     }
     codes.finish();
   });
@@ -72,13 +72,13 @@ __global__ void __launch_bounds__(window_threads)
   if (is_skipped(skip)) return;
   for_each_window(shards, ranks, [&](int s, warp_window const& w) {
     if (w.count == 0) return;
-    auto const first = shards.begin[s] + w.begin + w.lane;
+    auto const first = shards.begin[s];
     float values[window_rows];
     std::uint32_t largest = 0;
 #pragma unroll
     for (int r = 0; r < window_rows; ++r) {
       auto const packed = shards.packed[s] + w.packed + w.rank(r);
-      values[r] = w.set(r) ? source(first + r * warp_size, packed) : 0.0F;
+      values[r] = w.set(r) ? source(first + w.element(r), packed) : 0.0F;
     }
 #pragma unroll
     for (auto const value : values) largest = max(largest, magnitude_bits(value));

@@ -98,7 +98,7 @@ struct runtime<cuda_context> {
       synchronize(who, ctx, comm);
     } catch (cuda_error const&) {
       throw;
-    } catch (error const&) {
+    } catch (error const&) {  // NOLINT(bugprone-empty-catch): see above
     }
   }
 

@@ -26,7 +26,7 @@ __global__ void __launch_bounds__(window_threads)
       bool const set = w.set(r);
       auto const rank = w.rank(r);
       if (!set) continue;
-      sink(shards.begin[s] + w.begin + r * warp_size + w.lane, shards.packed[s] + w.packed + rank,
+      sink(shards.begin[s] + w.element(r), shards.packed[s] + w.packed + rank,
            read_value<Code>(message, w.place + rank, scale));
     }
   });

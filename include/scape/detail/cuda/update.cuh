@@ -91,7 +91,7 @@ __global__ void __launch_bounds__(window_threads)
       bool const set = w.set(r);
       auto const rank = w.rank(r);
       if (!w.inside(r)) continue;
-      auto const i = w.begin + r * warp_size + w.lane;
+      auto const i = w.element(r);
       lane.observe(i, set);
       if (!set) continue;
       now[r] = lane.step(i, sums(w, rank));
@@ -105,7 +105,7 @@ __global__ void __launch_bounds__(window_threads)
       bool const set = w.set(r);
       auto const rank = w.rank(r);
       if (!set) continue;
-      auto const i = w.begin + r * warp_size + w.lane;
+      auto const i = w.element(r);
       auto const old = job.weights[i];
       auto const code = Code::encode(change(whole, old, now[r]), scale);
       codes.put(rank, code);
@@ -128,7 +128,7 @@ __global__ void __launch_bounds__(window_threads)
       bool const set = w.set(r);
       auto const packed = w.packed + w.rank(r);
       if (!w.inside(r)) continue;
-      auto const i = w.begin + r * warp_size + w.lane;
+      auto const i = w.element(r);
       lane.observe(i, set);
       if (!set) continue;
       auto const now = lane.step(i, values.sums[packed]);

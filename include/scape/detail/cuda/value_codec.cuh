@@ -49,7 +49,8 @@ class code_writer {
       if (w_.lane == 0) room_[w_.count] = 0;
       __syncwarp();
       for (int i = w_.lane; i < (w_.count + 1) / 2; i += warp_size) {
-        codes_[i] = static_cast<std::byte>(room_[2 * i] | room_[2 * i + 1] << 4);
+        int const even = 2 * i;
+        codes_[i] = static_cast<std::byte>(room_[even] | room_[even + 1] << 4);
       }
       __syncwarp();
     }

@@ -121,6 +121,10 @@ struct warp_window {
   int before;           //!< set bits before row `lane`
   int lane;
 
+  //! This lane's element of a row, in the shard.
+  [[nodiscard]] __device__ std::int64_t element(int row) const {
+    return begin + row * warp_size + lane;
+  }
   [[nodiscard]] __device__ bool inside(int row) const { return row * warp_size + lane < length; }
   [[nodiscard]] __device__ bool set(int row) const {
     return (__shfl_sync(~0U, half, row) >> lane & 1U) != 0;

@@ -63,7 +63,7 @@ struct runtime<host_context> {
   static bool is_capturing(caller, host_context const&) noexcept { return false; }
   //! Where work can go on beside the context's.
   struct beside {
-    host_context const& after(caller, host_context const& ctx) const noexcept { return ctx; }
+    host_context after(caller, host_context const& ctx) const noexcept { return ctx; }
   };
 };
 

@@ -89,7 +89,8 @@ class old_checkpoint {
   template <class T>
   static T read(std::string_view& in) {
     T value{};
-    std::memcpy(&value, take(in, sizeof(T)).data(), sizeof(T));
+    auto const bytes = take(in, sizeof(T));
+    std::memcpy(&value, bytes.data(), bytes.size());
     return value;
   }
   static std::string read_text(std::string_view& in) {

@@ -168,7 +168,7 @@ inline step_counts counts_of(std::int64_t n, int ranks, double density,
                                   std::min(as_bits, 2 * (index_words - least_words)))};
 }
 
-inline cost_model_options const& checked(cost_model_options const& o) {
+inline cost_model_options checked(cost_model_options const& o) {
   caller const op = "cost_model";
   expect(o.compute >= 0 && std::isfinite(o.compute), op,
          "compute is not a finite number of seconds, 0 or more");

@@ -95,7 +95,7 @@ inline void read_checkpoint_set(caller who, std::filesystem::path const& folder,
     errno = 0;
     std::ifstream in(name, std::ios::binary);
     auto const unreadable = [&](std::string const& why) {
-      return std::runtime_error("cannot read '" + name + "': " + why);
+      return std::runtime_error(("cannot read '" + name + "': ").append(why));
     };
     if (!in) throw unreadable(std::generic_category().message(errno));
     try {

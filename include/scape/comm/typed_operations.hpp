@@ -110,6 +110,9 @@ class typed_operations {
   }
 
  private:
+  friend Communicator;
+  typed_operations() = default;
+
   [[nodiscard]] Communicator const& derived() const noexcept {
     return static_cast<Communicator const&>(*this);
   }

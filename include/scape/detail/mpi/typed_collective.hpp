@@ -10,7 +10,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <optional>
 #include <span>
 #include <utility>
 #include <vector>
@@ -69,7 +68,7 @@ class mpi_typed_collective {
     }
     if (fold == nullptr) return;
     auto const bytes = block(call.send, rank_).size() * (blocks_.size() - 1);
-    if (!staging_ || staging_->bytes().size() < bytes) staging_.emplace(bytes);
+    if (staging_.bytes().size() < bytes) staging_ = host_buffer(bytes);
   }
 
   //! Posts the first round, and sets started.has_follow_up if that does not finish the collective.
@@ -110,8 +109,7 @@ class mpi_typed_collective {
   //! Where peer r's contribution to this rank's block arrives.
   [[nodiscard]] std::span<std::byte> staged(int r) const noexcept {
     auto const bytes = block(call_.send, rank_).size();
-    return staging_->bytes().subspan(bytes * static_cast<std::size_t>(r < rank_ ? r : r - 1),
-                                     bytes);
+    return staging_.bytes().subspan(bytes * static_cast<std::size_t>(r < rank_ ? r : r - 1), bytes);
   }
   static std::span<std::byte> only_if(bool wanted, std::span<std::byte> data) noexcept {
     return data.first(wanted ? data.size() : 0);
@@ -155,7 +153,7 @@ class mpi_typed_collective {
   mpi_operation* operation_ = nullptr;
   std::vector<std::pair<std::int64_t, std::int64_t>> blocks_;  // element range of each rank
   std::vector<std::byte const*> sources_;
-  std::optional<host_buffer> staging_;
+  host_buffer staging_{0};
 };
 
 }  // namespace scape::detail

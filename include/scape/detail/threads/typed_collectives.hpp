@@ -20,7 +20,7 @@ namespace scape::detail {
 //! Also serves a barrier, which has no bytes.
 inline void produce_broadcast(std::span<thread_call const> calls, int part) noexcept {
   auto const& call = calls[static_cast<std::size_t>(part)];
-  if (call.bytes == 0) return;
+  if (!call.typed || call.bytes == 0) return;
   copy_bytes(call.recv, calls[static_cast<std::size_t>(call.typed->root)].send, call.bytes);
 }
 
@@ -39,7 +39,7 @@ void produce_reduce_scatter(std::span<thread_call const> calls, int part) noexce
 template <class T, class Op>
 void produce_all_reduce(std::span<thread_call const> calls, int part) noexcept {
   constexpr std::int64_t grain = 64;  // keeps two parts out of one cache line
-  auto const total = calls[0].typed->total;
+  auto const total = calls[0].bytes / std::int64_t{sizeof(T)};
   auto const [first, last] =
       part_of((total + grain - 1) / grain, part, static_cast<int>(calls.size()));
   ordered_fold<T, Op>(

@@ -243,7 +243,8 @@ TEST_CASE("a denser step is never faster") {
     cost_model const model(o);
     for (int const ranks : {1, 8, 64}) {
       double last = 0;
-      for (double density = 0; density <= 1; density += 0x1p-10) {
+      for (int i = 0; i <= 1024; ++i) {
+        double const density = i * 0x1p-10;
         auto const total = model.sparse(1'000'000, ranks, density).total();
         CHECK(total >= last);
         last = total;

@@ -21,6 +21,8 @@ struct checkpoint_set {
   std::int64_t step = 0;  //!< calls of the optimizer's step(), skipped ones too
   std::uint32_t id = 0;   //!< of the run, by chance
   int ranks = 0;          //!< 0: no set
+  // nvcc does not define the == that a defaulted <=> implies.
+  friend bool operator==(checkpoint_set const&, checkpoint_set const&) = default;
   //! Older first.
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
 };

@@ -87,7 +87,7 @@ struct trainer {
   auto load() { return folder.load(ctx, opt, weights); }
   void step() {
     auto const g = gradient(f, weights, static_cast<int>(opt.calls()), comm.rank());
-    opt.step(ctx, std::span<float>(weights), std::span<float const>(g), {.lr = lr});
+    opt.step(ctx, weights, g, {.lr = lr});
   }
   void step_and_save(int times) {
     for (int i = 0; i < times; ++i) {
@@ -225,6 +225,44 @@ TEST_CASE("checkpoints of c2d1980 load whole on any number of ranks") {
 TEST_CASE("checkpoints of ea9d5b1 load whole on any number of ranks") {
   check_fixture<adams>({"ea9d5b1/adams-lag1", 1, 30});
   check_fixture<adamw>({"ea9d5b1/adamw-lag2", 2, 31});
+}
+
+TEST_CASE("master weights of c2d1980 keep their bits, also through a save before the next step") {
+  fixture f(format2_master);
+  REQUIRE(f.want.master_weights != f.want.weights);
+  for (int const ranks : {3, 1, 2, 4}) check_load<adamw>(f, ranks, false);
+  for (int const ranks : {3, 1, 4, 2}) {  // each loads what the one before has saved
+    std::vector<std::string> saved(static_cast<std::size_t>(ranks));
+    row master{};
+    on_ranks(ranks, f, [&](auto& t) {
+      t.load_streams(f.streams);
+      saved[t.rank()] = t.saved();
+      std::vector<bfloat16> weights(t.weights.begin(), t.weights.end());
+      t.opt.step(t.ctx, weights, row{std::numeric_limits<float>::infinity()});  // skipped
+      // The differences from the model's weights are the last section before the checksum.
+      auto const state = t.saved();
+      auto const bytes = t.opt.first_moment().size_bytes();
+      std::memcpy(master.data() + t.l.begin(t.comm.rank()), &state[state.size() - 8 - bytes],
+                  bytes);
+    });
+    for (std::size_t j = 0; j < n; ++j) master[j] += f.want.weights[j];
+    CHECK(bitwise_equal(master, f.want.master_weights));
+    f.streams = saved;
+  }
+}
+
+TEST_CASE("a temporary checkpoint_directory for each call continues the optimizer's run") {
+  fixture const f(format2_adamw);
+  on_ranks(3, f, [&](auto& t) {
+    checkpoint_directory(f.copy.path).load(t.ctx, t.opt, t.weights);
+    for (int i = 0; i < 4; ++i) {
+      t.step();
+      checkpoint_directory(f.copy.path).save(t.ctx, t.opt, t.weights);
+    }
+  });
+  auto const sets = checkpoint_directory(f.copy.path).sets();
+  REQUIRE(sets.size() == 2);
+  CHECK(sets.back().step == f.calls + 4);
 }
 
 TEST_CASE("master weights are not dropped silently") {

@@ -43,7 +43,7 @@ namespace scape {
 //! A file "run-<r>-<id>.step-<s>.rank-<p>-of-<P>.scape" holds this rank's shard of the weights and
 //! the optimizer's state. It is complete or not there, whatever happens while it is written. A set
 //! is complete when the files of all its ranks are there, so a rank that dies while it saves leaves
-//! the sets before untouched. The first load() or save() of an object, and each later load(),
+//! the sets before untouched. An optimizer's first save() to the folder, and every load(),
 //! begins a run; files of two runs never make a set.
 //!
 //! Files "step-<s>.rank-<p>-of-<P>.scape" of release c2d1980 load too, and count as older than
@@ -72,6 +72,7 @@ class checkpoint_directory {
     detail::caller const who{"checkpoint_directory::save", optimizer.rank(), l.shards()};
     detail::expect_equal(who, "the length of weights", std::ssize(weights), l.size());
     gather_reports(who, ctx, optimizer, {});  // a set without all ranks' files is of no use
+    if (run_.number == 0) run_ = run_of(optimizer);
     checkpoint_set now{run_.number, optimizer.calls(), run_.id, l.shards()};
     if (now.run == 0 || now.step <= run_.saved) {  // new, or it may have gone back
       listing there;
@@ -92,6 +93,7 @@ class checkpoint_directory {
       now.id = run_.id;
     }
     run_.saved = now.step;  // on all ranks, also where this fails
+    run_of(optimizer) = run_;
     auto const there = list(who);
     for (auto const& [set, ranks] : there.sets) {
       if (detail::is_complete(set, ranks) && set.run >= run_.number) expect_own(who, set);
@@ -153,6 +155,7 @@ class checkpoint_directory {
         for (auto const& [set, files] : there.sets) {
           if (set.step > last && run_.may_delete(set, files)) remove(who, set, files);
         }
+        run_of(optimizer) = run_;
         note_later_format2(there, last, result);
         return loaded_checkpoint{result.set, std::move(result.passed_over)};
       }
@@ -172,6 +175,7 @@ class checkpoint_directory {
                    attempt(outcome::failed, [&](report&) { expect_usable_or_empty(who, there); }));
     begin_run(first, last == any_step ? there : listing{}, {}, false);  // later sets are to stay
     expect_shared(who, ctx, optimizer);
+    run_of(optimizer) = run_;
     return std::nullopt;
   }
 
@@ -207,6 +211,10 @@ class checkpoint_directory {
     std::array<char, 512> why = {};
   };
 
+  template <class Optimizer>
+  detail::checkpoint_run& run_of(Optimizer& optimizer) const {
+    return optimizer.checkpoint_runs_[folder_.string()];
+  }
   void expect_own(detail::caller who, checkpoint_set const& set) const {
     if (set.ranks == 0 || run_.owns(set)) return;
     detail::fail_checkpoint(

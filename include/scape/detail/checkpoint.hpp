@@ -6,3 +6,5 @@
 
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/master_weights.hpp>
+#include <scape/detail/checkpoint/run.hpp>

@@ -145,8 +145,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   //! One step with the arguments that were set last, at first step_arguments{}.
   template <std::ranges::contiguous_range Weights, std::ranges::contiguous_range Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
-    std::span const w(weights);
-    std::span const g(gradient);
+    std::span const w(std::ranges::data(weights), std::ranges::size(weights));
+    std::span const g(std::ranges::data(gradient), std::ranges::size(gradient));
     check(ctx, w, g);
     reduce(ctx, g);
     return update(ctx, w, g);
@@ -173,6 +173,10 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     if (options_.check_agreement) this->check_agreement(op, ctx, std::as_bytes(weights));
     if (!started_) expect_same_start(ctx, op, std::as_bytes(weights));
     begin(op, part::check);
+    if (std::exchange(whole_master_weights_, false)) {
+      detail::subtract_model_weights<context_type>(op, rest_,
+                                                   weights.data() + layout_.begin(rank()));
+    }
     watch_.lap();
     report_ = {};
     report_.step = call_;
@@ -523,6 +527,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     schedule_.resume(call_);
     history_.clear(op);
     masks_hash_ = 0;
+    whole_master_weights_ = header.whole_master_weights;
     started_ = false;
   }
   [[nodiscard]] detail::step_state state(context_type const& ctx) {
@@ -617,7 +622,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
 
   [[nodiscard]] detail::checkpoint_header file_header(std::int64_t steps,
                                                       std::int64_t skipped) const {
-    return {std::string(Rule::name), options_.lag, steps, skipped, options_.beta1};
+    return {std::string(Rule::name), options_.lag,         steps, skipped,
+            options_.beta1,          whole_master_weights_};
   }
   //! The state but for its counters, as a file has it.
   [[nodiscard]] std::vector<detail::checkpoint_section> parts() const {
@@ -629,7 +635,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     // An empty shard has them too.
     if (Rule::keeps_second_moment) result.emplace_back("second moment", sharded, v_);
     if (keeps_weights(options_))
-      result.emplace_back("rest of weights", sharded, rest_).required = false;
+      result.emplace_back(detail::rest_section, sharded, rest_).required = false;
     return result;
   }
 
@@ -688,6 +694,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   bool started_ = false;          // a step was taken since the start or load()
   std::uint64_t masks_hash_ = 0;  // of the masks that were loaded
   detail::stopwatch watch_;
+  detail::checkpoint_runs checkpoint_runs_;
+  bool whole_master_weights_ = false;  // in rest_, from load() until the next step
   step_report report_;
 };
 

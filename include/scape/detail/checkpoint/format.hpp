@@ -35,7 +35,13 @@ struct checkpoint_header {
   std::int64_t step = 0;
   std::int64_t skipped = 0;
   double beta1 = 0;  //!< the residual has gradients times 1 - beta1
+  //! rest_section holds whole master weights, as format 2 stored them: see master_weights.hpp.
+  bool whole_master_weights = false;
 };
+
+//! The owner's weights minus the model's, and that section's name while it holds them whole.
+inline constexpr std::string_view rest_section = "rest of weights";
+inline constexpr std::string_view master_section = "master weights";
 
 //! How a part of the state is spread over the ranks.
 enum class spread : std::uint8_t {
@@ -78,7 +84,8 @@ inline void save_checkpoint(caller who, std::ostream& out, checkpoint_header con
   to.hash();
   to.value(std::int64_t{std::ssize(sections)});
   for (auto const& section : sections) {
-    to.text(section.name);
+    to.text(header.whole_master_weights && section.name == rest_section ? master_section
+                                                                        : section.name);
     to.value(std::uint64_t{section.bytes.size()});
     to.write(section.bytes);
   }

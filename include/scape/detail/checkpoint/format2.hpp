@@ -104,7 +104,7 @@ inline std::vector<std::string_view> read_section_names(reader& from, bool dense
   if (!dense) names.insert(names.end(), {"residual", "age", "masks"});
   auto const count = from.number();
   // Only the CUDA backend wrote these, and not for an empty shard.
-  if (!dense && count == std::ssize(names) + 1) names.emplace_back("master weights");
+  if (!dense && count == std::ssize(names) + 1) names.push_back(master_section);
   from.expect_same("the number of sections", count, std::int64_t{std::ssize(names)});
   return names;
 }

@@ -38,6 +38,7 @@ class checkpoint_loader {
       : who_(who), header_(std::move(expected)), to_(&layout), sections_(std::move(sections)) {
     for (auto const& section : sections_) staged_.emplace_back(section.bytes.size());
     read_.resize(sections_.size());
+    header_.whole_master_weights = false;  // the files decide
   }
 
   //! Whether this rank needs the file of old rank `p` of `ranks`, which had these elements.
@@ -59,6 +60,7 @@ class checkpoint_loader {
                 std::to_string(checkpoint_version) + " or " + std::to_string(format2::version));
     }
     ++files_;
+    if (old_shard(p).size() == 0) ++empty_shards_;
     has_sums_ = has_sums_ || takes_sums_of(p);
     found_ += own_part(old_shard(p)).size();
   }
@@ -67,7 +69,8 @@ class checkpoint_loader {
   void finish() {
     if (found_ != own().size()) fail_checkpoint(who_, "the files do not have the whole shard");
     for (std::size_t s = 0; s < sections_.size(); ++s) {
-      if (read_[s] == files_ || (read_[s] == 0 && (dense_ || !sections_[s].required))) continue;
+      auto const expected = files_ - (sections_[s].name == rest_section ? empty_shards_ : 0);
+      if (read_[s] == expected || (read_[s] == 0 && (dense_ || !sections_[s].required))) continue;
       fail_checkpoint(who_, "a file has no " + std::string(sections_[s].name));
     }
     for (std::size_t s = 0; s < sections_.size(); ++s) {
@@ -146,7 +149,6 @@ class checkpoint_loader {
     dense_ = file.dense;
     std::vector<mask_word> masks;
     for (auto const name : format2::read_section_names(from, dense_, has("second moment"))) {
-      if (name == "master weights") from.fail("this optimizer cannot load master weights");
       if (name != "masks") {
         read_section(from, name, p);
         continue;
@@ -165,6 +167,8 @@ class checkpoint_loader {
   template <class Reader>
   void read_section(Reader& from, std::string_view name, int p) {
     auto const size = from.value(std::uint64_t{});
+    if (name == master_section || name == rest_section)
+      return read_owned_weights(from, name, size, p);
     if (!has(name)) return from.skip(size);
     auto const s = index_of(name);
     auto const& section = sections_[s];
@@ -177,6 +181,25 @@ class checkpoint_loader {
     } else {
       accept_masks(read_words(from, size / sizeof(mask_word)));
     }
+  }
+
+  //! Reads rest_section or master_section. The file of an empty shard may have either or none.
+  template <class Reader>
+  void read_owned_weights(Reader& from, std::string_view name, std::uint64_t size, int p) {
+    from.expect_same("the size of a part", size,
+                     std::uint64_t{sizeof(float) * at(old_shard(p).size())});
+    bool const whole = name == master_section;
+    // c2d1980 filled its master weights in the first step.
+    if (size == 0 || (whole && header_.step == 0)) return from.skip(size);
+    if (!has(rest_section)) {
+      if (whole) from.fail("the file has master weights; set options.master_weights");
+      return from.skip(size);
+    }
+    auto const s = index_of(rest_section);
+    if (read_[s]++ > 0 && whole != header_.whole_master_weights)
+      from.fail("only some files have master weights");
+    header_.whole_master_weights = whole;
+    read_shard(from, sizeof(float), old_shard(p), staged_[s]);
   }
 
   //! Validates the header of old rank p against the optimizer and the files read before.
@@ -314,7 +337,7 @@ class checkpoint_loader {
   std::vector<std::int64_t> boundaries_;   // of the old shards
   std::vector<mask_word> masks_, placed_;  // as they were saved, and as they are now
   std::vector<int> read_;                  // by section, how many files had it
-  int files_ = 0;
+  int files_ = 0, empty_shards_ = 0;
   std::uint32_t version_ = 0;  // of the files
   bool dense_ = false;         // format 2 files that hold only moments
   std::uint64_t masks_hash_ = 0;

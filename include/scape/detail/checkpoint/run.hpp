@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <map>
 #include <set>
+#include <string>
 
 #include <scape/checkpoint_set.hpp>
 
@@ -40,5 +41,8 @@ struct checkpoint_run {
     return owns(set) || (before != seen.end() && std::ranges::includes(before->second, ranks));
   }
 };
+
+//! By folder. An optimizer keeps these, so that a new checkpoint_directory continues its run.
+using checkpoint_runs = std::map<std::string, checkpoint_run>;
 
 }  // namespace scape::detail

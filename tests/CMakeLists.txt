@@ -75,6 +75,8 @@ if(doctest_FOUND)
   endif()
 endif()
 
+add_subdirectory(compat)
+
 foreach(example train_gpt paci basis_rotation)
   if(TARGET ${example})
     add_test(NAME ${example}_cli

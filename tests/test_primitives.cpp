@@ -60,7 +60,7 @@ TEST_CASE("the collectives of the documentation") {
     std::vector<float> const own(at(plan.counts[at(comm.rank())]));
     bucket buckets[] = {{layout, plan, mask, own}, {layout, plan, mask, own}};
     auto const backward = [](auto& g) { std::ranges::fill(g, 4.0F); };
-#include "collectives_2.inc"
+#include "collectives_3.inc"
     for (auto const& b : buckets) CHECK(b.sums == std::vector<float>(own.size(), 8));
   });
 }

@@ -14,13 +14,23 @@ namespace scape {
 //! A sparse collective in flight. Until wait() returns, the communicator, layout, plan, mask,
 //! residual, outputs and the scratch memory of the start must stay alive and untouched, so each
 //! collective in flight needs scratch memory of its own. Movable. A handle that is destroyed
-//! without wait() writes no output.
+//! without wait() writes no output, and puts what it sent back into the residual.
 //!
 //! Name the type as reduce_scatter_handle, all_gather_handle or all_reduce_handle.
 template <communicator C, class Finish>
 class [[nodiscard]] collective_handle {
  public:
   using context_type = typename C::context_type;
+
+  collective_handle(collective_handle&&) noexcept = default;
+  collective_handle& operator=(collective_handle&& other) noexcept {
+    if (this == &other) return *this;
+    transfer_.cancel();
+    transfer_ = std::move(other.transfer_);
+    finish_ = other.finish_;
+    return *this;
+  }
+  ~collective_handle() { transfer_.cancel(); }
 
   //! Completes the collective and writes its outputs; a second call does nothing. On CUDA it orders
   //! ctx.stream after the stream of the start, and enqueues the remaining kernels there. The

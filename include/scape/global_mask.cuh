@@ -24,8 +24,9 @@ void pack_global_mask(cuda_context const& ctx, layout const& layout, Predicate c
   });
 }
 
-//! Message sizes are the host's to know, so this synchronizes ctx.stream and copies the mask. It
-//! cannot be captured. In a training loop, prefer layout::plan and partitioned_topk_mask.
+//! Message sizes are the host's to know, so this synchronizes ctx.stream, without a timeout, and
+//! copies the mask. It cannot be captured. In a training loop, prefer layout::plan and
+//! partitioned_topk_mask.
 [[nodiscard]] inline send_plan plan_from_mask(cuda_context const& ctx, layout const& layout,
                                               std::span<mask_word const> mask) {
   constexpr auto who = "plan_from_mask";

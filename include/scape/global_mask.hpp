@@ -15,7 +15,6 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/fused_step.hpp>
-#include <scape/detail/scratch_lease.hpp>
 #include <scape/detail/typed_elements.hpp>
 #include <scape/layout.hpp>
 #include <scape/packed_bitmask.hpp>
@@ -91,7 +90,7 @@ void pack_global_mask(host_context const& ctx, layout const& layout, Predicate c
 //! @param values  plan.total() elements
 //! @param dense   layout.size() elements
 //! @param ctx     scratch: none on the host; on CUDA that of any collective with this layout
-template <execution_context Context, real_range Dense>
+template <execution_context Context = host_context, real_range Dense>
 void scatter_selected(Context const& ctx, layout const& layout, send_plan const& plan,
                       std::span<mask_word const> mask, std::span<float const> values,
                       Dense&& dense) {
@@ -106,7 +105,6 @@ void scatter_selected(Context const& ctx, layout const& layout, send_plan const&
   named_buffer const written("the dense vector", out), scratch("the scratch memory", ctx.scratch);
   detail::expect_disjoint(who, {written, scratch},
                           {named_buffer("values", values), named_buffer("the mask", mask)});
-  detail::scratch_lease::expect_free(who, ctx.scratch);
   for_each_selected(
       who, ctx, detail::indexed(who, ctx, shards, detail::mask_origin::user),
       detail::scatter_element<std::ranges::range_value_t<Dense>, float>{out.data(), values.data()});

@@ -20,6 +20,7 @@
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/mask_code.hpp>
 #include <scape/detail/overlap.hpp>
+#include <scape/detail/scratch_lease.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
@@ -156,6 +157,7 @@ class lagged_mask_allgather {
     decode_masks(who, detail::with_scratch(ctx, scratch), codes, codes_, all);
     copy_words(who, ctx, own, all.subspan(at(rank_) * own.size()));
     detail::masked_shards shards{layout_, 0, sent.bits, all.data()};
+    shards.gathered = true;
     if (checked_) mask_index::check(who, ctx, shards, scratch);
     return all;
   }
@@ -220,6 +222,7 @@ class lagged_mask_allgather {
 
   void expect_apart(detail::caller who, std::span<std::byte> scratch) const {
     using detail::named_buffer;
+    detail::scratch_lease::expect_free(who, scratch);
     detail::expect_disjoint(
         who, {named_buffer("the scratch memory", scratch), named_buffer("the storage", storage_)});
   }

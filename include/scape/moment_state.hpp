@@ -4,13 +4,13 @@
 //! @file
 //! The optimizer state of one shard, in the caller's memory.
 
-#include <cstddef>
 #include <cstdint>
+#include <initializer_list>
 #include <span>
 
+#include <scape/detail/backend.hpp>
 #include <scape/detail/masked_shards.hpp>
 #include <scape/detail/overlap.hpp>
-#include <scape/detail/scratch_lease.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -28,8 +28,8 @@ struct moment_state {
 namespace detail {
 
 //! Checks the buffers of a rebuild, without reading them.
-template <class Rule, class Weight>
-void expect_rebuild(caller who, layout const& layout, int shard, std::span<std::byte> scratch,
+template <class Rule, class Context, class Weight>
+void expect_rebuild(caller who, layout const& layout, int shard, Context const& ctx,
                     std::span<mask_word const> mask, named_buffer sums, named_buffer gradient,
                     moment_state const& state, std::span<Weight> weights,
                     std::span<float> updated) {
@@ -44,14 +44,19 @@ void expect_rebuild(caller who, layout const& layout, int shard, std::span<std::
   if (!state.weight_residual.empty()) {
     expect_equal(who, "the length of weight_residual", std::ssize(state.weight_residual), n);
   }
-  named_buffer const model("weights", weights);
-  expect_disjoint(
-      who,
-      {named_buffer("m", state.m), named_buffer("v", state.v), named_buffer("age", state.age),
-       named_buffer("weight_residual", state.weight_residual), model,
-       named_buffer("updated", updated), named_buffer("the scratch memory", scratch)},
-      {named_buffer("the mask", mask), sums, gradient});
-  scratch_lease::expect_free(who, scratch);
+  named_buffer const model("weights", weights), scratch("the scratch memory", ctx.scratch);
+  std::initializer_list<named_buffer> const written = {
+      named_buffer("m", state.m),
+      named_buffer("v", state.v),
+      named_buffer("age", state.age),
+      named_buffer("weight_residual", state.weight_residual),
+      model,
+      named_buffer("updated", updated),
+      scratch};
+  std::initializer_list<named_buffer> const read = {named_buffer("the mask", mask), sums, gradient};
+  expect_disjoint(who, written, read);
+  runtime<Context>::expect_reachable(who, ctx, written);
+  runtime<Context>::expect_reachable(who, ctx, read);
 }
 
 }  // namespace detail

@@ -17,6 +17,7 @@
 #include <scape/detail/host/topk.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/overlap.hpp>
+#include <scape/detail/scratch_lease.hpp>
 #include <scape/detail/topk_key.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
@@ -72,6 +73,7 @@ inline void expect_selection(caller who, layout const& layout, send_plan const& 
 inline void expect_selection_memory(caller who, std::span<std::byte> scratch, std::size_t needed,
                                     std::span<mask_word> mask, topk_options const& options) {
   expect_scratch(who, scratch.size(), needed);
+  scratch_lease::expect_free(who, scratch);
   expect_disjoint(who,
                   {{"the mask", mask},
                    {"options.hints", options.hints},

@@ -2,13 +2,15 @@
 #pragma once
 
 //! @file
-//! Everything that needs only a C++20 compiler and threads. Not checkpoint.hpp, which needs Unix.
+//! Everything that needs only a C++20 compiler and threads. On Unix, checkpoint.hpp too.
 
+#include <scape/agreement.hpp>
 #include <scape/comm/self.hpp>
 #include <scape/comm/threads.hpp>
 #include <scape/concepts.hpp>
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
+#include <scape/cost_model.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>
@@ -16,13 +18,16 @@
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
+#include <scape/network_cost.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
+#include <scape/optim/dense_optimizer.hpp>
 #include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/published_adams.hpp>
 #include <scape/optim/rule.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
+#include <scape/optim/statistics.hpp>
 #include <scape/packed_bitmask.hpp>
 #include <scape/partitioned_topk_mask.hpp>
 #include <scape/single_buffer_moment_rebuild.hpp>
@@ -35,3 +40,7 @@
 #include <scape/version.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
+
+#if defined(__unix__) || defined(__APPLE__)
+#include <scape/checkpoint.hpp>
+#endif

@@ -242,8 +242,43 @@ TEST_CASE_TEMPLATE("scratch memory serves one collective in flight", Backend, CO
     auto handle =
         sparse_all_gather_start(m.ctx, r.comm, r.p.l, r.p.plan, r.mask, m.dense, wire::float32);
     for (int f = 0; f < m.forms; ++f) CHECK(rejects(m.call(f), {"in use"}));
+    using ring = lagged_mask_allgather<typename Backend::communicator>;
+    auto storage = r.upload(std::vector<mask_word>(at(ring::storage_words(r.p.l, 0))));
+    ring masks(r.p.l, r.rank, 0, storage);
+    CHECK(rejects([&] { masks.start(m.ctx, r.comm, 0); }, {"in use"}));
+    CHECK(rejects([&] { scatter_selected(m.ctx, r.p.l, m.plan, m.mask, m.all, m.dense); },
+                  {"in use"}));
+    if constexpr (!Backend::cuda) {
+      auto const score = [](std::int64_t) { return 1.0F; };
+      CHECK(rejects(
+          [&] { partitioned_topk_mask(m.ctx, r.p.l, r.p.l.plan(0.1), 0, score, masks.local(0)); },
+          {"in use"}));
+    }
     handle.wait(m.ctx);
     CHECK_NOTHROW(m.call(m.scatter)());
+  });
+}
+
+TEST_CASE_TEMPLATE("all-reduces that are dropped, or finished out of order, lose nothing", Backend,
+                   COMMUNICATORS) {
+  with_rigs<Backend>(2, small_problem(), [](auto& r) {
+    misuse_rig<Backend> a{r}, b{r};
+    auto const start = [&](auto& m) {
+      return sparse_all_reduce_start(m.ctx, r.comm, r.p.l, m.plan, m.mask, m.dense, m.residual, 1,
+                                     m.all, m.format);
+    };
+    {
+      auto first = start(a), second = start(b);
+      auto const finish = [&] {
+        (r.rank == 0 ? first : second).wait(a.ctx);
+        r.synchronize();
+      };
+      CHECK(names_peer(1 - r.rank, finish, {"same order"}));
+      first = std::move(second);  // drops one by assignment on rank 1, by destruction on rank 0
+    }
+    r.synchronize();
+    CHECK(a.nothing_lost(a.reduce_feedback));
+    CHECK(b.nothing_lost(b.reduce_feedback));
   });
 }
 
@@ -273,7 +308,8 @@ TEST_CASE_TEMPLATE("lagged_mask_allgather refuses a mask that does not fit its p
       CHECK(rejects(gather, {"has 2048 bits"}));
       restore();
       if (!Backend::cuda || r.rank == 1) set_one_more_bit(own.back());  // a device tells its peers
-      CHECK(rejects(gather, {"bits in shard"}));
+      CHECK((Backend::cuda && r.rank == 0 ? names_peer(1, gather, {"refused"})
+                                          : rejects(gather, {"bits in shard"})));
       restore();
       CHECK(rejects([&] { masks.start(ctx, r.comm, 0, {}); }, {"number of counts"}));
       gather();

@@ -18,6 +18,12 @@ void readme(ncclUniqueId const& id, int rank, int size, scape::layout const& lay
 #include "README_2.inc"
 }
 
+void all_reduce(ncclComm_t trainers_comm, cudaStream_t stream, scape::layout const& layout,
+                scape::send_plan const& plan, std::span<scape::mask_word> mask,
+                std::span<float> gradient, std::span<float> sums) {
+#include "collectives_2.inc"
+}
+
 using nccl_adams = scape::sparse_optimizer<scape::adams, scape::nccl_communicator>;
 
 void cuda_graphs(

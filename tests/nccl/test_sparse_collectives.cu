@@ -40,10 +40,20 @@ TEST_CASE("after a wrong mask a device writes nothing until the error is reporte
     m.enqueue(m.gather_in_place);
     --m.plan.counts[0];
     for (int f = 0; f < m.forms; ++f) m.enqueue(f);
+    detail::runtime<cuda_context>::drain("load", m.ctx, r.comm);  // must not swallow the error
     CHECK(rejects([&] { r.place.stream.synchronize(); }, {"sparse_all_gather"}));
     CHECK(m.untouched());
     m.call(m.scatter_feedback)();
     CHECK_FALSE(m.untouched());
+  });
+}
+
+TEST_CASE("pageable host memory is refused, unless the device can access it") {
+  with_rigs<nccl_backend>(1, {{1000, 1}, 0.1}, [](collective_rig<nccl_backend>& r) {
+    int pageable = 0;
+    cudaDeviceGetAttribute(&pageable, cudaDevAttrPageableMemoryAccess, 0);
+    misuse_rig<nccl_backend> m{r};
+    CHECK(m.refuses(m.reduce, m.mask, r.p.mask, "the mask is host memory") == (pageable == 0));
   });
 }
 

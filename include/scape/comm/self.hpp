@@ -68,7 +68,7 @@ class self_communicator : public typed_operations<self_communicator, host_contex
     if (call.is_message()) {
       auto& message = *(started.message_ = std::make_shared<detail::loopback_message>());
       message.channel = detail::loopback::of(id_);
-      message.handle = message.channel->rank.start_transfer(ctx, call);
+      static_cast<void>(message.handle = message.channel->rank.start_transfer(ctx, call));
     } else {
       detail::copy_bytes(call.recv, call.send, call.bytes());
     }

@@ -90,8 +90,7 @@ void single_buffer_moment_rebuild(Context const& ctx, layout const& layout, int 
   detail::caller const who = "single_buffer_moment_rebuild";
   detail::named_buffer const sums("values", values);
   runtime::expect_usable(who, ctx);
-  detail::expect_rebuild<Rule>(who, layout, shard, ctx.scratch, mask, sums, sums, state, weights,
-                               {});
+  detail::expect_rebuild<Rule>(who, layout, shard, ctx, mask, sums, sums, state, weights, {});
   detail::expect(state.weight_residual.empty(), who,
                  "weight_residual needs the overload with a rebuild_schedule");
   auto scales = layout.scales(shard);

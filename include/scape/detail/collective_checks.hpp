@@ -72,7 +72,9 @@ struct collective_call {
   void expect_apart(named_buffer in, named_buffer out, std::span<float> residual) const {
     named_buffer const scratch("the scratch memory", ctx.scratch);
     named_buffer const mask("the mask", shards.mask, shards.layout->mask_words());
-    expect_disjoint(who, {out, named_buffer("residual", residual), scratch}, {in, mask});
+    named_buffer const kept("residual", residual);
+    expect_disjoint(who, {out, kept, scratch}, {in, mask});
+    runtime<context_type>::expect_reachable(who, ctx, {in, out, kept, mask, scratch});
   }
 };
 

@@ -18,6 +18,7 @@ enum class fault_kind : int {
   stray_bit,  //!< bit `got` of a shard belongs to no element, or to a frozen one
   peer_refused,
   peer_differs,
+  peer_out_of_order,
   undelivered,
   earlier  //!< CUDA: an earlier call's fault has not been reported yet
 };
@@ -35,17 +36,20 @@ struct fault {
   if (f.kind == fault_kind::bit_count) {
     who.fail("the mask has " + std::to_string(f.got) + " bits in shard " + where + ", expected " +
              std::to_string(f.want) +
-             ", the number of values; plan_from_mask counts the bits of any mask");
+             " from the plan or the sums; plan_from_mask counts the bits of any mask");
   }
   if (f.kind == fault_kind::stray_bit) {
     who.fail("the mask has bit " + std::to_string(f.got) + " of shard " + where +
              " set, which is frozen or beyond the shard's " + std::to_string(f.want) + " elements");
   }
-  auto const* const what =
-      f.kind == fault_kind::peer_refused ? " refused the call; its own error names the cause"
-      : f.kind == fault_kind::peer_differs
-          ? " passed another mask, layout, wire format or mode; all ranks must pass the same"
-          : " did not deliver its message";
+  auto const* what = " did not deliver its message";
+  if (f.kind == fault_kind::peer_refused) {
+    what = " refused the call; its own error names the cause";
+  } else if (f.kind == fault_kind::peer_differs) {
+    what = " passed another mask, layout, wire format or mode; all ranks must pass the same";
+  } else if (f.kind == fault_kind::peer_out_of_order) {
+    what = " waited for another all-reduce; all ranks must wait for them in the same order";
+  }
   throw peer_error(std::string(who.operation), "rank " + where + what, f.where, who.rank, who.size);
 }
 

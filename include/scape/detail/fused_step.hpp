@@ -16,6 +16,7 @@
 #include <scape/detail/host/unpack.hpp>
 #include <scape/detail/overlap.hpp>
 #include <scape/detail/replica.hpp>
+#include <scape/detail/scratch_lease.hpp>
 #include <scape/detail/staleness.hpp>
 #include <scape/step_plan.hpp>
 
@@ -39,6 +40,7 @@ enum class mask_origin : std::uint8_t {
 template <class Context>
 [[nodiscard]] masked_shards indexed(caller who, Context const& ctx, masked_shards shards,
                                     mask_origin origin) {
+  scratch_lease::expect_free(who, ctx.scratch);
   arena scratch(ctx.scratch, who);
   if (origin == mask_origin::user) mask_index<Context>::check(who, ctx, shards, scratch);
   mask_index<Context>::build(who, ctx, shards, scratch);

@@ -33,6 +33,7 @@ struct masked_shards {
   mask_word const* trained = nullptr;    //!< bits of the elements that are not frozen; null: all
   bool const* skip = nullptr;            //!< passes write nothing if this points to true
   std::int64_t const* prefix = nullptr;  //!< CUDA: prefix sums over the blocks, from mask_index
+  bool gathered = false;                 //!< a wrong count in a peer's shard is that peer's fault
 
   [[nodiscard]] int size() const noexcept { return static_cast<int>(counts.size()); }
   [[nodiscard]] std::int64_t words() const noexcept { return layout->words_per_shard(); }

@@ -70,7 +70,7 @@ struct standalone_rebuild {
     if (updated)
       expect_equal(who, "the length of updated", std::ssize(*updated), count, "one per sum");
     auto const out = updated.value_or(std::span<float>());
-    expect_rebuild<Rule>(who, layout, who.rank, ctx.scratch, mask, named_buffer("sums", sums),
+    expect_rebuild<Rule>(who, layout, who.rank, ctx, mask, named_buffer("sums", sums),
                          named_buffer("gradient", gradient), state, weights, out);
     masked_shards shard{&layout, who.rank, std::span(&count, 1), mask.data(), schedule.trained_};
     shard = indexed(who, ctx, shard, mask_origin::user);

@@ -30,6 +30,7 @@ SCAPE_HOST_DEVICE inline message_status status_of(verdict const* outcome) noexce
 
 struct trailer {
   std::uint64_t fingerprint;
+  std::uint32_t ticket;
   message_status status;
 };
 inline constexpr std::int64_t trailer_bytes = 16;
@@ -39,12 +40,14 @@ static_assert(sizeof(trailer) == trailer_bytes);
 struct signature {
   verdict* outcome;
   std::uint64_t arguments;  //!< a hash of what the host knows of the call
+  std::uint32_t ticket;     //!< tells this call from the others of the same rank
 
   SCAPE_HOST_DEVICE void write(std::byte* at) const noexcept {
-    *reinterpret_cast<trailer*>(at) = {outcome->fingerprint + arguments, status_of(outcome)};
+    *reinterpret_cast<trailer*>(at) = {outcome->fingerprint + arguments, ticket,
+                                       status_of(outcome)};
   }
   SCAPE_HOST_DEVICE static void erase(std::byte* at) noexcept {
-    *reinterpret_cast<trailer*>(at) = {0, message_status::missing};
+    *reinterpret_cast<trailer*>(at) = {0, 0, message_status::missing};
   }
   //! Compares a peer's trailer with it.
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
@@ -83,6 +86,21 @@ struct sign_gather {
   int rank;
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte* at) const noexcept {
     peer == rank ? own.write(at) : signature::erase(at);
+  }
+};
+
+//! In an all-reduce, also checks that a peer's two messages belong to the same call.
+struct verify_gather {
+  signature own;
+  received_messages exchanged;  //!< has no ranks if there was no all-to-all
+  SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
+    own(peer, at);
+    if (exchanged.ranks == 0) return;
+    auto const* const first = exchanged.from(peer) + exchanged.bytes - trailer_bytes;
+    if (reinterpret_cast<trailer const*>(first)->ticket !=
+        reinterpret_cast<trailer const*>(at)->ticket) {
+      own.outcome->raise({fault_kind::peer_out_of_order, peer});
+    }
   }
 };
 

@@ -6,10 +6,14 @@
 //! two phases: an all-to-all-v that sums on the owners, and an all-gather. An all-reduce runs both.
 
 #include <algorithm>
+#include <atomic>
+#include <concepts>
 #include <cstddef>
 #include <cstdint>
+#include <exception>
 #include <optional>
 #include <span>
+#include <string>
 #include <utility>
 
 #include <scape/detail/collective_arguments.hpp>
@@ -75,6 +79,8 @@ class transfer {
         scratch_(call.ctx.scratch, who_),
         lease_(who_, enough_scratch(call, kind, format)) {
     auto const& layout = *shards_.layout;
+    static std::atomic<std::uint32_t> tickets = 0;
+    own_.ticket = ++tickets;
     own_.outcome = scratch_.take<verdict>(1).data();
     own_.arguments = hash_word(
         static_cast<std::uint64_t>(format) << 8 | static_cast<std::uint64_t>(kind), variant);
@@ -122,7 +128,7 @@ class transfer {
   template <class Sink>
   void finish_gather(context_type const& ctx, Sink const& sink) {
     if (handle_) handle_->wait(ctx);
-    for_each_trailer(who_, ctx, shards_, gathered_, own_);
+    for_each_trailer(who_, ctx, shards_, gathered_, verify_gather{own_, received_});
     index::report(own_.outcome);
     unpack(who_, ctx, unless_failed(), gathered_, sink);
   }
@@ -135,6 +141,13 @@ class transfer {
     guarded(steps);
     give_back(ctx, &own_.outcome->nothing_to_return);
     end();
+  }
+  //! Ends a transfer that is not complete, and puts what was sent back into the residual.
+  void cancel() noexcept try {
+    if (!lease_.held()) return;
+    end();
+    give_back(started_on_, &own_.outcome->refused);  // no other stream is ordered after pack
+  } catch (std::exception const&) {  // NOLINT(bugprone-empty-catch): the device is lost
   }
   [[nodiscard]] bool ready(context_type const& ctx) {
     bool result = true;
@@ -156,9 +169,13 @@ class transfer {
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static std::span<std::byte> enough_scratch(collective_call<C> const& call, collective kind,
                                              wire format) {
-    expect_scratch(call.who, call.ctx.scratch.size(),
-                   transfer_bytes<context_type>(call.who, kind, *call.shards.layout,
-                                                call.shards.counts, format));
+    auto const needed = transfer_bytes<context_type>(call.who, kind, *call.shards.layout,
+                                                     call.shards.counts, format);
+    expect(call.ctx.scratch.size() >= needed, call.who, [&] {
+      return "the scratch memory has " + std::to_string(call.ctx.scratch.size()) + " bytes, " +
+             std::to_string(needed) + " are needed; see " + std::string(call.who.operation) +
+             (std::same_as<context_type, host_context> ? "_bytes" : "_bytes<cuda_context>");
+    });
     return call.ctx.scratch;
   }
   [[nodiscard]] masked_shards unless_failed() const noexcept {
@@ -199,8 +216,7 @@ class transfer {
     try {
       steps();
     } catch (...) {
-      end();
-      give_back(started_on_, &own_.outcome->refused);  // no other stream is ordered after pack
+      cancel();
       throw;
     }
   }

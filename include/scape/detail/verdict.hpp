@@ -28,7 +28,7 @@ struct verdict {
   SCAPE_HOST_DEVICE void raise(fault const& f) noexcept {
 #if defined(__CUDA_ARCH__)
     if (atomicAdd(&faults, 1) != 0) return;
-    if (f.kind != fault_kind::earlier) {
+    if (f.kind != fault_kind::earlier && *static_cast<int volatile*>(&flag->raised) == 0) {
       flag->what = f;
       flag->who = who;
       __threadfence_system();

@@ -61,6 +61,7 @@ class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule,
     if (std::same_as<context_type, host_context> || std::uncaught_exceptions() > exceptions_)
       return;
     try {
+      [[maybe_unused]] typename detail::runtime<context_type>::hold_faults const hold;
       synchronize();
     } catch (std::exception const&) {  // NOLINT(bugprone-empty-catch): destructors cannot throw
     }

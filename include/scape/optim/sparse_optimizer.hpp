@@ -32,6 +32,7 @@
 #include <scape/detail/same_start.hpp>
 #include <scape/detail/scaled_groups.hpp>
 #include <scape/detail/score_choice.hpp>
+#include <scape/detail/scratch_lease.hpp>
 #include <scape/detail/stopwatch.hpp>
 #include <scape/float16.hpp>
 #include <scape/lagged_mask_allgather.hpp>
@@ -508,6 +509,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   }
   void expect_ready(detail::caller op, context_type const& ctx) const {
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
+    detail::scratch_lease::expect_free(op, ctx.scratch);
     expect_next(op, part::check);
     detail::expect(!runtime::is_capturing(op, ctx) || (settled() && !masks_.in_flight()), op,
                    "a captured step needs steps before it until settled() is true, and then "

@@ -46,19 +46,42 @@ class fault_flags {
 
   //! Lowers the flag of a device, by default the current one, and throws its fault if it has one.
   void throw_if_raised(int device = -1) {
-    if (std::ranges::none_of(flags_, is_raised)) return;
+    if (holds() > 0 || std::ranges::none_of(flags_, is_raised)) return;
     if (device < 0) cudaGetDevice(&device);
     std::lock_guard const lock(mutex_);
     auto& flag = flags_[slot(device)];
     if (!is_raised(flag)) return;
     auto const raised = flag;
     std::atomic_ref(flag.raised).store(0);
-    throw_fault(raised.who, raised.what);
+    // Faults of two streams may mix, so the name's length is taken from the literal itself.
+    char const* const operation = raised.who.operation.data();
+    throw_fault({operation, raised.who.rank, raised.who.size}, raised.what);
   }
+
+  //! Lowers a flag that only says that a communicator has failed, which that one reports itself.
+  void forget_undelivered(int device) {
+    std::lock_guard const lock(mutex_);
+    auto& flag = flags_[slot(device)];
+    if (is_raised(flag) && flag.what.kind == fault_kind::undelivered)
+      std::atomic_ref(flag.raised).store(0);
+  }
+
+  //! While one exists, this thread's synchronizations leave the flags raised. For callers that
+  //! would discard the exception.
+  struct hold {
+    hold() noexcept { ++holds(); }
+    hold(hold const&) = delete;
+    hold& operator=(hold const&) = delete;
+    ~hold() { --holds(); }
+  };
 
  private:
   static constexpr std::size_t devices = 64;
 
+  static int& holds() noexcept {
+    thread_local int count = 0;
+    return count;
+  }
   static std::size_t slot(int device) noexcept {
     return static_cast<std::size_t>(device) % devices;
   }

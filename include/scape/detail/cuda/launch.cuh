@@ -4,8 +4,8 @@
 //! @file
 //! Kernel launches that throw, and the sizes they share.
 
-#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 800
-#include <scape needs compute capability 8.0: compile with -arch=sm_80 or later>
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 750
+#include <scape needs compute capability 7.5: compile with -arch=sm_75 or later>
 #endif
 
 #include <cuda_runtime.h>

@@ -133,13 +133,17 @@ __global__ void __launch_bounds__(Threads)
 struct compare_counts {
   shard_table shards;
   int first_shard;
+  bool gathered;
   tally const* bits;
   verdict* outcome;
   __device__ void operator()(std::int64_t i) const {
     auto const s = shards.first + static_cast<int>(i);
     auto const got = static_cast<std::int64_t>(bits[s]);
     auto const want = shards.packed[i + 1] - shards.packed[i];
-    if (got != want) outcome->raise({fault_kind::bit_count, first_shard + s, got, want});
+    if (got == want) return;
+    bool const peer = gathered && s != outcome->who.rank;
+    outcome->raise(
+        {peer ? fault_kind::peer_refused : fault_kind::bit_count, first_shard + s, got, want});
   }
 };
 
@@ -176,8 +180,9 @@ struct mask_index<cuda_context> {
                       static_cast<unsigned>(table.count));
       cuda::launch(who, ctx, cuda::survey_mask<threads>, grid, threads, table, shards.first,
                    shards.mask, shards.trained, shards.words(), bits, outcome);
-      cuda::for_each_index(who, ctx, table.count,
-                           cuda::compare_counts{table, shards.first, bits, outcome});
+      cuda::for_each_index(
+          who, ctx, table.count,
+          cuda::compare_counts{table, shards.first, shards.gathered, bits, outcome});
     });
     shards.skip = &outcome->refused;
   }

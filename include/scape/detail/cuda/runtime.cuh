@@ -6,12 +6,15 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <initializer_list>
 #include <span>
+#include <string>
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/backend.hpp>
 #include <scape/detail/cuda/float16.cuh>
 #include <scape/detail/cuda/launch.cuh>
+#include <scape/detail/overlap.hpp>
 
 namespace scape::detail {
 
@@ -43,6 +46,25 @@ template <>
 struct runtime<cuda_context> {
   using buffer = device_buffer;
   using host_side_buffer = pinned_buffer;
+  using hold_faults = fault_flags::hold;
+
+  static void expect_reachable(caller who, cuda_context const& ctx,
+                               std::initializer_list<named_buffer> buffers) {
+    if (is_capturing(who, ctx)) return;
+    for (auto const& memory : buffers) {
+      if (memory.begin == memory.end) continue;
+      cudaPointerAttributes attributes = {};
+      check_cuda(cudaPointerGetAttributes(&attributes, reinterpret_cast<void const*>(memory.begin)),
+                 who, "cudaPointerGetAttributes");
+      if (attributes.type != cudaMemoryTypeUnregistered) continue;
+      int device = 0, pageable = 0;
+      check_cuda(cudaGetDevice(&device), who, "cudaGetDevice");
+      cudaDeviceGetAttribute(&pageable, cudaDevAttrPageableMemoryAccess, device);  // unknown: no
+      expect(pageable != 0, who, [&] {
+        return std::string(memory.name) + " is host memory that the device cannot access";
+      });
+    }
+  }
 
   template <class... C>
   static void expect_usable(caller who, cuda_context const& ctx, C const&... comm) {
@@ -95,6 +117,7 @@ struct runtime<cuda_context> {
   static void drain(caller who, cuda_context const& ctx, C& comm) {
     expect_no_capture(who, ctx.stream);
     try {
+      hold_faults const hold;
       synchronize(who, ctx, comm);
     } catch (cuda_error const&) {
       throw;

@@ -17,6 +17,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/cuda/launch.cuh>
+#include <scape/detail/scratch_lease.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 
@@ -187,6 +188,7 @@ template <class... Parameters, class... Arguments>
 void launch_over_mask(caller who, cuda_context const& ctx, std::span<mask_word const> mask,
                       std::int64_t n, void (*kernel)(shard_table, ranked_mask, Parameters...),
                       Arguments const&... arguments) {
+  scratch_lease::expect_free(who, ctx.scratch);
   arena scratch(ctx.scratch, who);
   auto const ranked = rank_mask(who, ctx, mask, std::ssize(mask), scratch, false);
   shard_table table;

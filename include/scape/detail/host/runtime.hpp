@@ -8,10 +8,12 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <initializer_list>
 #include <span>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/backend.hpp>
+#include <scape/detail/overlap.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
 
@@ -21,6 +23,12 @@ template <>
 struct runtime<host_context> {
   using buffer = host_buffer;
   using host_side_buffer = host_buffer;
+  //! While one exists, synchronize() leaves the faults of a device to a later call.
+  struct hold_faults {};
+
+  //! Checks that the context's processor can access the buffers.
+  static void expect_reachable(caller, host_context const&,
+                               std::initializer_list<named_buffer>) noexcept {}
 
   //! Checks that the context, and the communicator if one is given, belong to the current device.
   template <class... C>

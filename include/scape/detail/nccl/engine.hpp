@@ -46,6 +46,7 @@ class nccl_engine {
       : owner_(true), rank_(rank), size_(size), deadline_(checked(options)) {
     caller const who = name("nccl_communicator");
     check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
+    fault_flags::instance().forget_undelivered(device_);
     ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
     config.blocking = 0;
     check_nccl(ncclCommInitRankConfig(&comm_, size, id, rank, &config), who);
@@ -59,6 +60,7 @@ class nccl_engine {
     check_nccl(ncclCommCount(comm, &size_), who);
     check_nccl(ncclCommCuDevice(comm, &device_), who);
     expect_device_of(name(who.operation), *this);
+    fault_flags::instance().forget_undelivered(device_);
   }
 
   nccl_engine(nccl_engine const&) = delete;

@@ -145,7 +145,7 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     double const lr = support::learning_rate(r.lr, s.warmup, step, s.steps);
     scape::group_arguments const group{static_cast<float>(lr), static_cast<float>(s.weight_decay)};
     // Here this rank's gradient becomes bytes for the others (by `encode` in
-    // scape/detail/host/windows.hpp), and the weights follow theirs.
+    // scape/detail/host/value_codec.hpp), and the weights follow theirs.
     auto const& sync =
         opt.step(ctx, std::span(weights), std::span(gradient), {.groups = {&group, 1}});
 

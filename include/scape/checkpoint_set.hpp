@@ -24,6 +24,7 @@ struct checkpoint_set {
   // nvcc does not define the == that a defaulted <=> implies.
   friend bool operator==(checkpoint_set const&, checkpoint_set const&) = default;
   //! Older first.
+  // NOLINTNEXTLINE(modernize-use-nullptr): clang-tidy 14 misreads the defaulted comparison
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
 };
 

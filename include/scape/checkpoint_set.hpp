@@ -4,6 +4,8 @@
 //! @file
 //! How checkpoint_directory identifies a checkpoint.
 
+#include <scape/config.hpp>  // first: it tells an old compiler what is wrong
+
 #include <compare>
 #include <cstddef>
 #include <cstdint>

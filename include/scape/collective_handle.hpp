@@ -18,7 +18,7 @@ namespace scape {
 //!
 //! Name the type as reduce_scatter_handle, all_gather_handle or all_reduce_handle.
 template <communicator C, class Finish>
-class [[nodiscard]] collective_handle {
+class collective_handle {
  public:
   using context_type = typename C::context_type;
 

@@ -148,6 +148,9 @@ class lagged_mask_allgather {
     auto const codes = sent.bits.empty() ? all
                        : inbox_.empty()  ? scratch.take<mask_word>(std::ssize(arrived))
                                          : arrived;
+    if (!sent.bits.empty() && scratch.rest().size() < mask_index::bytes(*layout_, who.size)) {
+      detail::expect_scratch(who, ctx.scratch.size(), scratch_bytes(*layout_));
+    }
     auto handle = std::move(*sent.handle);
     sent.handle.reset();
     handle.wait(ctx);

@@ -43,7 +43,7 @@ using all_gather_handle = collective_handle<C, detail::gathering<T>>;
 //! The asynchronous forms of the two functions below: they pack and start the all-gather. `vector`
 //! changes in wait(), which reads `values` again if there is a residual. See collective_handle.
 template <communicator C, real_range Vector>
-all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
+[[nodiscard]] all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
     std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
     std::span<float const> values, Vector&& vector, wire format,
@@ -65,7 +65,7 @@ all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start
   return job.start(call, format);
 }
 template <communicator C, real_range Vector>
-all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
+[[nodiscard]] all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
     std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask, Vector&& vector,
     wire format) {

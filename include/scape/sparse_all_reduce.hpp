@@ -30,23 +30,20 @@ using all_reduce_handle = collective_handle<C, detail::reduction<detail::collect
 //! The asynchronous forms of the two functions below: they pack and start the all-to-all. wait()
 //! runs the all-gather, so all ranks must wait in the same order. See collective_handle.
 template <communicator C, real_range Dense>
-all_reduce_handle<C> sparse_all_reduce_start(typename C::context_type const& ctx, C& comm,
-                                             std::reference_wrapper<layout const> layout,
-                                             std::reference_wrapper<send_plan const> plan,
-                                             std::span<mask_word const> mask, Dense const& dense,
-                                             std::span<float> sums, wire format) {
+[[nodiscard]] all_reduce_handle<C> sparse_all_reduce_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
+    Dense const& dense, std::span<float> sums, wire format) {
   detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
   return detail::reduction<detail::collective::all_reduce>::start(call, detail::const_span(dense),
                                                                   sums, format);
 }
 template <communicator C, real_range Gradient>
-all_reduce_handle<C> sparse_all_reduce_start(typename C::context_type const& ctx, C& comm,
-                                             std::reference_wrapper<layout const> layout,
-                                             std::reference_wrapper<send_plan const> plan,
-                                             std::span<mask_word const> mask,
-                                             Gradient const& gradient, std::span<float> residual,
-                                             float coefficient, std::span<float> sums,
-                                             wire format) {
+[[nodiscard]] all_reduce_handle<C> sparse_all_reduce_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
+    Gradient const& gradient, std::span<float> residual, float coefficient, std::span<float> sums,
+    wire format) {
   detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
   return detail::reduction<detail::collective::all_reduce>::start(
       call, detail::const_span(gradient), residual, coefficient, sums, format);

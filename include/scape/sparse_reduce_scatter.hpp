@@ -47,24 +47,20 @@ using reduce_scatter_handle =
 //! The asynchronous forms of the two functions below: they pack and start the all-to-all. `dense`
 //! or `gradient` may then be overwritten (on CUDA, in stream order). See collective_handle.
 template <communicator C, real_range Dense>
-reduce_scatter_handle<C> sparse_reduce_scatter_start(typename C::context_type const& ctx, C& comm,
-                                                     std::reference_wrapper<layout const> layout,
-                                                     std::reference_wrapper<send_plan const> plan,
-                                                     std::span<mask_word const> mask,
-                                                     Dense const& dense, std::span<float> sums,
-                                                     wire format) {
+[[nodiscard]] reduce_scatter_handle<C> sparse_reduce_scatter_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
+    Dense const& dense, std::span<float> sums, wire format) {
   detail::collective_call<C> const call("sparse_reduce_scatter", ctx, comm, layout, plan, mask);
   return detail::reduction<detail::collective::reduce_scatter>::start(
       call, detail::const_span(dense), sums, format);
 }
 template <communicator C, real_range Gradient>
-reduce_scatter_handle<C> sparse_reduce_scatter_start(typename C::context_type const& ctx, C& comm,
-                                                     std::reference_wrapper<layout const> layout,
-                                                     std::reference_wrapper<send_plan const> plan,
-                                                     std::span<mask_word const> mask,
-                                                     Gradient const& gradient,
-                                                     std::span<float> residual, float coefficient,
-                                                     std::span<float> sums, wire format) {
+[[nodiscard]] reduce_scatter_handle<C> sparse_reduce_scatter_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
+    Gradient const& gradient, std::span<float> residual, float coefficient, std::span<float> sums,
+    wire format) {
   detail::collective_call<C> const call("sparse_reduce_scatter", ctx, comm, layout, plan, mask);
   return detail::reduction<detail::collective::reduce_scatter>::start(
       call, detail::const_span(gradient), residual, coefficient, sums, format);

@@ -4,6 +4,8 @@
 //! @file
 //! Option types of c2d1980's optimizers. docs/upgrading.md lists their replacements.
 
+#include <scape/config.hpp>  // first: it tells an old compiler what is wrong
+
 #include <cstdint>
 
 namespace scape {

@@ -1,0 +1,78 @@
+# SPDX-License-Identifier: Apache-2.0
+"""scape's C++ optimizer, through the interface of ranks.cpp."""
+
+from __future__ import annotations
+
+import ctypes
+import weakref
+from ctypes import POINTER, byref, c_bool, c_char_p, c_double, c_float, c_int, c_int64, c_void_p
+from pathlib import Path
+
+from .method import Method
+from .settings import Run
+from .store import dense_bytes
+from .workload import Workload
+
+
+class Config(ctypes.Structure):
+    _fields_ = (
+        ("rule", c_char_p),
+        ("wire", c_char_p),
+        ("weights", c_void_p),
+        ("gradients", c_void_p),
+        ("tensor_sizes", POINTER(c_int64)),
+        ("always_sent", POINTER(c_bool)),
+        ("tensors", c_int),
+        ("ranks", c_int),
+        ("ramp_steps", c_int),
+        ("lag", c_int),
+        ("density", c_double),
+        ("beta1", c_float),
+        ("beta2", c_float),
+        ("max_norm", c_float),
+    )
+
+
+def check(message: bytes | None) -> None:
+    if message is not None:
+        raise RuntimeError(message.decode())
+
+
+class Scape(Method):
+    """Raises the library's exceptions as RuntimeError."""
+
+    def __init__(self, run: Run, workload: Workload, binary: Path) -> None:
+        self.replicas = workload.initial.repeat(run.ranks, 1)
+        super().__init__(self.replicas[:1], run.ranks)  # the replicas stay bitwise identical
+        self.run = run
+        self.dense_total = run.ranks * dense_bytes(len(workload.initial), run.ranks)
+        self.library = ctypes.CDLL(str(binary))
+        self.library.scape_ranks_create.restype = c_char_p
+        self.library.scape_ranks_step.restype = c_char_p
+        self.library.scape_ranks_destroy.restype = None
+        shapes = workload.shapes
+        config = Config(
+            rule=run.rule.encode(),
+            wire=run.wire.encode(),
+            weights=self.replicas.data_ptr(),
+            gradients=self.gradients.data_ptr(),
+            tensor_sizes=(c_int64 * len(shapes))(*(shape.numel() for shape in shapes)),
+            always_sent=(c_bool * len(shapes))(*(len(shape) < 2 for shape in shapes)),
+            tensors=len(shapes),
+            ranks=run.ranks,
+            ramp_steps=run.ramp_steps,
+            lag=run.lag,
+            density=run.density,
+            beta1=run.beta1,
+            beta2=run.beta2,
+            max_norm=run.clip,
+        )
+        self.team = c_void_p()
+        check(self.library.scape_ranks_create(byref(config), byref(self.team)))
+        weakref.finalize(self, self.library.scape_ranks_destroy, self.team)
+
+    def step(self, step: int) -> float:
+        lr, decay = c_float(self.run.lr_at(step)), c_float(self.run.weight_decay)
+        received = c_int64()
+        check(self.library.scape_ranks_step(self.team, lr, decay, byref(received)))
+        return received.value / self.dense_total if self.dense_total else 0.0

@@ -1,0 +1,180 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The settings of a training run, their defaults, and the key=value notation."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+SOURCES = 4  # kinds of data; with skew, a rank sees only one
+
+WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
+    "llama": {},
+    "train_gpt": {},
+    "finetune": {"steps": 150, "model": "EleutherAI/pythia-14m"},
+    "regression": {"batch": 64},
+}
+METHOD_SETTINGS = {
+    "dense": (),
+    "scape": ("density", "wire", "lag", "ramp"),
+    "accumulate": ("interval",),
+    "powersgd": ("matrix_rank", "dense_start"),
+    "diloco": ("interval", "outer_lr", "outer_momentum"),
+}
+METHOD_SPECIFIC = {key for keys in METHOD_SETTINGS.values() for key in keys}
+CHOICES = {
+    "workload": tuple(WORKLOAD_DEFAULTS),
+    "method": tuple(METHOD_SETTINGS),
+    "rule": ("adamw", "adams"),
+    "wire": ("float32", "bfloat16", "float8", "float4"),
+}
+RANGES = {
+    **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
+    **dict.fromkeys(("skew", "warmup", "density", "ramp", "dense_start"), (0, 1)),
+    **dict.fromkeys(("beta1", "beta2", "outer_momentum"), (0, 0.9999999)),
+    **dict.fromkeys(("seed", "lr", "weight_decay", "clip", "lag", "outer_lr"), (0, 1e9)),
+}
+RATES = {
+    "llama": {"adamw": (3e-3, 6e-3, 1.2e-2), "adams": (7.5e-4, 1.5e-3, 3e-3)},
+    "train_gpt": {"adamw": (8e-3, 1.1e-2, 1.5e-2), "adams": (1e-3, 2e-3, 4e-3)},
+    "finetune": {"adamw": (5e-5, 1e-4, 2e-4), "adams": (2.5e-5, 5e-5, 1e-4)},
+    "regression": {"adamw": (5e-3, 1e-2, 2e-2), "adams": (2.5e-3, 5e-3, 1e-2)},
+}
+LARGE_BATCH_LLAMA_RATES = (4e-3, 8e-3, 1.6e-2)
+
+
+@dataclass(frozen=True, order=True)
+class Run:
+    """docs/convergence.md describes the fields. make_run() fills in a workload's defaults."""
+
+    workload: str = "llama"
+    model: str = ""
+    rule: str = "adamw"
+    steps: int = 2000
+    batch: int = 16
+    warmup: float = 0.08
+    beta1: float = 0.9
+    beta2: float = 0.95
+    weight_decay: float = 0.1
+    clip: float = 1.0
+    method: str = "scape"
+    density: float = 0.1
+    wire: str = "float4"
+    lag: int = 1
+    ramp: float = 0.25
+    interval: int = 25
+    matrix_rank: int = 2
+    dense_start: float = 0.01
+    outer_lr: float = 0.7
+    outer_momentum: float = 0.9
+    ranks: int = 4
+    skew: int = 0
+    lr: float = 0.0
+    seed: int = 1
+
+    @property
+    def ramp_steps(self) -> int:
+        return int(self.ramp * self.steps)
+
+    @property
+    def needs_only_mean_gradient(self) -> bool:
+        """Whether the result is independent of how the batch is divided among ranks."""
+        return self.workload != "train_gpt" and self.method not in ("scape", "diloco")
+
+    @property
+    def target(self) -> str:
+        """The C++ program that the run needs, or an empty string."""
+        if self.workload == "train_gpt":
+            return "train_gpt"
+        return "ranks" if self.method == "scape" else ""
+
+    def uses(self, key: str) -> bool:
+        if key == "model":
+            return self.workload == "finetune"
+        return key not in METHOD_SPECIFIC or key in METHOD_SETTINGS[self.method]
+
+    def canonical(self) -> Run:
+        """The one run that stands for all runs with this result."""
+        return replace(self, ranks=Run.ranks, skew=0) if self.needs_only_mean_gradient else self
+
+    def rates(self) -> tuple[float, float, float]:
+        """The learning rates of the dense baselines. The middle one is the default."""
+        if (self.workload, self.rule) == ("llama", "adamw") and self.batch >= 64:
+            return LARGE_BATCH_LLAMA_RATES
+        return RATES[self.workload][self.rule]
+
+    def baselines(self) -> list[Run]:
+        unused = {key: getattr(Run, key) for key in METHOD_SPECIFIC}
+        return [replace(self, method="dense", lr=lr, **unused).canonical() for lr in self.rates()]
+
+    def lr_at(self, step: int) -> float:
+        """Linear warm-up, then a cosine to a tenth of the peak, as in train_gpt."""
+        warmup = self.warmup * self.steps
+        if step < warmup:
+            return self.lr * min(1, (step + 1) / warmup)
+        return self.lr * (0.55 + 0.45 * math.cos(math.pi * (step - warmup) / (self.steps - warmup)))
+
+    def words(self) -> dict[str, str]:
+        """key=value for the main settings and for all that differ from their default."""
+        main = {"workload", "rule", "steps", "method", "lr", "seed", "model"}
+        main |= {"density", "interval", "matrix_rank", "outer_lr"}
+        if not self.needs_only_mean_gradient:
+            main.add("ranks")
+        defaults = asdict(Run(**WORKLOAD_DEFAULTS[self.workload]))
+        return {
+            key: f"{key}={value}"
+            for key, value in asdict(self).items()
+            if self.uses(key) and (key in main or value != defaults[key])
+        }
+
+    def __str__(self) -> str:
+        return " ".join(self.words().values())
+
+
+def make_run(**given: Any) -> Run:
+    """Raises ValueError for settings that contradict each other or would have no effect."""
+    run = Run(**{**WORKLOAD_DEFAULTS[given.get("workload", Run.workload)], **given})
+    for key in given:
+        if not run.uses(key):
+            raise ValueError(f"{key} does not apply to {run.method} on {run.workload}")
+    if run.workload == "train_gpt" and (run.skew or run.method not in ("dense", "scape")):
+        raise ValueError("train_gpt supports only the methods dense and scape, without skew")
+    if run.batch % run.ranks:
+        raise ValueError(f"batch={run.batch} is not a multiple of ranks={run.ranks}")
+    if run.workload != "train_gpt" and run.batch % SOURCES:
+        raise ValueError(f"batch={run.batch} is not a multiple of the {SOURCES} data sources")
+    if run.skew and run.ranks % SOURCES:
+        raise ValueError(f"skew needs a multiple of {SOURCES} ranks")
+    return replace(run, lr=given.get("lr", run.rates()[1])).canonical()
+
+
+def parse_value(key: str, text: str) -> Any:
+    kind = type(getattr(Run, key))
+    try:
+        value = kind(text)
+    except ValueError:
+        raise ValueError(f"{key}={text}: expected a value of type {kind.__name__}") from None
+    if key in CHOICES and value not in CHOICES[key]:
+        raise ValueError(f"{key}={text}: expected one of {', '.join(CHOICES[key])}")
+    if key in RANGES and not RANGES[key][0] <= value <= RANGES[key][1]:
+        raise ValueError(f"{key}={text}: expected {RANGES[key][0]} to {RANGES[key][1]}")
+    return value
+
+
+def parse_grid(text: str) -> dict[str, list[Any]]:
+    """Parses "ranks=4,16 skew=1". If a key is repeated, the last one counts."""
+    grid = {}
+    for word in text.split():
+        key, _, values = word.partition("=")
+        if key not in asdict(Run()) or not values:
+            raise ValueError(f"{word}: expected KEY=VALUE; the keys are {', '.join(asdict(Run()))}")
+        grid[key] = [parse_value(key, value) for value in values.split(",")]
+    return grid
+
+
+def parse_runs(text: str) -> list[Run]:
+    """One run for each combination of the values in `text`."""
+    grid = parse_grid(text)
+    return [make_run(**dict(zip(grid, values))) for values in itertools.product(*grid.values())]

@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The training loop of the PyTorch workloads."""
+
+from __future__ import annotations
+
+import ctypes
+import platform
+import time
+from collections.abc import Callable
+
+import torch
+
+from .corpus import Corpus
+from .language import Pretrained, cached_tokens
+from .llama import Llama
+from .method import Method
+from .native import Library
+from .peers import PEERS
+from .ranks import Scape
+from .regression import Regression
+from .settings import Run
+from .store import Result
+from .workload import Workload, distribute
+
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # from glibc's malloc.h
+
+
+def tune_process() -> None:
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    if platform.libc_ver()[0] == "glibc":
+        # Keep freed memory, or every step pays the page faults of its activations again.
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
+        mallopt(M_MMAP_MAX, 0)
+
+
+def make_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
+    torch.manual_seed(run.seed)
+    if run.workload == "regression":
+        return Regression()
+    tokens = cached_tokens(corpus, run.model, library.cache)
+    return Llama(tokens) if run.workload == "llama" else Pretrained(run.model, tokens)
+
+
+def make_method(run: Run, workload: Workload, library: Library) -> Method:
+    if run.method == "scape":
+        return Scape(run, workload, library.binary("ranks"))
+    return PEERS[run.method](run, workload)
+
+
+def fit(run: Run, workload: Workload, method: Method, progress: Callable[[str], None]) -> Result:
+    # With a generator of their own, the batches are the same for every method and rank count.
+    generator = torch.Generator().manual_seed(run.seed)
+    traffic = 0.0
+    start = time.process_time()
+    for step in range(run.steps):
+        batch = workload.sample(run.batch, generator)
+        batches = distribute(batch, len(method.gradients), bool(run.skew))
+        loss = workload.backward(method.weights, batches, method.gradients)
+        traffic += method.step(step)
+        progress(f"{step + 1}/{run.steps}  loss {loss:.3f}")
+    seconds = time.process_time() - start
+    return Result(
+        loss=workload.validation_loss(method.weights[0]),
+        parameters=len(workload.initial),
+        traffic=traffic / run.steps,
+        step_ms=1000 * seconds / run.steps,
+    )
+
+
+def train(run: Run, corpus: Corpus, library: Library, progress: Callable[[str], None]) -> Result:
+    tune_process()
+    workload = make_workload(run, corpus, library)
+    return fit(run, workload, make_method(run, workload, library), progress)

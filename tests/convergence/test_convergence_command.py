@@ -1,0 +1,87 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Selection, resumption and the table."""
+
+import math
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from bench.convergence.corpus import Corpus
+from bench.convergence.files import ROOT
+from bench.convergence.native import Library
+from bench.convergence.settings import parse_runs
+from bench.convergence.store import Result, Store
+from bench.convergence.suites import select
+from bench.convergence.table import gap_to_dense, sections_of
+
+
+def test_a_command_resumes_and_new_headers_invalidate_only_scapes_runs(tmp_path):
+    def command(*arguments):
+        common = ["--out", tmp_path, "--set", "workload=regression steps=4", "--jobs", "2"]
+        words = [sys.executable, "-m", "bench.convergence", *common, *arguments]
+        return subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    first = command("density=0,0.1")  # the library refuses density 0
+    assert first.returncode == 1 and first.stderr.count("FAILED") == 1
+    assert "4 of 5 runs are finished" in first.stdout
+    assert "scape density=0.1" in (tmp_path / "plot.svg").read_text()
+
+    second = command("density=0.1")
+    assert second.returncode == 0 and "[1/" not in second.stderr
+    assert second.stdout == first.stdout.replace("4 of 5", "4 of 4")
+
+    include = shutil.copytree(ROOT / "include", tmp_path / "include")
+    assert "todo" not in command("density=0.1", "--include", include, "--list").stdout
+    (include / "scape/optim/adamw.hpp").write_text("// another version")
+    table = command("density=0.1", "--include", include, "--report").stdout
+    assert "3 of 4 runs are finished" in table and "| scape" not in table
+
+
+@pytest.mark.parametrize("workload", ["llama", "train_gpt"])
+def test_another_corpus_invalidates_results(tmp_path, workload):
+    def store():
+        library = Library(ROOT / "include", tmp_path)
+        return Store(tmp_path / "runs", Corpus(tmp_path / "corpus"), library)
+
+    for source in "abcd":
+        (tmp_path / "corpus" / source).mkdir(parents=True)
+        (tmp_path / "corpus" / source / "text").write_text(source * 10_000)
+    (run,) = parse_runs(f"workload={workload} method=dense")
+    store().save(run, Result(1, 2, 3, 4))
+    assert store().load(run) == Result(1, 2, 3, 4)
+    (tmp_path / "corpus/d/text").write_text("e" * 10_000)
+    assert store().load(run) is None
+
+
+def test_the_gap_is_to_the_best_dense_rate_on_the_same_seeds():
+    runs = select(["method=dense lr=1,2,3 seed=1,2", "ranks=4 seed=1,2", "ranks=16 seed=2"])
+    losses = [math.nan, 9, 3, 4, 5, 3.5, 3.5, 4, 4]
+    (rows,) = sections_of({run: Result(loss, 1, 1, 1) for run, loss in zip(runs, losses)}).values()
+    assert gap_to_dense(rows[3], rows) == ("+0.2500", "2")
+    assert gap_to_dense(rows[4], rows) == ("+0.5000", "3 (edge)")
+    assert gap_to_dense(rows[3], rows[2:]) == ("-0.5000", "3 (only 1 tried)")
+
+
+def test_filters_pick_runs_and_baselines():
+    assert select(["all"], "seed=3", "ranks=64 skew=1") == parse_runs(
+        "batch=64 steps=1000 ranks=64 skew=1 lr=8e-3 seed=3"
+    )
+    assert [run.lr for run in select(["beta2"], only="method=dense")] == [3e-3, 6e-3, 1.2e-2]
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ("lama", "unknown suite"),
+        ("rank=4", "the keys are"),
+        ("density=nan", "expected 0 to 1"),
+        ("ranks=64", "not a multiple"),
+        ("method=dense density=0.5", "does not apply"),
+        ("workload=train_gpt skew=1", "without skew"),
+    ],
+)
+def test_invalid_settings_are_refused(settings, cause):
+    with pytest.raises(ValueError, match=cause):
+        select([settings])

@@ -2,8 +2,15 @@
 # The documentation's blocks of C++ compile, or the build fails.
 file(GLOB pages CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/README.md ${PROJECT_SOURCE_DIR}/docs/*.md)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${pages} docs/blocks.awk)
+set(extracted ${CMAKE_CURRENT_BINARY_DIR}/extracted)
+file(MAKE_DIRECTORY ${extracted})
 execute_process(COMMAND awk -f ${CMAKE_CURRENT_SOURCE_DIR}/docs/blocks.awk ${pages}
-                WORKING_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR} COMMAND_ERROR_IS_FATAL ANY)
+                WORKING_DIRECTORY ${extracted} COMMAND_ERROR_IS_FATAL ANY)
+# An unchanged block keeps its time stamp, so that configuring again recompiles nothing.
+file(GLOB blocks RELATIVE ${extracted} ${extracted}/*.inc)
+foreach(name IN LISTS blocks)
+  file(COPY_FILE ${extracted}/${name} ${CMAKE_CURRENT_BINARY_DIR}/${name} ONLY_IF_DIFFERENT)
+endforeach()
 add_library(docs_blocks OBJECT docs/blocks.cpp)
 target_link_libraries(docs_blocks PRIVATE scape_development $<TARGET_NAME_IF_EXISTS:scape::mpi>)
 target_include_directories(docs_blocks PRIVATE ${CMAKE_CURRENT_BINARY_DIR})

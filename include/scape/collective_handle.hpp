@@ -14,7 +14,8 @@ namespace scape {
 //! A sparse collective in flight. Until wait() returns, the communicator, layout, plan, mask,
 //! residual, outputs and the scratch memory of the start must stay alive and untouched, so each
 //! collective in flight needs scratch memory of its own. Movable. A handle that is destroyed
-//! without wait() writes no output, and puts what it sent back into the residual.
+//! without wait() writes no output, and puts what it sent back into the residual. Drop it on all
+//! ranks or on none: a peer that waits still receives those values.
 //!
 //! Name the type as reduce_scatter_handle, all_gather_handle or all_reduce_handle.
 template <communicator C, class Finish>

@@ -16,6 +16,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/topk.hpp>
 #include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/masked_shards.hpp>
 #include <scape/detail/overlap.hpp>
 #include <scape/detail/scratch_lease.hpp>
 #include <scape/detail/topk_key.hpp>
@@ -41,10 +42,7 @@ namespace detail {
 //! The arguments of a selection, but for its scratch memory.
 inline void expect_selection(caller who, layout const& layout, send_plan const& plan, int shard,
                              std::span<mask_word const> mask, topk_options const& options) {
-  expect(shard >= 0 && shard < layout.shards(), who, [&] {
-    return "shard " + std::to_string(shard) + " is not one of the layout's " +
-           std::to_string(layout.shards());
-  });
+  expect_shard(who, layout, shard);
   auto const groups = layout.groups(shard);
   expect_equal(who, "the number of words of the mask", std::ssize(mask), layout.words_per_shard());
   if (!options.exclude.empty()) {

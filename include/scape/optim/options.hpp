@@ -12,6 +12,7 @@
 
 #include <scape/compat/adam_options.hpp>
 #include <scape/compat/rebuild_scalars.hpp>
+#include <scape/detail/masked_shards.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
@@ -155,10 +156,7 @@ namespace detail {
 //! Checks the options that memory sizes depend on.
 inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect_at_most(op, "the lag", o.lag, max_lag);
-  expect(o.format <= wire::float4, op, [&] {
-    return "format is " + std::to_string(static_cast<int>(o.format)) +
-           ", expected wire::float32, bfloat16, float8 or float4";
-  });
+  expect_wire(op, o.format);
 }
 
 inline void expect_valid(caller op, layout const& layout, sparse_optimizer_options const& o) {

@@ -80,7 +80,8 @@ demo() {
     -DSCAPE_REQUIRE_DEPENDENCIES=ON
   build "$source/build/demo" --target train_gpt
   say "training into $out"
-  "$source/build/demo/examples/train_gpt/train_gpt" --out "$out" || fail 'the training failed'
+  "$source/build/demo/examples/train_gpt/train_gpt" --suite demo --steps 2000 --out "$out" ||
+    fail 'the training failed'
   [ -s "$out/report.html" ] || fail "the training left no $out/report.html"
   say "done: $(cd "$out" && pwd)/report.html"
 }

@@ -186,6 +186,10 @@ void check_load(fixture const& f, int ranks, bool from_folder) {
                                       largest_change_without_load<Rule>(f, ranks)));
 }
 
+//! A user's rule made of a built-in one, which keeps the results of ea9d5b1.
+template <class Rule>
+struct derived : Rule {};
+
 template <class Rule>
 void check_fixture(recipe const& r) {
   fixture f(r);
@@ -197,12 +201,14 @@ void check_fixture(recipe const& r) {
   if (f.is("early")) return;
   // With the release's formula and number of ranks, the whole trajectory is the release's.
   f.options.legacy_recipe = f.is("c2d1980");
-  on_ranks<Rule>(savers, f, [&](auto& t) {
+  auto const follows_release = [&](auto& t) {
     t.load_streams(f.streams);
     for (int i = 0; i < later_steps; ++i) t.step();
     auto const near = [](float a, float b) { return std::abs(a - b) < 1e-5F; };
     CHECK_MESSAGE(std::ranges::equal(t.weights, f.want.final_weights, near), std::string(f.name));
-  });
+  };
+  if (f.options.legacy_recipe) on_ranks<Rule>(savers, f, follows_release);
+  on_ranks<derived<Rule>>(savers, f, follows_release);
 }
 
 constexpr recipe format2_adamw{"c2d1980/adamw-lag1", 1, 61};

@@ -89,12 +89,13 @@ TEST_CASE("pure noise moves weights as far as in the dense run, however seldom t
   for (int const ranks : {1, 4}) {
     noise const g(ranks);
     for (float const beta2 : {0.95F, 0.999F}) {
-      auto const dense_adamw = noise_moves<adamw>(g, 1, beta2),
+      auto const dense_adamw = noise_moves<observing_adamw>(g, 1, beta2),
                  dense_adams = noise_moves<adams>(g, 1, beta2);
       for (int const tau : {3, 10, 30, 100}) {
-        auto const w = noise_moves<adamw>(g, tau, beta2) / dense_adamw;
+        auto const w = noise_moves<observing_adamw>(g, tau, beta2) / dense_adamw;
         auto const s = noise_moves<adams>(g, tau, beta2) / dense_adams;
-        MESSAGE(ranks, " ranks, beta2 ", beta2, " tau ", tau, ": AdamW ", w, " AdamS ", s);
+        MESSAGE(ranks, " ranks, beta2 ", beta2, " tau ", tau, ": observing_adamw ", w, " AdamS ",
+                s);
         CHECK(w > 0.95);
         CHECK(w < 1.05);
         CHECK(s > 0.85);
@@ -112,7 +113,8 @@ TEST_CASE("a steady gradient with noise moves AdamW's weights as far, with many 
         CAPTURE(ranks);
         CAPTURE(beta2);
         CAPTURE(tau);
-        auto const ratio = noise_moves<adamw>(g, tau, beta2, 20) / noise_moves<adamw>(g, 1, beta2);
+        auto const ratio = noise_moves<observing_adamw>(g, tau, beta2, 20) /
+                           noise_moves<observing_adamw>(g, 1, beta2);
         CHECK(ratio == doctest::Approx(1).epsilon(0.025));
       }
     }
@@ -140,7 +142,8 @@ TEST_CASE("a constant gradient moves AdamW's weights as far as in the dense run"
         CAPTURE(tau);
         CAPTURE(own_share);
         CAPTURE(beta2);
-        CHECK(distance(adamw(), tau, own_share, beta2) == doctest::Approx(-0.6).epsilon(1e-3));
+        CHECK(distance(observing_adamw(), tau, own_share, beta2) ==
+              doctest::Approx(-0.6).epsilon(1e-3));
       }
     }
     // AdamS takes the sum for one of gradients whose signs change.
@@ -148,12 +151,48 @@ TEST_CASE("a constant gradient moves AdamW's weights as far as in the dense run"
   }
 }
 
-TEST_CASE("AdamW in one step by hand") {
+TEST_CASE("from the reduced buffer alone, AdamW tells a gradient's signal from its noise") {
+  struct expectation {
+    float mean, beta2;
+    double most;  // a second moment made of few samples lengthens noisy steps
+  };
+  for (auto const e : {expectation{0, 0.95F, 1.5},
+                       {0, 0.999F, 1.15},
+                       {1, 0.95F, 1.1},
+                       {4, 0.95F, 1.01},
+                       {4, 0.999F, 1.01}}) {
+    noise const g(1, e.mean);
+    auto const dense = noise_moves<single_buffer_adamw>(g, 1, e.beta2);
+    for (int const tau : {3, 10, 30, 100}) {
+      auto const ratio = noise_moves<single_buffer_adamw>(g, tau, e.beta2, 50) / dense;
+      MESSAGE("mean ", e.mean, " beta2 ", e.beta2, " tau ", tau, ": single_buffer_adamw ", ratio);
+      CHECK(ratio > 0.975);
+      CHECK(ratio < e.most);
+    }
+  }
+}
+
+TEST_CASE("AdamW after two steps by hand") {
+  // g = 6, s = (6 - 2)^2 5/8 = 10, v = 6 / 4 + (36 + 10) 3/4 = 36, m = 5, n = 5 + 3/8.
+  rule_scalars const c(0.5F, 0.5F, 2);
+  float m = 2, v = 6, w = 0;
+  single_buffer_adamw::update(c, {.lr = 1}, 6, 2, m, v, w);
+  CHECK(m == 5);
+  CHECK(v == 36);
+  CHECK(w == doctest::Approx(-2 * 5.375 / (6 + 2)));
+  m = 0;
+  single_buffer_adamw::update(c, {}, 0, 100, m, v, w);
+  CHECK(v == 18);  // one sample takes half of v at most
+  single_buffer_adamw::update({0.5F, 0.25F, 2}, {}, 0, 1, m, v, w);
+  CHECK(v == 4.5F);  // unless a dense step takes more
+}
+
+TEST_CASE_TEMPLATE("AdamW in one step by hand", Rule, single_buffer_adamw, observing_adamw) {
   // g = 2, beta1 = 1/2, beta2 = 3/4 in the first step: m = 1, m c1 = 2, v = 1, v c2 = 4.
   rule_scalars c(0.5F, 0.75F, 1e-8F);
   c.correct(1);
   float m = 0, v = 0, w = 4;
-  adamw::update(c, {.lr = 0.125F, .weight_decay = 0.5F}, 1, 1, m, v, w);
+  Rule::update(c, {.lr = 0.125F, .weight_decay = 0.5F}, 1, 1, m, v, w);
   CHECK(m == 1);
   CHECK(v == 1);
   CHECK(w == doctest::Approx(4 - 0.125 * (2.0 / 2.0 + 0.5 * 4)).epsilon(1e-6));

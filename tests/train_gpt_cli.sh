@@ -32,6 +32,10 @@ grep -q 'scape-adams-1 ' stdout || fail "suite: no table"
 grep -q '</html>' suite/report.html || fail "suite: report.html"
 grep -q -E 'nan|(src|href)=' suite/report.html && fail "suite: report.html has nan or links"
 
+"$program" $small --steps 4 --suite demo --out demo > stdout 2> stderr || fail demo
+[ "$(cut -d, -f1 demo/summary.csv | xargs)" = \
+  'run dense-adams scape-adams-10 dense-adamw scape-adamw-10' ] || fail "demo: runs"
+
 # Full density is the dense optimizer, bit for bit; so are two equal runs.
 "$program" $small --steps 12 --optimizer scape-adams --density 1 --wire float32 --out full > /dev/null ||
   fail "full density"

@@ -43,6 +43,7 @@ RATES = {
     "regression": {"adamw": (5e-3, 1e-2, 2e-2), "adams": (2.5e-3, 5e-3, 1e-2)},
 }
 LARGE_BATCH_LLAMA_RATES = (4e-3, 8e-3, 1.6e-2)
+LARGE_BETA2_LLAMA_RATES = (1.5e-3, 3e-3, 6e-3)
 
 
 @dataclass(frozen=True, order=True)
@@ -101,8 +102,11 @@ class Run:
 
     def rates(self) -> tuple[float, float, float]:
         """The learning rates of the dense baselines. The middle one is the default."""
-        if (self.workload, self.rule) == ("llama", "adamw") and self.batch >= 64:
-            return LARGE_BATCH_LLAMA_RATES
+        if (self.workload, self.rule) == ("llama", "adamw"):
+            if self.batch >= 64:
+                return LARGE_BATCH_LLAMA_RATES
+            if self.beta2 >= 0.99:
+                return LARGE_BETA2_LLAMA_RATES
         return RATES[self.workload][self.rule]
 
     def baselines(self) -> list[Run]:

@@ -145,8 +145,8 @@ class step_data {
       case step_pass::update:  // two messages in, one out; ages, m and weights
         return shard *
                (mask + 3 * message + 2 * touched(2) + (keeps_weights() ? 6 : 4) * touched(4));
-      case step_pass::update_adamw:  // and all of v; what is not sent is observed
-        return bytes_of(step_pass::update, line) + shard * (density_ < 1 ? 12 + 2 - touched(2) : 8);
+      case step_pass::update_adamw:  // and v
+        return bytes_of(step_pass::update, line) + shard * 2 * touched(4);
       case step_pass::apply:
         return shard * (mask + message + 2 * touched(4));
     }
@@ -159,10 +159,11 @@ class step_data {
   template <class Rule>
   void update(Context const& ctx, step_plan const& plan, received_messages const& received,
               float* v) {
-    detail::fused_rebuild<Rule>(ctx, plan, received, groups_.data(),
-                                {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
-                                gradient_.data() + layout_.begin(1),
-                                weights_.data() + layout_.begin(1), buffers_.returned.data());
+    detail::fused_rebuild<detail::rule_of<Rule>>(
+        ctx, plan, received, groups_.data(),
+        {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
+        gradient_.data() + layout_.begin(1), weights_.data() + layout_.begin(1),
+        buffers_.returned.data());
   }
   [[nodiscard]] bool keeps_weights() const noexcept { return format_ != wire::float32; }
   layout layout_;

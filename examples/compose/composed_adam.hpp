@@ -100,7 +100,7 @@ class composed_adam {
     scape::sparse_all_gather(ctx_, comm_, layout_, plan, mask, updated, weights, format_,
                              scape::gather_mode::delta, state_.weight_residual);
 
-    // 5. Each owner selects the top-k of its shard, and starts gathering the next mask.
+    // 5. Each owner selects its top-k, overdue coordinates first, and starts gathering that mask.
     ++step_;
     scape::partitioned_topk_mask(ctx_, layout_, sparse_plan_, comm_.rank(),
                                  schedule_.template score<Rule>(state_, own(residual_)),

@@ -179,8 +179,9 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
 // The number in a sparse run's name is the density in percent.
 run make_run(settings const& s, std::string const& optimizer, double density, std::uint64_t seed) {
   run r{.name = optimizer, .optimizer = optimizer, .sync = s.sync, .seed = seed};
-  // What did best for the dense rules in short runs; the sparse ones take it over.
-  r.lr = s.lr.value_or(optimizer.ends_with("adamw") ? 8e-3 : 2e-3);
+  // Sparse runs take the dense rule's rate. The demo's are the best dense ones for 2000 steps.
+  double const adamw_lr = s.suite == "demo" ? 1.1e-2 : 8e-3;
+  r.lr = s.lr.value_or(optimizer.ends_with("adamw") ? adamw_lr : 2e-3);
   if (optimizer.starts_with("dense")) {
     r.sync.density = 1;
     r.sync.ramp_steps = 0;
@@ -205,6 +206,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
 }
 
 std::vector<run> make_runs(settings const& s) {
+  auto const densities = s.suite == "demo" ? std::vector{0.1} : std::vector{0.1, 0.04, 0.01};
   std::vector<run> runs;
   for (std::uint64_t seed = s.seed; seed - s.seed < s.seeds; ++seed) {
     if (!s.optimizer.empty()) {
@@ -213,7 +215,7 @@ std::vector<run> make_runs(settings const& s) {
     }
     for (std::string const rule : {"adams", "adamw"}) {
       runs.push_back(make_run(s, "dense-" + rule, 1, seed));
-      for (double const density : {0.1, 0.04, 0.01}) {
+      for (double const density : densities) {
         runs.push_back(make_run(s, "scape-" + rule, density, seed));
       }
     }
@@ -261,8 +263,8 @@ int train_all(Comm& comm, settings const& s, support::corpus const& text,
 
 void add_options(support::command_line& options, settings& s) {
   using support::count, support::one_of, support::positive, support::range;
-  options.add("--suite", &s.suite, "runs to compare; quality: one more rule",
-              one_of({"default", "quality"}));
+  options.add("--suite", &s.suite, "runs to compare; demo: 10 % only; quality: one more rule",
+              one_of({"default", "demo", "quality"}));
   options.add(
       "--optimizer", &s.optimizer, "a single run instead of a suite",
       one_of({"dense-adams", "dense-adamw", "scape-adams", "scape-adamw", "scape-published"}));
@@ -283,7 +285,8 @@ void add_options(support::command_line& options, settings& s) {
               range(1, 1024));
   options.add("--steps", &s.steps, "optimizer steps per run", range(1, 1e8));
   options.add("--batch", &s.batch, "sequences per rank and step", count());
-  options.add("--lr", &s.lr, "peak learning rate [AdamS 2e-3, AdamW 8e-3]", positive());
+  options.add("--lr", &s.lr, "peak learning rate [AdamS 2e-3, AdamW 8e-3, in the demo 1.1e-2]",
+              positive());
   options.add("--wire", &s.wire, "of the values and weights that sparse runs send",
               one_of({"float32", "bfloat16", "float8", "float4", "fp32", "bf16"}));
   options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));

@@ -81,13 +81,12 @@ class mask_fill {
 };
 
 //! Enqueues the kernels of one selection on one stream.
-template <class F>
 class topk_launcher {
   using tuning = topk_tuning;
 
  public:
-  topk_launcher(caller who, cuda_context const& ctx, F const& statistic, topk_job const& job)
-      : who_(who), ctx_(ctx), statistic_(statistic), job_(job) {
+  topk_launcher(caller who, cuda_context const& ctx, topk_job const& job)
+      : who_(who), ctx_(ctx), job_(job) {
     int device = 0;
     check_cuda(cudaGetDevice(&device), who, "cudaGetDevice");
     check_cuda(cudaDeviceGetAttribute(&processors_, cudaDevAttrMultiProcessorCount, device), who,
@@ -95,8 +94,10 @@ class topk_launcher {
   }
 
   //! Sets the bits of the k best elements of the ranges and clears the others, 0 < k < length.
-  void select(std::span<index_range const> ranges, std::int64_t length, std::int64_t k,
-              topk_hint* hint) const {
+  template <class F>
+  void select(F const& statistic, std::span<index_range const> ranges, std::int64_t length,
+              std::int64_t k, topk_hint* hint) const {
+    static_assert(std::is_trivially_copyable_v<F>, "the statistic is passed to kernels by value");
     // One pass for a guess, then as many as narrow all composites to what surely fits.
     constexpr int narrowing = (31 + 5 + tuning::digit_bits - 1) / tuning::digit_bits;
     auto job = job_;
@@ -107,15 +108,14 @@ class topk_launcher {
     unsigned all_blocks = 0;
     for_each_table(ranges, [&](range_table const& table) {
       if (all_blocks == 0) {
-        launch(who_, ctx_, topk_begin<tuning, F>, 1, tuning::sample_threads, statistic_, table,
-               job);
+        launch(who_, ctx_, topk_begin<tuning, F>, 1, tuning::sample_threads, statistic, table, job);
       }
       all_blocks += pass_blocks(table);
     });
     for (int pass = job.whole ? narrowing + 1 : 0; pass <= narrowing + 1; ++pass) {
       job.last = pass == narrowing + 1;
       for_each_table(ranges, [&](range_table const& table) {
-        launch(who_, ctx_, topk_pass<tuning, F>, pass_blocks(table), tuning::threads, statistic_,
+        launch(who_, ctx_, topk_pass<tuning, F>, pass_blocks(table), tuning::threads, statistic,
                table, job, all_blocks);
       });
     }
@@ -135,7 +135,6 @@ class topk_launcher {
 
   caller who_;
   cuda_context const& ctx_;
-  F const& statistic_;
   topk_job job_;
   int processors_ = 0;
 };
@@ -173,7 +172,6 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
                            topk_options const& options = {}) {
   using namespace detail::cuda;
   constexpr detail::caller who = "partitioned_topk_mask";
-  static_assert(std::is_trivially_copyable_v<F>, "the statistic is passed to kernels by value");
   detail::expect_current_device(who, ctx);
   detail::expect_selection(who, layout, plan, shard, mask, options);
   detail::expect_selection_memory(who, ctx.scratch,
@@ -190,7 +188,7 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   job.exclude = options.exclude.empty() ? nullptr : options.exclude.data();
   job.nan_last = options.nan == nan_policy::last;
   job.order = {topk_index_bits(layout)};
-  topk_launcher<F> const launcher(who, ctx, statistic, job);
+  topk_launcher const launcher(who, ctx, job);
 
   mask_fill fill(who, ctx, mask.data());
   fill.add_unused(layout, shard);
@@ -203,8 +201,8 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
     if (k == 0 || k == group.length) {
       for (auto const& range : group.ranges) fill.add(range, k != 0);
     } else {
-      launcher.select(group.ranges, group.length, k,
-                      options.hints.empty() ? nullptr : &options.hints[g]);
+      launcher.select(detail::statistic_of_group(statistic, k, group.length), group.ranges,
+                      group.length, k, options.hints.empty() ? nullptr : &options.hints[g]);
     }
   }
   fill.enqueue();

@@ -79,6 +79,22 @@ inline void expect_selection_memory(caller who, std::span<std::byte> scratch, st
                   {{"options.exclude", options.exclude}});
 }
 
+template <class F>
+concept grouped_statistic = requires(F const& f, std::int64_t n) {
+  { f.for_group(n, n) } -> score;
+};
+
+//! The statistic by which k of a selection group's `length` elements are chosen.
+template <class F>
+decltype(auto) statistic_of_group(F const& statistic, [[maybe_unused]] std::int64_t k,
+                                  [[maybe_unused]] std::int64_t length) {
+  if constexpr (grouped_statistic<F>) {
+    return statistic.for_group(k, length);
+  } else {
+    return statistic;
+  }
+}
+
 }  // namespace detail
 
 //! Scratch bytes for any shard of the layout and any number of threads: a quarter of a byte per
@@ -97,7 +113,8 @@ std::size_t partitioned_topk_mask_bytes(layout const& layout) {
 //!
 //! @param statistic  float of a shard-relative index, the same each time it is asked and on every
 //!                   thread: once or twice per element as a rule. Must not throw. Never asked for
-//!                   elements of other than sparse spans
+//!                   elements of other than sparse spans. If it has a host member
+//!                   for_group(k, length), each selection group uses the statistic that returns
 //! @param mask       layout.words_per_shard() words
 //! @param ctx        scratch: partitioned_topk_mask_bytes(layout); blocks until done
 //! Throws argument_error before anything is changed, also if mask, exclude, hints or scratch
@@ -122,7 +139,8 @@ void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_p
     if (k == group.length) {
       for (auto const& range : group.ranges) detail::set_range(mask, range);
     } else if (k > 0) {
-      detail::topk::selection(ctx, group.ranges, group.length, exclude, statistic, k, mask.data(),
+      auto const& ranking = detail::statistic_of_group(statistic, k, group.length);
+      detail::topk::selection(ctx, group.ranges, group.length, exclude, ranking, k, mask.data(),
                               options.nan == nan_policy::last)
           .run(options.hints.empty() ? nullptr : &options.hints[g]);
     }

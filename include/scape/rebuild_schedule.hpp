@@ -106,6 +106,7 @@ class rebuild_schedule {
 
   //! The rule's score of each coordinate, as a statistic for partitioned_topk_mask. `residual` is
   //! the shard's part of the error-feedback residual. Throws argument_error for a wrong length.
+  //! Bounded staleness comes from the result's for_group(), so a wrapper must forward that.
   template <update_rule Rule>
   [[nodiscard]] auto score(moment_state const& state, std::span<float const> residual) const {
     auto const n = layout_->shard_size(shard_);
@@ -113,7 +114,7 @@ class rebuild_schedule {
     detail::expect_equal(who, "the length of age", std::ssize(state.age), n);
     detail::expect_equal(who, "the length of residual", std::ssize(residual), n,
                          "pass the shard's part alone");
-    return detail::coordinate_score<Rule, detail::kept>{
+    return detail::coordinate_score<detail::rule_of<Rule>, detail::kept>{
         &state_->scalars, state.m.data(), state.age.data(), detail::kept{residual.data()}};
   }
 

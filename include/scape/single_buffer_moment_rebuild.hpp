@@ -31,8 +31,9 @@ template <execution_context Context>
 //!
 //! @param mask      the shard's layout.words_per_shard() words, without frozen elements
 //! @param sums      one per set bit: sparse_reduce_scatter's, with schedule.gradient_coefficient()
-//! @param gradient  the shard's part of this rank's own gradient. It tells in which steps a stale
-//!                  coordinate had none. May be {} for a rule without `observe`, such as adams.
+//! @param gradient  the shard's part of this rank's own gradient; {} for adamw and adams. A rule
+//!                  with `observe` needs it. For one without bounded staleness, it tells in which
+//!                  steps a stale coordinate had none.
 //! @param weights   the shard's part; the rule starts from weights + state.weight_residual
 //! @param updated   one new weight per sum, for sparse_all_gather with gather_mode::delta
 //! @param ctx       scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
@@ -42,9 +43,9 @@ void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>&
                                   std::span<mask_word const> mask, std::span<float const> sums,
                                   moment_state const& state, Gradient const& gradient,
                                   Weights const& weights, std::span<float> updated) {
-  detail::standalone_rebuild::run<Rule>(ctx, schedule, mask, sums, state,
-                                        detail::const_span(gradient), detail::const_span(weights),
-                                        updated);
+  detail::standalone_rebuild::run<detail::rule_of<Rule>>(ctx, schedule, mask, sums, state,
+                                                         detail::const_span(gradient),
+                                                         detail::const_span(weights), updated);
 }
 
 //! The same in place: writes the new weights to `weights`, and their rounding error to
@@ -55,7 +56,7 @@ void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>&
                                   std::span<mask_word const> mask, std::span<float const> sums,
                                   moment_state const& state, Gradient const& gradient,
                                   Weights&& weights) {
-  detail::standalone_rebuild::run<Rule>(
+  detail::standalone_rebuild::run<detail::rule_of<Rule>>(
       ctx, schedule, mask, sums, state, detail::const_span(gradient),
       detail::const_span(detail::mutable_span(weights)), std::nullopt);
 }
@@ -77,6 +78,7 @@ void single_buffer_moment_rebuild(Context const& ctx, step_plan const& plan,
                                   owned_state const& state, Gradient const* gradient,
                                   Weight* weights, std::byte* message) {
   using detail::non_null;
+  using rule = detail::rule_of<Rule>;
   auto const& layout = plan.layout;
   detail::caller const who{"single_buffer_moment_rebuild", plan.rank, layout.shards()};
   detail::runtime<Context>::expect_usable(who, ctx);
@@ -91,10 +93,10 @@ void single_buffer_moment_rebuild(Context const& ctx, step_plan const& plan,
        non_null(who, "v", state.v, Rule::keeps_second_moment ? n : 0),
        non_null(who, "age", state.age, n), detail::named_buffer("rest", state.rest, n),
        non_null(who, "weights", weights, n), non_null(who, "message", message, bytes)},
-      {non_null(who, "gradient", gradient, detail::observing_rule<Rule> ? n : 0),
+      {non_null(who, "gradient", gradient, detail::observing_rule<rule> ? n : 0),
        non_null(who, "groups", groups, layout.parameter_groups()),
        non_null(who, "mask", plan.mask, layout.mask_words())});
-  detail::fused_rebuild<Rule>(ctx, plan, received, groups, state, gradient, weights, message,
+  detail::fused_rebuild<rule>(ctx, plan, received, groups, state, gradient, weights, message,
                               detail::mask_origin::user);
 }
 

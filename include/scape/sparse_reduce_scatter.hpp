@@ -160,8 +160,8 @@ received_messages sparse_reduce_scatter(typename C::context_type const& ctx, C& 
                            detail::named_buffer("buffers", buffers.all)},
                           {detail::non_null(who, "gradient", gradient, layout.size()),
                            detail::non_null(who, "mask", plan.mask, layout.mask_words())});
-  return detail::fused_reduce_scatter(ctx, comm, plan, gradient, residual, age, buffers,
-                                      detail::mask_origin::user);
+  return detail::fused_reduce_scatter(ctx, comm, plan, gradient, residual, detail::grow_older{age},
+                                      buffers, detail::mask_origin::user);
 }
 
 }  // namespace scape

@@ -21,6 +21,7 @@
 #include <scape/optim/sparse_optimizer.hpp>
 #include <scape/wire.hpp>
 
+#include "cases/bounded_staleness.hpp"
 #include "support/backends.hpp"
 #include "support/optimizer_rig.hpp"
 #include "support/raises.hpp"
@@ -123,6 +124,7 @@ TEST_CASE_TEMPLATE("all backends have the same bits, wherever the residual is", 
       first = !first;
     }
   }
+  check_bits<Backend, observing_adamw>({1031, 2}, o);
 }
 
 TEST_CASE_TEMPLATE("a gradient of frozen elements is never looked at", Backend, COMMUNICATORS) {
@@ -314,6 +316,7 @@ TEST_CASE_TEMPLATE("a mask has the best of its shard, and nothing waits for ever
     for (int t = 1; t < 60; ++t) {
       auto const before = r.state();
       auto const score = [&](std::size_t j) {
+        if (before.age[j] >= 15) return 1e6 * before.age[j];  // overdue
         return std::abs((double{before.m[j]} + double{before.residual[j]}) * (1.0 + before.age[j]));
       };
       r.step(normal_gradient(3, 0, t, 500));

@@ -36,7 +36,7 @@ set_tests_properties(headers.link_twice headers.macros headers.no_backend header
                      PROPERTIES LABELS headers TIMEOUT 120)
 
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
-  foreach(rule IN ITEMS adams adamw)
+  foreach(rule IN ITEMS adams adamw observing_adamw)
     add_test(NAME headers.vectorised_${rule}
              COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/check_vectorised.sh ${CMAKE_CXX_COMPILER}
                      ${PROJECT_SOURCE_DIR}/include ${rule})

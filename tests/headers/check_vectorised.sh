@@ -5,7 +5,7 @@
 # rule can prevent it, and the update is then three times slower.
 set -eu
 passes=$2/scape/detail/host/update.hpp
-[ "$3" = adamw ] && calls='update|observe' || calls=update
+[ "$3" = observing_adamw ] && calls='update|observe' || calls=update
 loops=$(awk "/for \\(/ { loop = NR } / Rule::($calls)\\(/ { print loop }" "$passes")
 test -n "$loops"
 found=$("$1" -std=c++20 -O3 -march=x86-64-v3 -fopt-info-vec-optimized -DRULE="$3" -I"$2" \

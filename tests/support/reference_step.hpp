@@ -23,7 +23,6 @@ struct reference_step {
   bool adamw;
   sparse_optimizer_options options;
   std::vector<parameter_span> spans;
-  std::vector<int> owner;                     //!< of each element
   std::vector<std::vector<double>> residual;  //!< by rank
   std::vector<double> m, v, w;
   std::vector<double> tau;
@@ -41,9 +40,7 @@ struct reference_step {
         v(m),
         w(weights.begin(), weights.end()),
         tau(at(l.size())),
-        sparse(l.plan(o.density).total() < l.plan(1, 0).total()) {
-    for (int p = 0; p < l.shards(); ++p) owner.resize(at(l.begin(p) + l.shard_size(p)), p);
-  }
+        sparse(l.plan(o.density).total() < l.plan(1, 0).total()) {}
 
   void step(std::span<std::vector<float> const> gradients, std::span<char const> sent,
             step_arguments const& a) {
@@ -58,7 +55,7 @@ struct reference_step {
     double square = 0;
     for (std::size_t j = 0; j < w.size(); ++j) {
       if (span_of(j).policy == span_policy::frozen) continue;
-      tau[j] += tau[j] < 32 || gradients[at(owner[j])][j] != 0 ? 1 : 0;
+      ++tau[j];
       for (std::size_t i = 0; i < residual.size(); ++i) {
         residual[i][j] += (1 - b1) * own_clip[i] * double{gradients[i][j]} / divisor;
         if (sent[j] == 0) continue;
@@ -72,11 +69,6 @@ struct reference_step {
     double const clip = options.max_norm > 0 ? std::min(1.0, options.max_norm / norm) : 1.0;
     for (std::size_t j = 0; j < w.size(); ++j) {
       if (span_of(j).policy == span_policy::frozen) continue;
-      if (!(sent[j] != 0 && tau[j] == 1)) {
-        auto const i = at(owner[j]);
-        auto const own = clip * own_clip[i] * double{gradients[i][j]} / divisor;
-        if (tau[j] <= 32 || own != 0) see(j, own * own / ranks);
-      }
       if (sent[j] == 0) continue;
       auto const group = at(span_of(j).group);
       update(j, u[j] * clip, double{a.groups.empty() ? a.lr : a.groups[group].lr},
@@ -99,21 +91,18 @@ struct reference_step {
       return static_cast<std::int64_t>(j) < s.offset + s.length;
     });
   }
-  void see(std::size_t j, double square) {
-    v[j] = double{options.beta2} * v[j] + (1 - double{options.beta2}) * square;
-  }
   void update(std::size_t j, double u, double lr, double weight_decay) {
     double const b1 = options.beta1, b2 = options.beta2, t = tau[j];
     double const c1 = 1 / (1 - std::pow(b1, steps)), c2 = 1 / (1 - std::pow(b2, steps));
     double const eps = options.epsilon;
     if (adamw) {
       auto const g = u / ((1 - b1) * t), decay = std::pow(b1, t);
-      auto const rest = t == 1 ? 0 : 1 - 1 / static_cast<double>(residual.size());
-      auto const unseen = std::max(0.0, g * g - 4 * std::max(v[j] * c2, m[j] * m[j]));
-      if (t == 1) see(j, g * g);
+      auto const variance = std::pow(g - m[j] * c1, 2) * (1 + decay) / 2, kept = std::pow(b2, t);
+      v[j] = std::max(kept * v[j] + (1 - kept) * (g * g + (t - 1) * variance),
+                      std::min(b2, 0.5) * v[j]);
       m[j] = decay * m[j] + (1 - decay) * g;
-      v[j] += rest * ((1 - std::pow(b2, t)) * std::pow(m[j] * c1, 2) + (1 - b2) * t * t * unseen);
-      auto const next = t == 1 ? m[j] * c1 : decay * m[j] * c1 + (1 - decay) * g;
+      auto const ahead = t == 1 ? 0 : 0.375;
+      auto const next = (1 - ahead) * m[j] * c1 + ahead * g;
       w[j] -= lr * t * (next / (std::sqrt(v[j] * c2) + eps) + weight_decay * w[j]);
     } else {
       auto const g = u / ((1 - b1) * std::pow(std::min(t, 36.0), 0.25));

@@ -46,8 +46,10 @@ struct legacy_rule {
   }
 };
 
-template <class R>
-using rule_of = std::conditional_t<only_second_moment<R>, legacy_rule<R>, R>;
+template <only_second_moment R>
+struct recipe<R> {
+  using type = legacy_rule<R>;
+};
 
 //! Calls f(std::type_identity<R>) with the update_rule R that a step uses.
 template <class Rule, class F>

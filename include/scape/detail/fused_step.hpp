@@ -50,7 +50,7 @@ template <class Context>
 template <communicator C, class Gradient>
 received_messages fused_reduce_scatter(typename C::context_type const& ctx, C& comm,
                                        step_plan const& plan, Gradient const* gradient,
-                                       float* residual, std::uint16_t* age,
+                                       float* residual, grow_older ages,
                                        message_buffers const& buffers,
                                        mask_origin origin = mask_origin::topk) {
   caller const who{"sparse_reduce_scatter", comm.rank(), comm.size()};
@@ -60,7 +60,7 @@ received_messages fused_reduce_scatter(typename C::context_type const& ctx, C& c
        .data = buffers.others.data(),
        .own = plan.rank,
        .apart = buffers.own.data()},
-      error_feedback<Gradient, grow_older>{gradient, residual, 0, plan.coefficient, {age}});
+      error_feedback<Gradient, grow_older>{gradient, residual, 0, plan.coefficient, ages});
   if (comm.size() > 1) {
     comm.exchange(ctx, buffers.others, plan.messages.to(), buffers.received, plan.messages.from())
         .wait(ctx);

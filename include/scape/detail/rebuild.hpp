@@ -77,9 +77,9 @@ struct standalone_rebuild {
 
     auto const or_null = [](auto span) { return span.empty() ? nullptr : span.data(); };
     runtime<Context>::run(who, ctx, count_step{schedule.state_, schedule.ranks_, shard.skip});
+    Gradient const* const counted = bounded_rule<Rule> ? nullptr : or_null(gradient);
     runtime<Context>::for_each_index(
-        who, ctx, n, age_shard<Gradient>{state.age.data(), or_null(gradient), shard.trained},
-        shard.skip);
+        who, ctx, n, age_shard<Gradient>{state.age.data(), counted, shard.trained}, shard.skip);
     owned_state const own{state.m.data(), or_null(state.v), state.age.data(),
                           or_null(state.weight_residual)};
     update_shard<Rule>(

@@ -7,6 +7,7 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/staleness.hpp>
 #include <scape/detail/step_state.hpp>
 #include <scape/optim/rule.hpp>
 
@@ -15,12 +16,24 @@ namespace scape::detail {
 //! A coordinate's score, for the selection of a mask. E gives what its owner has not sent.
 template <class Rule, class E>
 struct coordinate_score {
+  static_assert(!(bounded_rule<Rule> && Rule::scores_before_send),
+                "bounds_staleness needs the ages after sending: set scores_before_send to false");
+
   rule_scalars const* scalars;
   float const* m;
   std::uint16_t const* age;
   E unsent;
+  bool bounded = bounded_rule<Rule>;
+  std::int32_t overdue = largest_age + 1;
+
+  [[nodiscard]] coordinate_score for_group(std::int64_t k, std::int64_t length) const noexcept {
+    auto result = *this;
+    if (bounded) result.overdue = overdue_age(k, length);
+    return result;
+  }
   SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {
-    return Rule::score(*scalars, m[i], unsent(i), static_cast<float>(age[i]));
+    auto const value = Rule::score(*scalars, m[i], unsent(i), static_cast<float>(age[i]));
+    return bounded_rule<Rule> ? overdue_first(value, age[i], overdue) : value;
   }
   void prefetch(std::int64_t i) const noexcept {
     prefetch_word(m + i);

@@ -51,6 +51,12 @@ template <class Rule, class Statistic>
   }
 }
 
+//! c2d1980's recipe and statistics select without a bound.
+template <class Rule, class Statistic>
+[[nodiscard]] bool bounds_staleness(sparse_optimizer_options const& o) noexcept {
+  return bounded_rule<rule_of<Rule>> && !o.legacy_recipe && !uses_statistic<Statistic>(o);
+}
+
 //! What a score reads. The arrays start at the shard's first element.
 template <class Gradient>
 struct shard_view {
@@ -84,7 +90,8 @@ void with_score(sparse_optimizer_options const& o, Statistic const& own,
     f(statistic_score<chosen_statistic<Statistic, Context>, Gradient>{{o, own}, s});
   } else if constexpr (!coordinate_statistic<Statistic>) {
     auto const with = [&](auto unsent) {
-      f(coordinate_score<rule_of<Rule>, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
+      f(coordinate_score<rule_of<Rule>, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent,
+                                                          bounds_staleness<Rule, Statistic>(o)});
     };
     if (s.gradient == nullptr) return with(kept{s.residual});
     with(accumulated<Gradient>{s.residual, s.gradient, s.state});

@@ -51,4 +51,11 @@ struct adams {
   }
 };
 
+//! As the rule of an optimizer or a primitive, adams has bounded staleness. Rules that derive from
+//! it do not inherit that.
+template <>
+struct detail::recipe<adams> {
+  using type = with_bounded_staleness<adams>;
+};
+
 }  // namespace scape

@@ -162,7 +162,26 @@ concept update_rule = requires(rule_scalars const& c, group_arguments const& g, 
   { R::score(c, x, x, x) } -> std::same_as<float>;
 };
 
+//! Rule, with a top-k that first takes the coordinates that have waited 1.5 / density steps, oldest
+//! first. Every step counts towards tau, with or without a gradient. A rule may also declare the
+//! member itself. Not with `scores_before_send`. docs/update.md states the longest wait.
+template <update_rule Rule>
+struct with_bounded_staleness : Rule {
+  static constexpr bool bounds_staleness = true;
+};
+
 namespace detail {
+
+//! The rule that runs when a user names R.
+template <class R>
+struct recipe {
+  using type = R;
+};
+template <class R>
+using rule_of = typename recipe<R>::type;
+
+template <class R>
+concept bounded_rule = update_rule<R> && R::bounds_staleness;
 
 template <class R>
 concept observing_rule = update_rule<R> && R::keeps_second_moment &&

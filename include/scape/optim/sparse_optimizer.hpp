@@ -213,8 +213,9 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     buffers_ = message_buffers(scratch, messages_, rank());
     scratch_ = scratch.rest();
     auto const plan = plan_with(mask);
-    received_ = detail::fused_reduce_scatter(inner(ctx), *comm_, plan, gradient.data(),
-                                             residual_.data(), age_.data(), buffers_);
+    received_ =
+        detail::fused_reduce_scatter(inner(ctx), *comm_, plan, gradient.data(), residual_.data(),
+                                     detail::grow_older{age_.data(), silence_}, buffers_);
     ms.reduce_scatter = watch_.lap();
     if (options_.max_norm > 0) {
       measure(op, inner(ctx), plan, received_, age_.data(), own_sum());
@@ -340,8 +341,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   //! Of this rank's shard, in the context's memory.
   [[nodiscard]] std::span<float const> first_moment() const noexcept { return m_; }
   [[nodiscard]] std::span<float const> second_moment() const noexcept { return v_; }
-  //! Steps since each coordinate was last sent, at most 65535; after the first, those in which this
-  //! rank had a gradient.
+  //! Steps since each coordinate was last sent, at most 65535. Without bounded staleness, from 32
+  //! on only those in which this rank had a gradient.
   [[nodiscard]] std::span<std::uint16_t const> ages() const noexcept { return age_; }
 
   //! Writes this rank's whole state, masks in flight included (it waits for them). Call it on
@@ -666,6 +667,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   sparse_optimizer_options options_;
   Statistic statistic_;
   bool before_send_ = detail::scores_before_send<detail::rule_of<Rule>, Statistic>(options_);
+  std::uint16_t silence_ =
+      detail::counted_silence(detail::bounds_staleness<Rule, Statistic>(options_));
   detail::density_schedule schedule_{layout_, options_};
   std::span<float> residual_;
   std::span<float> m_, v_;

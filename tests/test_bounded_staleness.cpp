@@ -56,12 +56,13 @@ TEST_CASE("overdue coordinates rank by age above every number, and below NaN") {
 //! After 1000 steps from weights of 1. The last element has no gradient in any of them.
 template <class Rule>
 optimizer_state starved(sparse_optimizer_options const& o) {
+  group_arguments const group{.lr = 4e-3F, .weight_decay = 0.1F};
   optimizer_state result;
   thread_backend::ranks(1, [&](auto& comm) {
     optimizer_rig<thread_backend, Rule> r(comm, {200, 1}, o);
     r.set_weights(std::vector<float>(200, 1));
     for (int step = 0; step < 1000; ++step) {
-      r.step(starving_gradient(0, step, 200, 1), {.lr = 4e-3F, .weight_decay = 0.1F});
+      r.step(starving_gradient(0, step, 200, 1), {.groups = {&group, 1}});
     }
     result = r.state();
   });

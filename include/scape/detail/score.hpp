@@ -23,12 +23,11 @@ struct coordinate_score {
   float const* m;
   std::uint16_t const* age;
   E unsent;
-  bool bounded = bounded_rule<Rule>;
   std::int32_t overdue = largest_age + 1;
 
   [[nodiscard]] coordinate_score for_group(std::int64_t k, std::int64_t length) const noexcept {
     auto result = *this;
-    if (bounded) result.overdue = overdue_age(k, length);
+    result.overdue = overdue_age(k, length);
     return result;
   }
   SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {

@@ -23,16 +23,17 @@ struct chosen_statistic {
   SCAPE_HOST_DEVICE float operator()(statistic_input const& in) const { return own(in); }
 };
 
-//! statistic_kind::literal and ::random in one type, so that top-k is compiled once for both.
+//! Every statistic_kind in one type, so that top-k is compiled once for all.
 template <class Context>
 struct chosen_statistic<statistic_of_options, Context> {
-  bool is_literal;
+  statistic_kind kind;
   literal_statistic literal;
   random_statistic random;
   chosen_statistic(sparse_optimizer_options const& o, statistic_of_options)
-      : is_literal(o.statistic == statistic_kind::literal), literal{o.beta1}, random{o.seed} {}
+      : kind(o.statistic), literal{o.beta1}, random{o.seed} {}
   SCAPE_HOST_DEVICE float operator()(statistic_input const& in) const noexcept {
-    return is_literal ? literal(in) : random(in);
+    if (kind == statistic_kind::staleness_aware) return staleness_aware_statistic{}(in);
+    return kind == statistic_kind::literal ? literal(in) : random(in);
   }
 };
 
@@ -86,12 +87,11 @@ struct statistic_score {
 template <class Rule, class Context, class Statistic, class Gradient, class F>
 void with_score(sparse_optimizer_options const& o, Statistic const& own,
                 shard_view<Gradient> const& s, F const& f) {
-  if (uses_statistic<Statistic>(o)) {
+  if (uses_statistic<Statistic>(o) || (bounded_rule<rule_of<Rule>> && o.legacy_recipe)) {
     f(statistic_score<chosen_statistic<Statistic, Context>, Gradient>{{o, own}, s});
   } else if constexpr (!coordinate_statistic<Statistic>) {
     auto const with = [&](auto unsent) {
-      f(coordinate_score<rule_of<Rule>, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent,
-                                                          bounds_staleness<Rule, Statistic>(o)});
+      f(coordinate_score<rule_of<Rule>, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
     };
     if (s.gradient == nullptr) return with(kept{s.residual});
     with(accumulated<Gradient>{s.residual, s.gradient, s.state});

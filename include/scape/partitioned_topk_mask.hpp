@@ -114,7 +114,7 @@ std::size_t partitioned_topk_mask_bytes(layout const& layout) {
 //! @param statistic  float of a shard-relative index, the same each time it is asked and on every
 //!                   thread: once or twice per element as a rule. Must not throw. Never asked for
 //!                   elements of other than sparse spans. If it has a host member
-//!                   for_group(k, length), each selection group uses the statistic that returns
+//!                   for_group(k, length), each selection group is ranked by that call's result
 //! @param mask       layout.words_per_shard() words
 //! @param ctx        scratch: partitioned_topk_mask_bytes(layout); blocks until done
 //! Throws argument_error before anything is changed, also if mask, exclude, hints or scratch

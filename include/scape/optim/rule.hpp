@@ -162,9 +162,10 @@ concept update_rule = requires(rule_scalars const& c, group_arguments const& g, 
   { R::score(c, x, x, x) } -> std::same_as<float>;
 };
 
-//! Rule, with a top-k that first takes the coordinates that have waited 1.5 / density steps, oldest
-//! first. Every step counts towards tau, with or without a gradient. A rule may also declare the
-//! member itself. Not with `scores_before_send`. docs/update.md states the longest wait.
+//! Adds bounded staleness to Rule: the top-k first takes the coordinates that have waited
+//! 1.5 / density steps, oldest first, and every step counts towards tau. Rule::scores_before_send
+//! must be false. Do not wrap adamw: it already has the bound, and the wrapper would inherit
+//! observing_adamw's formula. docs/update.md states the longest wait.
 template <update_rule Rule>
 struct with_bounded_staleness : Rule {
   static constexpr bool bounds_staleness = true;

@@ -341,8 +341,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   //! Of this rank's shard, in the context's memory.
   [[nodiscard]] std::span<float const> first_moment() const noexcept { return m_; }
   [[nodiscard]] std::span<float const> second_moment() const noexcept { return v_; }
-  //! Steps since each coordinate was last sent, at most 65535. Without bounded staleness, from 32
-  //! on only those in which this rank had a gradient.
+  //! Steps since each coordinate was last sent, at most 65535. Without bounded staleness, an age
+  //! of 32 or more grows only in steps where this rank's gradient is not zero.
   [[nodiscard]] std::span<std::uint16_t const> ages() const noexcept { return age_; }
 
   //! Writes this rank's whole state, masks in flight included (it waits for them). Call it on

@@ -68,7 +68,7 @@ def test_filters_pick_runs_and_baselines():
     assert select(["all"], "seed=3", "ranks=64 skew=1") == parse_runs(
         "batch=64 steps=1000 ranks=64 skew=1 lr=8e-3 seed=3"
     )
-    assert [run.lr for run in select(["beta2"], only="method=dense")] == [3e-3, 6e-3, 1.2e-2]
+    assert [run.lr for run in select(["beta2"], only="method=dense")] == [1.5e-3, 3e-3, 6e-3]
 
 
 @pytest.mark.parametrize(

@@ -9,20 +9,23 @@ from .settings import Run, parse_grid, parse_runs
 
 SUITES = {
     "llama": [
-        "seed=1,2 density=0.1,0.02 ranks=4,16 skew=0,1",
+        "seed=1,2 ranks=4,16 skew=0,1",
+        "seed=1,2 density=0.02 lr=4e-3 ranks=4,16 skew=0,1",
         "seed=1,2 rule=adams ranks=4,16 skew=0,1",
     ],
     "train_gpt": [
         "workload=train_gpt seed=1,2 rule=adamw,adams",
+        "workload=train_gpt seed=1,2 density=0.02",
         "workload=train_gpt seed=1,2 steps=750 density=0.3 lr=8e-3",
         "workload=train_gpt seed=1,2 steps=750 density=0.3 rule=adams",
     ],
-    "large_batch": ["batch=64 steps=1000 ranks=4,64 skew=0,1"],
+    "large_batch": ["batch=64 steps=1000 lr=6e-3 ranks=4,64 skew=0,1"],
     "finetune": ["workload=finetune"],
     "beta2": ["beta2=0.999", "beta2=0.999 ranks=16 skew=1"],
     "regression": ["workload=regression seed=1,2 ranks=4,16 skew=0,1"],
     "peers": [
-        "density=0.1,0.02",
+        "density=0.1",
+        "density=0.02 lr=4e-3",
         "method=accumulate interval=4,25 lr=6e-3,1.2e-2",
         "method=powersgd matrix_rank=2,8 lr=3e-3,6e-3",
         "method=diloco interval=25 outer_lr=0.4,0.7 lr=3e-3,6e-3",

@@ -66,7 +66,7 @@ def test_the_gap_is_to_the_best_dense_rate_on_the_same_seeds():
 
 def test_filters_pick_runs_and_baselines():
     assert select(["all"], "seed=3", "ranks=64 skew=1") == parse_runs(
-        "batch=64 steps=1000 ranks=64 skew=1 lr=8e-3 seed=3"
+        "batch=64 steps=1000 ranks=64 skew=1 lr=6e-3 seed=3"
     )
     assert [run.lr for run in select(["beta2"], only="method=dense")] == [1.5e-3, 3e-3, 6e-3]
 

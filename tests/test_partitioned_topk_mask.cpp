@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
+#include "cases/block_topk.hpp"
 #include "cases/partitioned_topk_mask.hpp"
 
 #include <scape/packed_bitmask.hpp>

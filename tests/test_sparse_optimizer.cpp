@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "cases/sparse_optimizer.hpp"
+#include "cases/step_shapes.hpp"
 
 #include <doctest/doctest.h>
 

@@ -29,7 +29,7 @@ struct ranks_config {
   float const* gradients;  //!< [ranks, parameters]
   std::int64_t const* tensor_sizes;
   bool const* always_sent;
-  int tensors, ranks, ramp_steps, lag;
+  int tensors, ranks, ramp_steps, lag, block_length;
   double density;
   float beta1, beta2, max_norm;
 };
@@ -47,7 +47,7 @@ scape::layout layout_of(ranks_config const& config) {
                      .policy = config.always_sent[i] ? always : sparse});
     offset += config.tensor_sizes[i];
   }
-  return {offset, config.ranks, std::move(spans)};
+  return {offset, config.ranks, std::move(spans), {.block_length = config.block_length}};
 }
 
 scape::wire wire_named(std::string const& name) {

@@ -18,7 +18,7 @@ WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
 }
 METHOD_SETTINGS = {
     "dense": (),
-    "scape": ("density", "wire", "lag", "ramp"),
+    "scape": ("density", "wire", "lag", "ramp", "block_length"),
     "accumulate": ("interval",),
     "powersgd": ("matrix_rank", "dense_start"),
     "diloco": ("interval", "outer_lr", "outer_momentum"),
@@ -29,6 +29,7 @@ CHOICES = {
     "method": tuple(METHOD_SETTINGS),
     "rule": ("adamw", "adams"),
     "wire": ("float32", "bfloat16", "float8", "float4"),
+    "block_length": ("1", "8", "16"),
 }
 RANGES = {
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
@@ -65,6 +66,7 @@ class Run:
     wire: str = "float4"
     lag: int = 1
     ramp: float = 0.25
+    block_length: int = 1
     interval: int = 25
     matrix_rank: int = 2
     dense_start: float = 0.01
@@ -160,7 +162,7 @@ def parse_value(key: str, text: str) -> Any:
         value = kind(text)
     except ValueError:
         raise ValueError(f"{key}={text}: expected a value of type {kind.__name__}") from None
-    if key in CHOICES and value not in CHOICES[key]:
+    if key in CHOICES and text not in CHOICES[key]:
         raise ValueError(f"{key}={text}: expected one of {', '.join(CHOICES[key])}")
     if key in RANGES and not RANGES[key][0] <= value <= RANGES[key][1]:
         raise ValueError(f"{key}={text}: expected {RANGES[key][0]} to {RANGES[key][1]}")

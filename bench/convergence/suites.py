@@ -23,6 +23,10 @@ SUITES = {
     "finetune": ["workload=finetune"],
     "beta2": ["beta2=0.999", "beta2=0.999 ranks=16 skew=1"],
     "regression": ["workload=regression seed=1,2 ranks=4,16 skew=0,1"],
+    "blocks": [
+        "block_length=16 rule=adamw,adams",
+        "workload=train_gpt block_length=8,16 rule=adamw,adams",
+    ],
     "peers": [
         "density=0.1",
         "density=0.02 lr=4e-3",

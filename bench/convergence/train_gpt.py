@@ -26,6 +26,7 @@ def flags(run: Run) -> list[str]:
     options.update(SHAPE, optimizer=f"{run.method}-{run.rule}", batch=run.batch // run.ranks)
     if run.method == "scape":
         options.update(density=run.density, wire=run.wire, lag=run.lag, ramp=run.ramp_steps)
+        options["block-length"] = run.block_length
     return ["--seeds=1", *(f"--{key}={value}" for key, value in options.items())]
 
 

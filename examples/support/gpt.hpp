@@ -78,8 +78,8 @@ struct parameter_range {
 //! The layout of these parameters for scape. Norms and biases are few and sent in every step; the
 //! matrices compete for a place in the mask.
 [[nodiscard]] scape::layout layout_of(gpt_shape const& shape, parameter_range const& range,
-                                      int ranks,
-                                      scape::topk_scope scope = scape::topk_scope::shard);
+                                      int ranks, scape::topk_scope scope = scape::topk_scope::shard,
+                                      int block_length = 1);
 
 //! Linear warm-up over a share of the steps, then a cosine down to a tenth; `step` counts from 0.
 [[nodiscard]] double learning_rate(double peak, double warmup, std::int64_t step,

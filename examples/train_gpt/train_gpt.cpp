@@ -51,6 +51,7 @@ struct settings {
   std::int64_t steps = 750;
   std::int64_t batch = 4;
   scape::sparse_optimizer_options sync = {};  // of the sparse runs
+  int block_length = 1;
   support::gpt_shape shape = {};
 
   std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS;
@@ -104,9 +105,9 @@ template <class Rule, class Comm>
 run_result train(Comm& comm, settings const& s, run const& r, support::corpus const& text) {
   using optimizer = scape::sparse_optimizer<Rule, Comm>;
   bool const published = std::same_as<Rule, scape::published_adams>;
-  auto const layout =
-      support::layout_of(s.shape, {0, parameter_count(s.shape)}, comm.size(),
-                         published ? scape::topk_scope::tensor : scape::topk_scope::shard);
+  auto const layout = support::layout_of(
+      s.shape, {0, parameter_count(s.shape)}, comm.size(),
+      published ? scape::topk_scope::tensor : scape::topk_scope::shard, s.block_length);
   scape::host_buffer const storage(optimizer::storage_bytes(layout, r.sync));
   scape::host_buffer const scratch(optimizer::scratch_bytes(layout, r.sync));
   scape::host_context const ctx{scratch.bytes()};
@@ -289,6 +290,8 @@ void add_options(support::command_line& options, settings& s) {
               positive());
   options.add("--wire", &s.wire, "of the values and weights that sparse runs send",
               one_of({"float32", "bfloat16", "float8", "float4", "fp32", "bf16"}));
+  options.add("--block-length", &s.block_length, "neighbours that are selected together",
+              support::one_of({"1", "8", "16"}));
   options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));
   options.add("--preset", &s.preset, "a sparse update formula of release c2d1980",
               one_of({"staleness_aware", "literal"}));

@@ -15,6 +15,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/block_mask.hpp>
 #include <scape/detail/host/mask_codec.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
@@ -34,7 +35,8 @@ namespace scape {
 //! after that wait. With lag 0, start comes first.
 //!
 //! A mask with k of n bits travels in about k (2 + log2(n / k)) bits, or n if that is less; how
-//! many follows from the plan, so all ranks agree without asking.
+//! many follows from the plan, so all ranks agree without asking. With block top-k, k and n count
+//! blocks.
 template <communicator C>
 class lagged_mask_allgather {
  public:
@@ -54,10 +56,13 @@ class lagged_mask_allgather {
   }
   //! Scratch bytes.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) {
-    return workspace_size()
-        .template add<mask_word>(layout.mask_words())
-        .add_bytes(mask_index::bytes(layout, layout.shards()))
-        .bytes();
+    auto const index = mask_index::bytes(layout, layout.shards());
+    auto size = workspace_size().template add<mask_word>(layout.mask_words()).add_bytes(index);
+    if (layout.masks_are_blocks()) {
+      auto const words = detail::block_count(layout.words_per_shard(), layout.block_length());
+      size.template add<mask_word>(layout.shards() * words).add_bytes(index);
+    }
+    return size.bytes();
   }
 
   //! Refers to `layout` and `storage` for as long as it lives; the words must start as zeros.
@@ -78,6 +83,7 @@ class lagged_mask_allgather {
     counts_.resize(at(layout.shards()));
     for (auto& f : in_flight_) f.bits.reserve(counts_.size());
     codes_.resize(counts_.size());
+    if (layout.masks_are_blocks()) blocks_ = detail::layout_of_blocks(layout);
   }
 
   SCAPE_DEPRECATED("masks are compressed without further storage")
@@ -118,10 +124,13 @@ class lagged_mask_allgather {
     detail::masked_shards own{layout_, rank_, std::span(plan.counts).subspan(at(rank_), 1),
                               local(step).data()};
     if (checked_) mask_index::check(who, ctx, own, scratch);
-    auto const longest = plan_codes(plan.counts);
-    encode_mask(who, detail::with_scratch(ctx, scratch), local(step), codes_[at(rank_)],
+    bool const in_blocks = plan.whole_blocks && layout_->masks_are_blocks();
+    auto const longest = plan_codes(plan.counts, in_blocks);
+    auto const bits = in_blocks ? contract(who, ctx, own, scratch) : local(step);
+    encode_mask(who, detail::with_scratch(ctx, scratch), bits, codes_[at(rank_)],
                 inbox(step).subspan(at(rank_ * longest), at(longest)), own.skip);
     in_flight_[slot(step)].bits = plan.counts;
+    in_flight_[slot(step)].in_blocks = in_blocks;
     gather(who, ctx, comm, step, longest);
   }
   //! The same for masks with any number of bits, which travel uncompressed. Takes no scratch
@@ -148,6 +157,8 @@ class lagged_mask_allgather {
     auto const codes = sent.bits.empty() ? all
                        : inbox_.empty()  ? scratch.take<mask_word>(std::ssize(arrived))
                                          : arrived;
+    bool const in_blocks = !sent.bits.empty() && sent.in_blocks;
+    auto const decoded = in_blocks ? scratch.take<mask_word>(blocks_.mask_words()) : all;
     if (!sent.bits.empty() && scratch.rest().size() < mask_index::bytes(*layout_, who.size)) {
       detail::expect_scratch(who, ctx.scratch.size(), scratch_bytes(*layout_));
     }
@@ -156,8 +167,15 @@ class lagged_mask_allgather {
     handle.wait(ctx);
     copy_words(who, ctx, arrived, codes);
     if (sent.bits.empty()) return all;
-    plan_codes(sent.bits);
-    decode_masks(who, detail::with_scratch(ctx, scratch), codes, codes_, all);
+    plan_codes(sent.bits, in_blocks);
+    decode_masks(who, detail::with_scratch(ctx, scratch), codes, codes_, decoded);
+    if (in_blocks) {
+      runtime::for_each_index(
+          who, ctx, std::ssize(all),
+          detail::expand_blocks{decoded.data(), blocks_.words_per_shard(), all.data(),
+                                std::ssize(own), layout_->block_length(),
+                                detail::end_bit(*layout_)});
+    }
     copy_words(who, ctx, own, all.subspan(at(rank_) * own.size()));
     detail::masked_shards shards{layout_, 0, sent.bits, all.data()};
     shards.gathered = true;
@@ -206,6 +224,7 @@ class lagged_mask_allgather {
     std::optional<typename C::handle_type> handle;
     std::vector<std::int64_t> bits;  // by shard; none without a plan
     std::int64_t words = 0;          // of each
+    bool in_blocks = false;
   };
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
@@ -239,14 +258,33 @@ class lagged_mask_allgather {
     expect_apart(who, ctx.scratch);
     return who;
   }
-  //! Fills codes_ and returns the words of the longest.
-  std::int64_t plan_codes(std::span<std::int64_t const> bits) {
+  //! This rank's mask with a bit per block, in `scratch`. Needs plan_codes().
+  std::span<mask_word> contract(detail::caller who, context_type const& ctx,
+                                detail::masked_shards& own, arena& scratch) const {
+    auto const bits = scratch.take<mask_word>(blocks_.words_per_shard());
+    runtime::for_each_index(
+        who, ctx, std::ssize(bits),
+        detail::contract_to_blocks{own.mask, own.length(0), layout_->block_length(), bits.data()});
+    if (checked_) {  // a mask with parts of blocks has too few whole ones
+      who.operation = "lagged_mask_allgather, counting whole blocks";
+      detail::masked_shards whole{&blocks_,    rank_,   std::span(&codes_[at(rank_)].bits, 1),
+                                  bits.data(), nullptr, own.skip};
+      mask_index::check(who, ctx, whole, scratch);
+      own.skip = whole.skip;
+    }
+    return bits;
+  }
+  //! Fills codes_ and returns the words that each rank sends: an even number where there is room,
+  //! because NCCL copies blocks byte by byte unless they are aligned to 16 bytes.
+  std::int64_t plan_codes(std::span<std::int64_t const> bits, bool in_blocks) {
+    auto const unit = in_blocks ? layout_->block_length() : 1;
     std::int64_t longest = 0;
     for (int p = 0; p < layout_->shards(); ++p) {
-      codes_[at(p)] = {layout_->shard_size(p), bits[at(p)]};
+      codes_[at(p)] = {detail::block_count(layout_->shard_size(p), unit),
+                       detail::block_count(bits[at(p)], unit)};
       longest = std::max(longest, codes_[at(p)].words());
     }
-    return longest;
+    return std::min(longest + longest % 2, layout_->words_per_shard());
   }
   //! Gathers `words` words of every rank in place; equal counts are fastest.
   void gather(detail::caller who, context_type const& ctx, C& comm, std::int64_t step,
@@ -261,6 +299,7 @@ class lagged_mask_allgather {
   }
 
   layout const* layout_;
+  layout blocks_{0, 1};  // one element per block, if masks are blocks
   int rank_;
   int lag_;
   std::span<mask_word> storage_;

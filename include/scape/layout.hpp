@@ -18,6 +18,7 @@
 #include <vector>
 
 #include <scape/config.hpp>
+#include <scape/detail/balance.hpp>
 #include <scape/detail/xxh64.hpp>
 #include <scape/error.hpp>
 #include <scape/limits.hpp>
@@ -68,6 +69,12 @@ struct layout_options {
   //! Shard starts and the total length, P + 1 values from 0 to n, instead of equal shards.
   std::vector<std::int64_t> boundaries = {};
   topk_scope scope = topk_scope::shard;
+  //! Cuts the shards so that their messages are equally long at this density, wherever the `always`
+  //! spans are. A shard grows by at most an eighth. Not together with `boundaries`.
+  std::optional<double> balance = std::nullopt;
+  //! Block top-k: 8 or 16 selects runs of so many neighbours, counted from each shard's start. The
+  //! elements at a sparse span's ends that fill no block are always sent.
+  int block_length = 1;
 };
 
 //! How many values every shard sends in one step. Made by layout::plan, reusable as storage.
@@ -76,6 +83,8 @@ struct send_plan {
   std::vector<std::int64_t> group_k;  //!< values per selection group
   //! Prefix sums of `counts`, P + 1 of them. A hand-made plan may leave this empty.
   std::vector<std::int64_t> offsets = {};
+  //! The masks of this plan consist of the layout's blocks, and travel with one bit for each.
+  bool whole_blocks = false;
   [[nodiscard]] std::int64_t total() const { return std::reduce(counts.begin(), counts.end()); }
 };
 
@@ -93,6 +102,7 @@ class layout {
     bool shared = true;  //!< spans without a density of their own join it
     std::int64_t length = 0;
     std::vector<index_range> ranges = {};
+    std::vector<index_range> blocks = {};  //!< `ranges` counted in blocks, if these compete
   };
 
   //! Shard-relative elements of one parameter group; together they cover the shard.
@@ -118,7 +128,11 @@ class layout {
   //! spans + shards. Throws argument_error for invalid spans or more than max_shards shards.
   layout(std::int64_t n, int shards, std::vector<parameter_span> spans,
          layout_options const& options = {})
-      : size_(n), shards_(shards), spans_(std::move(spans)) {
+      : size_(n),
+        shards_(shards),
+        scope_(options.scope),
+        block_length_(options.block_length),
+        spans_(std::move(spans)) {
     detail::expect(shards >= 1, "layout",
                    "the number of shards is " + std::to_string(shards) + ", expected at least 1");
     detail::expect_at_most("layout", "the number of shards", shards, max_shards);
@@ -126,8 +140,13 @@ class layout {
     detail::expect(
         n >= 0 && n <= most, "layout",
         "the length n is " + std::to_string(n) + ", expected 0 to " + std::to_string(most));
+    detail::expect(block_length_ == 1 || block_length_ == 8 || block_length_ == 16, "layout",
+                   "block_length is " + std::to_string(block_length_) + ", expected 1, 8 or 16");
     place_shards(options);
     check_spans();
+    if (options.balance) balance_shards(options);
+    masks_are_blocks_ =
+        block_length_ > 1 && std::ranges::all_of(begins_, [&](auto b) { return ends_block(b); });
     for (auto const& span : spans_) {
       parameter_groups_ = std::max(parameter_groups_, span.group + 1);
       has_scales_ = has_scales_ || span.lr_scale != 1 || span.decay_scale != 1;
@@ -141,6 +160,11 @@ class layout {
   [[nodiscard]] std::int64_t size() const noexcept { return size_; }
   [[nodiscard]] int shards() const noexcept { return shards_; }
   [[nodiscard]] std::span<parameter_span const> spans() const noexcept { return spans_; }
+  [[nodiscard]] topk_scope scope() const noexcept { return scope_; }
+  [[nodiscard]] int block_length() const noexcept { return block_length_; }
+  //! Whether block top-k's masks can travel with one bit per block: shards, frozen spans and spans
+  //! of density 0 all start and end at multiples of block_length().
+  [[nodiscard]] bool masks_are_blocks() const noexcept { return masks_are_blocks_; }
 
   [[nodiscard]] std::int64_t begin(int shard) const noexcept { return begins_[at(shard)]; }
   [[nodiscard]] std::int64_t shard_size(int shard) const noexcept {
@@ -203,12 +227,14 @@ class layout {
     plan.counts.assign(static_cast<std::size_t>(shards_), 0);
     plan.offsets.assign(at(shards_) + 1, 0);
     plan.group_k.assign(groups_.size(), 0);
+    plan.whole_blocks = masks_are_blocks_;
     for (int p = 0; p < shards_; ++p) {
       for (auto g = first_group_[at(p)]; g != first_group_[at(p) + 1]; ++g) {
         auto const& group = groups_[g];
         auto const d =
             group.policy == span_policy::always ? 1.0 : effective(group.density.value_or(density));
-        plan.group_k[g] = k_of(d, group.length);
+        auto const unit = group.blocks.empty() ? 1 : block_length_;
+        plan.group_k[g] = k_of(d, group.length / unit) * unit;
         plan.counts[at(p)] += plan.group_k[g];
       }
       plan.offsets[at(p) + 1] = plan.offsets[at(p)] + plan.counts[at(p)];
@@ -233,6 +259,7 @@ class layout {
         mix(std::bit_cast<std::uint32_t>(span.decay_scale));
       }
     }
+    if (block_length_ > 1) mix(static_cast<std::uint64_t>(block_length_));
     for (auto const b : begins_) mix(static_cast<std::uint64_t>(b));
     for (auto const& group : groups_) {
       mix(static_cast<std::uint64_t>(group.policy));
@@ -267,6 +294,7 @@ class layout {
  private:
   //! Keeps shards * shard length within 64 bits.
   static constexpr auto largest = std::numeric_limits<std::int64_t>::max() / 2;
+  static constexpr auto longest_shard = (std::int64_t{1} << 33) - 1;  // for top-k
 
   static std::size_t at(int shard) noexcept { return static_cast<std::size_t>(shard); }
 
@@ -290,10 +318,32 @@ class layout {
       begins_ = options.boundaries;
     }
     for (int p = 0; p < shards_; ++p) max_shard_size_ = std::max(max_shard_size_, shard_size(p));
-    constexpr auto most = (std::int64_t{1} << 33) - 1;  // for top-k
-    detail::expect(max_shard_size_ <= most, "layout",
+    detail::expect(max_shard_size_ <= longest_shard, "layout",
                    "the longest shard has " + std::to_string(max_shard_size_) +
-                       " elements, at most " + std::to_string(most) + " are possible");
+                       " elements, at most " + std::to_string(longest_shard) + " are possible");
+  }
+
+  //! Replaces equal shards.
+  void balance_shards(layout_options const& options) {
+    auto const density = options.balance.value_or(1);
+    detail::expect(detail::is_finite(density) && density >= 0 && density <= 1, "layout",
+                   "balance is " + std::to_string(density) + ", expected a density from 0 to 1");
+    detail::expect(options.boundaries.empty(), "layout", "give balance or boundaries, not both");
+    std::vector<detail::cost_run> runs;
+    for (auto const& s : spans_) {
+      auto const fixed = s.policy == span_policy::always ? 1.0 : 0.0;
+      auto const sent = s.policy == span_policy::sparse ? s.density.value_or(density) : fixed;
+      runs.push_back({s.offset + s.length, detail::element_cost(sent)});
+    }
+    if (runs.empty()) return;
+    auto const longest = std::min(max_shard_size_ + max_shard_size_ / 8, longest_shard);
+    begins_ = detail::balanced_boundaries(runs, shards_, options.alignment, longest);
+    max_shard_size_ = 0;
+    for (int p = 0; p < shards_; ++p) max_shard_size_ = std::max(max_shard_size_, shard_size(p));
+  }
+
+  [[nodiscard]] bool ends_block(std::int64_t offset) const noexcept {
+    return offset % block_length_ == 0 || offset == size_;
   }
 
   void check_spans() const {
@@ -331,7 +381,14 @@ class layout {
         add_group_range(first_range_.back(), {range, s.group, frozen});
         add_scale_range(first_scale_.back(), {range, s.lr_scale, s.decay_scale, frozen});
         auto& shared = s.policy == span_policy::always ? shared_always : shared_sparse;
-        if (!frozen) add_range(shared, s, scope, range);
+        if (frozen || (s.policy == span_policy::sparse && s.density == 0.0)) {
+          masks_are_blocks_ &= ends_block(s.offset) && ends_block(s.offset + s.length);
+          if (!frozen) add_range(shared, s, scope, range);
+        } else if (s.policy == span_policy::sparse && block_length_ > 1) {
+          add_blocks(shared, shared_always, s, range);
+        } else {
+          add_range(shared, s, scope, range);
+        }
       }
       if (s.offset + s.length > end) break;
     }
@@ -358,9 +415,32 @@ class layout {
     }
   }
 
+  //! The whole blocks of a sparse span's range compete, and its ragged ends are always sent.
+  void add_blocks(std::optional<std::size_t>& shared, std::optional<std::size_t>& always,
+                  parameter_span const& s, index_range range) {
+    index_range const blocks{(range.begin + block_length_ - 1) / block_length_,
+                             range.end / block_length_};
+    auto const add_always = [&](index_range part) {
+      if (part.size() > 0) add_range(always, {.policy = span_policy::always}, scope_, part);
+    };
+    if (blocks.size() <= 0) return add_always(range);
+    index_range const whole{blocks.begin * block_length_, blocks.end * block_length_};
+    add_always({range.begin, whole.begin});
+    append(add_range(shared, s, scope_, whole).blocks, blocks);
+    add_always({whole.end, range.end});
+  }
+
+  static void append(std::vector<index_range>& ranges, index_range next) {
+    if (!ranges.empty() && ranges.back().end == next.begin) {
+      ranges.back().end = next.end;
+    } else {
+      ranges.push_back(next);
+    }
+  }
+
   //! `shared` is the index of this shard's shared group of the span's policy, once there is one.
-  void add_range(std::optional<std::size_t>& shared, parameter_span const& s, topk_scope scope,
-                 index_range range) {
+  selection_group& add_range(std::optional<std::size_t>& shared, parameter_span const& s,
+                             topk_scope scope, index_range range) {
     bool const alone =
         s.policy == span_policy::sparse && (s.density || scope == topk_scope::tensor);
     if (alone || !shared) {
@@ -369,17 +449,17 @@ class layout {
           {.policy = s.policy, .density = alone ? s.density : std::nullopt, .shared = !alone});
     }
     auto* const group = alone ? &groups_.back() : &groups_[*shared];
-    if (!group->ranges.empty() && group->ranges.back().end == range.begin) {
-      group->ranges.back().end = range.end;
-    } else {
-      group->ranges.push_back(range);
-    }
+    append(group->ranges, range);
     group->length += range.size();
+    return *group;
   }
 
   static constexpr int most_groups = 1 << 20;
   std::int64_t size_;
   int shards_;
+  topk_scope scope_;
+  int block_length_;
+  bool masks_are_blocks_ = false;
   std::int64_t max_shard_size_ = 0;
   std::vector<parameter_span> spans_;
   std::vector<std::int64_t> begins_;

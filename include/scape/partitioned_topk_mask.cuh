@@ -14,8 +14,10 @@
 
 #include <scape/concepts.hpp>
 #include <scape/context/cuda.hpp>
+#include <scape/detail/cuda/block_scores.cuh>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/range_table.cuh>
+#include <scape/detail/cuda/runtime.cuh>
 #include <scape/detail/cuda/topk.cuh>
 #include <scape/partitioned_topk_mask.hpp>
 
@@ -29,16 +31,6 @@ inline int topk_index_bits(layout const& layout) noexcept {
 }
 inline std::int64_t topk_capacity(layout const& layout) noexcept {
   return (std::int64_t{1} << topk_index_bits(layout)) / 32 + topk_tuning::collected_length;
-}
-
-//! Calls visit(table) with the ranges, as many at a time as a table holds.
-template <class Visit>
-void for_each_table(std::span<index_range const> ranges, Visit&& visit) {
-  for (std::size_t i = 0; i < ranges.size();) {
-    range_table table;
-    for (; i < ranges.size() && !table.full(); ++i) table.add(ranges[i]);
-    visit(table);
-  }
 }
 
 //! Collects ranges whose bits do not depend on a statistic, and enqueues one kernel for all of
@@ -95,15 +87,18 @@ class topk_launcher {
 
   //! Sets the bits of the k best elements of the ranges and clears the others, 0 < k < length.
   template <class F>
-  void select(F const& statistic, std::span<index_range const> ranges, std::int64_t length,
-              std::int64_t k, topk_hint* hint) const {
+  void select(F const& statistic, topk_task const& task) const {
     static_assert(std::is_trivially_copyable_v<F>, "the statistic is passed to kernels by value");
     // One pass for a guess, then as many as narrow all composites to what surely fits.
     constexpr int narrowing = (31 + 5 + tuning::digit_bits - 1) / tuning::digit_bits;
+    auto const ranges = task.ranges;
+    auto const length = task.length;
     auto job = job_;
+    job.mask = task.mask;
+    job.exclude = task.exclude;
     job.length = length;
-    job.k = k;
-    job.hint = hint;
+    job.k = task.k;
+    job.hint = task.hint;
     job.whole = length <= tuning::collected_length;
     unsigned all_blocks = 0;
     for_each_table(ranges, [&](range_table const& table) {
@@ -147,11 +142,12 @@ template <>
 inline std::size_t partitioned_topk_mask_bytes<cuda_context>(layout const& layout) {
   using namespace detail::cuda;
   return workspace_size()
-      .add<topk_state>(1)
-      .add<composite>(1 << topk_tuning::digit_bits)
-      .add<composite>(topk_capacity(layout))
-      .add<composite>(topk_tuning::rest_capacity)
-      .bytes();
+             .add<topk_state>(1)
+             .add<composite>(1 << topk_tuning::digit_bits)
+             .add<composite>(topk_capacity(layout))
+             .add<composite>(topk_tuning::rest_capacity)
+             .bytes() +
+         detail::block_scratch::bytes(layout);
 }
 
 //! The same bits as on the host, enqueued on ctx.stream.
@@ -184,27 +180,18 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   job.capacity = topk_capacity(layout);
   job.candidates = memory.take<composite>(job.capacity).data();
   job.rest = memory.take<composite>(topk_tuning::rest_capacity).data();
-  job.mask = mask.data();
-  job.exclude = options.exclude.empty() ? nullptr : options.exclude.data();
   job.nan_last = options.nan == nan_policy::last;
   job.order = {topk_index_bits(layout)};
   topk_launcher const launcher(who, ctx, job);
 
+  detail::block_scratch const blocks(layout, memory);
+  clear_words(who, ctx, blocks.mask);
   mask_fill fill(who, ctx, mask.data());
+  detail::select_groups(
+      who, ctx, layout, plan, shard, statistic, mask, options, blocks,
+      [&](auto const& ranking, detail::topk_task const& task) { launcher.select(ranking, task); },
+      [&](index_range range, bool bit) { fill.add(range, bit); });
   fill.add_unused(layout, shard);
-  auto const groups = layout.groups(shard);
-  for (std::size_t g = 0; g < groups.size(); ++g) {
-    auto const& group = groups[g];
-    auto const k = group.policy == span_policy::always
-                       ? group.length
-                       : plan.group_k[layout.first_group(shard) + g];
-    if (k == 0 || k == group.length) {
-      for (auto const& range : group.ranges) fill.add(range, k != 0);
-    } else {
-      launcher.select(detail::statistic_of_group(statistic, k, group.length), group.ranges,
-                      group.length, k, options.hints.empty() ? nullptr : &options.hints[g]);
-    }
-  }
   fill.enqueue();
 }
 

@@ -14,6 +14,8 @@
 #include <scape/concepts.hpp>
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/host/block_scores.hpp>
+#include <scape/detail/host/runtime.hpp>
 #include <scape/detail/host/topk.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/masked_shards.hpp>
@@ -31,7 +33,7 @@ enum class nan_policy : std::uint8_t { first, last };
 
 struct topk_options {
   //! Words of the shard; these elements are taken only if a group has fewer than k others, and
-  //! then in index order.
+  //! then in index order. With block top-k, this holds for blocks whose elements are all here.
   std::span<mask_word const> exclude = {};
   std::span<topk_hint> hints = {};  //!< one per selection group of the shard, or none
   nan_policy nan = nan_policy::first;
@@ -64,6 +66,11 @@ inline void expect_selection(caller who, layout const& layout, send_plan const& 
       return "k of group " + std::to_string(g) + " is " + std::to_string(k) + ", the group has " +
              std::to_string(groups[g].length) + " elements";
     });
+    bool const whole = !groups[g].blocks.empty() && k % layout.block_length() == 0;
+    expect(layout.block_length() == 1 || whole || k == 0 || k == groups[g].length, who, [&] {
+      return "k of group " + std::to_string(g) + " is " + std::to_string(k) +
+             ", which is no number of whole blocks; use layout.plan()";
+    });
   }
 }
 
@@ -95,21 +102,81 @@ decltype(auto) statistic_of_group(F const& statistic, [[maybe_unused]] std::int6
   }
 }
 
+//! What one run of a backend's top-k selects: k of the `length` indices of `ranges`, 0 < k <
+//! length.
+struct topk_task {
+  std::span<index_range const> ranges;
+  std::int64_t length;
+  std::int64_t k;
+  mask_word const* exclude;  //!< may be null
+  mask_word* mask;
+  topk_hint* hint;  //!< may be null
+};
+
+//! Calls select(statistic, topk_task) for the groups that a statistic decides, and afterwards
+//! fill(range, bit) for the ranges of the others. blocks.mask must start as zeros.
+template <class Context, class F, class Select, class Fill>
+void select_groups(caller who, Context const& ctx, layout const& layout, send_plan const& plan,
+                   int shard, F const& statistic, std::span<mask_word> mask,
+                   topk_options const& options, block_scratch const& blocks, Select const& select,
+                   Fill const& fill) {
+  auto const groups = layout.groups(shard);
+  auto const k_of = [&](std::size_t g) {
+    bool const always = groups[g].policy == span_policy::always;
+    return always ? groups[g].length : plan.group_k[layout.first_group(shard) + g];
+  };
+  auto const is_ranked = [&](std::size_t g) { return k_of(g) > 0 && k_of(g) < groups[g].length; };
+  auto const unit = layout.block_length();
+  auto const* exclude = options.exclude.empty() ? nullptr : options.exclude.data();
+  if (unit > 1 && exclude != nullptr) {
+    runtime<Context>::for_each_index(
+        who, ctx, std::ssize(blocks.exclude),
+        contract_to_blocks{exclude, layout.shard_size(shard), unit, blocks.exclude.data()});
+    exclude = blocks.exclude.data();
+  }
+  for (std::size_t g = 0; g < groups.size(); ++g) {
+    if (!is_ranked(g)) continue;
+    auto const& group = groups[g];
+    auto const& ranking = statistic_of_group(statistic, k_of(g), group.length);
+    auto* const hint = options.hints.empty() ? nullptr : &options.hints[g];
+    if (unit == 1) {
+      select(ranking, topk_task{group.ranges, group.length, k_of(g), exclude, mask.data(), hint});
+    } else {
+      score_blocks(who, ctx, group.ranges, unit, ranking, blocks.scores.data());
+      select(stored_score{blocks.scores.data()},
+             topk_task{group.blocks, group.length / unit, k_of(g) / unit, exclude,
+                       blocks.mask.data(), hint});
+    }
+  }
+  if (unit > 1) {
+    runtime<Context>::for_each_index(
+        who, ctx, std::ssize(mask),
+        expand_blocks{blocks.mask.data(), std::ssize(blocks.mask), mask.data(), std::ssize(mask),
+                      unit, layout.shard_size(shard)});
+  }
+  for (std::size_t g = 0; g < groups.size(); ++g) {
+    if (is_ranked(g)) continue;
+    for (auto const& range : groups[g].ranges) fill(range, k_of(g) != 0);
+  }
+}
+
 }  // namespace detail
 
 //! Scratch bytes for any shard of the layout and any number of threads: a quarter of a byte per
 //! element of the longest shard and about 130 kB, or less if that has fewer than 2^13 elements. The
-//! .cuh has the one for a cuda_context.
+//! .cuh has the one for a cuda_context. Block top-k adds about 4 bytes per block.
 template <execution_context Context = host_context>
 std::size_t partitioned_topk_mask_bytes(layout const& layout) {
   static_assert(std::same_as<Context, host_context>, "include <scape/partitioned_topk_mask.cuh>");
-  return detail::topk::scratch_bytes(layout.max_shard_size());
+  return detail::topk::scratch_bytes(layout.max_shard_size()) +
+         detail::block_scratch::bytes(layout);
 }
 
 //! Fills `mask`, the words of one shard: every bit of spans with policy `always`, none of `frozen`
 //! ones, and plan.group_k bits of every other selection group. Those are where |statistic(i)| is
 //! largest; of equal magnitudes (+0 and -0, or two NaNs) the lower index goes first. The
-//! result is the same for every number of threads, instruction set and hint.
+//! result is the same for every number of threads, instruction set and hint. With
+//! layout_options::block_length, blocks compete by the mean magnitude of their elements.
 //!
 //! @param statistic  float of a shard-relative index, the same each time it is asked and on every
 //!                   thread: once or twice per element as a rule. Must not throw. Never asked for
@@ -128,23 +195,20 @@ void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_p
   detail::expect_selection_memory(op, ctx.scratch, partitioned_topk_mask_bytes(layout), mask,
                                   options);
 
-  std::ranges::fill(mask, mask_word{0});
-  auto const* const exclude = options.exclude.empty() ? nullptr : options.exclude.data();
-  auto const groups = layout.groups(shard);
-  for (std::size_t g = 0; g < groups.size(); ++g) {
-    auto const& group = groups[g];
-    auto const k = group.policy == span_policy::always
-                       ? group.length
-                       : plan.group_k[layout.first_group(shard) + g];
-    if (k == group.length) {
-      for (auto const& range : group.ranges) detail::set_range(mask, range);
-    } else if (k > 0) {
-      auto const& ranking = detail::statistic_of_group(statistic, k, group.length);
-      detail::topk::selection(ctx, group.ranges, group.length, exclude, ranking, k, mask.data(),
-                              options.nan == nan_policy::last)
-          .run(options.hints.empty() ? nullptr : &options.hints[g]);
-    }
-  }
+  arena memory(ctx.scratch, op);
+  detail::block_scratch const blocks(layout, memory);
+  auto const inner = detail::with_scratch(ctx, memory);
+  std::ranges::fill(layout.block_length() == 1 ? mask : blocks.mask, mask_word{0});
+  detail::select_groups(
+      op, ctx, layout, plan, shard, statistic, mask, options, blocks,
+      [&](auto const& ranking, detail::topk_task const& t) {
+        detail::topk::selection(inner, t.ranges, t.length, t.exclude, ranking, t.k, t.mask,
+                                options.nan == nan_policy::last)
+            .run(t.hint);
+      },
+      [&](index_range range, bool bit) {
+        if (bit) detail::set_range(mask, range);
+      });
 }
 
 }  // namespace scape

@@ -39,7 +39,7 @@ class step_memory {
   step_memory(layout const& layout, int rank, wire format, rule_scalars const& scalars,
               std::span<std::byte> memory)
       : layout_(layout),
-        messages_(layout, rank),
+        messages_(layout, rank, runtime::pads_all_gather),
         rank_(detail::expect_shard(who, layout, rank)),
         format_(detail::expect_wire(who, format)),
         arena_(memory, who) {

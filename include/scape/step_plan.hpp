@@ -62,7 +62,7 @@ class message_buffers {
       longest = std::max(longest, size);
     }
     return workspace_size()
-        .add<std::byte>(all)
+        .add<std::byte>(detail::padded_total(all, longest, layout.shards()))
         .add<std::byte>((layout.shards() - 1) * longest)
         .add<std::byte>(longest)
         .bytes();
@@ -74,8 +74,9 @@ class message_buffers {
     auto const before = detail::messages::total(sizes.first(static_cast<std::size_t>(rank)));
     own = memory.take<std::byte>(messages.shape(rank).bytes());
     all = memory.take<std::byte>(detail::messages::total(sizes));
-    others = all.first(all.size() - own.size());
-    returned = all.subspan(static_cast<std::size_t>(before), own.size());
+    others = all.first(static_cast<std::size_t>(detail::messages::total(messages.to())));
+    returned = all.subspan(static_cast<std::size_t>(before),
+                           static_cast<std::size_t>(sizes[static_cast<std::size_t>(rank)]));
     received = memory.take<std::byte>(detail::messages::total(messages.from()));
   }
 

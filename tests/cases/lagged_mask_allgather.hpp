@@ -139,7 +139,7 @@ TEST_CASE_TEMPLATE("a mask is one all-gather of the bits that k of n take", Back
       });
       CHECK(comm.gathers == traffic{1, r.masks.received_bytes()});
       auto const bits = 8.0 * static_cast<double>(r.masks.received_bytes()) / 2;
-      auto const rows = 2 * 64;  // whole words
+      auto const rows = 3 * 64;  // whole words, and an even number of them
       CHECK(bits <= std::min(shard, density * shard * (2 - std::log2(density))) + rows);
       CHECK((bits > 0) == (density > 0 && density < 1));
     });

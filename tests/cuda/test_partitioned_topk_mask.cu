@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "cases/block_topk.hpp"
 #include "cases/partitioned_topk_mask.hpp"
 
 namespace topk_cases {

@@ -5,6 +5,7 @@
 #include <string>
 
 #include "cases/sparse_optimizer.hpp"
+#include "cases/step_shapes.hpp"
 
 namespace scape::testing {
 namespace {

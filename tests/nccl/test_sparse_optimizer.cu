@@ -20,6 +20,7 @@
 #include "cases/checkpoint.hpp"
 #include "cases/lagged_mask_allgather.hpp"
 #include "cases/sparse_optimizer.hpp"
+#include "cases/step_shapes.hpp"
 #include "support/optimizer_rig.hpp"
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"

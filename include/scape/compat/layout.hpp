@@ -26,8 +26,11 @@ inline std::int64_t layout::mask_wire_bytes() const noexcept {
 
 inline std::int64_t layout::mask_wire_bytes(send_plan const& plan, int rank) const noexcept {
   std::int64_t words = 0;
+  auto const unit = plan.whole_blocks ? block_length_ : 1;
+  auto const bits = [unit](std::int64_t elements) { return (elements + unit - 1) / unit; };
   for (int p = 0; p < shards_; ++p) {
-    if (p != rank) words += detail::mask_code(shard_size(p), plan.counts[at(p)]).words();
+    if (p != rank)
+      words += detail::mask_code(bits(shard_size(p)), bits(plan.counts[at(p)])).words();
   }
   return words * std::int64_t{sizeof(mask_word)};
 }

@@ -8,9 +8,11 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/chunked_exchange.hpp>
 #include <scape/detail/host/pack.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/host/unpack.hpp>
@@ -47,23 +49,43 @@ template <class Context>
   return shards;
 }
 
+//! How packing and the all-to-all overlap: see chunked_exchange.hpp.
+template <class Context>
+struct exchange_overlap {
+  int rounds = 1;
+  typename runtime<Context>::beside const* beside = nullptr;  //!< needed for more than one round
+};
+
 template <communicator C, class Gradient>
 received_messages fused_reduce_scatter(typename C::context_type const& ctx, C& comm,
                                        step_plan const& plan, Gradient const* gradient,
                                        float* residual, grow_older ages,
                                        message_buffers const& buffers,
-                                       mask_origin origin = mask_origin::topk) {
+                                       mask_origin origin = mask_origin::topk,
+                                       exchange_overlap<typename C::context_type> overlap = {}) {
   caller const who{"sparse_reduce_scatter", comm.rank(), comm.size()};
-  pack_with_feedback(
-      who, ctx, indexed(who, ctx, shards_of(plan), origin),
-      {.format = plan.format,
-       .data = buffers.others.data(),
-       .own = plan.rank,
-       .apart = buffers.own.data()},
-      error_feedback<Gradient, grow_older>{gradient, residual, 0, plan.coefficient, ages});
-  if (comm.size() > 1) {
-    comm.exchange(ctx, buffers.others, plan.messages.to(), buffers.received, plan.messages.from())
-        .wait(ctx);
+  auto const shards = indexed(who, ctx, shards_of(plan), origin);
+  std::optional<typename C::handle_type> travelling;
+  for (int c = 0; c < overlap.rounds; ++c) {
+    bool const last = c + 1 == overlap.rounds;
+    auto const round = round_of(who.rank, who.size, c, overlap.rounds);
+    auto const first = plan.layout.begin(round.to.first);
+    pack_with_feedback(
+        who, ctx, shards.only(round.to.first, round.to.last - round.to.first),
+        {.format = plan.format,
+         .data = buffers.others.data() + block_begin(plan.messages.to(), round.to.first),
+         .own = last ? plan.rank - round.to.first : -1,
+         .apart = buffers.own.data()},
+        error_feedback<Gradient, grow_older>{gradient + first, residual + first, 0,
+                                             plan.coefficient, ages});
+    if (travelling) travelling->wait(ctx);
+    if (round.local) break;
+    auto& counts = plan.messages.round_counts();
+    auto const send = round.to.blocks(buffers.others, plan.messages.to(), counts.to);
+    auto const recv = round.from.blocks(buffers.received, plan.messages.from(), counts.from);
+    travelling = comm.exchange(last ? ctx : overlap.beside->after(who, ctx), send, counts.to, recv,
+                               counts.from);
+    if (last) travelling->wait(ctx);
   }
   return {buffers.own.data(), buffers.received.data(), comm.rank(), comm.size(),
           plan.messages.shape(comm.rank()).bytes()};
@@ -77,7 +99,11 @@ void fused_all_gather(typename C::context_type const& ctx, C& comm, step_plan co
   caller const who{"sparse_all_gather", comm.rank(), comm.size()};
   comm.all_gather(ctx, buffers.returned, buffers.all, plan.messages.all()).wait(ctx);
   unpack(who, ctx, indexed(who, ctx, shards_of(plan), origin),
-         {.format = plan.format, .data = buffers.all.data(), .own = plan.rank, .omit_own = true},
+         {.format = plan.format,
+          .data = buffers.all.data(),
+          .own = plan.rank,
+          .omit_own = true,
+          .stride = plan.messages.stride()},
          apply_to<Weight>{weights, plan.format == wire::float32});
 }
 

@@ -54,11 +54,15 @@ struct masked_shards {
   [[nodiscard]] mask_word const* trained_block(int s) const noexcept {
     return trained == nullptr ? nullptr : trained + s * words();
   }
-  [[nodiscard]] masked_shards only(int s) const noexcept {
+  [[nodiscard]] masked_shards only(int s, int shards = 1) const noexcept {
     auto const windows = window_count(layout->max_shard_size());
-    return {
-        layout,           first + s, counts.subspan(static_cast<std::size_t>(s), 1),    block(s),
-        trained_block(s), skip,      prefix == nullptr ? nullptr : prefix + s * windows};
+    return {layout,
+            first + s,
+            counts.subspan(static_cast<std::size_t>(s), static_cast<std::size_t>(shards)),
+            block(s),
+            trained_block(s),
+            skip,
+            prefix == nullptr ? nullptr : prefix + s * windows};
   }
   [[nodiscard]] masked_shards unless(bool const* flag) const noexcept {
     auto result = *this;

@@ -4,8 +4,11 @@
 //! @file
 //! Where the encoded messages of a collective lie in memory.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <numeric>
+#include <span>
 
 #include <scape/config.hpp>
 #include <scape/detail/masked_shards.hpp>
@@ -35,7 +38,8 @@ struct message_set {
   int own = -1;              //!< this rank's shard, if it is treated specially
   //! Where pack writes the message of `own`, which then takes no room in `data`.
   std::byte* apart = nullptr;
-  bool omit_own = false;  //!< passes leave `own` out
+  bool omit_own = false;    //!< passes leave `own` out
+  std::int64_t stride = 0;  //!< from one message to the next, if they are padded to equal blocks
 };
 
 //! One shard's message, as for_each_message() yields it.
@@ -56,8 +60,23 @@ void for_each_message(masked_shards const& shards, message_set const& messages, 
     auto* const in_row = messages.data == nullptr ? nullptr : messages.data + offset;
     f(shard_message{s, packed, shape, apart ? messages.apart : in_row});
     packed += shards.count(s);
-    if (!apart) offset += shape.bytes() + messages.trailer;
+    if (!apart) offset += std::max(shape.bytes() + messages.trailer, messages.stride);
   }
+}
+
+//! The most bytes that pad_blocks() makes of `ranks` blocks.
+constexpr std::int64_t padded_total(std::int64_t total, std::int64_t longest,
+                                    std::int64_t ranks) noexcept {
+  return std::min(ranks * longest, total + total / 2);
+}
+//! Makes the counts of an all-gather equal and returns that count, unless this adds more than half
+//! of their bytes; then it returns 0.
+inline std::int64_t pad_blocks(std::span<std::int64_t> counts) noexcept {
+  auto const longest = std::ranges::max(counts), ranks = std::ssize(counts);
+  auto const total = std::accumulate(counts.begin(), counts.end(), std::int64_t{0});
+  if (padded_total(total, longest, ranks) < ranks * longest) return 0;
+  std::ranges::fill(counts, longest);
+  return longest;
 }
 
 //! For passes that touch no message.

@@ -10,6 +10,7 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/message_set.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>
 
@@ -18,13 +19,16 @@ namespace scape::detail {
 //! The messages with the values of each shard, as one rank sends them. Storage is used again.
 class messages {
  public:
-  messages(layout const& layout, int rank)
+  //! `padded`: see runtime::pads_all_gather.
+  messages(layout const& layout, int rank, bool padded = false)
       : rank_(rank),
+        padded_(padded),
         shapes_(static_cast<std::size_t>(layout.shards())),
         to_(shapes_.size()),
         from_(shapes_.size()),
         all_(shapes_.size()),
-        values_(shapes_.size()) {}
+        values_(shapes_.size()),
+        round_{to_, from_} {}
 
   void plan(layout const& layout, send_plan const& plan, wire format) {
     for (int p = 0; p < layout.shards(); ++p) {
@@ -38,6 +42,7 @@ class messages {
       to_[i] = own ? 0 : all_[i];
       from_[i] = own ? 0 : shape(rank_).bytes();
     }
+    stride_ = padded_ ? pad_blocks(all_) : 0;
   }
 
   [[nodiscard]] message_shape const& shape(int shard) const noexcept {
@@ -49,6 +54,14 @@ class messages {
   [[nodiscard]] std::span<std::int64_t const> to() const noexcept { return to_; }
   [[nodiscard]] std::span<std::int64_t const> from() const noexcept { return from_; }
   [[nodiscard]] std::span<std::int64_t const> all() const noexcept { return all_; }
+  //! message_set::stride of the all-gather.
+  [[nodiscard]] std::int64_t stride() const noexcept { return stride_; }
+
+  //! Room for the counts of one round of the exchange.
+  struct counts {
+    std::vector<std::int64_t> to, from;
+  };
+  [[nodiscard]] counts& round_counts() const noexcept { return round_; }
 
   [[nodiscard]] static std::int64_t total(std::span<std::int64_t const> counts) noexcept {
     return std::accumulate(counts.begin(), counts.end(), std::int64_t{0});
@@ -56,8 +69,11 @@ class messages {
 
  private:
   int rank_;
+  bool padded_;
+  std::int64_t stride_ = 0;
   std::vector<message_shape> shapes_;
   std::vector<std::int64_t> to_, from_, all_, values_;
+  mutable counts round_;
 };
 
 }  // namespace scape::detail

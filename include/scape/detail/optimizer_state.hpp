@@ -49,7 +49,8 @@ inline void report_traffic(step_report& report, sparse_optimizer_options const& 
   auto const small = (o.skip_nonfinite || clips_mean_square(o) ? 1 : 0) + (o.max_norm > 0 ? 1 : 0);
   auto& bytes = report.bytes;
   bytes.values = messages::total(sent.from());
-  bytes.weights = bytes.parameters = messages::total(sent.all()) - sent.shape(rank).bytes();
+  bytes.weights = bytes.parameters =
+      messages::total(sent.all()) - sent.all()[static_cast<std::size_t>(rank)];
   bytes.mask += mask_bytes;
   bytes.control = small * std::int64_t{sizeof(double)} * (l.shards() - 1);
   report.milliseconds.guard = report.milliseconds.check;

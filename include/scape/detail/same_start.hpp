@@ -22,7 +22,7 @@
 namespace scape::detail {
 
 struct start_record {
-  std::array<double, 11> numbers;
+  std::array<double, 12> numbers;
   std::array<std::uint64_t, 6> hashes;
 };
 
@@ -48,7 +48,7 @@ template <class Context>
                                                   std::uint64_t weights_hash) {
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm,
-                  message_shape(o.format, 0, 0).bits, o.lag, o.skip_nonfinite),
+                  message_shape(o.format, 0, 0).bits, o.lag, o.skip_nonfinite, o.chunks),
           {hash_of<host_context>(who, std::as_bytes(std::span(rule))), l.fingerprint(),
            hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
            legacy_options_hash(o)}};
@@ -85,7 +85,7 @@ void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
     }
   };
   compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
-                     "epsilon", "max_norm", "bits of format", "lag", "skip_nonfinite"},
+                     "epsilon", "max_norm", "bits of format", "lag", "skip_nonfinite", "chunks"},
           &start_record::numbers, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},

@@ -59,7 +59,10 @@ template <class Context>
   size.add_bytes(mask_index<Context>::bytes(layout, layout.shards()));
   if (kind != collective::all_gather)
     size.add<std::byte>(all).add<std::byte>((layout.shards() - 1) * longest);
-  if (kind != collective::reduce_scatter) size.add<std::byte>(all);
+  if (kind != collective::reduce_scatter) {
+    size.add<std::byte>(
+        runtime<Context>::pads_all_gather ? padded_total(all, longest, layout.shards()) : all);
+  }
   if (kind == collective::all_reduce) size.add<float>(std::ranges::max(counts));
   return size.bytes();
 }
@@ -116,9 +119,11 @@ class transfer {
   template <class Source>
   void start_gather(context_type const& ctx, Source const& source) {
     auto& counts = byte_counts::zeroed(who_.size).recv;
-    auto const all = take_messages(counts);
+    count_bytes(counts);
+    auto const stride = runtime<context_type>::pads_all_gather ? pad_blocks(counts) : 0;
+    auto const all = scratch_.take<std::byte>(block_begin(counts, who_.size));
     auto const own = all.subspan(at(block_begin(counts, who_.rank)), at(counts[at(who_.rank)]));
-    gathered_ = {.format = format_, .data = all.data(), .trailer = trailer_bytes};
+    gathered_ = {.format = format_, .data = all.data(), .trailer = trailer_bytes, .stride = stride};
     pack(who_, ctx, unless_failed().only(who_.rank), {format_, own.data()}, source);
     for_each_trailer(who_, ctx, shards_, gathered_, sign_gather{own_, who_.rank});
     handle_ = comm_->all_gather(with_scratch(ctx, scratch_), std::span<std::byte const>(own), all,
@@ -182,19 +187,19 @@ class transfer {
     return shards_.unless(&own_.outcome->failed);
   }
 
-  //! Memory for one message per shard, whose lengths go to `counts`.
-  std::span<std::byte> take_messages(std::span<std::int64_t> counts) {
+  //! Writes the length of each shard's message.
+  void count_bytes(std::span<std::int64_t> counts) const {
     for_each_message(shards_, {format_, nullptr}, [&](shard_message const& m) {
       counts[at(m.shard)] = m.shape.bytes() + trailer_bytes;
     });
-    return scratch_.take<std::byte>(block_begin(counts, who_.size));
   }
 
   //! The message to this rank itself comes last and is summed where it lies.
   template <class Pack>
   void exchange(context_type const& ctx, Pack const& pack_all) {
     auto& counts = byte_counts::zeroed(who_.size);
-    auto const all = take_messages(counts.send);
+    count_bytes(counts.send);
+    auto const all = scratch_.take<std::byte>(block_begin(counts.send, who_.size));
     auto const stride = std::exchange(counts.send[at(who_.rank)], 0);
     std::ranges::fill(counts.recv, stride);
     counts.recv[at(who_.rank)] = 0;

@@ -47,6 +47,9 @@ struct sparse_optimizer_options {
   //! The residual, 4 bytes per parameter, is in memory of its own: for GPUs a pinned_buffer, which
   //! a step reads and writes once over the bus.
   bool offload_residual = false;
+  //! Rounds of the all-to-all, at most one per rank; each travels while the next is packed. Results
+  //! do not depend on it. 0: two rounds from 2^22 parameters on, else one.
+  int chunks = 0;
 
   // The remaining members are for programs written against c2d1980: see docs/upgrading.md.
 
@@ -168,6 +171,7 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
   expect(o.density >= 0 && o.density <= 1, op,
          [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
   expect(o.lag >= 0, op, "the lag is negative");
+  expect(o.chunks >= 0, op, "chunks is negative");
   expect_valid_sizes(op, o);
   auto const everything = layout.plan(1, 0).total();
   expect(o.ramp_steps >= 0 || layout.plan(o.density).total() == everything, op,

@@ -213,9 +213,10 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     buffers_ = message_buffers(scratch, messages_, rank());
     scratch_ = scratch.rest();
     auto const plan = plan_with(mask);
-    received_ =
-        detail::fused_reduce_scatter(inner(ctx), *comm_, plan, gradient.data(), residual_.data(),
-                                     detail::grow_older{age_.data(), silence_}, buffers_);
+    received_ = detail::fused_reduce_scatter(
+        inner(ctx), *comm_, plan, gradient.data(), residual_.data(),
+        detail::grow_older{age_.data(), silence_}, buffers_, detail::mask_origin::topk,
+        {detail::exchange_rounds(layout_, options_.chunks), &beside_});
     ms.reduce_scatter = watch_.lap();
     if (options_.max_norm > 0) {
       measure(op, inner(ctx), plan, received_, age_.data(), own_sum());
@@ -455,7 +456,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
         history_(layout_, options_, memory),
         sums_(memory.take<double>(start_doubles * layout_.shards())),
         state_(memory.take<detail::step_state>(1).data()),
-        messages_(layout_, comm.rank()),
+        messages_(layout_, comm.rank(), runtime::pads_all_gather),
         group_arguments_(groups_.size(), {.weight_decay = options_.weight_decay}),
         counts_(static_cast<std::size_t>(comm.size()), sizeof(double)),
         plan_(layout_.plan(1)),
@@ -684,6 +685,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   std::span<double> sums_;
   detail::step_state* state_;
   detail::messages messages_;
+  typename runtime::beside beside_;
   message_buffers buffers_;  // between reduce() and update() ...
   received_messages received_ = {};
   std::span<std::byte> scratch_;  // ... and what they leave of the scratch memory

@@ -4,7 +4,9 @@
 //! @file
 //! Ranges of a shard as a kernel parameter, and stores to the mask words at their borders.
 
+#include <cstddef>
 #include <cstdint>
+#include <span>
 
 #include <scape/config.hpp>
 #include <scape/detail/cuda/launch.cuh>
@@ -44,6 +46,16 @@ struct range_table {
     return at[range].begin / mask_word_bits + (v - first[range]);
   }
 };
+
+//! Calls visit(table) with the ranges, as many at a time as a table holds.
+template <class Visit>
+void for_each_table(std::span<index_range const> ranges, Visit&& visit) {
+  for (std::size_t i = 0; i < ranges.size();) {
+    range_table table;
+    for (; i < ranges.size() && !table.full(); ++i) table.add(ranges[i]);
+    visit(table);
+  }
+}
 
 //! Makes the given lanes of a word equal to those of `bits`; other lanes may be others' business.
 __device__ inline void store_lanes(mask_word* word, mask_word lanes, mask_word bits) {

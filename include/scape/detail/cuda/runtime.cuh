@@ -47,6 +47,7 @@ struct runtime<cuda_context> {
   using buffer = device_buffer;
   using host_side_buffer = pinned_buffer;
   using hold_faults = fault_flags::hold;
+  static constexpr bool pads_all_gather = true;
 
   static void expect_reachable(caller who, cuda_context const& ctx,
                                std::initializer_list<named_buffer> buffers) {

@@ -23,6 +23,8 @@ template <>
 struct runtime<host_context> {
   using buffer = host_buffer;
   using host_side_buffer = host_buffer;
+  //! Whether all-gathers of equal blocks are so much faster that padding pays.
+  static constexpr bool pads_all_gather = false;
   //! While one exists, synchronize() leaves the faults of a device to a later call.
   struct hold_faults {};
 

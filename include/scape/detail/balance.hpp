@@ -1,0 +1,65 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Shard boundaries that make the longest message as short as possible.
+
+#include <algorithm>
+#include <cmath>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/config.hpp>
+#include <scape/wire.hpp>
+
+namespace scape::detail {
+
+//! The elements from the previous run's end to `end`, and what each adds to a message.
+struct cost_run {
+  std::int64_t end;
+  std::int64_t cost;
+};
+
+//! Integers, so that all machines cut alike. A quantization block's scale and padding take as much
+//! room as three 4-bit values.
+inline std::int64_t element_cost(double density) noexcept {
+  constexpr std::int64_t unit = 1 << 16;
+  return std::llround(density * unit) + 3 * unit / window_length;
+}
+
+//! Makes each shard as long as `budget` and `longest` allow. The last boundary may fall short.
+inline std::vector<std::int64_t> fill_shards(std::span<cost_run const> runs, int shards,
+                                             std::int64_t alignment, std::int64_t longest,
+                                             std::int64_t budget) {
+  auto const n = runs.back().end;
+  std::vector<std::int64_t> boundaries = {0};
+  for (int p = 0; p < shards; ++p) {
+    auto end = boundaries.back(), left = budget;
+    auto const limit = std::min(end + longest, n);
+    for (auto run = std::ranges::upper_bound(runs, end, {}, &cost_run::end); end < limit; ++run) {
+      auto const taken = std::min(std::min(run->end, limit) - end, left / run->cost);
+      left -= taken * run->cost;
+      end += taken;
+      if (end < run->end) break;
+    }
+    boundaries.push_back(end == n ? n : end / alignment * alignment);
+  }
+  return boundaries;
+}
+
+//! Bisects for the smallest budget that covers all runs, of which there is at least one. Shards of
+//! `longest` elements, rounded down to the alignment, must cover them.
+inline std::vector<std::int64_t> balanced_boundaries(std::span<cost_run const> runs, int shards,
+                                                     std::int64_t alignment, std::int64_t longest) {
+  std::int64_t too_little = 0, enough = longest * element_cost(1);
+  while (enough - too_little > 1) {
+    auto const budget = (too_little + enough) / 2;
+    bool const covers =
+        fill_shards(runs, shards, alignment, longest, budget).back() == runs.back().end;
+    (covers ? enough : too_little) = budget;
+  }
+  return fill_shards(runs, shards, alignment, longest, enough);
+}
+
+}  // namespace scape::detail

@@ -164,7 +164,7 @@ class lagged_mask_allgather {
     }
     auto handle = std::move(*sent.handle);
     sent.handle.reset();
-    handle.wait(ctx);
+    if (!sent.arrived) handle.wait(ctx);
     copy_words(who, ctx, arrived, codes);
     if (sent.bits.empty()) return all;
     plan_codes(sent.bits, in_blocks);
@@ -188,6 +188,18 @@ class lagged_mask_allgather {
     return counts_.front() * (layout_->shards() - 1);
   }
 
+  //! Waits for the all-gathers in flight, but leaves decoding to wait(). On CUDA it orders
+  //! ctx.stream after them and does not block the host. Takes no scratch memory. Throws what the
+  //! communicator throws.
+  void wait_for_transfers(context_type const& ctx) {
+    for (auto& sent : in_flight_) {
+      if (!sent.handle || sent.arrived) continue;
+      auto handle = std::exchange(sent.handle, std::nullopt);  // a failed mask is never decoded
+      handle->wait(ctx);
+      sent.handle = std::move(handle);
+      sent.arrived = true;
+    }
+  }
   //! Completes everything in flight.
   void wait_all(context_type const& ctx) {
     for (std::int64_t s = 0; s < slots(lag_); ++s) wait(ctx, s);
@@ -225,6 +237,7 @@ class lagged_mask_allgather {
     std::vector<std::int64_t> bits;  // by shard; none without a plan
     std::int64_t words = 0;          // of each
     bool in_blocks = false;
+    bool arrived = false;  // the handle has been waited for
   };
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
@@ -296,6 +309,7 @@ class lagged_mask_allgather {
                                   std::as_bytes(all.subspan(at(rank_ * words), at(words))),
                                   std::as_writable_bytes(all), counts_);
     sent.words = words;
+    sent.arrived = false;
   }
 
   layout const* layout_;

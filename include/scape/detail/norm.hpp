@@ -3,6 +3,12 @@
 
 //! @file
 //! The order in which norms are summed, which gives the same bits on every backend.
+//!
+//! A sum over L lanes adds term i to lane i mod L, in ascending order. Then it adds lane l + s to
+//! lane l for s = L/2, L/4, ..., 1. Norms nest three such sums, in double precision:
+//! 1. a window, over 32 lanes: its elements in squared_norm(), its selected values in measure();
+//! 2. a tile of tile_windows consecutive windows, one lane each;
+//! 3. the tiles, over sum_lanes lanes.
 
 #include <cstdint>
 
@@ -15,7 +21,7 @@ namespace scape::detail {
 
 //! What squared_norm() adds up first: windows of shards, or, where nothing is frozen, of the whole
 //! vector. Calls f(first element, elements, bits of what is trained, windows before it) for each
-//! and returns how many windows there are.
+//! and returns how many windows there are. Each shard counts as many as the longest one.
 template <class F>
 std::int64_t for_each_range(layout const& layout, mask_word const* trained, F const& f) {
   if (trained == nullptr) {
@@ -26,15 +32,16 @@ std::int64_t for_each_range(layout const& layout, mask_word const* trained, F co
   for (int p = 0; p < layout.shards(); ++p) {
     auto const n = layout.shard_size(p);
     f(layout.begin(p), n, trained + p * layout.words_per_shard(), windows);
-    windows += window_count(n);
+    windows += window_count(layout.max_shard_size());
   }
   return windows;
 }
 //! No fewer: a double in scratch memory for each.
 [[nodiscard]] inline std::int64_t most_windows(layout const& layout) noexcept {
-  return window_count(layout.size()) + layout.shards();
+  return window_count(layout.max_shard_size()) * layout.shards();
 }
-inline constexpr int sum_lanes = 1024;  //!< of the sums over windows
+inline constexpr int tile_windows = 32;
+inline constexpr int sum_lanes = 256;
 
 //! Of the tau steps that u sums up.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float mean_gradient(float u, float tau,

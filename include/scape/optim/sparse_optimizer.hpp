@@ -318,6 +318,15 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     return call_ % slots();
   }
   void replayed() noexcept { report_.step = call_++; }
+  //! Waits for the masks' all-gathers, which a step leaves running. Call it after a step and before
+  //! using another communicator, so that all ranks run their collectives in one order. On CUDA it
+  //! orders ctx.stream, which must be the stream of the steps, after them and does not block the
+  //! host. Takes no scratch memory and changes no result. Throws peer_error as step() does.
+  void wait_for_masks(context_type const& ctx) {
+    auto const next = std::exchange(next_, part::none);  // stays so if a mask is lost
+    masks_.wait_for_transfers(ctx);
+    next_ = next;
+  }
   //! Waits until everything that was enqueued is done; an error at the communicator's deadline.
   //! Takes the scratch memory of a step.
   void synchronize(context_type const& ctx) {

@@ -70,11 +70,16 @@ double square_of_window(Gradient const* g, std::int64_t i, std::int64_t n,
   }
   return sum.total();
 }
-//! As one block of a GPU adds them.
+//! Adds the sums of the windows, tile by tile.
 inline double sum_of(std::span<double const> values) noexcept {
   lane_sum<sum_lanes> sum;
-  std::int64_t i = 0;
-  for (auto const x : values) sum[i++] += x;
+  for (std::int64_t first = 0; first < std::ssize(values); first += tile_windows) {
+    lane_sum<tile_windows> tile;
+    for (auto i = first; i < std::min(first + tile_windows, std::ssize(values)); ++i) {
+      tile[i] = values[static_cast<std::size_t>(i)];
+    }
+    sum[first / tile_windows] += tile.total();
+  }
   return sum.total();
 }
 
@@ -84,6 +89,7 @@ void squared_norm(caller who, host_context const& ctx, layout const& layout,
                   mask_word const* trained, Gradient const* gradient, double* square) {
   arena scratch(ctx.scratch, who);
   auto const squares = scratch.take<double>(most_windows(layout));
+  if (trained != nullptr) std::ranges::fill(squares, 0.0);
   auto const windows = for_each_range(
       layout, trained,
       [&](std::int64_t begin, std::int64_t n, mask_word const* bits, std::int64_t before) {
@@ -126,7 +132,7 @@ inline void measure(caller who, host_context const& ctx, step_plan const& s,
       } else {
         for (std::int64_t r = 0; r < w.lanes(); ++r) u[r] = g(r);
         for (std::int64_t r = 0; r < w.count; ++r) {
-          auto& lane = sum[w.dense() ? r : w.at[r]];
+          auto& lane = sum[r];
           lane = add_square(lane, u[r], tau(r));
         }
       }

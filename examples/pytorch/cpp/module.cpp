@@ -18,7 +18,7 @@ using namespace scape::pytorch;
 
 extern template std::unique_ptr<optimizer> scape::pytorch::make_optimizer<scape::cuda_context>(
     std::string_view, std::vector<tensor> const&, scape::sparse_optimizer_options const&,
-    process_group, int);
+    process_group, int, scape::layout_options const&);
 #endif
 
 namespace {
@@ -115,7 +115,7 @@ NB_MODULE(_core, m) {
       "make_optimizer",
       [](std::string const& rule, std::vector<tensor> const& tensors, process_group group,
          std::string const& wire, double density, std::int64_t ramp_steps, float beta1, float beta2,
-         float epsilon, float max_norm, bool cuda, int threads) {
+         float epsilon, float max_norm, bool cuda, int threads, int block_length) {
         scape::sparse_optimizer_options const options{.density = density,
                                                       .ramp_steps = ramp_steps,
                                                       .beta1 = beta1,
@@ -123,17 +123,19 @@ NB_MODULE(_core, m) {
                                                       .epsilon = epsilon,
                                                       .max_norm = max_norm,
                                                       .format = wire_of(wire)};
+        scape::layout_options const shards{.block_length = block_length};
         if (cuda) {
 #if SCAPE_CUDA
-          return make_optimizer<scape::cuda_context>(rule, tensors, options, std::move(group), 1);
+          return make_optimizer<scape::cuda_context>(rule, tensors, options, std::move(group), 1,
+                                                     shards);
 #else
           throw std::invalid_argument(
               "scape was installed without CUDA; install it again where nvcc 13 is on the PATH");
 #endif
         }
         return make_optimizer<scape::host_context>(rule, tensors, options, std::move(group),
-                                                   threads);
+                                                   threads, shards);
       },
       "rule"_a, "tensors"_a, "group"_a, "wire"_a, "density"_a, "ramp_steps"_a, "beta1"_a, "beta2"_a,
-      "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a);
+      "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a);
 }

@@ -131,10 +131,10 @@ template <class Rule, class Context>
 class optimizer_of final : public optimizer {
  public:
   optimizer_of(std::vector<tensor> const& tensors, sparse_optimizer_options const& options,
-               process_group group, int threads)
+               process_group group, int threads, layout_options const& shards)
       : group_(std::move(group)),
         pool_(new host_pool(threads)),
-        layout_(layout_of(tensors, group_.size)),
+        layout_(layout_of(tensors, group_.size, shards)),
         state_bytes_(type::storage_bytes(layout_, options)),
         memory_(allocate(state_bytes_ + type::scratch_bytes(layout_, options))),
         optimizer_(comm_, layout_, options, memory_.first(state_bytes_)) {}
@@ -188,7 +188,8 @@ class optimizer_of final : public optimizer {
     }
   };
 
-  static layout layout_of(std::vector<tensor> const& tensors, int ranks) {
+  static layout layout_of(std::vector<tensor> const& tensors, int ranks,
+                          layout_options const& shards) {
     std::vector<parameter_span> spans;
     std::int64_t n = 0;
     for (auto const& t : tensors) {
@@ -198,7 +199,7 @@ class optimizer_of final : public optimizer {
                        .policy = t.sparse ? span_policy::sparse : span_policy::always,
                        .group = static_cast<int>(spans.size())});
     }
-    return {n, ranks, std::move(spans)};
+    return {n, ranks, std::move(spans), shards};
   }
   std::span<std::byte> allocate(std::size_t bytes) {
     return {reinterpret_cast<std::byte*>(group_.allocate(bytes)), bytes};
@@ -240,10 +241,11 @@ class optimizer_of final : public optimizer {
 template <class Context>
 std::unique_ptr<optimizer> make_optimizer(std::string_view rule, std::vector<tensor> const& tensors,
                                           sparse_optimizer_options const& options,
-                                          process_group group, int threads) {
+                                          process_group group, int threads,
+                                          layout_options const& shards = {}) {
   auto const make = [&]<class Rule>(Rule) -> std::unique_ptr<optimizer> {
     return std::make_unique<optimizer_of<Rule, Context>>(tensors, options, std::move(group),
-                                                         threads);
+                                                         threads, shards);
   };
   return rule == adamw::name ? make(adamw{}) : make(adams{});
 }

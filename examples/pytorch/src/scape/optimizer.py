@@ -59,6 +59,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             split too, as by FSDP2, the ranks with the same part.
         model: give it, and its buffers and its parameters that are not trained here become those of
             rank 0 too, and errors and saved states name the parameters: give it always or never.
+        block_length: 8 or 16 selects runs of so many neighbouring parameters (block top-k), which
+            makes the step faster and the mask smaller, at some cost in loss. 1 selects singly.
     """
 
     _rule: str
@@ -78,6 +80,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         wire: str = "float4",
         process_group: dist.ProcessGroup | None = None,
         model: torch.nn.Module | None = None,
+        block_length: int = 1,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -90,6 +93,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             "epsilon": eps,
             "max_norm": max_grad_norm or 0.0,
             "wire": str(wire),
+            "block_length": block_length,
         }
         facts = list(options.items())
         error = None
@@ -98,6 +102,8 @@ class SparseOptimizer(torch.optim.Optimizer):
                 raise ValueError(f"density is {density}, expected more than 0 and at most 1")
             if not isinstance(options["ramp_steps"], Integral):
                 raise TypeError(f"ramp_steps is {ramp_steps}, expected a whole number")
+            if not isinstance(block_length, Integral) or block_length not in (1, 8, 16):
+                raise ValueError(f"block_length is {block_length!r}, expected 1, 8 or 16")
             if isinstance(model, DistributedDataParallel):
                 raise ValueError("model is a DistributedDataParallel; hand over its module")
             super().__init__(params, {"lr": lr, "weight_decay": weight_decay})

@@ -25,6 +25,7 @@
 #include <scape/concepts.hpp>
 #include <scape/error.hpp>
 
+#include "nccl/nccl_probe.hpp"
 #include "nccl/rank_processes.hpp"
 #include "nccl/rank_threads.hpp"
 #include "support/raises.hpp"
@@ -125,6 +126,17 @@ void meet(comm_t& comm, scape::cuda_context const& ctx, std::int64_t count = 100
   check_all_gather(comm, ctx, counts_t(at(comm.size()), count));
 }
 
+//! A trainer's communicator, ready for use.
+ncclComm_t make_native(ncclUniqueId const& id, int rank, int size, int blocking) {
+  ncclComm_t native = nullptr;
+  ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
+  config.blocking = blocking;
+  auto state = ncclCommInitRankConfig(&native, size, id, rank, &config);
+  while (state == ncclInProgress) state = scape::detail::async_state(native);
+  CHECK(state == ncclSuccess);
+  return native;
+}
+
 //! Runs call(), which fails with an Error, and checks that every later call fails as it did.
 template <class Error, class Call>
 void check_fails(comm_t& comm, scape::cuda_context const& ctx, Call const& call) {
@@ -162,6 +174,17 @@ TEST_CASE("operations move the right bytes for every number of ranks") {
       comm.close();
     });
   }
+}
+
+TEST_CASE("an all-gather is one ncclAllGather or messages, never a broadcast") {
+  if (!has_devices(2)) return;
+  nccl_probe probe;
+  on_ranks(2, relaxed, [](comm_t& comm, scape::cuda_context const& ctx) {
+    check_all_gather(comm, ctx, {48, 48});
+    check_all_gather(comm, ctx, {48, 7});
+  });
+  CHECK(probe.all_gathers == 4);  // two ranks, in place and out of place
+  CHECK(probe.broadcasts == 0);
 }
 
 TEST_CASE("arguments are checked before anything is enqueued") {
@@ -330,12 +353,7 @@ TEST_CASE("a trainer's communicator is used and left alone") {
     CAPTURE(blocking);
     auto const id = scape::nccl_unique_id();
     on_devices(ranks, [&](int r) {
-      ncclComm_t native = nullptr;
-      ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-      config.blocking = blocking;
-      auto state = ncclCommInitRankConfig(&native, ranks, id, r, &config);
-      while (state == ncclInProgress) ncclCommGetAsyncError(native, &state);
-      CHECK(state == ncclSuccess);
+      auto const native = make_native(id, r, ranks, blocking);
       rank_stream const s;
       for (int user = 0; user < 2; ++user) {
         ref_t ref(native, relaxed);
@@ -347,6 +365,166 @@ TEST_CASE("a trainer's communicator is used and left alone") {
         ref.close();
       }
       CHECK(ncclCommDestroy(native) == ncclSuccess);
+    });
+  }
+}
+
+TEST_CASE("a trainer's communicator is split") {
+  int const ranks = some_devices(4);
+  for (int const version : {0, NCCL_VERSION(2, 19, 3)}) {
+    for (int const blocking : {0, 1}) {
+      CAPTURE(version);
+      CAPTURE(blocking);
+      nccl_probe probe;
+      probe.version = version;
+      auto const id = scape::nccl_unique_id();
+      on_devices(ranks, [&](int r) {
+        auto const native = make_native(id, r, ranks, blocking);
+        rank_stream const s;
+        CHECK(rejects([&] { comm_t::split(native, -1, 0); }, {"split", "color is negative"}));
+        CHECK(rejects([&] { comm_t::split(nullptr, 0, 0); }, {"split", "null"}));
+        auto part = comm_t::split(native, r % 2, -r);
+        CHECK(part.size() == (ranks + 1 - r % 2) / 2);
+        CHECK(part.rank() == part.size() - 1 - r / 2);
+        meet(part, s.ctx);
+        part.close();
+        ref_t parent(native);
+        meet(parent, s.ctx);
+        CHECK(ncclCommDestroy(native) == ncclSuccess);
+      });
+      CHECK(probe.destroyed == 2 * ranks);
+    }
+  }
+}
+
+TEST_CASE("an old NCCL cannot create communicators") {
+  nccl_probe probe;
+  probe.version = NCCL_VERSION(2, 26, 5);
+  CHECK(raises<scape::nccl_error>([] { comm_t(scape::nccl_unique_id(), 0, 1); },
+                                  {"2.27 or later, found 2.26", "nccl_communicator_ref"}));
+}
+
+TEST_CASE("start-up gets ten minutes unless the timeout was shortened") {
+  auto const startup = [](scape::nccl_options const& options) {
+    return scape::detail::nccl_timeouts(options).startup;
+  };
+  CHECK((startup({}) == 10min));
+  CHECK((startup({.deadline = 2min}) == 10min));
+  CHECK((startup({.deadline = 1h}) == 1h));
+  CHECK((startup({.deadline = 5s}) == 5s));
+  CHECK((startup({.deadline = 5s, .startup_deadline = 1min}) == 1min));
+  CHECK(rejects([&] { startup({.startup_deadline = -1ms}); }, {"negative"}));
+}
+
+TEST_CASE("the timeout restarts while the device makes progress") {
+  on_ranks(1, {.deadline = 1s, .startup_deadline = 1min},
+           [](comm_t& comm, scape::cuda_context const& ctx) {
+             meet(comm, ctx);
+             array const x(data_of(0, 16)), y(16);
+             for (int step = 0; step < 15; ++step) {
+               delay(ctx.stream, 100);
+               comm.all_gather(ctx, x.view(), y.span(), counts_t{16}).wait(ctx);
+             }
+             comm.synchronize(ctx);
+             CHECK(same_bits(y.read(), x.read()));
+           });
+}
+
+TEST_CASE("one thread closes all ranks in turn, although finalizing waits for all of them") {
+  if (!has_devices(2)) return;
+  nccl_probe probe;
+  probe.finalize_barrier = 2;
+  auto comms = comm_t::all(std::array{0, 1});
+  rank_stream const s;
+  array const x(data_of(0, 16)), y(16);
+  counts_t const own{16, 0};
+  delay(s.ctx.stream, 50);
+  scape::nccl_group group;
+  auto const handle = comms[0].exchange(s.ctx, x.view(), own, y.span(), own);
+  group.end();
+  handle.wait(s.ctx);
+  comms[0].close();
+  CHECK(same_bits(y.read(), x.read()));
+  CHECK(rejects([&] { comms[0].check(); }, {"closed"}));
+  CHECK(probe.destroyed == 0);
+  comms.clear();
+  CHECK(probe.destroyed == 2);
+  CHECK(probe.aborted == 0);
+}
+
+TEST_CASE("failure: a rank of all() is aborted after another has closed") {
+  if (!has_devices(2)) return;
+  nccl_probe probe;
+  probe.finalize_barrier = 2;
+  auto comms = comm_t::all(std::array{0, 1});
+  comms[0].close();
+  comms[1].abort("enough");
+  comms.clear();
+  CHECK(probe.aborted == 2);
+}
+
+TEST_CASE("failure: check and abort leave NCCL alone until the group ends") {
+  nccl_probe probe;
+  on_ranks(1, relaxed, [&](comm_t& comm, scape::cuda_context const& ctx) {
+    array const x(16), y(16);
+    scape::nccl_group group;
+    static_cast<void>(comm.all_gather(ctx, x.view(), y.span(), counts_t{16}));
+    scape::nccl_group().end();  // an inner group releases nothing
+    CHECK(rejects([&] { comm.close(); }, {"nccl_group is open"}));
+    int const queries = probe.queries;
+    std::thread([&] {
+      comm.check();
+      comm.abort("the watchdog barked");
+      std::this_thread::sleep_for(50ms);
+    }).join();
+    CHECK(probe.queries == queries);
+    CHECK(probe.aborted == 0);
+    group.end();
+    CHECK(raises<scape::nccl_error>([&] { comm.synchronize(ctx); }, {"the watchdog barked"}));
+  });
+  CHECK(probe.aborted == 1);
+}
+
+TEST_CASE("failure: the start-up timeout covers a slow start and nothing after it") {
+  if (!has_devices(2)) return;
+  auto const id = scape::nccl_unique_id();
+  std::atomic<bool> over = false;
+  on_devices(2, [&](int r) {
+    auto const dawdle = [&] { std::this_thread::sleep_for(r * 200ms); };
+    rank_stream const s;
+    dawdle();
+    comm_t comm(id, r, 2, {.deadline = 100ms, .startup_deadline = 1min});
+    dawdle();
+    meet(comm, s.ctx);
+    dawdle();
+    check_exchange(comm, s.ctx, [](int, int) { return 16; });
+    if (r == 0) {
+      CHECK(raises<scape::peer_error>([&] { meet(comm, s.ctx); }, {"within 100 ms"}));
+      over = true;
+    }
+    while (!over) std::this_thread::sleep_for(1ms);
+  });
+}
+
+TEST_CASE("failure: a rank comes too late to a split") {
+  if (!has_devices(2)) return;
+  for (int const blocking : {0, 1}) {
+    nccl_probe probe;
+    if (blocking == 1) probe.version = NCCL_VERSION(2, 19, 3);  // the child blocks too
+    CAPTURE(blocking);
+    auto const id = scape::nccl_unique_id();
+    std::atomic<bool> over = false;
+    on_devices(2, [&](int r) {
+      auto const native = make_native(id, r, 2, blocking);
+      if (r == 0) {
+        CHECK(raises<scape::peer_error>([&] { comm_t::split(native, 0, 0, {.deadline = 100ms}); },
+                                        {"split [rank 0 of 2]", "did not come within 100 ms"}));
+        over = true;
+        return;  // its parent is unusable, and leaks
+      }
+      while (!over) std::this_thread::sleep_for(1ms);
+      comm_t::split(native, 0, 0).abort("the peer has given up");
+      CHECK(ncclCommAbort(native) == ncclSuccess);
     });
   }
 }
@@ -522,13 +700,7 @@ TEST_CASE("failure: a trainer's communicator is not aborted") {
   auto const id = scape::nccl_unique_id();
   std::atomic<bool> seen = false;
   on_devices(2, [&](int r) {
-    ncclComm_t native = nullptr;
-    ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-    config.blocking = 0;
-    ncclCommInitRankConfig(&native, 2, id, r, &config);
-    for (auto state = ncclInProgress; state == ncclInProgress;) {
-      CHECK(ncclCommGetAsyncError(native, &state) == ncclSuccess);
-    }
+    auto const native = make_native(id, r, 2, 0);
     rank_stream const s;
     ref_t ref(native, strict);
     if (r == 1) {

@@ -53,20 +53,27 @@ inline ncclUniqueId nccl_unique_id() {
 }
 
 //! ncclGroupStart ... ncclGroupEnd. The destructor ends a group that an exception left open.
+//! Prefer it to NCCL's own calls: it keeps `check` and `abort` safe while the group is open.
 class nccl_group {
  public:
-  nccl_group() { detail::check_nccl(ncclGroupStart(), "nccl_group"); }
+  nccl_group() {
+    detail::check_nccl(ncclGroupStart(), "nccl_group");
+    detail::open_nccl_groups::enter();
+  }
   nccl_group(nccl_group const&) = delete;
   nccl_group& operator=(nccl_group const&) = delete;
   ~nccl_group() {
-    if (open_) ncclGroupEnd();
+    if (open_) finish();
   }
-  void end() {
-    open_ = false;
-    detail::check_nccl(ncclGroupEnd(), "nccl_group");
-  }
+  void end() { detail::check_nccl(finish(), "nccl_group"); }
 
  private:
+  ncclResult_t finish() noexcept {
+    auto const code = ncclGroupEnd();
+    if (std::exchange(open_, false)) detail::open_nccl_groups::leave();
+    return code;
+  }
+
   bool open_ = true;
 };
 
@@ -84,26 +91,42 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   using handle_type = nccl_handle;
 
   //! On the current device. Returns when all `size` ranks have come, each with a device of its own;
-  //! throws peer_error if one does not within the deadline.
+  //! throws peer_error if one does not within the start-up timeout, and nccl_error if NCCL is
+  //! older than 2.27.
   nccl_communicator(ncclUniqueId const& id, int rank, int size, nccl_options const& options = {})
       : nccl_communicator(std::make_unique<detail::nccl_engine>(id, rank, size, options)) {
     engine_->await_peers();
   }
 
   //! All ranks of a communicator that lives in this process: rank r on devices[r], each its own.
+  //! One thread may close or destroy them in any order.
   static std::vector<nccl_communicator> all(std::span<int const> devices,
                                             nccl_options const& options = {}) {
     auto const id = nccl_unique_id();
     auto const size = static_cast<int>(devices.size());
+    auto const siblings = std::make_shared<detail::nccl_siblings>(size, options);
     std::vector<nccl_communicator> ranks;
     for (int r = 0; r < size; ++r) {
       detail::device_scope const device({"nccl_communicator", r, size},
                                         devices[static_cast<std::size_t>(r)]);
       ranks.push_back(
-          nccl_communicator(std::make_unique<detail::nccl_engine>(id, r, size, options)));
+          nccl_communicator(std::make_unique<detail::nccl_engine>(id, r, size, options, siblings)));
     }
     for (auto& rank : ranks) rank.engine_->await_peers();
     return ranks;
+  }
+
+  //! A new, owned communicator of the ranks of `parent` that pass the same `color` (at least 0),
+  //! ordered by `key` and then by their rank in `parent`. Every rank of `parent` calls it on its
+  //! own thread, with its device current, outside any group, and with no operation of `parent` in
+  //! flight. `parent` may be blocking or non-blocking and stays the caller's. Before NCCL 2.27 the
+  //! result is blocking, so no timeout covers its lazy connections.
+  //!
+  //! Throws argument_error or nccl_error, or peer_error if a rank does not come within the start-up
+  //! timeout. NCCL cannot cancel a split, so `parent` is unusable after a timeout.
+  static nccl_communicator split(ncclComm_t parent, int color, int key,
+                                 nccl_options const& options = {}) {
+    return nccl_communicator(std::make_unique<detail::nccl_engine>(parent, color, key, options));
   }
 
   [[nodiscard]] int rank() const noexcept { return rank_; }
@@ -116,12 +139,13 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   [[nodiscard]] int const* failure_flag() const { return engine().failure_flag(); }
 
   using typed_operations::all_gather;
-  //! See concepts.hpp. Equal counts are fastest; unequal ones become one broadcast per rank.
+  //! See concepts.hpp. Equal counts are one ncclAllGather; unequal ones are grouped sends and
+  //! receives.
   nccl_handle all_gather(cuda_context const& ctx, std::span<std::byte const> send,
                          std::span<std::byte> recv, std::span<std::int64_t const> counts) {
     auto const who = engine().name("all_gather");
     detail::expect_all_gather(who, send, recv, counts);
-    return start(who, ctx, [&](ncclComm_t comm) {
+    return start(who, pattern(detail::call_kind::all_gather, counts), ctx, [&](ncclComm_t comm) {
       return enqueue_all_gather(comm, ctx.stream, send.data(), recv, counts, 1);
     });
   }
@@ -134,7 +158,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     auto const who = engine().name("exchange");
     detail::expect_exchange(who, send, send_counts, recv, recv_counts);
     // ncclAlltoAll is the same messages, for blocks that are equal on all ranks.
-    return start(who, ctx, [&](ncclComm_t comm) {
+    return start(who, detail::call_kind::send, ctx, [&](ncclComm_t comm) {
       ncclGroupStart();
       for_each_block(send, send_counts, [&](int to, std::span<std::byte const> block) {
         ncclSend(block.data(), block.size(), ncclInt8, to, comm, ctx.stream);
@@ -146,11 +170,12 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     });
   }
 
-  //! Throws if the communicator has failed. Does not wait.
+  //! Throws if the communicator has failed. Does not wait. While another thread is inside an
+  //! NCCL call or an nccl_group of this communicator, it reports only failures already seen.
   void check() { engine().check(); }
 
-  //! Waits until all work on ctx.stream is done. Throws within the deadline if it fails, if a peer
-  //! does, or if it is not done by then. Also throws what the device found wrong with a mask: see
+  //! Waits until all work on ctx.stream is done. Throws if it fails, if a peer does, or if it makes
+  //! no progress within the timeout. Also throws what the device found wrong with a mask: see
   //! scape::synchronize.
   void synchronize(cuda_context const& ctx) {
     detail::wait_and_report([&] { engine().synchronize(ctx.stream); }, device());
@@ -161,7 +186,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   void abort(std::string const& why) { engine().abort(why); }
 
   //! Waits, with the deadline, until everything is done and gives up the communicator. All ranks
-  //! call it, outside of any group; later calls throw.
+  //! call it, outside of any group; later calls throw. Synchronize graph replays first.
   void close() { engine().close(); }
 
  protected:
@@ -177,32 +202,33 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   }
 
   template <class Call>
-  nccl_handle start(detail::caller who, cuda_context const& ctx, Call const& call) const {
+  nccl_handle start(detail::caller who, detail::call_kind kind, cuda_context const& ctx,
+                    Call const& call) const {
     detail::expect_device_of(who, ctx, *this);
     detail::expect(ctx.stream != cudaStreamPerThread, who,
                    "NCCL's own threads would take cudaStreamPerThread for theirs; make a stream");
-    // NCCL would take an invalidated capture for a failure of the communicator.
-    if (!detail::is_capturing(who, ctx.stream)) engine_->pace(who, ctx.stream);
-    engine_->start(who, call);
+    engine_->start(who, kind, ctx.stream, call);
     return {*engine_, ctx.stream};
   }
 
   nccl_handle start_transfer(cuda_context const& ctx, detail::typed_call const& call) const {
     auto const bytes = static_cast<std::size_t>(call.bytes());
-    return start(engine().name(name_of(call.kind)), ctx, [&](ncclComm_t comm) {
-      if (bytes == 0) return ncclSuccess;
-      switch (call.kind) {
-        case detail::call_kind::send:
-          return ncclSend(call.send, bytes, ncclInt8, call.root, comm, ctx.stream);
-        case detail::call_kind::recv:
-          return ncclRecv(call.recv, bytes, ncclInt8, call.root, comm, ctx.stream);
-        case detail::call_kind::broadcast:
-          return ncclBroadcast(call.send, call.recv, bytes, ncclInt8, call.root, comm, ctx.stream);
-        default:
-          return enqueue_all_gather(comm, ctx.stream, call.send, {call.recv, bytes}, call.counts,
-                                    call.element_size);
-      }
-    });
+    return start(engine().name(name_of(call.kind)), pattern(call.kind, call.counts), ctx,
+                 [&](ncclComm_t comm) {
+                   if (bytes == 0) return ncclSuccess;
+                   switch (call.kind) {
+                     case detail::call_kind::send:
+                       return ncclSend(call.send, bytes, ncclInt8, call.root, comm, ctx.stream);
+                     case detail::call_kind::recv:
+                       return ncclRecv(call.recv, bytes, ncclInt8, call.root, comm, ctx.stream);
+                     case detail::call_kind::broadcast:
+                       return ncclBroadcast(call.send, call.recv, bytes, ncclInt8, call.root, comm,
+                                            ctx.stream);
+                     default:
+                       return enqueue_all_gather(comm, ctx.stream, call.send, {call.recv, bytes},
+                                                 call.counts, call.element_size);
+                   }
+                 });
   }
 
   template <class T, class Op>
@@ -211,21 +237,23 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     constexpr auto op = std::same_as<Op, maximum> ? ncclMax : ncclSum;
     std::span const all(reinterpret_cast<T const*>(call.send),
                         static_cast<std::size_t>(call.total));
-    return start(engine().name(name_of(call.kind)), ctx, [&](ncclComm_t comm) {
-      if (all.empty()) return ncclSuccess;
-      if (call.kind == detail::call_kind::all_reduce) {
-        return ncclAllReduce(all.data(), call.recv, all.size(), type, op, comm, ctx.stream);
-      }
-      if (all_equal(call.counts)) {
-        return ncclReduceScatter(all.data(), call.recv, all.size() / call.counts.size(), type, op,
-                                 comm, ctx.stream);
-      }
-      ncclGroupStart();
-      for_each_block(all, call.counts, [&](int root, std::span<T const> block) {
-        ncclReduce(block.data(), call.recv, block.size(), type, op, root, comm, ctx.stream);
-      });
-      return ncclGroupEnd();
-    });
+    return start(
+        engine().name(name_of(call.kind)), pattern(call.kind, call.counts), ctx,
+        [&](ncclComm_t comm) {
+          if (all.empty()) return ncclSuccess;
+          if (call.kind == detail::call_kind::all_reduce) {
+            return ncclAllReduce(all.data(), call.recv, all.size(), type, op, comm, ctx.stream);
+          }
+          if (all_equal(call.counts)) {
+            return ncclReduceScatter(all.data(), call.recv, all.size() / call.counts.size(), type,
+                                     op, comm, ctx.stream);
+          }
+          ncclGroupStart();
+          for_each_block(all, call.counts, [&](int root, std::span<T const> block) {
+            ncclReduce(block.data(), call.recv, block.size(), type, op, root, comm, ctx.stream);
+          });
+          return ncclGroupEnd();
+        });
   }
 
   //! `counts` are in units of `unit` bytes.
@@ -235,13 +263,23 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     if (all_equal(counts)) {
       return ncclAllGather(own, all.data(), all.size() / counts.size(), ncclInt8, comm, stream);
     }
-    auto const broadcast_block = [&](int root, std::span<std::byte> block) {
-      ncclBroadcast(root == rank_ ? own : block.data(), block.data(), block.size(), ncclInt8, root,
-                    comm, stream);
+    auto const transfer_block = [&](int from, std::span<std::byte> block) {
+      bool const in_place = from == rank_ && block.data() == own;
+      if (!in_place) ncclRecv(block.data(), block.size(), ncclInt8, from, comm, stream);
+      if (from != rank_) return;
+      for (int to = 0; to < size_; ++to) {
+        if (to != rank_ || !in_place) ncclSend(own, block.size(), ncclInt8, to, comm, stream);
+      }
     };
     ncclGroupStart();
-    for_each_block(all, counts, broadcast_block, unit);
+    for_each_block(all, counts, transfer_block, unit);
     return ncclGroupEnd();
+  }
+
+  //! The kind of operation whose connections NCCL uses.
+  static detail::call_kind pattern(detail::call_kind kind, std::span<std::int64_t const> counts) {
+    bool const pairwise = kind == detail::call_kind::all_gather && !all_equal(counts);
+    return pairwise ? detail::call_kind::send : kind;
   }
 
   static bool all_equal(std::span<std::int64_t const> counts) {

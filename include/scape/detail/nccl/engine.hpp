@@ -13,38 +13,44 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <chrono>
 #include <cstddef>
 #include <exception>
 #include <future>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <string>
 #include <string_view>
-#include <thread>
 #include <utility>
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/nccl/failure_flag.hpp>
+#include <scape/detail/nccl/shutdown.hpp>
+#include <scape/detail/nccl/split.hpp>
 #include <scape/detail/nccl/support.hpp>
+#include <scape/detail/nccl/timeouts.hpp>
+#include <scape/detail/nccl/usage.hpp>
+#include <scape/detail/typed_call.hpp>
 #include <scape/error.hpp>
 
-namespace scape {
-
-struct nccl_options {
-  //! How long a rank waits for the others to come or to do their part of an operation; more than
-  //! the device takes for a step.
-  std::chrono::milliseconds deadline = std::chrono::seconds(60);
-};
-
-namespace detail {
+namespace scape::detail {
 
 class nccl_engine {
  public:
   //! Begins to make rank `rank` of `size` on the current device; `await_peers` completes it.
-  nccl_engine(ncclUniqueId const& id, int rank, int size, nccl_options const& options)
-      : owner_(true), rank_(rank), size_(size), deadline_(checked(options)) {
+  nccl_engine(ncclUniqueId const& id, int rank, int size, nccl_options const& options,
+              std::shared_ptr<nccl_siblings> siblings = nullptr)
+      : owner_(true), rank_(rank), size_(size), timeouts_(options), siblings_(std::move(siblings)) {
     caller const who = name("nccl_communicator");
+    if (auto const version = nccl_version(); version < nccl_nonblocking_version) {
+      throw nccl_error(who, ncclInvalidUsage,
+                       "creating a communicator needs NCCL 2.27 or later, found 2." +
+                           std::to_string(version / 100 % 100) +
+                           "; create it with NCCL and adopt it with nccl_communicator_ref");
+    }
+    if (siblings_) last_operation_.emplace(who);
     check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
     fault_flags::instance().forget_undelivered(device_);
     ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
@@ -53,13 +59,21 @@ class nccl_engine {
   }
 
   //! Uses somebody else's communicator of the current device.
-  nccl_engine(ncclComm_t comm, nccl_options const& options)
-      : comm_(comm), owner_(false), deadline_(checked(options)) {
-    caller const who = "nccl_communicator_ref";
-    check_nccl(ncclCommUserRank(comm, &rank_), who);
-    check_nccl(ncclCommCount(comm, &size_), who);
-    check_nccl(ncclCommCuDevice(comm, &device_), who);
-    expect_device_of(name(who.operation), *this);
+  nccl_engine(ncclComm_t comm, nccl_options const& options) : owner_(false), timeouts_(options) {
+    attach("nccl_communicator_ref", comm);
+    fault_flags::instance().forget_undelivered(device_);
+  }
+
+  //! Splits a communicator of the current device, and owns the result.
+  nccl_engine(ncclComm_t parent, int color, int key, nccl_options const& options)
+      : owner_(true), timeouts_(options) {
+    constexpr auto operation = "nccl_communicator::split";
+    expect(parent != nullptr, operation, "the parent communicator is null");
+    expect(color >= 0, operation, "the color is negative; every rank must join a group");
+    poll_for(timeouts_.startup, [&] { return async_state(parent) != ncclInProgress; });
+    attach(operation, parent);
+    attach(operation,
+           nccl_split::run(name(operation), parent, device_, color, key, timeouts_.startup));
     fault_flags::instance().forget_undelivered(device_);
   }
 
@@ -70,10 +84,12 @@ class nccl_engine {
     if (!owner_) return;
     try {
       if (std::uncaught_exceptions() > exceptions_) abort("an exception destroyed it");
+      if (*in_use_) abort("it was destroyed in an open nccl_group");
       close();
     } catch (...) {  // it is closed or aborted by now
     }
-    if (ended_.valid()) ended_.wait_for(deadline_);
+    siblings_.reset();
+    if (ended_.valid() && !*in_use_) ended_.wait_for(timeouts_.steady);
   }
 
   [[nodiscard]] int rank() const noexcept { return rank_; }
@@ -105,26 +121,19 @@ class nccl_engine {
                    "1 or more of the " + std::to_string(size_) + " ranks did not come");
   }
 
-  //! Lets the caller get no more than some operations ahead of the device: a full queue would block
-  //! it for as long as a peer is gone, and the deadline would have to cover many steps.
-  void pace(caller who, cudaStream_t stream) {
-    auto const event = recent_[started_++ % recent_.size()].get();
-    await(who, "an earlier operation was not done",
-          [&] { return taken_up(who) && state_of(cudaEventQuery, event) != cudaErrorNotReady; });
-    check_cuda(cudaEventRecord(event, stream), who, "cudaEventRecord");
-  }
-
   //! Makes the NCCL calls of call(ncclComm_t) -> ncclResult_t; returns when they are enqueued.
   template <class Call>
-  void start(caller who, Call const& call) {
+  void start(caller who, call_kind kind, cudaStream_t stream, Call const& call) {
+    // NCCL would take an invalidated capture for a failure of the communicator.
+    bool const captured = is_capturing(who, stream);
     await_taken_up(who);  // what an nccl_group has left
-    {
-      std::unique_lock lock(mutex_);
-      auto const comm = usable();
-      if (!owner_) lock.unlock();  // it may block, and nobody here takes it away
-      expect_success(who, call(comm));
-    }
+    if (!captured) pace(who, stream);
+    note_use(kind);
+    invoke(who, call);
     await_taken_up(who);
+    std::lock_guard const lock(mutex_);
+    if (!captured) last_stream_ = stream;
+    mark_last_operation(who, stream);
   }
 
   //! Work on ctx.stream from now on runs after all that is on `stream` now.
@@ -133,6 +142,7 @@ class nccl_engine {
     await_taken_up(who);
     std::lock_guard const lock(mutex_);
     usable();
+    mark_last_operation(who, stream);  // in a group, `start` marked it too early
     if (stream != ctx.stream) event_->order(who, stream, ctx.stream);
   }
   //! Whether all that was started on the stream is done.
@@ -163,14 +173,17 @@ class nccl_engine {
       return (work = state_of(cudaStreamQuery, stream)) != cudaErrorNotReady;
     };
     try {
+      await_taken_up(who);
       // A collective that fails may end as well: hence the second look at the communicator.
-      await(who, "the work on the stream was not done",
+      await(who, "the work on the stream was not done", device_timeout(),
             [&] { return taken_up(who) && done() && taken_up(who); });
     } catch (error const&) {
-      if (owner_) poll(done);  // aborted collectives end soon, and the buffers are free
+      // Aborted collectives end soon, and the buffers are free.
+      if (owner_) poll_for(timeouts_.steady, done);
       throw;
     }
     check_cuda(work, who, "the work on the stream");
+    startup_ends_ = 0;
   }
 
   void abort(std::string const& why) {
@@ -180,52 +193,116 @@ class nccl_engine {
   void close() {
     if (!owner_) return;
     caller const who = name("close");
-    start(who, ncclCommFinalize);
+    expect(!*in_use_, who, "an nccl_group is open; end it first");
+    await_taken_up(who);
+    // A blocking communicator is finalized by ncclCommDestroy, which runs on another thread.
+    bool const blocking = nccl_version() < nccl_nonblocking_version;
+    bool const destroy = blocking || finalize(who);
     std::unique_lock lock(mutex_);
     usable();
-    give_up(ncclCommDestroy);
+    if (destroy) {
+      give_up(ncclCommDestroy);
+    } else {
+      event_.reset();
+      siblings_->adopt(std::exchange(comm_, nullptr), device_);
+    }
     auto const ended = std::move(ended_);
     lock.unlock();
-    ended.wait_for(deadline_);
+    siblings_.reset();
+    if (blocking) {
+      await(who, not_ready, device_timeout(),
+            [&] { return ended.wait_for(std::chrono::seconds(0)) == std::future_status::ready; });
+    } else if (destroy) {
+      ended.wait_for(timeouts_.steady);
+    }
   }
 
  private:
-  static std::chrono::milliseconds checked(nccl_options const& options) {
-    expect(options.deadline.count() >= 0, "nccl_communicator", "the deadline is negative");
-    return std::min<std::chrono::milliseconds>(options.deadline, std::chrono::hours(24 * 365));
+  static constexpr char const* not_ready =
+      "a rank is late or gone, or a graph holds operations: NCCL was not ready";
+
+  void attach(caller who, ncclComm_t comm) {
+    check_nccl(ncclCommUserRank(comm, &rank_), who);
+    check_nccl(ncclCommCount(comm, &size_), who);
+    check_nccl(ncclCommCuDevice(comm, &device_), who);
+    expect_device_of(name(who.operation), *this);
+    comm_ = comm;
   }
 
-  //! Asks until done() or the deadline; false if that came first. At first without a pause.
-  template <class Done>
-  bool poll(Done const& done) const {
-    using namespace std::chrono;
-    auto const begin = steady_clock::now();
-    for (int round = 0; !done(); ++round) {
-      if (floor<milliseconds>(steady_clock::now() - begin) >= deadline_) return false;
-      if (round >= 1000) std::this_thread::sleep_for(microseconds(50));
-    }
-    return true;
+  //! Runs call(ncclComm_t) without the mutex, because it may block.
+  template <class Call>
+  void invoke(caller who, Call const& call) {
+    std::unique_lock lock(mutex_);
+    auto const comm = usable();
+    open_nccl_groups::acquire(in_use_);
+    lock.unlock();
+    auto const code = call(comm);
+    open_nccl_groups::release(in_use_);
+    expect_success(who, code);
   }
 
-  //! Asks until done(). Fails at the deadline.
+  static bool reached(cuda_event const& event) noexcept {
+    return state_of(cudaEventQuery, event.get()) != cudaErrorNotReady;
+  }
+
+  //! Lets the caller get no more than some operations ahead of the device: a full queue would block
+  //! it for as long as a peer is gone.
+  void pace(caller who, cudaStream_t stream) {
+    auto const& event = recent_[started_++ % recent_.size()];
+    await(who, "an earlier operation was not done", device_timeout(),
+          [&] { return taken_up(who) && reached(event); });
+    check_cuda(cudaEventRecord(event.get(), stream), who, "cudaEventRecord");
+  }
+
+  //! The first operation of a kind also waits, on the device, for peers that are still connecting
+  //! or compiling PTX. That is over when `pace` has passed it or `synchronize` has returned.
+  void note_use(call_kind kind) noexcept {
+    auto const bit = 1U << static_cast<unsigned>(kind);
+    if ((used_kinds_ & bit) == 0) startup_ends_ = started_ + recent_.size() + 2;
+    used_kinds_ |= bit;
+  }
+  [[nodiscard]] std::chrono::milliseconds device_timeout() const noexcept {
+    return started_ < startup_ends_ ? std::max(timeouts_.startup, timeouts_.steady)
+                                    : timeouts_.steady;
+  }
+
+  //! NCCL runs a communicator's operations in order, so one event covers all. With the mutex.
+  void mark_last_operation(caller who, cudaStream_t stream) {
+    if (!last_operation_ || stream != last_stream_ || is_capturing(who, stream)) return;
+    check_cuda(cudaEventRecord(last_operation_->get(), stream), who, "cudaEventRecord");
+  }
+
+  //! Returns whether finalizing is complete. While a sibling is open it may be unable to complete,
+  //! so only this rank's operations are awaited.
+  bool finalize(caller who) {
+    invoke(who, ncclCommFinalize);
+    bool const early = siblings_ && !siblings_->arrive();
+    await(who, not_ready, device_timeout(),
+          [&] { return taken_up(who) || (early && reached(*last_operation_)); });
+    return taken_up(who);
+  }
+
+  //! Polls until done(). Fails if the device reaches no further operation for `timeout`.
   template <class Done>
-  void await(caller who, std::string_view late, Done const& done) {
-    if (poll(done)) return;
-    auto const text = std::string(late) + " within " + std::to_string(deadline_.count()) + " ms";
+  void await(caller who, std::string_view late, std::chrono::milliseconds timeout,
+             Done const& done) {
+    auto const progress = [&] { return std::ranges::count_if(recent_, reached); };
+    if (poll_while_progressing(timeout, done, progress)) return;
+    auto const text = std::string(late) + " within " + std::to_string(timeout.count()) + " ms";
     fail(std::make_exception_ptr(peer_error(std::string(who.operation), text, -1, rank_, size_)));
   }
 
-  void await_taken_up(
-      caller who, std::string_view late =
-                      "a rank is late or gone, or a graph holds operations: NCCL was not ready") {
-    await(who, late, [&] { return taken_up(who); });
+  //! NCCL may open connections in any call, for example for a new message size.
+  void await_taken_up(caller who, std::string_view late = not_ready) {
+    await(who, late, timeouts_.startup, [&] { return taken_up(who); });
   }
 
   //! Whether NCCL has enqueued everything that was started. Throws if the communicator has failed.
   bool taken_up(caller who) {
     std::lock_guard const lock(mutex_);
-    auto state = ncclInternalError;
-    ncclCommGetAsyncError(usable(), &state);
+    auto const comm = usable();
+    if (*in_use_) return true;  // it was ready when that call or group began
+    auto const state = async_state(comm);
     expect_success(who, state);
     return state == ncclSuccess;
   }
@@ -237,16 +314,10 @@ class nccl_engine {
     return comm_;
   }
 
-  //! With the mutex. NCCL may wait until no graph holds operations, which only the caller can
-  //! destroy, and until the peers on this machine end theirs: hence the thread.
+  //! With the mutex.
   void give_up(ncclResult_t (*last)(ncclComm_t)) {
     event_.reset();  // it may hold captured operations
-    std::packaged_task<void()> task([last, comm = std::exchange(comm_, nullptr), device = device_] {
-      cudaSetDevice(device);
-      last(comm);
-    });
-    ended_ = task.get_future();
-    std::thread(std::move(task)).detach();
+    ended_ = shut_down(last, std::exchange(comm_, nullptr), device_, in_use_);
   }
 
   void expect_success(caller who, ncclResult_t code) {
@@ -260,7 +331,7 @@ class nccl_engine {
 
   [[noreturn]] void fail(std::exception_ptr const& failure) {
     end(failure);
-    std::rethrow_exception(failure_);
+    std::rethrow_exception(failure_ ? failure_ : failure);
   }
 
   //! The first failure ends the communicator: every later call throws it again.
@@ -275,11 +346,11 @@ class nccl_engine {
   void raise_flag() noexcept try {
     device_scope const scope(name("failure_flag"), device_);
     flag_->raise();
-    poll([&] { return flag_->written(); });
+    poll_for(timeouts_.steady, [&] { return flag_->written(); });
   } catch (error const&) {  // the device is lost, and its kernels with it
   }
 
-  std::recursive_mutex mutex_;  // of comm_, event_, failure_, flag_ and ended_
+  std::recursive_mutex mutex_;  // of comm_, event_, failure_, flag_, ended_ and last_stream_
   ncclComm_t comm_ = nullptr;
   std::exception_ptr failure_;
   std::optional<device_failure_flag> flag_;
@@ -289,11 +360,16 @@ class nccl_engine {
   int size_ = 0;
   int device_ = 0;
   int exceptions_ = std::uncaught_exceptions();
-  std::chrono::milliseconds deadline_;
+  nccl_timeouts timeouts_;
+  nccl_usage in_use_ = std::make_shared<std::atomic<bool>>(false);
+  std::shared_ptr<nccl_siblings> siblings_;
+  std::optional<cuda_event> last_operation_;  // only with siblings
+  cudaStream_t last_stream_ = nullptr;
   std::optional<cuda_event> event_{"nccl_communicator"};
   std::array<cuda_event, 16> recent_;
   std::size_t started_ = 0;
+  std::size_t startup_ends_ = 0;
+  unsigned used_kinds_ = 0;
 };
 
-}  // namespace detail
-}  // namespace scape
+}  // namespace scape::detail

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! NCCL's errors, and two small tools for devices and streams.
+//! NCCL's errors and versions, and two small tools for devices and streams.
 
 #include <cuda_runtime_api.h>
 #include <nccl.h>
@@ -11,6 +11,8 @@
 
 #include <scape/context/cuda.hpp>
 #include <scape/error.hpp>
+
+static_assert(NCCL_VERSION_CODE >= NCCL_VERSION(2, 19, 0), "scape needs NCCL 2.19 or later");
 
 namespace scape {
 
@@ -26,6 +28,23 @@ inline void check_nccl(ncclResult_t code, caller who, ncclComm_t comm = nullptr)
   if (std::string const last = ncclGetLastError(comm); !last.empty()) text += ": " + last;
   if (code != ncclRemoteError) throw nccl_error(who, code, text);
   throw peer_error(std::string(who.operation), text, -1, who.rank, who.size);
+}
+
+//! Older versions keep one background job per thread, and their non-blocking mode can hang.
+inline constexpr int nccl_nonblocking_version = NCCL_VERSION(2, 27, 0);
+
+//! The version of the loaded library, which may differ from the header's.
+inline int nccl_version() {
+  int version = 0;
+  check_nccl(ncclGetVersion(&version), "ncclGetVersion");
+  return version;
+}
+
+//! ncclSuccess, ncclInProgress, or the communicator's error.
+inline ncclResult_t async_state(ncclComm_t comm) noexcept {
+  auto state = ncclInternalError;
+  auto const code = ncclCommGetAsyncError(comm, &state);
+  return code == ncclSuccess ? state : code;
 }
 
 //! Makes a device the current one for a while.

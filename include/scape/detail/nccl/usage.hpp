@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Tracks whether NCCL is using a communicator on the calling thread's behalf: during a call, and
+//! until the enclosing nccl_group ends. Meanwhile ncclCommGetAsyncError would race with
+//! ncclGroupEnd for the communicator's background job, and ncclCommAbort would free a communicator
+//! that the group still lists.
+
+#include <atomic>
+#include <memory>
+#include <vector>
+
+namespace scape::detail {
+
+//! Shared, because a group or a shutdown thread may outlive the communicator's engine.
+using nccl_usage = std::shared_ptr<std::atomic<bool>>;
+
+//! The nested nccl_groups of the calling thread.
+class open_nccl_groups {
+ public:
+  static void enter() noexcept { ++depth(); }
+  static void leave() noexcept {
+    if (--depth() > 0) return;
+    for (auto const& usage : listed()) *usage = false;
+    listed().clear();
+  }
+
+  //! Marks a communicator as in use before a call.
+  static void acquire(nccl_usage const& usage) {
+    if (depth() > 0 && !*usage) listed().push_back(usage);
+    *usage = true;
+  }
+  //! After the call. In a group the communicator stays in use until the outermost `leave`.
+  static void release(nccl_usage const& usage) noexcept {
+    if (depth() == 0) *usage = false;
+  }
+
+ private:
+  static int& depth() noexcept {
+    thread_local int levels = 0;
+    return levels;
+  }
+  static std::vector<nccl_usage>& listed() noexcept {
+    thread_local std::vector<nccl_usage> communicators;
+    return communicators;
+  }
+};
+
+}  // namespace scape::detail

@@ -54,21 +54,9 @@ template <class Context>
            legacy_options_hash(o)}};
 }
 
-//! Collective, and waits. Throws argument_error on every rank if two differ. `memory`, the
-//! context's, has room for the records of all ranks.
-template <communicator C>
-void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
-                       start_record const& own, std::span<std::byte> memory) {
-  using runtime = runtime<typename C::context_type>;
-  std::vector<start_record> all(static_cast<std::size_t>(who.size), own);
-  std::vector<std::int64_t> const counts(all.size(), sizeof(own));
-  memory = memory.first(all.size() * sizeof(own));
-  auto const place = memory.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
-  runtime::copy(who, place.data(), &own, sizeof(own));
-  comm.all_gather(ctx, place, memory, counts).wait(ctx);
-  runtime::synchronize(who, ctx, comm);
-  runtime::copy(who, all.data(), memory.data(), memory.size());
-
+//! Throws argument_error, naming the field and the rank, if one of `all` differs from `own`.
+inline void expect_same_records(caller who, start_record const& own,
+                                std::span<start_record const> all) {
   auto const compare = [&](auto const& names, auto const values, bool tell) {
     for (std::size_t i = 0; i < names.size(); ++i) {
       for (std::size_t r = 0; r < all.size(); ++r) {
@@ -90,6 +78,23 @@ void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},
           &start_record::hashes, false);
+}
+
+//! Collective, and waits. Throws argument_error on every rank if two differ. `memory`, the
+//! context's, has room for the records of all ranks.
+template <communicator C>
+void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
+                       start_record const& own, std::span<std::byte> memory) {
+  using runtime = runtime<typename C::context_type>;
+  std::vector<start_record> all(static_cast<std::size_t>(who.size), own);
+  std::vector<std::int64_t> const counts(all.size(), sizeof(own));
+  memory = memory.first(all.size() * sizeof(own));
+  auto const place = memory.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
+  runtime::copy(who, place.data(), &own, sizeof(own));
+  comm.all_gather(ctx, place, memory, counts).wait(ctx);
+  runtime::synchronize(who, ctx, comm);
+  runtime::copy(who, all.data(), memory.data(), memory.size());
+  expect_same_records(who, own, all);
 }
 
 }  // namespace scape::detail

@@ -48,6 +48,9 @@
 
 namespace scape {
 
+template <update_rule, communicator>
+class hierarchical_optimizer;
+
 //! Adam-like optimizers whose state is sharded over the ranks, and which send the coordinates that
 //! are worth it. With density 1 and a float32 wire this is the dense optimizer.
 //!
@@ -227,6 +230,14 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   template <class Weight, class Gradient>
   step_report const& update(context_type const& ctx, std::span<Weight> weights,
                             std::span<Gradient> gradient) {
+    return update(ctx, weights, gradient, [] {});
+  }
+  //! Calls after_weights() once the new weights are complete (on CUDA, enqueued), and before the
+  //! next mask's all-gather starts. A collective of another communicator is safe there if the lag
+  //! is at most 1. If it throws, the step has failed half-way.
+  template <class Weight, class Gradient, std::invocable Then>
+  step_report const& update(context_type const& ctx, std::span<Weight> weights,
+                            std::span<Gradient> gradient, Then const& after_weights) {
     static_assert(detail::is_real<Weight>, "weights are float, float16 or bfloat16, not const");
     auto const op = who("sparse_optimizer::update");
     expect_lengths(op, weights.size(), gradient.size());
@@ -249,6 +260,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     }
     ms.rebuild = watch_.lap();
     detail::fused_all_gather(inner(ctx), *comm_, plan, buffers_, weights.data());
+    after_weights();
     ms.all_gather = watch_.lap();
     if (options_.lag > 0) {
       if (!before_send_)
@@ -437,6 +449,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
 
  private:
   friend class checkpoint_directory;
+  template <update_rule, communicator>
+  friend class hierarchical_optimizer;
   friend class detail::legacy_members<sparse_optimizer, context_type>;
   using runtime = detail::runtime<context_type>;
   //! Of a step; none while one runs, and after it has failed.

@@ -76,10 +76,16 @@ for run in 'dense fp32' 'dense bf16' 'SCAPE 10 %' 'SCAPE 4 %'; do
   done
 done
 for ranks in 8 64 1024 10240; do
-  between "$(cell default 'dense fp32' $ranks speedup)" 1 "$(cell default 'SCAPE 10 %' $ranks speedup)"
+  between "$(cell default 'dense fp32' $ranks speedup)" 1 1
   between "$(cell default 'SCAPE 10 %' $ranks speedup)" \
     "$(cell default 'SCAPE 4 %' $ranks speedup)" 10
 done
+# Overlap hides dense training's bytes on few ranks, and no longer on many.
+between 0.99 "$(cell default 'SCAPE 10 %' 8 speedup)" 1.01
+between 2 "$(cell default 'SCAPE 10 %' 4096 speedup)" 10
+predict nodes --ranks-per-node 8 --to 64 --link 1.25
+predict one_level --ranks-per-node 8 --to 64 --link 1.25 --flat
+between 1 "$(cell one_level 'SCAPE 10 %' 64 speedup)" "$(cell nodes 'SCAPE 10 %' 64 speedup)"
 predict flat --flops 1  # efficiencies that differ in their last digits only
 predict ring --route ring
 between 0 "$(cell ring 'SCAPE 4 %' 10240 efficiency)" "$(cell default 'SCAPE 4 %' 10240 efficiency)"

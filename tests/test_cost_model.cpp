@@ -11,7 +11,7 @@
 #include <scape/optim/sparse_optimizer.hpp>
 #include <scape/workspace.hpp>
 
-#include "../bench/scaling/cost_model.hpp"
+#include "../bench/scaling/cluster_model.hpp"
 
 using doctest::Approx;
 using scaling::machine;
@@ -30,11 +30,15 @@ machine const slow{.memory_bandwidth = 0x1p30, .network = {.link = {0x1p-10, 0x1
 TEST_CASE("the bytes are those that the optimizer reports") {
   constexpr std::int64_t n = 20'000;
   constexpr int ranks = 3;
+  int block_length = 1;
+  SUBCASE("elements") {}
+  SUBCASE("blocks") { block_length = 16; }
   layout const l(
       n, ranks,
       {{.name = "w", .offset = 0, .length = n / 2},
        {.name = "ln", .offset = n / 2, .length = 70, .policy = scape::span_policy::always},
-       {.name = "head", .offset = n / 2 + 70, .length = n - n / 2 - 70, .density = 0.25}});
+       {.name = "head", .offset = n / 2 + 70, .length = n - n / 2 - 70, .density = 0.25}},
+      {.block_length = block_length});
   for (auto const format : {wire::float32, wire::bfloat16, wire::float8, wire::float4}) {
     for (double const density : {1.0, 0.1, 0.04}) {
       sparse_optimizer_options const options{
@@ -114,4 +118,23 @@ TEST_CASE("without a network and without passes, strong scaling is perfect") {
   auto const many = predict(share, layout(1000, 64), {.density = 0.1});
   CHECK(scaling::speedup(alone, many) == 64);
   CHECK(scaling::scaling_efficiency(alone, many) == 1);
+}
+
+TEST_CASE("backward and forward hide dense collectives, but for one bucket each") {
+  machine on{.network = {.link = {0, 1e-3}}};  // 3 blocks of 512 bytes take 1536 ms
+  auto const exposed = [&](double compute) {
+    on.compute = compute;
+    return scaling::predict_dense(on, 1024, 4, 2).milliseconds.total();
+  };
+  CHECK(exposed(0) == Approx(2 * 1536));
+  CHECK(exposed(1.5) == Approx(2 * 1536 - 1500));
+  CHECK(exposed(100) == Approx(2 * 1536 / 32));
+}
+
+TEST_CASE("hierarchical sync divides the all-to-all's time on the link by the ranks per node") {
+  machine const on{.network = {.link = {0, 1e-6}, .ranks_per_node = 8}};
+  auto const flat = predict(on, layout(1 << 24, 64), {});
+  auto const nodes = scaling::predict_hierarchical(on, 1 << 24, 64, {}, {});
+  CHECK(flat.milliseconds.reduce_scatter == Approx(8 * nodes.milliseconds.reduce_scatter));
+  CHECK(flat.milliseconds.all_gather == Approx(nodes.milliseconds.all_gather));
 }

@@ -10,6 +10,8 @@
 #include <limits>
 
 #include <scape/config.hpp>
+#include <scape/detail/block_mask.hpp>
+#include <scape/detail/chunked_exchange.hpp>
 #include <scape/detail/mask_code.hpp>
 #include <scape/detail/messages.hpp>
 #include <scape/layout.hpp>
@@ -27,10 +29,17 @@ struct machine {
   //! of elements are bound by arithmetic on a CPU.
   double shard_slowdown = 1;
   network_cost network = {};
-  int gradient_bytes = 4;  //!< of an element: 2 or 4
+  int gradient_bytes = 4;        //!< of an element: 2 or 4
+  bool second_moment = false;    //!< AdamW in place of AdamS
+  double kernel_efficiency = 1;  //!< the fraction of memory_bandwidth that scape's passes reach
+
+  //! Milliseconds of one of them.
+  [[nodiscard]] double pass(double bytes) const noexcept {
+    return 1e3 * bytes / (memory_bandwidth * kernel_efficiency);
+  }
 };
 
-//! A step of rank 0, which has as much to do as any. Nothing overlaps but the mask's all-gather.
+//! A step of rank 0, which has as much to do as any. Phases count the time that nothing hides.
 struct step_prediction {
   int ranks = 1;
   double density = 0;            //!< values sent / n
@@ -54,16 +63,18 @@ struct step_prediction {
   return speedup(reference, step) * reference.ranks / step.ranks;
 }
 
-//! A step of AdamS after the ramp. The bytes received are exact. Those of the passes over memory
+//! A step after the ramp. The bytes received are exact on the host. Those of the passes over memory
 //! are the least there can be, with n elements in shards of n/P, density d, s = 1 - (1 - d)^8 the
 //! share of 32-byte sectors of floats that are touched, and messages of w d n bytes for all shards:
 //!
 //!     check            g n, g bytes for an element of the gradient
 //!     reduce-scatter   (g + 8) n + n/8 + w d n
-//!     rebuild          n/8P + 4 n/P for the ages + (16 to 24) s n/P + (P + 1) w d n/P
+//!     rebuild          n/8P + 4 n/P for the ages + (16 to 32) s n/P + (P + 1) w d n/P
 //!     ... with a norm  n/8P + 2 (1 - (1 - d)^16) n/P + w d n
 //!     all-gather       n/8 + w d n + 8 s n, without the own shard's part
 //!     select           10 n/P + n/8P, unless everything is sent
+//!
+//! With blocks, s = d. Compute hides the mask, and packing all but one chunk of the all-to-all.
 [[nodiscard]] inline step_prediction predict(machine const& on, scape::layout const& layout,
                                              scape::sparse_optimizer_options const& o) {
   auto const ranks = layout.shards();
@@ -71,12 +82,16 @@ struct step_prediction {
   scape::detail::messages messages(layout, 0);
   messages.plan(layout, plan, o.format);
   auto const own = messages.shape(0).bytes(), all = messages.total(messages.all());
+  auto const bits = [&](std::int64_t elements) {
+    return scape::detail::block_count(elements, plan.whole_blocks ? layout.block_length() : 1);
+  };
   std::int64_t mask_words = 0;
   for (int p = 0; p < ranks; ++p) {
-    scape::detail::mask_code const code(layout.shard_size(p),
-                                        plan.counts[static_cast<std::size_t>(p)]);
+    scape::detail::mask_code const code(bits(layout.shard_size(p)),
+                                        bits(plan.counts[static_cast<std::size_t>(p)]));
     mask_words = std::max(mask_words, code.words());
   }
+  mask_words = std::min(mask_words + mask_words % 2, layout.words_per_shard());
   auto const small = std::int64_t{sizeof(double)} * (ranks - 1);
 
   step_prediction p{.ranks = ranks, .compute = 1e3 * on.compute};
@@ -88,8 +103,10 @@ struct step_prediction {
   auto const shard = static_cast<double>(layout.shard_size(0));
   if (n > 0) p.density = static_cast<double>(plan.total()) / n;
 
-  auto const touched = [&](double elements) { return 1 - std::pow(1 - p.density, elements); };
-  auto const pass = [&](double bytes) { return 1e3 * bytes / on.memory_bandwidth; };
+  auto const touched = [&](double elements) {
+    return 1 - std::pow(1 - p.density, std::max(1.0, elements / layout.block_length()));
+  };
+  auto const pass = [&](double bytes) { return on.pass(bytes); };
   auto const shard_pass = [&](double bytes) { return on.shard_slowdown * pass(bytes); };
   auto const travel = [&](std::int64_t bytes) {
     return bytes == 0 ? 0 : 1e3 * on.network.exchange(ranks, static_cast<double>(bytes));
@@ -98,9 +115,12 @@ struct step_prediction {
   auto const keeps_weights = o.master_weights || o.format != scape::wire::float32;
   auto& ms = p.milliseconds;
   if (o.skip_nonfinite) ms.check = pass(on.gradient_bytes * n) + travel(small);
-  ms.reduce_scatter = pass((on.gradient_bytes + 8.125) * n + values) + travel(p.bytes.values);
-  ms.rebuild =
-      shard_pass((4.125 + (keeps_weights ? 24 : 16) * touched(8)) * shard + (ranks + 1) * message);
+  auto const packing = pass((on.gradient_bytes + 8.125) * n + values);
+  auto const sending = own == 0 ? 0 : 1e3 * on.network.all_to_all(ranks, message);
+  auto const hidden = 1 - 1.0 / scape::detail::exchange_rounds(layout, o.chunks);
+  ms.reduce_scatter = packing + sending - hidden * std::min(packing, sending);
+  auto const state_bytes = (keeps_weights ? 24 : 16) + (on.second_moment ? 8 : 0);
+  ms.rebuild = shard_pass((4.125 + state_bytes * touched(8)) * shard + (ranks + 1) * message);
   if (o.max_norm > 0) {
     ms.rebuild += shard_pass((0.125 + 2 * touched(16)) * shard + ranks * message) + travel(small);
   }

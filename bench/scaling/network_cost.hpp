@@ -4,6 +4,7 @@
 //! @file
 //! scape/network_cost.hpp under the names that the benchmarks use.
 
+#include <algorithm>
 #include <cstdint>
 #include <utility>
 #include <vector>
@@ -20,9 +21,17 @@ struct network_cost {
   route way = route::ring;
   int ranks_per_node = 1;
   link_cost inside = {};
+  double per_peer = 0;  //!< seconds that an all-to-all spends on each peer in another node
 
   [[nodiscard]] double exchange(int ranks, double bytes) const {
     return scape::network_cost{link, way, ranks_per_node, inside}.exchange(ranks, bytes);
+  }
+  //! Unlike a reduce-scatter it sums nothing within a node, so every message crosses the link.
+  [[nodiscard]] double all_to_all(int ranks, double message) const {
+    auto const local = std::min(ranks, ranks_per_node);
+    return exchange(ranks, 0) +
+           std::max((local - 1) * message * inside.inverse_bandwidth,
+                    (ranks - local) * (per_peer + message * link.inverse_bandwidth));
   }
 };
 

@@ -14,7 +14,7 @@
 #include <utility>
 #include <vector>
 
-#include "cost_model.hpp"
+#include "cluster_model.hpp"
 #include "support/chart.hpp"
 #include "support/command_line.hpp"
 #include "support/files.hpp"
@@ -28,8 +28,9 @@ using support::usage_error;
 
 constexpr char const* what_it_is =
     "A model, not a measurement: nothing here was timed. The global batch stays the same, so the "
-    "compute of a rank falls with their number; nothing overlaps but the mask's all-gather. The "
-    "exchange in two hops (--route grid) adds up on the way, which no communicator does yet.";
+    "compute of a rank falls with their number. Dense training overlaps its collectives with the "
+    "backward and forward passes; scape overlaps only the mask's all-gather with them. No "
+    "communicator implements --route grid.";
 
 struct settings {
   std::int64_t elements = 1'800'000'000;
@@ -38,8 +39,11 @@ struct settings {
   std::vector<double> densities = {0.1, 0.04};
   int from = 1, to = 10'240;  // ranks
   int lag = 1;
+  scape::layout_options shape = {};
+  bool flat = false;
   scape::wire format = scape::wire::float4;  // of the sparse runs
-  machine on = {.gradient_bytes = 2};        // compute is that of the whole batch on one rank
+  // compute is that of the whole batch on one rank
+  machine on = {.gradient_bytes = 2, .second_moment = true, .kernel_efficiency = 0.6};
   std::filesystem::path out = "scaling_out";
   table assumptions = {"Parameters", {"parameter", "value", "basis"}, {}};
 };
@@ -48,7 +52,8 @@ settings parse_settings(int argc, char const* const* argv) {
   settings s;
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 3600, inside_us = 3.4, memory_gb = 3400;
-  std::string way = "grid";
+  double peer_us = 1;
+  std::string way = "tree";
   std::map<std::string, route> const routes{{"ring", route::ring},
                                             {"direct", route::direct},
                                             {"tree", route::tree},
@@ -79,7 +84,10 @@ settings parse_settings(int argc, char const* const* argv) {
   add("--latency", &link_us, "us per message between nodes",
       "NCCL's own model of a ring, protocol Simple", latency);
   add("--route,--algorithm", &way, "how blocks travel: ring, direct, tree or grid (two hops)",
-      "assumed: what many ranks need", support::one_of({"ring", "direct", "tree", "grid"}));
+      "assumed: logarithmic latency, as with NCCL's PAT",
+      support::one_of({"ring", "direct", "tree", "grid"}));
+  add("--peer-latency", &peer_us, "us of an all-to-all per peer in another node", "assumed",
+      latency);
   add("--ranks-per-node", &s.on.network.ranks_per_node, "ranks per node",
       "GH200 nodes of TACC Vista", support::count());
   add("--inside-link", &inside_gbits, "Gbit/s of a rank within a node, each way",
@@ -87,11 +95,16 @@ settings parse_settings(int argc, char const* const* argv) {
   add("--inside-latency", &inside_us, "us per message within a node",
       "NCCL's own model of a ring, protocol Simple", latency);
   add("--memory", &memory_gb, "GB/s of device memory", "published STREAM of a GH200", rate);
+  add("--kernel-efficiency", &s.on.kernel_efficiency, "fraction of it that scape's kernels reach",
+      "assumed; dense AdamW reaches all", support::range(0.01, 1));
+  add("--block-length", &s.shape.block_length, "neighbours that are selected together",
+      "the default", support::one_of({"1", "8", "16"}));
   add("--gradient-bytes", &s.on.gradient_bytes, "bytes of a gradient element",
       "assumed: bf16 gradients", support::one_of({"2", "4"}));
   add("--lag", &s.lag, "steps between choosing a mask and using it", "the paper",
       support::range(0, 1000));
   options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
+  options.add("--flat", &s.flat, "sparse among all ranks, in place of hierarchical sync");
   options.add("--from", &s.from, "ranks of the smallest run, the reference",
               support::range(1, 1 << 20));
   options.add("--to", &s.to, "ranks of the largest run", support::range(1, 1 << 20));
@@ -119,11 +132,16 @@ settings parse_settings(int argc, char const* const* argv) {
   s.on.memory_bandwidth = 1e9 * memory_gb;
   s.on.network.link = {1e-6 * link_us, per_byte(link_gbits)};
   s.on.network.inside = {1e-6 * inside_us, per_byte(inside_gbits)};
+  s.on.network.per_peer = 1e-6 * peer_us;
   s.on.network.way = routes.at(way);
   for (auto const& [option, what, basis] : listed) {
     if (option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
     s.assumptions.rows.push_back(
         {what, options.value(option), options.given(option) ? "command line" : basis});
+  }
+  if (s.on.network.ranks_per_node > 1) {
+    s.assumptions.rows.push_back(
+        {"sparse sync", s.flat ? "flat" : "hierarchical", s.flat ? "command line" : "the default"});
   }
   return s;
 }
@@ -139,21 +157,24 @@ std::vector<run> sweep(settings const& s) {
   for (int p = s.from; p < s.to; p *= 2) ranks.push_back(p);
   ranks.push_back(s.to);
   std::vector<run> runs;
-  auto const add = [&](std::string label, double density, scape::wire format) {
+  auto const add = [&](std::string label, auto const& model) {
     run r{std::move(label), {}};
     for (int const p : ranks) {
       auto share = s.on;  // of the same global batch
       share.compute /= p;
-      r.steps.push_back(
-          predict(share, scape::layout(s.elements, p),
-                  {.density = density, .max_norm = 1, .format = format, .lag = s.lag}));
+      r.steps.push_back(model(share, p));
     }
     runs.push_back(std::move(r));
   };
-  add("dense bf16", 1, scape::wire::bfloat16);
-  add("dense fp32", 1, scape::wire::float32);
+  add("dense bf16", [&](machine const& on, int p) { return predict_dense(on, s.elements, p, 2); });
+  add("dense fp32", [&](machine const& on, int p) { return predict_dense(on, s.elements, p, 4); });
   for (double const d : s.densities) {
-    add(fmt::format("SCAPE {:.6g} %", 100 * d), d, s.format);
+    scape::sparse_optimizer_options const o{
+        .density = d, .max_norm = 1, .format = s.format, .lag = s.lag};
+    add(fmt::format("SCAPE {:.6g} %", 100 * d), [&](machine const& on, int p) {
+      return s.flat ? predict(on, scape::layout(s.elements, p, s.shape), o)
+                    : predict_hierarchical(on, s.elements, p, s.shape, o);
+    });
   }
   return runs;
 }

@@ -240,7 +240,7 @@ int train_all(Comm& comm, settings const& s, support::corpus const& text,
       "{} layers, width {}, context {}: {} parameters. {} ranks with {} sequences each, {} steps. "
       "A number in a run's name: percent of the matrices' elements sent per step; norms and biases "
       "are always sent. To end at dense training's loss, a run of fewer than 2000 steps needs 30, "
-      "10 are for 2000 steps and more, 4 and 1 for 6000.",
+      "and 10 is for 2000 steps and more.",
       s.shape.layers, s.shape.width, s.shape.context, parameter_count(s.shape), comm.size(),
       s.batch, s.steps);
   std::string table;

@@ -1,0 +1,60 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Predicts a step of dense training with overlapped collectives, and one of hierarchical sync.
+
+#include <algorithm>
+#include <cstdint>
+
+#include "cost_model.hpp"
+
+namespace scaling {
+
+//! Dense AdamW with ZeRO-style sharded state, at its best. The backward pass, two thirds of the
+//! compute, hides the reduce-scatter, and the next forward pass hides the all-gather, but for one
+//! bucket each. Transfers within and between nodes overlap, and communication slows no kernel.
+[[nodiscard]] inline step_prediction predict_dense(machine const& on, std::int64_t elements,
+                                                   int ranks, int value_bytes) {
+  constexpr double buckets = 32, state_bytes = 12;  // m, v and the master weight
+  auto const shard = (elements + ranks - 1) / ranks, received = (ranks - 1) * shard * value_bytes;
+  auto within = on.network, between = on.network;
+  within.link = between.inside = {};
+  auto const collective = [&](double bytes) {
+    return 1e3 * std::max(within.exchange(ranks, bytes), between.exchange(ranks, bytes));
+  };
+  auto const exposed = [&](double hidden) {
+    auto const bytes = static_cast<double>(received);
+    return std::max(collective(bytes / buckets), collective(bytes) - hidden);
+  };
+  step_prediction p{.ranks = ranks, .density = 1, .compute = 1e3 * on.compute};
+  p.bytes = {.values = received, .weights = received};
+  p.milliseconds.reduce_scatter = exposed(p.compute * 2 / 3);
+  p.milliseconds.all_gather = exposed(p.compute / 3);
+  auto const update = (2 * state_bytes + 3.0 * value_bytes) * static_cast<double>(shard);
+  p.milliseconds.rebuild = 1e3 * update / on.memory_bandwidth + collective(0);  // with the norm
+  return p;
+}
+
+//! A dense reduce-scatter within the node, a sparse step on the float sums of this rank's part, and
+//! a dense all-gather. Nothing hides the dense collectives. `bytes` are those from other nodes.
+[[nodiscard]] inline step_prediction predict_hierarchical(
+    machine const& on, std::int64_t elements, int ranks, scape::layout_options const& shape,
+    scape::sparse_optimizer_options const& options) {
+  auto const local = std::min(ranks, on.network.ranks_per_node);
+  auto const part = (elements + local - 1) / local;
+  auto between = on;
+  between.network.ranks_per_node = 1;
+  if (local > 1) between.gradient_bytes = sizeof(float);
+  auto p = predict(between, scape::layout(part, ranks / local, shape), options);
+  p.ranks = ranks;
+  if (local == 1) return p;
+  auto const block = static_cast<double>(part * on.gradient_bytes);
+  auto const dense = 1e3 * on.network.exchange(local, (local - 1) * block);
+  auto const sum = on.pass(local * block + 4 * static_cast<double>(part));
+  p.milliseconds.reduce_scatter += dense + sum;
+  p.milliseconds.all_gather += dense;
+  return p;
+}
+
+}  // namespace scaling

@@ -48,6 +48,12 @@ def parse() -> argparse.Namespace:
     add("--ramp-steps", type=int, help="default: a quarter of the steps; below 3 %% half")
     add("--wire", choices=["float4", "float8", "bfloat16", "float32"], default="float4")
     add("--block-length", type=int, choices=[1, 8, 16], default=1, help="of block top-k")
+    add(
+        "--ranks-per-node",
+        type=lambda text: int(text) if text.isdigit() else text,
+        default=1,
+        help="a number or auto: scape syncs densely within a node and sparsely between nodes",
+    )
     add("--seconds", type=float, default=math.inf, help="stops then, if the steps take longer")
     add("--lr", type=float, default=1e-3)
     add("--batch", type=int, default=4, help="sequences per rank and micro-batch")
@@ -117,7 +123,7 @@ def make_optimizer(
         if ramp is None:
             ramp = args.steps // (4 if args.density >= 0.03 else 2)
         sparse = {"density": args.density, "ramp_steps": ramp, "wire": args.wire}
-        sparse.update(block_length=args.block_length)
+        sparse.update(block_length=args.block_length, ranks_per_node=args.ranks_per_node)
         return model, kind(groups, args.lr, (0.9, 0.95), model=model, max_grad_norm=1.0, **sparse)
 
     adamw = torch.optim.AdamW(groups, args.lr, (0.9, 0.95), fused=True)

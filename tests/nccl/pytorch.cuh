@@ -77,8 +77,8 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
   constexpr std::size_t n = 8077;
   std::optional<buffer<context>> memory;
   auto const opt = scape::pytorch::make_optimizer<context>(
-      "adamw", tensors, {.density = 0.1, .ramp_steps = 5, .max_norm = 1},
-      group_over(comm, ctx, memory), 1);
+      "adamw", tensors, {.density = 0.1, .ramp_steps = 5, .max_norm = 1, .chunks = 2},
+      group_over(comm, ctx, memory), 1, {.alignment = 128, .balance = 0.1});
   buffer<context> const weights(n * sizeof(float)), gradient(n * sizeof(float));
   auto const at_device = [](auto const& b) { return reinterpret_cast<address>(b.bytes().data()); };
   std::vector<scape::group_arguments> const arguments = {
@@ -93,10 +93,12 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
     copy_memory(opt->memory().nonfinite, &skip, sizeof(skip));
     opt->reduce(stream);
     opt->update(stream);
+    if (t % 2 == 0) opt->wait_for_masks(stream);
     CHECK(opt->report(stream).skipped == (t == 7));
   }
   outcome result{std::vector<float>(n), opt->save(stream)};
   copy_memory(result.weights.data(), weights.bytes().data(), n * sizeof(float));
+  CHECK(opt->other_boundaries(result.state).empty());
   auto const loaded = opt->read(result.state, stream);
   CHECK(loaded.calls == 10);
   loaded.restore();

@@ -4,10 +4,9 @@
 from __future__ import annotations
 
 import pytest
+import scape
 import torch
 from conftest import Ranks
-
-import scape
 
 
 def select_blocks() -> None:

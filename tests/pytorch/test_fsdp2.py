@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from collective_log import logged
 from small_model import Model, loss
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -144,3 +145,23 @@ def split_twice() -> bool:
 
 def test_groups_have_the_same_order_on_all_ranks(ranks):
     assert all(ranks(4, split_twice))
+
+
+def step_beside_fsdp2() -> None:
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
+    model = Model()
+    fully_shard(model, mesh=mesh["within"])
+    with pytest.raises(ValueError, match="with FSDP2 within the nodes, leave it out"):
+        scape.SparseAdamW(model.parameters(), ramp_steps=0, ranks_per_node=2)
+    group = mesh["between"].get_group()
+    optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, process_group=group)
+    for step in range(3):
+        loss(model, step).backward()
+        with logged() as calls:
+            optimizer.step()
+        assert calls
+        assert not any(call.pending or call.beside_another_group for call in calls)
+
+
+def test_no_collective_is_running_when_fsdp2_starts_its_own(ranks):
+    ranks(4, step_beside_fsdp2)

@@ -73,6 +73,13 @@ NB_MODULE(_core, m) {
       .def("check", &optimizer::check, "weights"_a, "gradient"_a, "stream"_a, without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)
+      .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
+      .def(
+          "other_boundaries",
+          [](optimizer const& self, bytes const& state) {
+            return self.other_boundaries(view(state));
+          },
+          "state"_a)
       .def("memory",
            [](optimizer const& self) {
              auto const [nonfinite, squared_norm, arguments] = self.memory();
@@ -115,7 +122,8 @@ NB_MODULE(_core, m) {
       "make_optimizer",
       [](std::string const& rule, std::vector<tensor> const& tensors, process_group group,
          std::string const& wire, double density, std::int64_t ramp_steps, float beta1, float beta2,
-         float epsilon, float max_norm, bool cuda, int threads, int block_length) {
+         float epsilon, float max_norm, bool cuda, int threads, int block_length,
+         counts const& boundaries) {
         scape::sparse_optimizer_options const options{.density = density,
                                                       .ramp_steps = ramp_steps,
                                                       .beta1 = beta1,
@@ -123,19 +131,23 @@ NB_MODULE(_core, m) {
                                                       .epsilon = epsilon,
                                                       .max_norm = max_norm,
                                                       .format = wire_of(wire)};
-        scape::layout_options const shards{.block_length = block_length};
+        // 128 elements are 16 bytes of an uncompressed mask, which NCCL copies fastest.
+        scape::layout_options shards{
+            .alignment = 128, .boundaries = boundaries, .block_length = block_length};
+        if (boundaries.empty()) shards.balance = density;
         if (cuda) {
 #if SCAPE_CUDA
           return make_optimizer<scape::cuda_context>(rule, tensors, options, std::move(group), 1,
                                                      shards);
 #else
           throw std::invalid_argument(
-              "scape was installed without CUDA; install it again where nvcc 13 is on the PATH");
+              "scape was installed without CUDA; install it again where nvcc 12.4 or later is on "
+              "the PATH");
 #endif
         }
         return make_optimizer<scape::host_context>(rule, tensors, options, std::move(group),
                                                    threads, shards);
       },
       "rule"_a, "tensors"_a, "group"_a, "wire"_a, "density"_a, "ramp_steps"_a, "beta1"_a, "beta2"_a,
-      "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a);
+      "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a);
 }

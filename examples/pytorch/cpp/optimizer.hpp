@@ -8,6 +8,7 @@
 
 #include <unistd.h>
 
+#include <algorithm>
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
@@ -15,8 +16,8 @@
 #include <istream>
 #include <list>
 #include <memory>
+#include <ostream>
 #include <span>
-#include <sstream>
 #include <streambuf>
 #include <string>
 #include <string_view>
@@ -24,6 +25,7 @@
 #include <vector>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/checkpoint/format.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
@@ -46,6 +48,8 @@ struct process_group {
   std::function<waiter(address send, counts const&, address recv, counts const&)> exchange;
 };
 
+//! Ignores the contexts' streams. torch runs each collective on its own stream, after the work that
+//! the step's stream has at that time, which is all that the optimizer's side streams are for.
 template <class Context>
 class group_communicator {
  public:
@@ -106,12 +110,18 @@ class optimizer {
   //! further groups of ranks may add up what memory() has.
   virtual void check(address weights, address gradient, address stream) = 0;
   virtual void reduce(address stream) = 0;
-  virtual void update(address stream) = 0;
+  //! Returns the step's density, without synchronizing.
+  virtual double update(address stream) = 0;
+  //! Orders `stream` after the mask's all-gather, which update() leaves running.
+  virtual void wait_for_masks(address stream) = 0;
 
   //! Of the memory that was allocated; the rest is scratch.
   [[nodiscard]] virtual std::size_t state_bytes() const = 0;
   [[nodiscard]] virtual step_report report(address stream) = 0;
   [[nodiscard]] virtual std::string save(address stream) = 0;
+  //! The shard boundaries of a state that this rank has saved, or none if they are the optimizer's.
+  //! Throws checkpoint_error if its header is corrupt or of another model.
+  [[nodiscard]] virtual counts other_boundaries(std::string_view state) const = 0;
   //! The state that this rank has saved.
   [[nodiscard]] virtual loaded_state read(std::string_view state, address stream) = 0;
   //! The states of all ranks of a run that may have had another number of them.
@@ -149,16 +159,34 @@ class optimizer_of final : public optimizer {
     optimizer_.check(context(stream), weights_, gradient_);
   }
   void reduce(address stream) override { optimizer_.reduce(context(stream), gradient_); }
-  void update(address stream) override { optimizer_.update(context(stream), weights_, gradient_); }
+  double update(address stream) override {
+    return optimizer_.update(context(stream), weights_, gradient_).density;
+  }
+  void wait_for_masks(address stream) override { optimizer_.wait_for_masks(context(stream)); }
 
   [[nodiscard]] std::size_t state_bytes() const override { return state_bytes_; }
   [[nodiscard]] step_report report(address stream) override {
     return optimizer_.report(context(stream));
   }
   [[nodiscard]] std::string save(address stream) override {
-    std::ostringstream out;
+    // Reserves an upper bound, because a string that grows holds its content twice.
+    auto header = 1024 + layout_.boundaries().size_bytes();
+    for (auto const& span : layout_.spans()) header += span.name.size() + 2 * sizeof(span.length);
+    std::string state;
+    state.reserve(header + state_bytes_);
+    appending_buffer buffer(state);
+    std::ostream out(&buffer);
     optimizer_.save(context(stream), out);
-    return std::move(out).str();
+    return state;
+  }
+  [[nodiscard]] counts other_boundaries(std::string_view state) const override {
+    memory_stream in(state);
+    detail::hashing_reader from({"sparse_optimizer::load", group_.rank, group_.size}, in);
+    from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
+    if (from.value(std::uint32_t{}) != detail::checkpoint_version) return {};  // read() decides
+    auto const saved =
+        detail::read_header(from, {std::string(Rule::name)}, layout_, group_.size).boundaries;
+    return std::ranges::equal(saved, layout_.boundaries()) ? counts{} : saved;
   }
   [[nodiscard]] loaded_state read(std::string_view state, address stream) override {
     memory_stream in(state);
@@ -186,6 +214,19 @@ class optimizer_of final : public optimizer {
       auto* const begin = const_cast<char*>(bytes.data());  // an istream only reads
       setg(begin, begin, begin + bytes.size());
     }
+  };
+
+  //! For std::ostream::write().
+  class appending_buffer : public std::streambuf {
+   public:
+    explicit appending_buffer(std::string& target) : target_(&target) {}
+
+   private:
+    std::streamsize xsputn(char const* bytes, std::streamsize count) override {
+      target_->append(bytes, static_cast<std::size_t>(count));
+      return count;
+    }
+    std::string* target_;
   };
 
   static layout layout_of(std::vector<tensor> const& tensors, int ranks,

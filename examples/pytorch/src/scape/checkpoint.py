@@ -10,8 +10,8 @@ from torch.distributed.checkpoint import DefaultLoadPlanner
 
 
 class LoadPlanner(DefaultLoadPlanner):
-    """For torch.distributed.checkpoint.load, where a run had another number of ranks or another
-    wire: brings the state of all ranks to every one."""
+    """For torch.distributed.checkpoint.load, where a run had another number of ranks:
+    brings the state of all ranks to every one."""
 
     def set_up_planner(self, state_dict: Any, metadata: Any = None, *args: Any, **kw: Any) -> None:
         for name, path in metadata.planner_data.items():

@@ -11,6 +11,8 @@ from typing import Any, Callable, Iterable, Iterator, Sequence
 import torch
 import torch.distributed as dist
 
+PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
+
 
 @contextmanager
 def explain_errors() -> Iterator[None]:
@@ -41,6 +43,8 @@ class Communicator:
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self.memory = torch.empty(0, dtype=torch.uint8, device=device)
+        self.staging = self.memory.new_empty(0)  # for all-gathers of unequal blocks
+        self.nccl = device.type == "cuda"
         self.received = 0  # bytes
         self._first: list[dist.Work] = []  # what the next wait() completes
 
@@ -48,6 +52,7 @@ class Communicator:
         return dist.get_global_rank(self.group or dist.group.WORLD, rank)
 
     def allocate(self, size: int) -> int:
+        self.memory = self.memory.new_empty(0)  # frees an earlier allocation first
         self.memory = self.memory.new_zeros(size)
         if self.memory.is_cuda:  # the caller fills it on another stream
             torch.cuda.synchronize(self.memory.device)
@@ -78,16 +83,15 @@ class Communicator:
 
     def all_gather(self, send: int, recv: int, counts: Sequence[int]) -> Callable[[], object]:
         own, result = self.at(send, counts[self.rank]), self.at(recv, sum(counts))
+        if self.nccl and min(counts) != max(counts):
+            return self._padded_all_gather(own, result, counts)
         self.received += result.numel() - own.numel()
-        blocks = list(result.split(list(counts)))
-        if self.memory.is_cuda:  # NCCL's takes blocks of different lengths
-            if min(counts) == max(counts):
-                work = dist.all_gather_into_tensor(result, own, self.group, async_op=True)
-            else:
-                work = dist.all_gather(blocks, own, self.group, async_op=True)
+        if self.nccl:
+            work = dist.all_gather_into_tensor(result, own, self.group, async_op=True)
             return partial(self.wait, work)
 
         # Twice as fast as gloo's all-gather, which goes through a copy.
+        blocks = result.split(list(counts))
         if send != blocks[self.rank].data_ptr():
             blocks[self.rank].copy_(own)
         works = [
@@ -96,6 +100,41 @@ class Communicator:
             if block.numel() > 0
         ]
         return partial(self.wait, *works)
+
+    def _padded_all_gather(
+        self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]
+    ) -> Callable[[], object]:
+        """For blocks too unequal for the optimizer to pad in its own memory, which torch would send
+        with one broadcast per rank. Only one may be in flight; masks have equal blocks."""
+        longest = max(counts)
+        if self.staging.numel() < self.size * longest:
+            self.staging = self.memory.new_zeros(self.size * longest)
+        padded = self.staging[: self.size * longest]
+        blocks = padded.split(longest)
+        blocks[self.rank][: own.numel()] = own
+        self.received += padded.numel() - longest
+        work = dist.all_gather_into_tensor(padded, blocks[self.rank], self.group, async_op=True)
+
+        def finish() -> None:
+            self.wait(work)
+            torch.cat([block[:count] for block, count in zip(blocks, counts)], out=result)
+
+        return finish
+
+    def send_state(self, state: torch.Tensor, to: int) -> None:
+        """Sends bytes in host memory to receive_state(), without a copy of the whole."""
+        for piece in (torch.tensor([state.numel()]), *state.split(PIECE_BYTES)):
+            dist.send(piece.to(self.memory.device), self.global_rank(to), self.group)
+
+    def receive_state(self, source: int) -> torch.Tensor:
+        length = self.memory.new_empty(1, dtype=torch.int64)
+        dist.recv(length, self.global_rank(source), self.group)
+        state = torch.empty(int(length), dtype=torch.uint8, device="cpu")
+        for piece in state.split(PIECE_BYTES):
+            arrived = self.memory.new_empty(piece.numel()) if self.nccl else piece
+            dist.recv(arrived, self.global_rank(source), self.group)
+            piece.copy_(arrived)
+        return state
 
     def broadcast(self, tensor: torch.Tensor) -> None:
         """From rank 0."""
@@ -113,7 +152,8 @@ class Communicator:
     def add_parts(self, value: torch.Tensor) -> None:
         """Adds value up over the parts of the model."""
         for group in self.model_parallel:
-            dist.all_reduce(value, group=group)
+            with explain_errors():
+                dist.all_reduce(value, group=group)
 
 
 def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> None:

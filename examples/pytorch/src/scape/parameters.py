@@ -101,11 +101,13 @@ class FlatParameters:
     """Parameters and their gradients become views of two vectors, where torch lets them be."""
 
     @torch.no_grad()
-    def __init__(self, parameters: list[Parameter]) -> None:
+    def __init__(self, parameters: list[Parameter], multiple: int = 1) -> None:
+        """Both vectors are padded with zeros to a `multiple` of elements."""
         self.parameters = parameters
         n, device = sum(p.length for p in parameters), parameters[0].tensor.device
-        self.weights = torch.empty(n, dtype=torch.float32, device=device)
+        self.weights = torch.empty(n + -n % multiple, dtype=torch.float32, device=device)
         self.gradient = torch.empty_like(self.weights)
+        self.weights[n:] = self.gradient[n:] = 0
         self._weights = self._views(self.weights)
         self._gradients = self._views(self.gradient)
         self.collect_weights()

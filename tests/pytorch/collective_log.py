@@ -1,0 +1,63 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Records the calls of torch.distributed's collectives, independently of scape's report."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import torch.distributed as dist
+
+COLLECTIVES = (
+    "all_gather",
+    "all_gather_into_tensor",
+    "all_reduce",
+    "all_to_all_single",
+    "broadcast",
+    "reduce_scatter_tensor",
+)
+
+
+@dataclass
+class Call:
+    """Takes the place of the collective's Work."""
+
+    name: str
+    ranks: list[int]
+    arguments: dict[str, Any]
+    beside_another_group: bool
+    pending: dist.Work | None
+
+    def wait(self) -> None:
+        assert self.pending is not None
+        self.pending.wait()
+        self.pending = None
+
+    def received(self) -> int:
+        """An upper bound of the payload bytes that this rank receives."""
+        if self.name == "broadcast" and self.arguments["src"] == dist.get_rank():
+            return 0
+        output = next(iter(self.arguments.values()))
+        factors = {"all_reduce": 2, "reduce_scatter_tensor": len(self.ranks)}
+        return int(output.nbytes) * factors.get(self.name, 1)
+
+
+@contextmanager
+def logged() -> Iterator[list[Call]]:
+    calls: list[Call] = []
+
+    def call(name: str, original: Callable[..., Any], *args: object, **kwargs: object) -> object:
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        ranks = dist.get_process_group_ranks(arguments.get("group") or dist.group.WORLD)
+        beside = any(c.pending and c.ranks != ranks for c in calls)
+        calls.append(Call(name, ranks, arguments, beside, original(*args, **kwargs)))
+        return calls[-1] if calls[-1].pending else None
+
+    wrappers: dict[str, Any] = {n: partial(call, n, getattr(dist, n)) for n in COLLECTIVES}
+    with mock.patch.multiple(dist, **wrappers):
+        yield calls

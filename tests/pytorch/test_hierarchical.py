@@ -1,0 +1,207 @@
+# SPDX-License-Identifier: Apache-2.0
+"""ranks_per_node, with two nodes of two ranks."""
+
+from __future__ import annotations
+
+import copy
+import os
+import signal
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from collective_log import logged
+from conftest import Ranks
+from runs import WAYS, Run
+from small_model import loss
+from torch import nn
+
+
+def against_ddp() -> None:
+    for ranks_per_node in 2, 4:
+        run = Run(ranks_per_node=ranks_per_node, density=1, wire="float32")
+        theirs = copy.deepcopy(run.model)
+        ddp = nn.parallel.DistributedDataParallel(theirs, find_unused_parameters=True)
+        dense = torch.optim.AdamW(theirs.groups(), 2e-3, (0.9, 0.95))
+        for step in range(8):
+            loss(ddp, step).backward()
+            norm = nn.utils.clip_grad_norm_(theirs.parameters(), 0.1).item()
+            dense.step()
+            dense.zero_grad()
+            run.train(step, step + 1)
+            assert norm > 0.1
+            assert run.optimizer.report()["gradient_norm"] == pytest.approx(norm, rel=1e-4)
+            assert run.optimizer.report()["density"] == 1
+        torch.testing.assert_close(run.model.state_dict(), theirs.state_dict(), atol=1e-6, rtol=0)
+
+
+def test_at_density_1_it_is_adamw_with_clipping(ranks: Ranks) -> None:
+    ranks(4, against_ddp)
+
+
+def with_one_gradient() -> None:
+    """Only rank 3 has a gradient, and its slice is empty."""
+    used, unused = nn.Parameter(torch.ones(5, 7)), nn.Parameter(torch.ones(3))
+    with pytest.raises(ValueError, match="ramp_steps is not set"):
+        scape.SparseAdamW([used, unused], ranks_per_node=2)
+    optimizer = scape.SparseAdamW([used, unused], 0.1, density=1, wire="float32", ranks_per_node=2)
+    if dist.get_rank() == 3:
+        used.sum().backward()
+    optimizer.step()
+    optimizer.load_state_dict(optimizer.state_dict())
+    torch.testing.assert_close(used, torch.full_like(used, 1 - 0.1 * 0.01 - 0.1))
+    assert unused.eq(1).all()
+    assert used.grad.eq(1).all() if dist.get_rank() == 3 else used.grad is None
+
+
+def test_gradients_may_be_missing_and_slices_empty(ranks: Ranks) -> None:
+    ranks(4, with_one_gradient)
+
+
+def overflow() -> None:
+    expected = Run(ranks_per_node=2).train(0, 3)
+    for unscale in False, True:
+        run, scaler = Run(ranks_per_node=2), scape.GradScaler(device="cpu", init_scale=1024.0)
+        for step in range(4):
+            scaler.scale(loss(run.model, step)).backward()
+            if step == 3 and dist.get_rank() == 3:
+                run.model.tokens.weight.grad[0, 0] = torch.inf
+            if unscale:
+                scaler.unscale_(run.optimizer)
+            scaler.step(run.optimizer)
+            scaler.update()
+            run.optimizer.zero_grad()
+        assert run.optimizer.report()["skipped"]
+        assert scaler.get_scale() == 512
+        assert run.weights() == expected
+
+
+def test_an_inf_in_one_slice_makes_all_skip(ranks: Ranks) -> None:
+    ranks(4, overflow)
+
+
+def traffic() -> float:
+    """Returns the bytes from the other node, over those of a dense bf16 all-reduce of two nodes."""
+    model = nn.Linear(1024, 512)
+    n = sum(p.numel() for p in model.parameters())
+    optimizer = scape.SparseAdamW(
+        model.parameters(), ramp_steps=0, max_grad_norm=1.0, ranks_per_node=2
+    )
+    for _ in range(3):
+        model(torch.randn(4, 1024)).square().sum().backward()
+        with logged() as calls:
+            optimizer.step()
+    received = sum(call.received() for call in calls if call.ranks not in ([0, 1], [2, 3]))
+    report, memory = optimizer.report(), optimizer.memory()
+    assert report["bytes"] == received
+    assert report["node_bytes"] == 4 * n
+    assert report["density"] == pytest.approx((0.1 * 1024 + 1) * 512 / n, rel=1e-3)
+    assert memory["residual"] == 4 * n / 2
+    assert memory["shard"] == pytest.approx(14 * n / 4, rel=0.1)
+    assert memory["scratch"] == pytest.approx((4 + 1) * n / 2, rel=0.1)
+    return float(received / (2 * n))
+
+
+def test_a_link_carries_at_most_5_percent_of_dense_bf16(ranks: Ranks) -> None:
+    shares = ranks(4, traffic)
+    links = sum(shares[:2]), sum(shares[2:])
+    print("shares of dense bf16:", links)
+    assert all(0.025 < link <= 0.05 for link in links)
+
+
+def save_and_die(folder: Path) -> None:
+    run = Run(ranks_per_node=2)
+    run.train(0, 4)
+    run.save(folder)
+    run.train(4, 5)
+    if dist.get_rank() == 3:
+        os.kill(os.getpid(), signal.SIGKILL)
+    run.train(5, 8)
+
+
+def resume(folder: Path) -> bytes:
+    expected = Run(ranks_per_node=2).train(0, 8)
+    for way in WAYS:
+        run = Run(ranks_per_node=2)
+        run.load(folder, way)
+        assert run.train(4, 8) == expected
+        for other in 1, 4:
+            with pytest.raises(ValueError, match=f"ranks_per_node=2 and this .* has {other}"):
+                Run(ranks_per_node=other).load(folder, way)
+    return expected
+
+
+def test_it_resumes_exactly_after_a_kill(ranks: Ranks, tmp_path: Path) -> None:
+    *others, killed = ranks(4, save_and_die, tmp_path, may_fail=True)
+    assert killed == "ended with exit code -9"
+    assert all("another rank is gone" in answer for answer in others)
+    assert len(set(ranks(4, resume, tmp_path))) == 1
+
+
+def with_equal_gradients(folder: Path, way: str | None) -> bytes:
+    """The last step is dense and its gradient is the same for any number of nodes."""
+    run = Run(ranks_per_node=2, density=1, wire="float32", max_grad_norm=None)
+    if way:
+        run.load(folder, way)
+    else:
+        run.train(0, 3)
+        run.save(folder)
+    sum(p.sum() for p in run.model.parameters()).div(1024).backward()
+    run.optimizer.step()
+    return run.weights()
+
+
+def test_the_number_of_nodes_may_change(ranks: Ranks, tmp_path: Path) -> None:
+    expected = ranks(4, with_equal_gradients, tmp_path, None)
+    for way in "planner", "consolidated":
+        assert ranks(2, with_equal_gradients, tmp_path, way) == expected[:2]
+
+
+def find_nodes() -> None:
+    rank, timeout = dist.get_rank(), timedelta(seconds=123)
+    for nodes, value, text in (
+        ("0001", "auto", r"\(node 0\) has 3 and .* has 1"),
+        ("0111", "auto", r"\(node 0\) has 1 and .* has 3"),
+        ("0001", 2, "equally many ranks"),
+        ("0000", 3, "4 ranks do not divide into nodes of 3"),
+        ("0101", "auto", "must be consecutive"),
+        ("0011", 2 if rank else 1, "ranks_per_node.* differs"),
+        *(("0011", bad, "a positive integer or 'auto'") for bad in (0, 2.0, True, "2")),
+    ):
+        os.environ["GROUP_RANK"] = nodes[rank]
+        with pytest.raises(ValueError, match=text):
+            Run(ranks_per_node=value)
+    with pytest.raises(ValueError, match="a process_group of all ranks"):
+        Run(ranks_per_node=2, process_group=dist.new_subgroups(2)[0])
+    with pytest.warns(UserWarning, match="dense gradients between hosts"):
+        Run(ranks_per_node=4)
+
+    run = Run(ranks_per_node="auto", process_group=dist.new_group(timeout=timeout))
+    with logged() as calls:
+        run.train(0, 1)
+    assert {tuple(call.ranks) for call in calls} == {(rank & 2, rank | 1), (rank & 1, rank | 2)}
+    for call in calls:
+        assert call.arguments["group"]._get_backend(torch.device("cpu")).options._timeout == timeout
+
+
+def test_nodes_are_found_or_refused_on_all_ranks(ranks: Ranks) -> None:
+    ranks(4, find_nodes)
+
+
+def order_of_collectives() -> None:
+    weights = []
+    for ranks_per_node, overlap in (2, None), (2, True), (1, None), (1, False):
+        run = Run(ranks_per_node=ranks_per_node, overlap_masks=overlap)
+        with logged() as calls:
+            weights.append(run.train(0, 3))
+        running = ranks_per_node == 1 if overlap is None else overlap
+        assert any(call.pending for call in calls) == running
+        assert any(call.beside_another_group for call in calls) == bool(overlap)
+    assert weights[::2] == weights[1::2]
+
+
+def test_two_groups_run_at_once_only_on_request(ranks: Ranks) -> None:
+    ranks(4, order_of_collectives)

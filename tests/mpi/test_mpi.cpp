@@ -24,6 +24,16 @@
 #include "cases/collectives.hpp"
 #include "support/allocation_counter.hpp"
 
+namespace {
+thread_local std::vector<MPI_Request const*> cancelled;
+}
+
+//! Replaces the library's function through MPI's profiling interface.
+int MPI_Cancel(MPI_Request* request) {
+  cancelled.push_back(request);
+  return PMPI_Cancel(request);
+}
+
 namespace scape::testing {
 namespace {
 
@@ -121,6 +131,19 @@ TEST_CASE("what no communicator can be made of is refused") {
   };
   CHECK(rejects([&] { make(MPI_COMM_NULL, {}); }, {"mpi_communicator", "MPI_COMM_NULL"}));
   CHECK(rejects([&] { make(MPI_COMM_WORLD, {.deadline = -1ms}); }, {"deadline is negative"}));
+}
+
+TEST_CASE("receives that a failure cancels are completed") {
+  if (world_size() < 2) return;
+  comm_t comm;
+  if (comm.rank() == 0) {
+    cancelled.clear();
+    exchanging<comm_t> const unanswered(comm, [](int, int) { return 8; });
+    comm.abort("enough");
+    CHECK(std::ssize(cancelled) == comm.size() - 1);
+    for (auto const* const request : cancelled) CHECK(*request == MPI_REQUEST_NULL);
+  }
+  MPI_Barrier(MPI_COMM_WORLD);
 }
 
 TEST_CASE("an exception that destroys a communicator ends the others promptly") {

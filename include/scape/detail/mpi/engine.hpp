@@ -367,7 +367,10 @@ class mpi_engine {
       if (!operation->complete()) operation->withdraw();
     }
     auto const until = clock::now() + std::chrono::milliseconds(200);
-    for (mpi_backoff pause; !roll_->sent() && clock::now() < until; pause()) {
+    for (mpi_backoff pause;; pause()) {
+      bool ended = roll_->sent();
+      for (auto const& operation : operations_) ended &= operation->receives_ended();
+      if (ended || clock::now() >= until) return;
     }
   }
 

@@ -163,6 +163,17 @@ class mpi_operation {
     }
   }
 
+  //! After `withdraw`: completes the cancelled receives, as MPI_Cancel requires, and returns
+  //! whether all are complete. Never waits, since a receive that a dead peer has begun cannot be
+  //! cancelled.
+  [[nodiscard]] bool receives_ended() noexcept {
+    bool ended = true;
+    for (auto& part : pieces_) {
+      if (!part.sends && part.request != MPI_REQUEST_NULL && !arrived(part)) ended = false;
+    }
+    return ended;
+  }
+
  private:
   struct piece {
     MPI_Request request;

@@ -2,8 +2,8 @@
 # scape::cuda and scape::nccl: the headers that need the CUDA Toolkit, and those that need NCCL too.
 # Part of this project's build and of its package; a backend that is not installed has no target.
 list(APPEND CMAKE_MODULE_PATH ${CMAKE_CURRENT_LIST_DIR})
-find_package(CUDAToolkit 13 QUIET)
-find_package(NCCL 2.27 QUIET)
+find_package(CUDAToolkit 12.4 QUIET)
+find_package(NCCL 2.19 QUIET)
 list(POP_BACK CMAKE_MODULE_PATH)
 
 if(CUDAToolkit_FOUND AND NOT TARGET scape::cuda)

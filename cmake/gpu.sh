@@ -25,25 +25,27 @@ find_cmake() {
   PATH=$gpu_tools/cmake/cmake/data/bin:$PATH
 }
 
-is_cuda_13() {
-  version=$("$1" --version 2>/dev/null | sed -n 's/.*release \([0-9]*\).*/\1/p')
-  [ "${version:-0}" -ge 13 ]
+# Sets $cuda_version, such as 1204 for 12.4.
+is_supported_nvcc() {
+  cuda_version=$("$1" --version 2>/dev/null | sed -n 's/.*release \([0-9.]*\).*/\1/p' |
+    awk -F . '{ print $1 * 100 + $2 }')
+  [ "${cuda_version:-0}" -ge 1204 ]
 }
 
-# Sets $nvcc.
+# Sets $nvcc and $cuda_version.
 find_nvcc() {
   if [ -n "${CUDACXX:-}" ]; then
-    is_cuda_13 "$CUDACXX" || fail "CUDACXX=$CUDACXX is not nvcc 13 or later"
+    is_supported_nvcc "$CUDACXX" || fail "CUDACXX=$CUDACXX is not nvcc 12.4 or later"
   fi
   for nvcc in "${CUDACXX:-nvcc}" "${CUDA_HOME:-/usr/local/cuda}/bin/nvcc"; do
-    if is_cuda_13 "$nvcc"; then return; fi
+    if is_supported_nvcc "$nvcc"; then return; fi
   done
   install_wheels cuda 'nvidia-cuda-nvcc==13.0.*' 'nvidia-nvvm==13.0.*' 'nvidia-cuda-crt==13.0.*' \
     'nvidia-cuda-runtime==13.0.*' 'nvidia-cuda-cccl==13.0.*'
   # Wheels cannot hold the symbolic links that nvcc and the linker look for.
   ln -sfn lib "$gpu_tools/cuda/nvidia/cu13/lib64"
   ln -sf libcudart.so.13 "$gpu_tools/cuda/nvidia/cu13/lib/libcudart.so"
-  nvcc=$gpu_tools/cuda/nvidia/cu13/bin/nvcc
+  nvcc=$gpu_tools/cuda/nvidia/cu13/bin/nvcc cuda_version=1300
 }
 
 installed_nccl() {
@@ -57,8 +59,9 @@ find_nccl() {
   nccl=$(installed_nccl)
   case $nccl in *" in ${NCCL_ROOT:-}"*) return ;; esac
   [ -z "${NCCL_ROOT:-}" ] || fail "NCCL_ROOT=$NCCL_ROOT does not hold NCCL 2.27 or later"
-  install_wheels nccl 'nvidia-nccl-cu13==2.28.*'
-  export NCCL_ROOT="$gpu_tools/nccl/nvidia/nccl"
+  wheel=nccl-cu$((cuda_version / 100))
+  install_wheels "$wheel" "nvidia-$wheel==2.28.*"
+  export NCCL_ROOT="$gpu_tools/$wheel/nvidia/nccl"
   ln -sf libnccl.so.2 "$NCCL_ROOT/lib/libnccl.so"
   nccl=$(installed_nccl)
   # An older NCCL on the library path must not win; an emulator's must.
@@ -70,11 +73,11 @@ find_nccl() {
 list_devices() {
   toolkit=$("$nvcc" --dryrun -c none.cu 2>&1 | sed -n 's/^#\$ _HERE_=\(.*\)\/bin$/\1/p')
   "$nvcc" -std=c++20 -cudart shared --no-device-link "-I$source/tests" \
-    -Xlinker "--enable-new-dtags,-rpath,$toolkit/lib64" "$source/cmake/list_devices.cpp" -ldl \
+    -Xlinker "--enable-new-dtags,-rpath,$toolkit/lib64:$toolkit/lib" "$source/cmake/list_devices.cpp" -ldl \
     -o "$gpu_build/list_devices" || fail "$nvcc cannot build a program"
   say devices
   devices=$("$gpu_build/list_devices") ||
-    fail 'no usable CUDA device (CUDA 13 needs NVIDIA driver 580 or later)'
+    fail 'no usable CUDA device (CUDA 12 needs NVIDIA driver 525 or later, CUDA 13 needs 580)'
   printf '%s\n' "$devices"
   case $devices in
     *', emulated') emulated=true suffix=-virtual ;;

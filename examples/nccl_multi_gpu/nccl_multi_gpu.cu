@@ -178,6 +178,11 @@ void run_rank(settings const& o, ncclUniqueId const& id, int rank, int size,
 // Returns the exit code. The peers of a rank that fails give up after their deadline.
 int run_threads(settings const& o) {
   auto const size = device_count();
+  if (o.graph && size > 1) {
+    std::fprintf(stderr,
+                 "nccl_multi_gpu: warning: NCCL may deadlock with graphs and several GPUs in one "
+                 "process; prefer one process per GPU (--rank, --size, --id-file)\n");
+  }
   auto const id = scape::nccl_unique_id();
   std::atomic<int> code = 0;
   std::barrier<> barrier(size);
@@ -227,7 +232,8 @@ int main(int argc, char** argv) {
   support::command_line options(
       "Trains on all GPUs of this machine, with a thread for each; with --rank, --size and "
       "--id-file it is one of several processes with a GPU each.");
-  options.add("--graph", &o.graph, "capture the step into CUDA graphs");
+  options.add("--graph", &o.graph,
+              "capture the step into CUDA graphs; best with a process per GPU");
   options.add("--offload", &o.offload, "keep the residual in host memory");
   options.add("--n", &o.n, "parameters", support::range(1, 1e12));
   options.add("--steps", &o.steps, "of each run", support::range(5, 1e6));

@@ -219,7 +219,9 @@ TEST_CASE("arguments are checked before anything is enqueued") {
       rank_stream const far;
       CHECK(rejects([&] { gather(far.ctx, x.view()); }, {"the communicator's device"}));
       cudaSetDevice(comm.device());
+#if CUDART_VERSION >= 12080
       CHECK(rejects([&] { gather(far.ctx, x.view()); }, {"the device of the context's stream"}));
+#endif
     }
     meet(comm, ctx);  // all ranks are still at the same operation
 

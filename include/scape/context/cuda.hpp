@@ -18,6 +18,8 @@
 #include <scape/detail/cuda/fault_flags.hpp>
 #include <scape/error.hpp>
 
+static_assert(CUDART_VERSION >= 12040, "scape needs CUDA 12.4 or later");
+
 namespace scape {
 
 using cuda_error = library_error<cudaError_t>;
@@ -56,16 +58,19 @@ concept cuda_communicator = communicator<C> && std::same_as<typename C::context_
 namespace detail {
 
 //! Throws unless the context's stream belongs to the current device. A capturing stream is not
-//! checked: CUDA refuses cudaStreamGetDevice then, and invalidates the capture.
+//! checked: CUDA refuses cudaStreamGetDevice then, and invalidates the capture. Nor is any stream
+//! before CUDA 12.8, which lacks that function; there a launch on the wrong device fails.
 inline void expect_current_device(caller who, cuda_context const& ctx) {
   auto capture = cudaStreamCaptureStatusNone;
   check_cuda(cudaStreamIsCapturing(ctx.stream, &capture), who, "cudaStreamIsCapturing");
   if (capture != cudaStreamCaptureStatusNone) return;
+#if CUDART_VERSION >= 12080
   int current = 0, own = 0;
   check_cuda(cudaGetDevice(&current), who, "cudaGetDevice");
   check_cuda(cudaStreamGetDevice(ctx.stream, &own), who, "cudaStreamGetDevice");
   expect_equal(who, "the current device", current, own,
                "that is the device of the context's stream; call cudaSetDevice first");
+#endif
 }
 
 //! Throws unless the current device is the communicator's, if it has one.

@@ -48,7 +48,11 @@ else
 fi
 
 train eager
-train graph --graph
+train graph --graph 2> stderr
+cat stderr >&2
+if [ "$ranks" = threads ] && ! grep -q '^1 GPU,' graph; then
+  grep -q 'one process per GPU' stderr || fail "no warning about graphs in one process"
+fi
 train offload --graph --offload
 cmp eager graph || fail "graphs change the result"
 cmp eager offload || fail "the offloaded residual changes the result"

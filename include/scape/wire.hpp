@@ -87,7 +87,7 @@ struct scaled_code {
     constexpr std::uint32_t least = 1U << (Magnitude - Fraction);  // so that no code is a denormal
     auto const exponent = rounded(largest) >> Fraction;
     auto const finite = exponent < least ? least : exponent > 254 ? 254 : exponent;
-    return largest >= infinity_bits ? 255 : finite;
+    return largest >= infinity_bits ? nonfinite_scale : finite;
   }
   SCAPE_HOST_DEVICE static std::uint8_t encode(float x, std::uint32_t scale) noexcept {
     auto const code = static_cast<std::int32_t>(rounded(magnitude_bits(x)) - zero(scale));
@@ -100,10 +100,10 @@ struct scaled_code {
     auto const magnitude = code & static_cast<std::uint32_t>(largest_code);
     auto const sign = std::uint32_t{code} >> Magnitude << 31;
     auto const finite = sign | (magnitude + zero(scale)) << shift;
-    return bit_cast<float>(magnitude == 0 ? 0U : scale == 255 ? 0x7fc00000U : finite);
+    return bit_cast<float>(magnitude == 0 ? 0U : scale == nonfinite_scale ? 0x7fc00000U : finite);
   }
 
- private:
+  static constexpr std::uint32_t nonfinite_scale = 255;
   static constexpr int shift = 23 - Fraction;
   static constexpr std::int32_t largest_code = (1 << Magnitude) - 1;
 
@@ -121,7 +121,12 @@ using float4_code = scaled_code<0, 3>;
 
 //! u - sent, exactly; 0 where u is infinite or NaN, which is sent whole.
 [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float rest_of(float u, float sent) noexcept {
+#if defined(__CUDA_ARCH__)
   return magnitude_bits(u) < infinity_bits ? u - sent : 0.0F;
+#else  // g++ does not vectorize a conditional subtraction
+  auto const keep = 0U - static_cast<std::uint32_t>(magnitude_bits(u) < infinity_bits);
+  return bit_cast<float>(bit_cast<std::uint32_t>(u - sent) & keep);
+#endif
 }
 
 //! Calls f(code) with the code of a wire.

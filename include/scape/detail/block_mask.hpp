@@ -5,6 +5,7 @@
 //! Converts between masks with a bit per element and masks with a bit per block of 8 or 16
 //! neighbours. The functors write one word per call, on the host or in a kernel.
 
+#include <algorithm>
 #include <cstdint>
 
 #include <scape/config.hpp>
@@ -71,6 +72,17 @@ struct expand_blocks {
     auto const shard = w < words ? 0 : w / words;
     auto const bits = expanded_word(blocks + shard * block_words, w - shard * words, block_length);
     mask[w] = w < end / mask_word_bits ? bits : bits & lanes_of(w, 0, end);
+  }
+  //! Words [w, last) on the host, with one division per shard.
+  void run_range(std::int64_t w, std::int64_t last) const noexcept {
+    for (auto const whole = std::min(last, end / mask_word_bits); w < whole;) {
+      auto const shard = w / words, first = shard * words;
+      auto const* const from = blocks + shard * block_words;
+      for (auto const stop = std::min(whole, first + words); w < stop; ++w) {
+        mask[w] = expanded_word(from, w - first, block_length);
+      }
+    }
+    for (; w < last; ++w) (*this)(w);
   }
 };
 

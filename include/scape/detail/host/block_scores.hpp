@@ -7,31 +7,35 @@
 #include <algorithm>
 #include <cstdint>
 #include <span>
-#include <utility>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/block_topk.hpp>
+#include <scape/detail/host/simd.hpp>
 #include <scape/detail/host/topk.hpp>
 
 namespace scape::detail {
-
-inline void add_neighbours(float const* SCAPE_RESTRICT in, std::int64_t pairs,
-                           float* SCAPE_RESTRICT out) noexcept {
-  for (std::int64_t i = 0; i < pairs; ++i) out[i] = in[2 * i] + in[2 * i + 1];
-}
 
 template <class F>
 void score_block_run(F const& statistic, index_range run, int block_length, float* scores) {
   auto const weight = 1.0F / static_cast<float>(block_length);
   for (auto first = run.begin; first < run.end; first += window_length) {
-    alignas(64) float terms[window_length], sums[window_length / 2];
+    alignas(64) float terms[mask_word_bits], sums[window_length / octet];
     auto const n = std::min(window_length, run.end - first);
-    for (std::int64_t i = 0; i < n; ++i) terms[i] = block_term(statistic(first + i), weight);
-    float *from = terms, *to = sums;
-    for (int width = 2; width < block_length; width *= 2, std::swap(from, to)) {
-      add_neighbours(from, n / width, to);
+    for (std::int64_t row = 0; row < n; row += mask_word_bits) {
+      auto const term = [&](int l) { return block_term(statistic(first + row + l), weight); };
+      topk::prefetch_inputs(statistic, first + row, run.end);
+      if (row + mask_word_bits <= n) {
+        for (int l = 0; l < mask_word_bits; ++l) terms[l] = term(l);
+      } else {
+        for (int l = 0; l < mask_word_bits; ++l) terms[l] = row + l < n ? term(l) : 0;
+      }
+      simd::sum_octets(terms, sums + row / octet);
     }
-    add_neighbours(from, n / block_length, scores + first / block_length);
+    if (block_length == octet) {
+      std::copy_n(sums, n / octet, scores + first / octet);
+    } else {
+      add_neighbours(sums, n / (2 * octet), scores + first / (2 * octet));
+    }
   }
 }
 

@@ -11,6 +11,7 @@
 #include <string>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/host/bit_stream.hpp>
 #include <scape/detail/host/windows.hpp>
 #include <scape/detail/mask_code.hpp>
 #include <scape/detail/mask_ranges.hpp>
@@ -18,23 +19,18 @@
 
 namespace scape::detail {
 
-struct set_bits {
-  mask_word* words;
-  SCAPE_HOST_DEVICE void operator()(std::uint64_t word, mask_word bits) const {
-    words[word] |= bits;
-  }
-};
-
+//! Calls f(index) for the first `most` set bits.
 template <class F>
-SCAPE_ALWAYS_INLINE void for_each_bit(std::span<mask_word const> words, F const& f) {
-  std::uint16_t set[window_length + 4];
+SCAPE_ALWAYS_INLINE void for_each_bit(std::span<mask_word const> words, std::int64_t most,
+                                      F const& f) {
+  bit_list set;
   for (std::size_t first = 0; first < words.size(); first += window_words) {
     auto const part =
         words.subspan(first, std::min<std::size_t>(window_words, words.size() - first));
-    auto const* const end = list_bits(part.data(), part.data() + part.size(), set);
-    for (auto const* bit = set; bit < end; ++bit) {
-      f(static_cast<std::int64_t>(first * mask_word_bits + *bit));
-    }
+    auto const count = count_set(part), taken = std::min(count, most);
+    list_bits(part, count, set);
+    for (std::int64_t r = 0; r < taken; ++r) f(first * mask_word_bits + set[r]);
+    most -= taken;
   }
 }
 
@@ -48,8 +44,14 @@ inline void encode_mask(caller, host_context const&, std::span<mask_word const> 
     return;
   }
   std::ranges::fill(out, mask_word{0});
-  std::int64_t i = 0;
-  for_each_bit(mask, [&](std::int64_t index) { code.add(i++, index, set_bits{out.data()}); });
+  ascending_bits upper(out.data());
+  field_writer lower(out.data() + code.upper_words(), code.low);
+  std::uint64_t i = 0;
+  for_each_bit(mask, code.bits, [&, low = code.low](std::uint64_t index) {
+    upper.set((index >> low) + i++);
+    lower.write(index);
+  });
+  lower.flush();
 }
 //! The way back, for the mask that rank `from` sent.
 inline void decode_mask(caller who, host_context const&, std::span<mask_word const> in,
@@ -60,17 +62,18 @@ inline void decode_mask(caller who, host_context const&, std::span<mask_word con
   } else if (code.low == mask_code::nothing) {
     if (code.bits > 0) set_range(mask, {0, code.elements});
   } else {
-    std::int64_t i = 0;
     auto const upper = in.first(static_cast<std::size_t>(code.upper_words()));
-    for_each_bit(upper, [&](std::int64_t at) {
-      if (i == code.bits) return;
-      auto const index = static_cast<std::uint64_t>(code.index(in.data(), i, at));
-      ++i;
-      if (index >= static_cast<std::uint64_t>(code.elements)) return;
-      mask[index / mask_word_bits] |= mask_word{1} << (index % mask_word_bits);
+    auto const elements = static_cast<std::uint64_t>(code.elements);
+    field_reader lower(in.data() + upper.size(), code.low);
+    ascending_bits bits(mask.data());
+    std::uint64_t i = 0;
+    for_each_bit(upper, code.bits, [&, low = code.low](std::uint64_t at) {
+      auto const index = (at - i++) << low | lower.read();
+      if (index < elements) bits.set(index);
     });
   }
-  if (count_bits(mask) == code.bits && count_bits(mask, {0, code.elements}) == code.bits) return;
+  auto const stray = count_bits(mask, {code.elements, std::ssize(mask) * mask_word_bits});
+  if (count_set(mask) == code.bits && stray == 0) return;
   throw peer_error(std::string(who.operation),
                    "the mask that rank " + std::to_string(from) + " sent is damaged", from,
                    who.rank, who.size);

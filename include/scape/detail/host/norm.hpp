@@ -36,11 +36,14 @@ class lane_sum {
       sum = f(l, sum);
     }
   }
+  template <std::size_t Step = Lanes / 2>
   [[nodiscard]] double total() noexcept {
-    for (auto step = lanes / 2; step > 0; step /= 2) {
-      for (std::int64_t l = 0; l < step; ++l) (*this)[l] += (*this)[l + step];
+    for (std::size_t l = 0; l < Step; ++l) sums_[l] += sums_[l + Step];
+    if constexpr (Step > 1) {
+      return total<Step / 2>();
+    } else {
+      return sums_[0];
     }
-    return sums_[0];
   }
 
  private:
@@ -104,6 +107,21 @@ void squared_norm(caller who, host_context const& ctx, layout const& layout,
   *square = sum_of(squares.first(static_cast<std::size_t>(windows)));
 }
 
+//! A window's term of measure(). The arrays hold padded_lanes(count) values.
+inline double square_of_sums(float const* sums, std::uint16_t const* steps, int count, float mean,
+                             rule_scalars const& c) noexcept {
+  lane_sum sum;
+  for (int row = 0; row < count; row += vector_lanes) {
+    auto* const lanes = &sum[row];
+    for (int l = 0; l < vector_lanes; ++l) {
+      auto const tau = static_cast<float>(steps[row + l]);
+      auto const g = mean_gradient(sums[row + l] * mean, tau, c);
+      lanes[l] = add_square(lanes[l], select(row + l < count, g, 0), tau);
+    }
+  }
+  return sum.total();
+}
+
 //! The squared norm of the clipped mean gradient's part that arrived for this rank's shard.
 inline void measure(caller who, host_context const& ctx, step_plan const& s,
                     received_messages const& received, std::uint16_t const* age, double* square) {
@@ -114,35 +132,16 @@ inline void measure(caller who, host_context const& ctx, step_plan const& s,
   auto const squares = scratch.take<double>(window_count(n));
   auto const& c = s.state->scalars;
   auto const mean = s.state->mean;
+  auto const shape = s.messages.shape(s.rank);
   windows(ctx, s.block(s.rank), n).for_each([&](window const& w) {
-    alignas(64) window_values<> room, u;
-    alignas(64) window_values<std::uint16_t> ages;
-    lane_sum sum;
+    w.prefetch(age);
     if (w.count == 0) return static_cast<void>(squares[static_cast<std::size_t>(w.index)] = 0);
-    auto const* const sums = sum_messages(w, s.messages.shape(s.rank), received, room);
+    alignas(64) window_values<> room;
+    alignas(64) window_values<std::uint16_t> ages;
     auto const* const steps = w.load(age, ages);
-    auto const add_squares = [&](auto const& tau) {
-      auto const g = [&](std::int64_t r) { return mean_gradient(sums[r] * mean, tau(r), c); };
-      if (w.count == window_length) {
-        for (std::int64_t row = 0; row < window_length; row += sum.lanes) {
-          sum.add([&](std::int64_t lane, double old) {
-            return add_square(old, g(row + lane), tau(row + lane));
-          });
-        }
-      } else {
-        for (std::int64_t r = 0; r < w.lanes(); ++r) u[r] = g(r);
-        for (std::int64_t r = 0; r < w.count; ++r) {
-          auto& lane = sum[r];
-          lane = add_square(lane, u[r], tau(r));
-        }
-      }
-    };
-    if (all_one(steps, w.count)) {
-      add_squares([](std::int64_t) { return 1.0F; });
-    } else {
-      add_squares([=](std::int64_t r) { return static_cast<float>(steps[r]); });
-    }
-    squares[static_cast<std::size_t>(w.index)] = sum.total();
+    auto const* const sums = sum_messages(w, shape, received, room);
+    squares[static_cast<std::size_t>(w.index)] =
+        square_of_sums(sums, steps, static_cast<int>(w.count), mean, c);
   });
   *square = sum_of(squares);
 }

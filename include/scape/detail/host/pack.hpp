@@ -31,7 +31,6 @@ void add_gradient(window const& w, mask_word const* trained, float coefficient,
   } else if (w.length == window_length) {
     for (std::int64_t i = 0; i < window_length; i += mask_word_bits) {
       prefetch_ahead(g + i);
-      prefetch_ahead(e + i);
       for (auto j = i; j < i + mask_word_bits; ++j) add(j);
     }
   } else {
@@ -39,14 +38,24 @@ void add_gradient(window const& w, mask_word const* trained, float coefficient,
   }
 }
 
+//! Also prefetches the residual, which keeps the memory busy between calls of add_gradient().
 inline void send_window(window const& w, float* residual, message_shape const& shape,
                         std::byte* message) noexcept {
   alignas(64) window_values<> taken, sent, rest;
+  prefetch_next_window<0, 4>(residual + w.begin);
   auto const* const u = w.load<float>(residual, taken);
+  prefetch_next_window<1, 4>(residual + w.begin);
   encode(w, u, sent, shape, message);
+  prefetch_next_window<2, 4>(residual + w.begin);
   for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = rest_of(u[i], sent[i]);
-  w.expand<float>(rest, residual);
+  w.store<float>(rest, residual);
+  prefetch_next_window<3, 4>(residual + w.begin);
 }
+
+template <class Visitor>
+concept visits_ages = requires(Visitor const& v) {
+  v.age;
+};
 
 //! Accumulates the gradient into the residual and moves the selected part into the messages.
 template <class Gradient, class Visitor>
@@ -60,6 +69,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
     for_each_window(ctx, shards, m.shard, in, [&](window const& w) {
       add_gradient(w, trained, in.factor(), g, e);
       if (m.shard == messages.own) {
+        if constexpr (visits_ages<Visitor>) prefetch_next_window(in.visit_own.age + w.begin);
         for_each_trained(w, trained,
                          [g, visit = in.visit_own](std::int64_t first, std::int64_t last) {
                            for (auto i = first; i < last; ++i) visit(i, g[i]);

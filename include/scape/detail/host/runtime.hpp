@@ -19,6 +19,12 @@
 
 namespace scape::detail {
 
+//! A functor of for_each_index() that has a faster way through consecutive indices.
+template <class F>
+concept runs_ranges = requires(F const& f, std::int64_t i) {
+  f.run_range(i, i);
+};
+
 template <>
 struct runtime<host_context> {
   using buffer = host_buffer;
@@ -44,7 +50,11 @@ struct runtime<host_context> {
     ctx.parallel(n, [&](int part, int parts) {
       auto const [first, last] = part_of(n, part, parts);
       auto const local = f;  // stores cannot alias a copy, so the loop vectorizes
-      for (auto i = first; i < last; ++i) local(i);
+      if constexpr (runs_ranges<F>) {
+        local.run_range(first, last);
+      } else {
+        for (auto i = first; i < last; ++i) local(i);
+      }
     });
   }
   //! Calls f once.

@@ -14,16 +14,15 @@
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <cstdlib>
 #include <functional>
 #include <span>
-
-#if defined(__SSE2__)
-#include <immintrin.h>
-#endif
 
 #include <scape/concepts.hpp>
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/host/simd.hpp>
+#include <scape/detail/host/windows.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/topk_key.hpp>
 #include <scape/layout.hpp>
@@ -36,59 +35,23 @@ struct alignas(64) magnitude_block {
   std::int32_t at[mask_word_bits];
 };
 
-//! Bit l is magnitudes[l] > least.
-SCAPE_ALWAYS_INLINE mask_word bits_above(magnitude_block const& magnitudes,
-                                         std::int32_t least) noexcept {
-  mask_word bits = 0;
-#if defined(__AVX512F__) && !defined(__clang__)
-  // They may have been stored 32 bytes at a time, and a wider load would wait for such stores.
-  // Clang would join the two loads again.
-  auto const t = _mm512_set1_epi32(least);
-  auto const half = [&](int l) {
-    return _mm256_load_si256(reinterpret_cast<__m256i const*>(magnitudes.at + l));
-  };
-  for (int l = 0; l < 64; l += 16) {
-    auto const low = _mm512_castsi256_si512(half(l));
-    auto const x = _mm512_maskz_inserti64x4(0xff, low, half(l + 8), 1);
-    bits |= mask_word{_mm512_cmpgt_epi32_mask(x, t)} << l;
-  }
-#elif defined(__AVX2__)
-  auto const t = _mm256_set1_epi32(least);
-  auto const above = [&](int l) {
-    auto const* const x = reinterpret_cast<__m256i const*>(magnitudes.at + l);
-    return _mm256_cmpgt_epi32(_mm256_load_si256(x), t);
-  };
-  auto const order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);  // packs work on halves
-  for (int l = 0; l < 64; l += 32) {
-    auto const low = _mm256_packs_epi32(above(l), above(l + 8));
-    auto const high = _mm256_packs_epi32(above(l + 16), above(l + 24));
-    auto const bytes = _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), order);
-    bits |= mask_word{static_cast<unsigned>(_mm256_movemask_epi8(bytes))} << l;
-  }
-#elif defined(__SSE2__)
-  auto const t = _mm_set1_epi32(least);
-  auto const above = [&](int l) {
-    auto const* const x = reinterpret_cast<__m128i const*>(magnitudes.at + l);
-    return _mm_cmpgt_epi32(_mm_load_si128(x), t);
-  };
-  for (int l = 0; l < 64; l += 16) {
-    auto const low = _mm_packs_epi32(above(l), above(l + 4));
-    auto const high = _mm_packs_epi32(above(l + 8), above(l + 12));
-    auto const sixteen = static_cast<unsigned>(_mm_movemask_epi8(_mm_packs_epi16(low, high)));
-    bits |= mask_word{sixteen} << l;
-  }
-#else
-  for (int l = 0; l < 64; ++l) bits |= mask_word{magnitudes.at[l] > least} << l;
-#endif
-  return bits;
-}
-
 //! A statistic whose prefetch(i) asks for the inputs of elements i ... i + 63, of which i is the
 //! first of a mask word. Worth it above the cache: the hardware does not look as far ahead.
 template <class F>
 concept prefetching_statistic = score<F> && requires(F const& f, std::int64_t i) {
   f.prefetch(i);
 };
+
+//! Prefetches the inputs of a mask word some way after element `first`, unless that passes `end`.
+template <class F>
+SCAPE_ALWAYS_INLINE void prefetch_inputs([[maybe_unused]] F const& statistic,
+                                         [[maybe_unused]] std::int64_t first,
+                                         [[maybe_unused]] std::int64_t end) {
+  if constexpr (prefetching_statistic<F>) {
+    auto const ahead = (first & -mask_word_bits) + 16 * mask_word_bits;
+    if (ahead + mask_word_bits <= end) statistic.prefetch(ahead);
+  }
+}
 
 //! Candidates for which a thread takes room at a time, and room for those of n elements.
 inline constexpr std::int64_t chunk = 256;
@@ -121,7 +84,9 @@ class selection {
   //! Sets the bits. `hint` may be null.
   void run(topk_hint* hint) {
     auto const known = hint == nullptr ? bracket{1, 0} : bracket_of(*hint);
-    bool found = !known.empty() && attempt({order.of(known.lo - 1, 0), order.of(known.hi, 0)});
+    bool const hit = !known.empty() && hint->width != unsteady &&
+                     attempt({order.of(known.lo - 1, 0), order.of(known.hi, 0)});
+    bool found = hit;
     auto const inside = inside_.load();
     for (std::uint64_t round = 1; !found; ++round) found = attempt(sample(round));
 
@@ -136,7 +101,12 @@ class selection {
       auto const i = order.index(c);
       out_[i / mask_word_bits] |= mask_word{1} << (i % mask_word_bits);
     }
-    if (hint != nullptr) learn(*hint, {threshold, inside, true}, length_);
+    if (hint == nullptr) return;
+    if (hit || known.empty() || length_ <= collected_whole) {
+      learn(*hint, {threshold, inside, true}, length_);
+    } else {
+      *hint = hint_after_sampling(hint->key, threshold);
+    }
   }
 
  private:
@@ -146,6 +116,16 @@ class selection {
   };
 
   static constexpr composite_order order{33};
+  static constexpr std::int64_t collected_whole = 4096;  //!< so few elements need no sample
+  static constexpr std::int32_t unsteady = -1;           //!< as a hint's width: sample first
+
+  //! A hint that misses costs a whole pass, and a sample far less. So the next selection trusts the
+  //! hint only if the threshold's last move was well within the sampled range.
+  [[nodiscard]] topk_hint hint_after_sampling(key previous, key threshold) const noexcept {
+    auto const reach = std::min(
+        {threshold - order.key_of(range_.lo), order.key_of(range_.hi) - threshold, max_hint_width});
+    return {threshold, std::abs(threshold - previous) <= reach / 2 ? reach : unsteady};
+  }
 
   [[nodiscard]] mask_word excluded(std::int64_t w) const noexcept {
     return exclude_ == nullptr ? 0 : exclude_[w];
@@ -158,7 +138,7 @@ class selection {
   //! A range with the k-th element, unless the sample, one element of each of many equal stretches,
   //! is off by more than three standard deviations. Everything, while that can be collected.
   range sample(std::uint64_t round) {
-    if (length_ <= 4096) return {0, order.of(largest_key, 0)};
+    if (length_ <= collected_whole) return {0, order.of(largest_key, 0)};
     auto const n = static_cast<double>(length_), share = static_cast<double>(k_) / n;
     auto const room = static_cast<double>(candidates_.size());
     auto const deviations = 3 * std::sqrt(share * (1 - share));
@@ -191,24 +171,22 @@ class selection {
   }
 
   //! Elements of word w whose composites are above c.
-  [[nodiscard]] SCAPE_ALWAYS_INLINE mask_word above(composite c, std::int64_t w,
-                                                    magnitude_block const& x) const noexcept {
+  [[nodiscard]] mask_word above(composite c, std::int64_t w,
+                                magnitude_block const& x) const noexcept {
     auto const t = order.key_of(c);
     auto const i = order.index(c);  // those before it go first among equal ones
     if (t == 0) return ~excluded(w) | lanes_of(w, 0, i);
-    auto const bits = bits_above(x, magnitude_below(i >= (w + 1) * mask_word_bits ? t : t + 1));
+    auto const bits =
+        simd::bits_above(x.at, magnitude_below(i >= (w + 1) * mask_word_bits ? t : t + 1));
     if (i / mask_word_bits != w) return bits & ~excluded(w);
-    return (bits | (bits_above(x, magnitude_below(t)) & lanes_of(w, 0, i))) & ~excluded(w);
+    return (bits | (simd::bits_above(x.at, magnitude_below(t)) & lanes_of(w, 0, i))) & ~excluded(w);
   }
 
   SCAPE_ALWAYS_INLINE void read(std::int64_t w, mask_word lanes, std::int64_t end,
                                 magnitude_block& x) const {
     auto const& f = statistic_;
     auto const first = w * mask_word_bits;
-    if constexpr (prefetching_statistic<F>) {
-      auto const ahead = first + 16 * mask_word_bits;
-      if (ahead + mask_word_bits <= end) f.prefetch(ahead);
-    }
+    prefetch_inputs(f, first, end);
     if (lanes == ~mask_word{0}) {
       for (int l = 0; l < mask_word_bits; ++l) x.at[l] = magnitude_of(f(first + l));
     } else {
@@ -223,6 +201,61 @@ class selection {
     }
   }
 
+  //! What one thread has found, and its unused room among the candidates.
+  struct tally {
+    std::int64_t above = 0, inside = 0;
+    composite *next = nullptr, *room = nullptr;
+  };
+
+  //! Does attempt()'s work for the elements of `r` in up to a window of words from `first` on.
+  //! Candidates are listed once per window, as a branch per word would often be mispredicted.
+  //! Returns false if the attempt has failed.
+  bool scan(index_range r, std::int64_t first, std::int64_t words, tally& found) {
+    magnitude_block x[window_words];
+    mask_word inside[window_words] = {};
+    auto const begin = first * mask_word_bits, end = begin + words * mask_word_bits;
+    auto const is_uniform = [&](composite c) {  // all ties with c fall on one side of it
+      return order.key_of(c) != 0 && (order.index(c) <= begin || order.index(c) >= end);
+    };
+    auto const bound = [&](composite c) {
+      return magnitude_below(order.key_of(c) + (order.index(c) >= end ? 0 : 1));
+    };
+    bool const plain =
+        r.begin <= begin && end <= r.end && is_uniform(range_.lo) && is_uniform(range_.hi);
+    auto const lo = bound(range_.lo), hi = bound(range_.hi);
+    std::int64_t count = 0;
+    for (std::int64_t j = 0, w = first; j < words; ++j, ++w) {
+      auto const lanes = plain ? ~mask_word{0} : lanes_of(w, r.begin, r.end);
+      read(w, lanes, r.end, x[j]);
+      mask_word taken = 0;
+      if (plain) [[likely]] {
+        taken = simd::bits_above(x[j].at, hi) & ~excluded(w);
+        inside[j] = simd::bits_above(x[j].at, lo) & ~excluded(w) & ~taken;
+      } else {
+        taken = above(range_.hi, w, x[j]) & lanes;
+        inside[j] = above(range_.lo, w, x[j]) & lanes & ~taken;
+      }
+      out_[w] = (out_[w] & ~lanes) | taken;
+      found.above += std::popcount(taken);
+      count += std::popcount(inside[j]);
+    }
+    found.inside += count;
+    bit_list list;
+    list_bits(inside, count, list);
+    for (std::int64_t c = 0; c < count; ++c) {
+      if (found.next == found.room) {
+        auto const at = listed_.fetch_add(chunk);
+        if (at + chunk > std::ssize(candidates_)) return false;
+        found.next = candidates_.data() + at;
+        found.room = found.next + chunk;
+      }
+      auto const j = list[c] / mask_word_bits, l = list[c] % mask_word_bits;
+      bool const last = (excluded(first + j) >> l & 1) != 0;
+      *found.next++ = order.of(last ? 0 : key_of_magnitude(x[j].at[l]), begin + list[c]);
+    }
+    return found.above <= k_;
+  }
+
   //! Sets the bits above the range and collects what is inside. True if the k-th element was there,
   //! and all of it was collected.
   bool attempt(range tried) {
@@ -232,42 +265,19 @@ class selection {
     auto const words = mask_words(ranges_.back().end) - first;
     ctx_.parallel(length_, [&](int part, int parts) {
       auto const [begin, end] = part_of(words, part, parts);
-      std::int64_t above_here = 0, inside_here = 0;
-      composite *next = nullptr, *room = nullptr;
-      auto const visit = [&](std::int64_t w, mask_word lanes, std::int64_t range_end) {
-        magnitude_block x;
-        read(w, lanes, range_end, x);
-        auto const taken = above(tried.hi, w, x) & lanes;
-        auto inside = above(tried.lo, w, x) & lanes & ~taken;
-        out_[w] = (out_[w] & ~lanes) | taken;
-        above_here += std::popcount(taken);
-        if (inside == 0) return above_here <= k_;
-        inside_here += std::popcount(inside);
-        if (room - next < mask_word_bits) {
-          std::fill(next, room, composite{0});
-          auto const at = listed_.fetch_add(chunk);
-          if (at + chunk > std::ssize(candidates_)) return false;
-          next = candidates_.data() + at;
-          room = next + chunk;
-        }
-        for (; inside != 0; inside &= inside - 1) {
-          auto const l = std::countr_zero(inside);
-          bool const last = (excluded(w) >> l & 1) != 0;
-          *next++ = order.of(last ? 0 : key_of_magnitude(x.at[l]), w * mask_word_bits + l);
-        }
-        return above_here <= k_;
-      };
+      tally found;
       for (auto const& r : ranges_) {
         auto const last = std::min(first + end, mask_words(r.end));
         bool more = true;
-        for (auto w = std::max(first + begin, r.begin / mask_word_bits); more && w < last; ++w) {
-          more = visit(w, lanes_of(w, r.begin, r.end), r.end);
+        for (auto w = std::max(first + begin, r.begin / mask_word_bits); more && w < last;
+             w += window_words) {
+          more = scan(r, w, std::min(window_words, last - w), found);
         }
         if (!more) break;
       }
-      std::fill(next, room, composite{0});
-      above_ += above_here;
-      inside_ += inside_here;
+      std::fill(found.next, found.room, composite{0});
+      above_ += found.above;
+      inside_ += found.inside;
     });
     return listed_ <= std::ssize(candidates_) && above_ <= k_ && k_ <= above_ + inside_;
   }

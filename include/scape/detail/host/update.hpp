@@ -77,8 +77,8 @@ void update_run(rule_scalars const& SCAPE_RESTRICT c, group_arguments const& SCA
 }
 
 inline void clear_ages(window const& w, std::uint16_t* ages) noexcept {
-  if (w.dense()) return static_cast<void>(std::fill_n(ages + w.begin, w.length, 0));
-  for (std::int64_t i = 0; i < w.count; ++i) ages[w.begin + w.at[i]] = 0;
+  static constexpr window_values<std::uint16_t> zeros = {};
+  w.store(zeros, ages);
 }
 
 //! Moves a window's weights from `replica` by `sent`; `rest` keeps what they then lack of `now`.
@@ -90,10 +90,10 @@ void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent
   alignas(64) window_values<> lacking;
   auto const n = w.lanes();
   for (std::int64_t i = 0; i < n; ++i) moved[i] = followed(whole, replica[i], sent[i]);
-  w.expand<Weight>(moved, weights);
+  w.store<Weight>(moved, weights);
   if (rest == nullptr) return;
   for (std::int64_t i = 0; i < n; ++i) lacking[i] = now[i] - static_cast<float>(moved[i]);
-  w.expand<float>(lacking, rest);
+  w.store<float>(lacking, rest);
 }
 
 //! Reads the sums of a window and writes its new weights.
@@ -141,6 +141,13 @@ struct window_io<packed_values> {
   }
 };
 
+//! One of the eight parts in which update_shard() prefetches.
+template <int Part, class Weight>
+SCAPE_ALWAYS_INLINE void prefetch_state(window const& w, owned_state const& own,
+                                        Weight const* weights) noexcept {
+  w.prefetch<Part, 8>(own.m, own.v, own.age, own.rest, weights);
+}
+
 //! Updates the one shard. Its ages already count this step; those under the mask become 0.
 template <class Rule, class Gradient, class Weight, class Values>
 void update_shard(caller, host_context const& ctx, masked_shards const& shard,
@@ -160,18 +167,17 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
         observe<Rule>(w, *job.state, shard.trained, job.gradient, own.age, own.v);
       }
     }
+    prefetch_state<0>(w, own, weights);
     if (w.count == 0) return;
     alignas(64) window_values<> u, room[4];
     alignas(64) window_values<std::uint16_t> ages;
     alignas(64) window_values<Weight> old;
     auto const n = w.lanes();
-    w.prefetch(weights);  // as much as this one window earlier would be too much
-    w.prefetch(own.m);
-    w.prefetch(own.v);
-    w.prefetch(own.rest);
     auto const* const sums = io.read_sums(w, u);
+    prefetch_state<1>(w, own, weights);
     auto* const m = copied(w, own.m, room[0]);
     auto* const v = Rule::keeps_second_moment ? copied(w, own.v, room[1]) : room[1];
+    prefetch_state<2>(w, own, weights);
     auto const* const tau = w.load(own.age, ages);
     for (std::int64_t i = 0; observes && i < n; ++i) {
       v[i] = tau[i] == 1 ? unobserved[i] : v[i];  // what arrives now is all there is to see
@@ -179,18 +185,23 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     auto const* const replica = w.load<Weight>(weights, old);
     auto* const now = room[2];
     for (std::int64_t i = 0; i < n; ++i) now[i] = static_cast<float>(replica[i]);
+    prefetch_state<3>(w, own, weights);
     if (own.rest != nullptr) {
       auto const* const rest = w.load<float>(own.rest, room[3]);
       for (std::int64_t i = 0; i < n; ++i) now[i] += rest[i];
     }
+    prefetch_state<4>(w, own, weights);
     for_each_group(w, ranges, [&](int group, std::int64_t first, std::int64_t last) {
       update_run<Rule>(job.state->scalars, job.groups[group], job.state->mean, last - first,
                        sums + first, tau + first, m + first, v + first, now + first);
     });
-    w.expand(m, own.m);
-    if (Rule::keeps_second_moment) w.expand(v, own.v);
+    prefetch_state<5>(w, own, weights);
+    w.store(m, own.m);
+    if (Rule::keeps_second_moment) w.store(v, own.v);
+    prefetch_state<6>(w, own, weights);
     clear_ages(w, own.age);
     io.write(w, now, replica, weights, own.rest);
+    prefetch_state<7>(w, own, weights);
   });
 }
 

@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <cstring>
 
+#include <scape/detail/host/simd.hpp>
 #include <scape/detail/host/windows.hpp>
 #include <scape/wire.hpp>
 
@@ -20,34 +21,21 @@ inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* S
   with_code(shape.format, [&]<class Code>(Code) {
     auto* const to = message + w.place * Code::bits / 8;
     auto const bytes = static_cast<std::size_t>((w.count * Code::bits + 7) / 8);
-    auto const n = w.lanes();
+    [[maybe_unused]] auto const n = w.lanes();
     if constexpr (Code::bits == 32) {
       std::memcpy(to, values, bytes);
       std::memcpy(sent, values, static_cast<std::size_t>(n) * sizeof(float));
-      return;
-    }
-    std::uint32_t largest = 0;
-    if constexpr (Code::scaled) {
-      for (std::int64_t i = 0; i < w.count; ++i)
-        largest = std::max(largest, magnitude_bits(values[i]));
-    }
-    auto const scale = Code::scale_of(largest);
-    if constexpr (Code::scaled) {
+    } else if constexpr (Code::scaled) {
+      alignas(64) window_values<std::uint8_t> codes;
+      auto const scale = simd::quantize<Code>(values, w.count, codes, sent);
       message[shape.code_bytes() + w.index] = static_cast<std::byte>(scale);
-    }
-    window_values<typename Code::type> codes;
-    for (std::int64_t i = 0; i < n; ++i) {
-      codes[i] = Code::encode(values[i], scale);
-      sent[i] = Code::decode(codes[i], scale);
-    }
-    if constexpr (Code::bits == 4) {
-      std::uint8_t pairs[window_length / 2];
-      if (w.count < n) codes[w.count] = 0;
-      for (std::int64_t i = 0; i < n / 2; ++i) {
-        pairs[i] = static_cast<std::uint8_t>(codes[2 * i] | codes[2 * i + 1] << 4);
-      }
-      std::memcpy(to, pairs, bytes);
+      std::memcpy(to, codes, bytes);
     } else {
+      window_values<typename Code::type> codes;
+      for (std::int64_t i = 0; i < n; ++i) {
+        codes[i] = Code::encode(values[i], 0);
+        sent[i] = Code::decode(codes[i], 0);
+      }
       std::memcpy(to, codes, bytes);
     }
   });
@@ -58,7 +46,7 @@ inline float const* decode(window const& w, message_shape const& shape, std::byt
                            float* SCAPE_RESTRICT room) noexcept {
   return with_code(shape.format, [&]<class Code>(Code) -> float const* {
     auto const* const from = message + w.place * Code::bits / 8;
-    auto const bytes = static_cast<std::size_t>((w.count * Code::bits + 7) / 8);
+    [[maybe_unused]] auto const bytes = static_cast<std::size_t>(w.count * Code::bits / 8);
     auto const n = w.lanes();
     auto const scale =
         Code::scaled ? std::to_integer<std::uint32_t>(message[shape.code_bytes() + w.index]) : 0U;
@@ -68,13 +56,9 @@ inline float const* decode(window const& w, message_shape const& shape, std::byt
       if (w.count == n) return floats;
       std::memcpy(room, from, bytes);
       std::fill(room + w.count, room + n, 0.0F);
-    } else if constexpr (Code::bits == 4) {
-      std::uint8_t pairs[window_length / 2] = {};
-      std::memcpy(pairs, from, bytes);
-      for (std::int64_t i = 0; i < n / 2; ++i) {
-        room[2 * i] = Code::decode(pairs[i] & 15, scale);
-        room[2 * i + 1] = Code::decode(static_cast<std::uint8_t>(pairs[i] >> 4), scale);
-      }
+    } else if constexpr (Code::scaled) {
+      // The padding lanes stay within the message: at least 16 bytes of scales follow the codes.
+      simd::dequantize<Code>(reinterpret_cast<std::uint8_t const*>(from), n, scale, room);
     } else {
       window_values<typename Code::type> codes = {};
       std::memcpy(codes, from, bytes);

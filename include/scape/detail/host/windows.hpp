@@ -11,9 +11,11 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <span>
 
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/host/simd.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail {
@@ -25,22 +27,45 @@ SCAPE_ALWAYS_INLINE void prefetch_ahead(T const* p) noexcept {
   prefetch_word(reinterpret_cast<T const*>(address));
 }
 
-//! Writes where the set bits of a window's words are, and returns the end. Four at a time, past the
-//! last one if need be: few branches that depend on the mask.
-inline std::uint16_t* list_bits(mask_word const* words, mask_word const* last,
-                                std::uint16_t* set) noexcept {
-  constexpr auto top = mask_word{1} << 63;  // never 0: no branch for that either
-  for (int i = 0; words < last; i += mask_word_bits) {
-    auto word = *words++;
-    auto* const end = set + std::popcount(word);
-    for (; set < end; set += 4) {
-      for (int k = 0; k < 4; ++k, word &= word - 1) {
-        set[k] = static_cast<std::uint16_t>(i + std::countr_zero(word | top));
-      }
-    }
-    set = end;
+//! Prefetches a part of the window after the one at p. It need not exist.
+template <int Part = 0, int Parts = 1, class T>
+SCAPE_ALWAYS_INLINE void prefetch_next_window(T const* p) noexcept {
+  constexpr std::size_t bytes = window_length * sizeof(T), share = bytes / Parts;
+  auto const first = reinterpret_cast<std::uintptr_t>(p) + bytes + Part * share;
+  for (std::size_t i = 0; i < share; i += 64) prefetch(reinterpret_cast<void const*>(first + i));
+}
+
+[[nodiscard]] inline std::int64_t count_set(std::span<mask_word const> words) noexcept {
+  std::int64_t count = 0;
+  for (auto const word : words) count += std::popcount(word);
+  return count;
+}
+
+//! Room for the positions of a window's set bits, and for padding.
+using bit_list = std::uint16_t[window_length + vector_lanes];
+
+//! Lists the `count` set bits of up to a window of words.
+inline void list_bits(std::span<mask_word const> words, std::int64_t count,
+                      std::uint16_t* list) noexcept {
+  if (count > 3 * std::ssize(words)) {  // the vector version takes as long for any count
+    simd::list_bits(words, list);
+  } else if (count > 0) {
+    portable::list_bits(words, list);
   }
-  return set;
+}
+
+//! Elements of an octet, which one byte of a mask covers. Block top-k selects whole octets.
+inline constexpr std::int64_t octet = 8;
+
+//! A bit for each selected octet of a window's words, or 0 if any is selected in part.
+inline mask_word whole_octets(std::span<mask_word const> words) noexcept {
+  mask_word octets = 0;
+  for (std::size_t w = 0; w < words.size(); ++w) {
+    auto const lowest = words[w] & 0x0101010101010101U;
+    if (lowest * 0xffU != words[w]) return 0;
+    octets |= lowest * 0x0102040810204080U >> 56 << 8 * w;
+  }
+  return octets;
 }
 
 //! For the values of a window, to be read and written up to lanes().
@@ -52,19 +77,21 @@ struct window {
   std::int64_t index;
   std::int64_t begin;
   std::int64_t length;
-  mask_word const* words;   //!< its bits; none is set past `length`
-  std::int64_t count;       //!< set bits
-  std::int64_t place;       //!< of its first value in a message
-  std::uint16_t const* at;  //!< where its set bits are, unless it is dense()
-  std::int64_t packed = 0;  //!< set bits of the shard before it
+  mask_word const* words;         //!< its bits; none is set past `length`
+  std::int64_t count;             //!< set bits
+  std::int64_t place;             //!< of its first value in a message
+  std::uint16_t const* at;        //!< its set bits, unless dense(); padded to lanes() with repeats
+  std::int64_t packed = 0;        //!< set bits of the shard before it
+  bool in_octets = false;         //!< `at` lists whole octets, which move as vectors
+  window const* ahead = nullptr;  //!< this thread's next window, if that is a whole one
 
   //! Loops over so many values have no scalar rest, which would take longer than the vectors before
   //! it. What is behind `count` means nothing.
-  [[nodiscard]] std::int64_t lanes() const noexcept {
-    return (count + vector - 1) / vector * vector;
-  }
+  [[nodiscard]] std::int64_t lanes() const noexcept { return padded_lanes(count); }
   //! All bits are set, and lanes() are within the window.
-  [[nodiscard]] bool dense() const noexcept { return count == length && length % vector == 0; }
+  [[nodiscard]] bool dense() const noexcept {
+    return count == length && length % vector_lanes == 0;
+  }
 
   //! The elements under the mask, side by side: those of `in` themselves, or copied to `room`.
   template <class T>
@@ -73,15 +100,38 @@ struct window {
     for (std::int64_t r = 0; r < count; ++r) room[r] = in[begin + at[r]];
     return room;
   }
-  //! The same, with the last one repeated up to lanes(), so that rules meet valid values there.
+  //! The same, with the last ones repeated up to lanes(), so that rules meet valid values there.
   template <class T>
   T const* load(T const* in, T* SCAPE_RESTRICT room) const noexcept {
     if (dense()) return in + begin;
-    compress(in, room);
-    std::fill(room + count, room + lanes(), count == 0 ? T{} : room[count - 1]);
+    auto const* const from = in + begin;
+    auto const* const list = at;
+    for (std::int64_t r = 0, n = count; r < n; r += vector_lanes) {
+      if (in_octets) {
+        std::memcpy(room + r, from + list[r], octet * sizeof(T));
+        std::memcpy(room + r + octet, from + list[r + octet], octet * sizeof(T));
+      } else {
+        for (int l = 0; l < vector_lanes; ++l) room[r + l] = from[list[r + l]];
+      }
+    }
     return room;
   }
-  //! The way back.
+  //! The inverse of load(). It runs backwards, so that values overwrite their padding repeats.
+  template <class T>
+  void store(T const* in, T* out) const noexcept {
+    if (dense()) return expand(in, out);
+    auto* const to = out + begin;
+    auto const* const list = at;
+    for (auto r = lanes() - vector_lanes; r >= 0; r -= vector_lanes) {
+      if (in_octets) {
+        std::memcpy(to + list[r + octet], in + r + octet, octet * sizeof(T));
+        std::memcpy(to + list[r], in + r, octet * sizeof(T));
+      } else {
+        for (int l = vector_lanes - 1; l >= 0; --l) to[list[r + l]] = in[r + l];
+      }
+    }
+  }
+  //! The inverse of compress().
   template <class T>
   void expand(T const* in, T* out) const noexcept {
     if (dense()) {
@@ -105,25 +155,28 @@ struct window {
   void pad(float* values) const noexcept {
     std::fill(values + count, values + lanes(), values[count - 1]);
   }
-  //! Asks for the cache lines of the elements under the mask. A function of its own the compiler
-  //! would leave out.
-  template <class T>
-  SCAPE_ALWAYS_INLINE void prefetch(T const* in) const noexcept {
-    if (dense() || in == nullptr) return;
-    constexpr auto line = std::max(std::int64_t{1}, 64 / std::int64_t{sizeof(T)});
-    if (count > length / line) {
-      for (std::int64_t i = 0; i < length; i += line) detail::prefetch(in + begin + i);
-    } else {
-      for (std::int64_t r = 0; r < count; ++r) detail::prefetch(in + begin + at[r]);
+  //! Prefetches the selected elements of the window ahead, in arrays that may be null. Long passes
+  //! call it for Part = 0 ... Parts - 1 between their stages, so that memory and arithmetic
+  //! overlap. Always inlined, because compilers drop calls of a function that only prefetches.
+  template <int Part = 0, int Parts = 1, class... T>
+  SCAPE_ALWAYS_INLINE void prefetch(T const*... in) const noexcept {
+    if (ahead == nullptr || ahead->count == window_length) return;
+    auto const& w = *ahead;
+    if (!w.in_octets && w.count > window_length / 16) {  // most cache lines of floats
+      constexpr auto share = window_length / Parts;
+      for (auto i = Part * share; i < (Part + 1) * share; i += mask_word_bits) {
+        ((in == nullptr ? void() : prefetch_word(in + w.begin + i)), ...);
+      }
+    } else if constexpr (Part == 0) {
+      for (std::int64_t r = 0; r < w.count; r += w.in_octets ? octet : 1) {
+        ((in == nullptr ? void() : detail::prefetch(in + w.begin + w.at[r])), ...);
+      }
     }
   }
   //! Set bits before element `i` of the window.
   [[nodiscard]] std::int64_t rank(std::int64_t i) const noexcept {
     return dense() ? i : std::lower_bound(at, at + count, i) - at;
   }
-
- private:
-  static constexpr std::int64_t vector = 32;
 };
 
 //! The windows of one shard's block of a mask, shared out among the threads of a context.
@@ -135,7 +188,7 @@ class windows {
     for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
       if (last == window_count(n_)) return;
       for (auto i = first; i < last; ++i) {
-        auto const w = at(i, 0, nullptr);
+        auto const w = at(i, 0);
         places_[part + 1] += places(w);
         packed_[part + 1] += w.count;
       }
@@ -147,21 +200,26 @@ class windows {
   }
 
   //! Calls f(window), in order on every thread. f must not throw. Of the shard's arrays that it
-  //! touches under the mask alone, `in` (null: none) is fetched one window earlier.
+  //! touches under the mask alone, `in` (null: none) is prefetched.
   template <class F, class... T>
   void for_each(F const& f, T const*... in) const {
     for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
-      if (first == last) return;
-      std::uint16_t set[2][window_length + 4];
-      auto next = listed(first, places_[part], set[0]);
-      next.packed = packed_[part];
-      for (auto i = first; i < last; ++i) {
-        auto const w = next;
-        if (i + 1 < last) {
-          next = listed(i + 1, w.place + places(w), set[(i + 1 - first) % 2]);
-          next.packed = w.packed + w.count;
-          (next.prefetch(in), ...);
+      bit_list lists[2];
+      window ring[2] = {};
+      auto place = places_[part], packed = packed_[part];
+      for (auto i = first; i <= last; ++i) {
+        auto& next = ring[i % 2];
+        if (i < last) {  // listed one turn early, for prefetching
+          next = at(i, place);
+          next.packed = packed;
+          list(next, lists[i % 2]);
+          place += places(next);
+          packed += next.count;
         }
+        if (i == first) continue;
+        auto& w = ring[(i - 1) % 2];
+        if (i < last && next.length == window_length) w.ahead = &next;
+        (w.prefetch(in), ...);
         f(w);
       }
     });
@@ -172,7 +230,7 @@ class windows {
     for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
       auto place = places_[part], packed = packed_[part];
       for (auto i = first; i < last; ++i) {
-        auto w = at(i, place, nullptr);
+        auto w = at(i, place);
         w.packed = packed;
         f(w);
         place += places(w);
@@ -182,19 +240,33 @@ class windows {
   }
 
  private:
-  [[nodiscard]] window at(std::int64_t i, std::int64_t place,
-                          std::uint16_t const* set) const noexcept {
+  [[nodiscard]] window at(std::int64_t i, std::int64_t place) const noexcept {
     auto const begin = i * window_length, length = std::min(window_length, n_ - begin);
     auto const* const words = mask_ + i * window_words;
     std::int64_t count = 0;
     for (std::int64_t w = 0; w < mask_words(length); ++w) count += std::popcount(words[w]);
-    return {i, begin, length, words, count, place, set};
+    return {i, begin, length, words, count, place, nullptr};
   }
-  [[nodiscard]] window listed(std::int64_t i, std::int64_t place,
-                              std::uint16_t* set) const noexcept {
-    auto const w = at(i, place, set);
-    if (w.count > 0 && !w.dense()) list_bits(w.words, w.words + mask_words(w.length), set);
-    return w;
+  static void list(window& w, std::uint16_t* set) noexcept {
+    w.at = set;
+    if (w.count == 0 || w.dense()) return;
+    std::span const words(w.words, static_cast<std::size_t>(mask_words(w.length)));
+    auto octets = whole_octets(words);
+    w.in_octets = octets != 0;
+    if (w.in_octets) {
+      for (; octets != 0; octets &= octets - 1, set += octet) {
+        auto const first = static_cast<std::uint16_t>(octet * std::countr_zero(octets));
+        static constexpr std::uint16_t offsets[octet] = {0, 1, 2, 3, 4, 5, 6, 7};
+        std::uint64_t fours[2];  // of 16-bit positions
+        std::memcpy(fours, offsets, sizeof(fours));
+        for (auto& four : fours) four += first * std::uint64_t{0x0001000100010001};
+        std::memcpy(set, fours, sizeof(fours));
+      }
+      std::copy_n(set - octet, octet, set);
+    } else {
+      list_bits(words, w.count, set);
+      std::fill_n(set + w.count, vector_lanes, set[w.count - 1]);
+    }
   }
   [[nodiscard]] std::int64_t places(window const& w) const noexcept {
     return w.count + (paired_ ? w.count % 2 : 0);

@@ -1,0 +1,211 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The x86 intrinsics of the host passes, chosen at compile time. Each function has the contract
+//! and the bitwise results of its namesake in simd_portable.hpp, which other targets use.
+
+#include <bit>
+#include <cstdint>
+#include <cstring>
+#include <span>
+
+#if defined(__SSE2__)
+#include <immintrin.h>
+#endif
+
+#include <scape/config.hpp>
+#include <scape/detail/host/simd_portable.hpp>
+
+namespace scape::detail::simd {
+
+#if defined(__SSE2__)
+
+//! `values` is aligned to 32 bytes.
+SCAPE_ALWAYS_INLINE mask_word bits_above(std::int32_t const* values, std::int32_t least) noexcept {
+  mask_word bits = 0;
+#if defined(__AVX512F__) && !defined(__clang__)
+  // They may have been stored 32 bytes at a time, and a wider load would wait for such stores.
+  // Clang would join the two loads again.
+  auto const t = _mm512_set1_epi32(least);
+  auto const half = [&](int l) {
+    return _mm256_load_si256(reinterpret_cast<__m256i const*>(values + l));
+  };
+  for (int l = 0; l < 64; l += 16) {
+    auto const low = _mm512_castsi256_si512(half(l));
+    auto const x = _mm512_maskz_inserti64x4(0xff, low, half(l + 8), 1);
+    bits |= mask_word{_mm512_cmpgt_epi32_mask(x, t)} << l;
+  }
+#elif defined(__AVX2__)
+  auto const t = _mm256_set1_epi32(least);
+  auto const above = [&](int l) {
+    auto const* const x = reinterpret_cast<__m256i const*>(values + l);
+    return _mm256_cmpgt_epi32(_mm256_load_si256(x), t);
+  };
+  auto const order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);  // packs work on halves
+  for (int l = 0; l < 64; l += 32) {
+    auto const low = _mm256_packs_epi32(above(l), above(l + 8));
+    auto const high = _mm256_packs_epi32(above(l + 16), above(l + 24));
+    auto const bytes = _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), order);
+    bits |= mask_word{static_cast<unsigned>(_mm256_movemask_epi8(bytes))} << l;
+  }
+#else
+  auto const t = _mm_set1_epi32(least);
+  auto const above = [&](int l) {
+    auto const* const x = reinterpret_cast<__m128i const*>(values + l);
+    return _mm_cmpgt_epi32(_mm_load_si128(x), t);
+  };
+  for (int l = 0; l < 64; l += 16) {
+    auto const low = _mm_packs_epi32(above(l), above(l + 4));
+    auto const high = _mm_packs_epi32(above(l + 8), above(l + 12));
+    auto const sixteen = static_cast<unsigned>(_mm_movemask_epi8(_mm_packs_epi16(low, high)));
+    bits |= mask_word{sixteen} << l;
+  }
+#endif
+  return bits;
+}
+
+#else
+using portable::bits_above;
+#endif
+
+#if defined(__AVX2__)
+
+//! The positions of the set bits of every byte.
+struct byte_positions {
+  alignas(16) std::uint16_t of[256][8] = {};
+  constexpr byte_positions() noexcept {
+    for (int byte = 0; byte < 256; ++byte) {
+      for (std::uint16_t bit = 0, n = 0; bit < 8; ++bit) {
+        if ((byte >> bit & 1) != 0) of[byte][n++] = bit;
+      }
+    }
+  }
+};
+inline constexpr byte_positions positions;
+
+inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noexcept {
+  auto first = _mm_setzero_si128();
+  auto const eight = _mm_set1_epi16(8);
+  for (auto const& word : words) {
+    for (int b = 0; b < 8; ++b) {
+      std::uint64_t const byte = reinterpret_cast<unsigned char const*>(&word)[b];
+      auto const set = _mm_load_si128(reinterpret_cast<__m128i const*>(positions.of[byte]));
+      _mm_storeu_si128(reinterpret_cast<__m128i*>(list), _mm_add_epi16(first, set));
+      list += std::popcount(byte);
+      first = _mm_add_epi16(first, eight);
+    }
+  }
+}
+
+SCAPE_ALWAYS_INLINE void sum_octets(float const* terms, float* sums) noexcept {
+  auto const twos = [terms](int i) {
+    return _mm256_hadd_ps(_mm256_loadu_ps(terms + i), _mm256_loadu_ps(terms + i + 8));
+  };
+  auto const low = _mm256_hadd_ps(twos(0), twos(16)), high = _mm256_hadd_ps(twos(32), twos(48));
+  _mm256_storeu_ps(sums, _mm256_add_ps(_mm256_permute2f128_ps(low, high, 0x20),
+                                       _mm256_permute2f128_ps(low, high, 0x31)));
+}
+
+template <class Integer>
+SCAPE_ALWAYS_INLINE __m256i broadcast(Integer x) noexcept {
+  return _mm256_set1_epi32(static_cast<int>(x));
+}
+
+//! values[i] ... values[i + 7] as integers, with 0 from values[count] on.
+SCAPE_ALWAYS_INLINE __m256i load_bits(float const* values, std::int64_t i,
+                                      std::int64_t count) noexcept {
+  auto const valid =
+      _mm256_cmpgt_epi32(broadcast(count - i), _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7));
+  return _mm256_and_si256(_mm256_loadu_si256(reinterpret_cast<__m256i const*>(values + i)), valid);
+}
+
+inline std::uint32_t largest_magnitude(float const* values, std::int64_t count) noexcept {
+  auto most = _mm256_setzero_si256();  // shifted left, which drops the signs
+  for (std::int64_t i = 0; i < count; i += vector_lanes) {
+    most = _mm256_max_epu32(most, _mm256_slli_epi32(load_bits(values, i, count), 1));
+    most = _mm256_max_epu32(most, _mm256_slli_epi32(load_bits(values, i + 8, count), 1));
+  }
+  auto half = _mm_max_epu32(_mm256_castsi256_si128(most), _mm256_extracti128_si256(most, 1));
+  half = _mm_max_epu32(half, _mm_srli_si128(half, 8));
+  half = _mm_max_epu32(half, _mm_srli_si128(half, 4));
+  return static_cast<std::uint32_t>(_mm_cvtsi128_si32(half)) >> 1;
+}
+
+//! Stores the values of eight codes with a finite scale, and returns their bits. Only the top bit
+//! of `sign` counts.
+template <class Code>
+SCAPE_ALWAYS_INLINE __m256i store_decoded(__m256i magnitude, __m256i sign, __m256i zero,
+                                          float* to) noexcept {
+  auto bits = _mm256_slli_epi32(_mm256_add_epi32(magnitude, zero), Code::shift);
+  bits = _mm256_or_si256(bits, _mm256_and_si256(sign, broadcast(0x80000000U)));
+  bits = _mm256_sign_epi32(bits, magnitude);  // 0 where the magnitude is 0
+  _mm256_storeu_si256(reinterpret_cast<__m256i*>(to), bits);
+  return bits;
+}
+
+//! Returns the codes of eight floats in 16-bit lanes, and stores their dequantized values.
+template <class Code>
+SCAPE_ALWAYS_INLINE __m128i quantize_eight(__m256i bits, __m256i zero, float* sent) noexcept {
+  auto code = _mm256_and_si256(bits, broadcast(0x7fffffff));
+  code = _mm256_srli_epi32(_mm256_add_epi32(code, broadcast(1 << (Code::shift - 1))), Code::shift);
+  code = _mm256_max_epi32(_mm256_sub_epi32(code, zero), _mm256_setzero_si256());
+  code = _mm256_min_epi32(code, broadcast(Code::largest_code));
+  auto const sign = _mm256_srli_epi32(store_decoded<Code>(code, bits, zero, sent), 31);
+  code = _mm256_or_si256(code, _mm256_slli_epi32(sign, Code::bits - 1));
+  return _mm_packs_epi32(_mm256_castsi256_si128(code), _mm256_extracti128_si256(code, 1));
+}
+
+template <class Code>
+std::uint32_t quantize(float const* values, std::int64_t count, std::uint8_t* codes,
+                       float* sent) noexcept {
+  auto const scale = Code::scale_of(largest_magnitude(values, count));
+  if (scale == Code::nonfinite_scale) return portable::quantize<Code>(values, count, codes, sent);
+  auto const zero = broadcast(Code::zero(scale));
+  for (std::int64_t i = 0; i < count; i += vector_lanes) {
+    auto const low = quantize_eight<Code>(load_bits(values, i, count), zero, sent + i);
+    auto const high = quantize_eight<Code>(load_bits(values, i + 8, count), zero, sent + i + 8);
+    auto bytes = _mm_packus_epi16(low, high);
+    if constexpr (Code::bits == 4) {
+      auto const pairs = _mm_maddubs_epi16(bytes, _mm_set1_epi16(0x1001));  // even + 16 * odd
+      bytes = _mm_packus_epi16(pairs, pairs);
+    }
+    std::memcpy(codes + i / 8 * Code::bits, &bytes, vector_lanes / 8 * Code::bits);
+  }
+  return scale;
+}
+
+template <class Code>
+SCAPE_ALWAYS_INLINE void dequantize_eight(std::uint8_t const* codes, __m256i zero,
+                                          float* values) noexcept {
+  __m256i code;
+  if constexpr (Code::bits == 4) {
+    std::uint32_t nibbles = 0;
+    std::memcpy(&nibbles, codes, sizeof(nibbles));
+    code = _mm256_srlv_epi32(broadcast(nibbles), _mm256_setr_epi32(0, 4, 8, 12, 16, 20, 24, 28));
+  } else {
+    code = _mm256_cvtepu8_epi32(_mm_loadu_si64(codes));
+  }
+  store_decoded<Code>(_mm256_and_si256(code, broadcast(Code::largest_code)),
+                      _mm256_slli_epi32(code, 32 - Code::bits), zero, values);
+}
+
+template <class Code>
+void dequantize(std::uint8_t const* codes, std::int64_t n, std::uint32_t scale,
+                float* values) noexcept {
+  if (scale == Code::nonfinite_scale) return portable::dequantize<Code>(codes, n, scale, values);
+  auto const zero = broadcast(Code::zero(scale));
+  for (std::int64_t i = 0; i < n; i += vector_lanes, codes += vector_lanes / 8 * Code::bits) {
+    dequantize_eight<Code>(codes, zero, values + i);
+    dequantize_eight<Code>(codes + Code::bits, zero, values + i + 8);
+  }
+}
+
+#else
+using portable::dequantize;
+using portable::list_bits;
+using portable::quantize;
+using portable::sum_octets;
+#endif
+
+}  // namespace scape::detail::simd

@@ -1,0 +1,101 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The inner loops that simd.hpp replaces with vector instructions, in standard C++. They define
+//! the results on every instruction set.
+
+#include <algorithm>
+#include <bit>
+#include <cstdint>
+#include <span>
+
+#include <scape/config.hpp>
+#include <scape/wire.hpp>
+
+namespace scape::detail {
+
+//! Arrays of selected values are padded to a multiple of this, so that loops have no scalar tail.
+inline constexpr std::int64_t vector_lanes = 16;
+
+[[nodiscard]] constexpr std::int64_t padded_lanes(std::int64_t count) noexcept {
+  return (count + vector_lanes - 1) & -vector_lanes;
+}
+
+inline void add_neighbours(float const* SCAPE_RESTRICT in, std::int64_t pairs,
+                           float* SCAPE_RESTRICT out) noexcept {
+  for (std::int64_t i = 0; i < pairs; ++i) out[i] = in[2 * i] + in[2 * i + 1];
+}
+
+namespace portable {
+
+//! Lists the set bits of up to a window of words, and may overwrite vector_lanes more entries.
+//! Takes four bits at a time, so that few branches depend on the mask.
+inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noexcept {
+  constexpr auto top = mask_word{1} << 63;  // spares countr_zero its test for 0
+  int first = 0;
+  for (auto word : words) {
+    auto* const end = list + std::popcount(word);
+    do {
+      for (int k = 0; k < 4; ++k, word &= word - 1) {
+        *list++ = static_cast<std::uint16_t>(first + std::countr_zero(word | top));
+      }
+    } while (list < end);
+    list = end;
+    first += mask_word_bits;
+  }
+}
+
+//! Bit l of the result is values[l] > least, for 64 values.
+inline mask_word bits_above(std::int32_t const* values, std::int32_t least) noexcept {
+  mask_word bits = 0;
+  for (int l = 0; l < mask_word_bits; ++l) bits |= mask_word{values[l] > least} << l;
+  return bits;
+}
+
+//! sums[b] is the sum of the b-th 8 of 64 terms, added in pairs of neighbours.
+inline void sum_octets(float const* SCAPE_RESTRICT terms, float* SCAPE_RESTRICT sums) noexcept {
+  float twos[32], fours[16];
+  add_neighbours(terms, 32, twos);
+  add_neighbours(twos, 16, fours);
+  add_neighbours(fours, 8, sums);
+}
+
+//! Quantizes up to a window of values with a scaled_code and returns their scale. sent[i] becomes
+//! the dequantized values[i]. All arrays hold padded_lanes(count) values; padding is encoded as 0.
+template <class Code>
+std::uint32_t quantize(float const* SCAPE_RESTRICT values, std::int64_t count,
+                       std::uint8_t* SCAPE_RESTRICT codes, float* SCAPE_RESTRICT sent) noexcept {
+  std::uint32_t largest = 0;
+  for (std::int64_t i = 0; i < count; ++i) largest = std::max(largest, magnitude_bits(values[i]));
+  auto const scale = Code::scale_of(largest);
+  auto const n = padded_lanes(count);
+  std::uint8_t unpaired[window_length] = {};
+  auto* const bytes = Code::bits == 4 ? unpaired : codes;
+  for (std::int64_t i = 0; i < n; ++i) bytes[i] = Code::encode(values[i], scale);
+  std::fill(bytes + count, bytes + n, std::uint8_t{0});
+  for (std::int64_t i = 0; i < n; ++i) sent[i] = Code::decode(bytes[i], scale);
+  if constexpr (Code::bits == 4) {
+    for (std::int64_t i = 0; i < n / 2; ++i) {
+      codes[i] = static_cast<std::uint8_t>(bytes[2 * i] | bytes[2 * i + 1] << 4);
+    }
+  }
+  return scale;
+}
+
+//! Decodes n values of a scaled_code; n is a multiple of vector_lanes.
+template <class Code>
+void dequantize(std::uint8_t const* SCAPE_RESTRICT codes, std::int64_t n, std::uint32_t scale,
+                float* SCAPE_RESTRICT values) noexcept {
+  if constexpr (Code::bits == 4) {
+    for (std::int64_t i = 0; i < n / 2; ++i) {
+      values[2 * i] = Code::decode(codes[i] & 15, scale);
+      values[2 * i + 1] = Code::decode(static_cast<std::uint8_t>(codes[i] >> 4), scale);
+    }
+  } else {
+    for (std::int64_t i = 0; i < n; ++i) values[i] = Code::decode(codes[i], scale);
+  }
+}
+
+}  // namespace portable
+}  // namespace scape::detail

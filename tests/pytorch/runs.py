@@ -12,7 +12,6 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from small_model import Model, loss
 
-
 WAYS = ("dcp", "own", "consolidated")
 
 

@@ -38,3 +38,9 @@ def test_it_does_with_other_options(ranks, tmp_path, optimizer):
     log = tmp_path / "log.csv"
     ranks(2, run_script, "--out", str(log), "--optimizer", optimizer, "--wire", "float8")
     expect_learned(log)
+
+
+def test_it_does_with_two_nodes_and_blocks(ranks, tmp_path):
+    log = tmp_path / "log.csv"
+    ranks(4, run_script, "--out", str(log), "--ranks-per-node", "2", "--block-length", "8")
+    expect_learned(log)

@@ -212,6 +212,34 @@ void check_fixture(recipe const& r) {
   on_ranks<derived<Rule>>(savers, f, follows_release);
 }
 
+TEST_CASE("released checkpoints load into balanced shards") {
+  for (auto const& r : {recipe{"c2d1980/adamw-lag1", 1, 61}, recipe{"ea9d5b1/adamw-lag2", 2, 31}}) {
+    fixture const f(r);
+    auto const equal = make_layout(savers);
+    layout const balanced(n, savers, {equal.spans().begin(), equal.spans().end()},
+                          {.alignment = 8, .balance = 0.1});
+    REQUIRE(balanced.shard_size(0) != balanced.shard_size(1));
+    REQUIRE(balanced.begin(1) != equal.begin(1));
+    report got{};
+    run_threads(savers, [&](thread_communicator& comm) {
+      trainer<adamw> t{comm, f, balanced};
+      CHECK(t.load().value().passed_over.empty());
+      CHECK(bitwise_equal(t.weights, f.want.weights));
+      CHECK(std::ranges::equal(t.opt.residual(), f.want.residuals[t.rank()]));
+      t.put(t.opt.first_moment(), got.first_moment);
+      t.put(t.opt.second_moment(), got.second_moment);
+      t.put(t.opt.ages(), got.ages);
+      t.step();
+      t.put(t.opt.ages(), got.later_ages[0]);
+    });
+    CHECK(bitwise_equal(got.first_moment, f.want.first_moment));
+    CHECK(bitwise_equal(got.second_moment, f.want.second_moment));
+    CHECK(bitwise_equal(got.ages, f.want.ages));
+    CHECK(std::ranges::equal(std::span(got.later_ages[0]).first(trained),
+                             std::span(f.want.later_ages[0]).first(trained)));
+  }
+}
+
 constexpr recipe format2_adamw{"c2d1980/adamw-lag1", 1, 61};
 constexpr checkpoint_set format2_set{.step = 59, .ranks = savers};
 constexpr recipe format2_master{"c2d1980/cuda-adamw-master", 1, 30};

@@ -2,8 +2,7 @@
 #pragma once
 
 //! @file
-//! A training's checkpoints as files in a folder, for optimizers on the host. For Unix, and not
-//! part of scape.hpp.
+//! A training's checkpoints as files in a folder, for every optimizer and backend. For Unix.
 
 #include <algorithm>
 #include <array>
@@ -31,8 +30,11 @@
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/run.hpp>
+#include <scape/detail/gather_values.hpp>
 #include <scape/error.hpp>
+#include <scape/float16.hpp>
 #include <scape/gather.hpp>
+#include <scape/hierarchy.hpp>
 #include <scape/layout.hpp>
 
 namespace scape {
@@ -48,6 +50,10 @@ namespace scape {
 //!
 //! Files "step-<s>.rank-<p>-of-<P>.scape" of release c2d1980 load too, and count as older than
 //! every run. Only a training that has loaded them prunes them.
+//!
+//! Weights are float or 16-bit, in the memory of the optimizer's context. Files hold them as
+//! floats; loading rounds those that the type cannot represent. On CUDA, save() and load() wait for
+//! the stream, use the scratch memory, and throw argument_error during a capture.
 class checkpoint_directory {
  public:
   //! For load(): the newest set, whatever its step.
@@ -66,14 +72,15 @@ class checkpoint_directory {
   //! checkpoint_error, and every set is still there, if the file cannot be written; and before
   //! that, if the folder cannot be read, or has a complete set of a run that began no earlier than
   //! this one: then two trainings save there, or a newer one has taken over.
-  template <class Optimizer>
-  void save(host_context const& ctx, Optimizer& optimizer, std::span<float const> weights) {
-    auto const& l = optimizer.parameters();
-    detail::caller const who{"checkpoint_directory::save", optimizer.rank(), l.shards()};
-    detail::expect_equal(who, "the length of weights", std::ssize(weights), l.size());
+  template <class Optimizer, real_range Weights>
+  void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
+            Weights const& weights) {
+    auto const who =
+        checked_caller("checkpoint_directory::save", ctx, optimizer, detail::const_span(weights));
+    auto const own = share_of(optimizer);
     gather_reports(who, ctx, optimizer, {});  // a set without all ranks' files is of no use
     if (run_.number == 0) run_ = run_of(optimizer);
-    checkpoint_set now{run_.number, optimizer.calls(), run_.id, l.shards()};
+    checkpoint_set now{run_.number, optimizer.calls(), run_.id, who.size};
     if (now.run == 0 || now.step <= run_.saved) {  // new, or it may have gone back
       listing there;
       auto const ranks = gather_reports(who, ctx, optimizer, scan(who, there));
@@ -105,14 +112,22 @@ class checkpoint_directory {
       std::filesystem::create_directories(folder_);
       if (first_save) detail::create_if_missing(folder_ / detail::first_save_marker);
       detail::write_durably(name, [&](std::ostream& out) {
-        detail::write_weights(who, out, now, l, weights);
-        optimizer.save(ctx, out);
+        own.part.write(who, out);
+        detail::write_weights(who, out, now, own.optimizer.parameters(), own.optimizer.rank(),
+                              own.of(detail::const_span(weights)), runtime_of<Optimizer>::copy);
+        own.optimizer.save(ctx, out);
       });
     } catch (std::system_error const& e) {
       detail::fail_checkpoint(who, "cannot write '" + name.string() + "': " + e.code().message());
     }
     if (first_save || there.first_save) end_first_save(who);
     discard(who, there, now);
+  }
+  //! For whatever converts to a span, such as {pointer, length}.
+  template <class Optimizer>
+  void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
+            std::span<float const> weights) {
+    save<Optimizer, std::span<float const>>(ctx, optimizer, weights);
   }
 
   //! Restores weights and optimizer from the newest complete set whose files are whole and fit this
@@ -123,12 +138,15 @@ class checkpoint_directory {
   //! killed processes had half written. Needs memory for a second copy of weights and state. With
   //! `last`, for a training that goes back: only sets up to this step count, and once one is
   //! loaded, later ones are deleted.
-  template <class Optimizer>
-  std::optional<loaded_checkpoint> load(host_context const& ctx, Optimizer& optimizer,
-                                        std::span<float> weights, std::int64_t last = any_step) {
-    auto const& l = optimizer.parameters();
-    detail::caller const who{"checkpoint_directory::load", optimizer.rank(), l.shards()};
-    detail::expect_equal(who, "the length of weights", std::ssize(weights), l.size());
+  //! A hierarchical optimizer needs the number of ranks per node that saved the set.
+  template <class Optimizer, real_range Weights>
+  std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
+                                        Optimizer& optimizer, Weights&& weights,
+                                        std::int64_t last = any_step) {
+    auto const all = detail::mutable_span(weights);
+    auto const who = checked_caller("checkpoint_directory::load", ctx, optimizer, all);
+    auto const local = share_of(optimizer);
+    auto const part = local.of(all);
     gather_reports(who, ctx, optimizer, {});  // so no rank is still saving
     listing there;
     auto const first = gather_reports(who, ctx, optimizer, scan(who, there, last));
@@ -137,20 +155,22 @@ class checkpoint_directory {
     loaded_checkpoint result;
     while (ranks[0].next.ranks > 0) {  // rank 0 chooses
       result.set = ranks[0].next;
-      std::vector<float> staged;
-      std::optional<typename Optimizer::loaded_state> state;
+      std::vector<std::ranges::range_value_t<Weights>> staged;
+      std::optional<typename decltype(local)::loaded_state> state;
       auto own = attempt(outcome::damaged, [&](report&) {
-        staged.resize(weights.size());
-        state.emplace(optimizer.start_load(ctx));
-        detail::read_checkpoint_set(who, folder_, result.set, staged, state->loader_);
+        staged.resize(part.size());
+        state.emplace(local.optimizer.start_load(ctx));
+        detail::read_checkpoint_set(who, folder_, result.set, local.part, std::span(staged),
+                                    state->loader_);
       });
       std::erase_if(untried, [&](checkpoint_set const& set) { return !(set < result.set); });
       if (!untried.empty()) own.next = untried.back();
       ranks = gather_reports(who, ctx, optimizer, own);
       auto const bad = std::ranges::find(ranks, outcome::damaged, &report::result);
       if (bad == ranks.end()) {
-        optimizer.restore(*state);
-        std::ranges::copy(staged, weights.begin());
+        local.optimizer.restore(*state);
+        runtime_of<Optimizer>::copy(who, part.data(), staged.data(), part.size_bytes());
+        if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
           if (set.step > last && run_.may_delete(set, files)) remove(who, set, files);
@@ -177,6 +197,12 @@ class checkpoint_directory {
     expect_shared(who, ctx, optimizer);
     run_of(optimizer) = run_;
     return std::nullopt;
+  }
+  template <class Optimizer>
+  std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
+                                        Optimizer& optimizer, std::span<float> weights,
+                                        std::int64_t last = any_step) {
+    return load<Optimizer, std::span<float>&>(ctx, optimizer, weights, last);
   }
 
   //! The newest set that is complete, if any. This and sets() throw checkpoint_error if the folder
@@ -212,8 +238,35 @@ class checkpoint_directory {
   };
 
   template <class Optimizer>
+  using runtime_of = detail::runtime<typename Optimizer::context_type>;
+
+  template <class Optimizer>
+  static auto share_of(Optimizer& optimizer) {
+    if constexpr (detail::has_parts<Optimizer>) {
+      return detail::saved_share<decltype(optimizer.part_)>{optimizer.part_, optimizer.saved_part(),
+                                                            optimizer.part()};
+    } else {
+      return detail::saved_share<Optimizer>{optimizer, {}, {0, optimizer.parameters().size()}};
+    }
+  }
+  //! Checks the weights. The result's rank is the number of this rank's file.
+  template <class Optimizer, class Weight>
+  static detail::caller checked_caller(char const* operation,
+                                       typename Optimizer::context_type const& ctx,
+                                       Optimizer& optimizer, std::span<Weight> weights) {
+    auto const own = share_of(optimizer);
+    auto const& l = optimizer.parameters();
+    detail::caller const who{operation, own.part.file_of(own.optimizer.rank()), l.shards()};
+    detail::expect_equal(who, "the length of weights", std::ssize(weights), l.size());
+    detail::named_buffer const memory("weights", weights);
+    runtime_of<Optimizer>::expect_reachable(who, ctx, {memory});
+    detail::expect(!runtime_of<Optimizer>::is_capturing(who, ctx), who,
+                   "the stream is being captured; end the capture first");
+    return who;
+  }
+  template <class Optimizer>
   detail::checkpoint_run& run_of(Optimizer& optimizer) const {
-    return optimizer.checkpoint_runs_[folder_.string()];
+    return share_of(optimizer).optimizer.checkpoint_runs_[folder_.string()];
   }
   void expect_own(detail::caller who, checkpoint_set const& set) const {
     if (set.ranks == 0 || run_.owns(set)) return;
@@ -319,9 +372,18 @@ class checkpoint_directory {
   }
   //! Collective. Throws on every rank if one failed.
   template <class Optimizer>
-  static std::vector<report> gather_reports(detail::caller who, host_context const& ctx,
+  static std::vector<report> gather_reports(detail::caller who,
+                                            typename Optimizer::context_type const& ctx,
                                             Optimizer& optimizer, report const& own) {
-    auto ranks = gather(ctx, *optimizer.comm_, own);
+    std::vector<report> ranks(1, own);
+    if constexpr (detail::has_parts<Optimizer>) {
+      optimizer.wait_for_masks(ctx);
+      ranks = gather(ctx, *optimizer.ranks_, own);
+    } else {
+      auto free = ctx;  // between reduce() and update(), the scratch memory holds messages
+      if (optimizer.next_ == decltype(optimizer.next_)::update) free.scratch = {};
+      ranks = detail::gather_values(who, free, *optimizer.comm_, ranks);
+    }
     for (auto const& rank : ranks) {
       if (rank.result == outcome::failed) detail::fail_checkpoint(who, rank.why.data());
     }
@@ -338,7 +400,8 @@ class checkpoint_directory {
 
   //! Collective: throws on every rank unless all see a file that rank 0 makes for a moment.
   template <class Optimizer>
-  void expect_shared(detail::caller who, host_context const& ctx, Optimizer& optimizer) {
+  void expect_shared(detail::caller who, typename Optimizer::context_type const& ctx,
+                     Optimizer& optimizer) {
     auto const mark = path({run_.number, 0, run_.id, who.size}, 0).string() + ".tmp";
     std::optional<detail::descriptor> held;  // the next run removes it if this process dies
     auto const on_all = [&](auto const& f) {

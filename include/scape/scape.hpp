@@ -15,6 +15,7 @@
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>
 #include <scape/global_mask.hpp>
+#include <scape/hierarchy/threads.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
@@ -22,6 +23,7 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/dense_optimizer.hpp>
+#include <scape/optim/hierarchical_optimizer.hpp>
 #include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/published_adams.hpp>

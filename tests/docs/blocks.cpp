@@ -8,6 +8,7 @@
 #include <scape/scape.hpp>
 #if __has_include(<mpi.h>)
 #include <scape/comm/mpi.hpp>
+#include <scape/hierarchy/mpi.hpp>
 #endif
 
 #include <array>
@@ -37,19 +38,18 @@ void keep_checkpoints(scape::host_context const& ctx, adamw& opt, std::vector<fl
 #include "checkpoints_1.inc"
 }
 
-void step_on_two_levels(scape::host_context const& ctx, adamw& opt, std::span<float> weights,
-                        std::span<float> part, float lr, float ranks_per_node,
-                        void add_within_node(double*)) {
-#include "two_levels_1.inc"
-}
-
-void load_on_two_levels(scape::host_context const& ctx, adamw& opt, std::span<float> weights, int l,
-                        std::int64_t minimum_within_node(std::int64_t)) {
-#include "two_levels_2.inc"
+void step_in_three_parts(scape::host_context const& ctx, adamw& opt, std::span<float> weights,
+                         std::span<float> gradient, float lr, void add_over_model_group(double*)) {
+#include "two_levels_3.inc"
 }
 
 #if __has_include(<mpi.h>)
 void start_mpi(int argc, char** argv) {
 #include "mpi_1.inc"
+}
+
+void train_on_nodes(std::int64_t n, std::vector<scape::parameter_span> const& spans,
+                    std::int64_t steps, std::vector<float>& weights, std::vector<float>& gradient) {
+#include "two_levels_1.inc"
 }
 #endif

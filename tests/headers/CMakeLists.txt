@@ -4,7 +4,8 @@
 file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPENDS
      ${PROJECT_SOURCE_DIR}/include/scape/*.hpp)
 list(FILTER headers EXCLUDE REGEX "^scape/detail/")
-list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/mpi.hpp)
+list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/mpi.hpp
+     scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp)
 
 set(sources)
 set(all "")

@@ -33,11 +33,15 @@ foreach(source IN LISTS sources)
   if(source MATCHES "^test_compat")
     target_compile_definitions(${name} PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
   endif()
-  if(source MATCHES "^test_(compat|sparse_collectives)")  # they compile longer than they run
+  if(source MATCHES "^test_(compat|hierarchical|sparse_collectives)")  # they compile longer than they run
     target_compile_options(${name} PRIVATE $<$<CONFIG:Release>:-O0>)
   endif()
   add_dependencies(mpi_tests ${name})
-  foreach(processes 1 2 3 4 7 8)
+  set(sizes 1 2 3 4 7 8)
+  if(name STREQUAL mpi_hierarchical)
+    set(sizes 4 8)
+  endif()
+  foreach(processes IN LISTS sizes)
     scape_add_mpi_test(${name}.np${processes} ${processes} $<TARGET_FILE:${name}>)
   endforeach()
 endforeach()
@@ -68,6 +72,12 @@ add_test(NAME mpi_training.killed
                  ${SCAPE_KILLS} ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
 set_tests_properties(mpi_training.killed PROPERTIES
   LABELS mpi TIMEOUT 900 COST 1 ENVIRONMENT "${mpi_environment}")
+
+add_test(NAME mpi_hierarchical.killed
+         COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/killed_hierarchy.sh $<TARGET_FILE:mpi_hierarchical>
+                 ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
+set_tests_properties(mpi_hierarchical.killed PROPERTIES
+  LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
 
 foreach(example train_gpt paci)
   if(TARGET ${example})

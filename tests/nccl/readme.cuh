@@ -10,6 +10,7 @@
 #include <vector>
 
 #include <scape/comm/nccl.hpp>
+#include <scape/hierarchy/nccl.hpp>
 #include <scape/scape.cuh>
 
 void readme(ncclUniqueId const& id, int rank, int size, scape::layout const& layout,
@@ -22,6 +23,12 @@ void all_reduce(ncclComm_t trainers_comm, cudaStream_t stream, scape::layout con
                 scape::send_plan const& plan, std::span<scape::mask_word> mask,
                 std::span<float> gradient, std::span<float> sums) {
 #include "collectives_2.inc"
+}
+
+void train_on_nodes(ncclComm_t trainers_comm, scape::layout const& layout,
+                    scape::sparse_optimizer_options const& options, cudaStream_t stream,
+                    std::span<float> weights, std::span<float> gradient, float lr) {
+#include "two_levels_2.inc"
 }
 
 using nccl_adams = scape::sparse_optimizer<scape::adams, scape::nccl_communicator>;

@@ -15,6 +15,7 @@
 
 #include <scape/context/host.hpp>
 #include <scape/float16.hpp>
+#include <scape/hierarchy.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
 
 namespace scape {
@@ -28,21 +29,31 @@ struct optimizer_memory {
   typename backend::buffer owned_storage, owned_scratch;
   typename backend::host_side_buffer owned_residual;
 
-  optimizer_memory(layout const& layout, sparse_optimizer_options const& options)
-      : owned_storage(Optimizer::storage_bytes(layout, options)),
-        owned_scratch(Optimizer::scratch_bytes(layout, options)),
-        owned_residual(options.offload_residual ? Optimizer::residual_bytes(layout) : 0) {}
+  template <communicator C>
+  optimizer_memory(C const&, layout const& layout, sparse_optimizer_options const& options)
+      : optimizer_memory(layout, options) {}
+  template <communicator C>
+  optimizer_memory(hierarchy<C> const& ranks, layout const& layout,
+                   sparse_optimizer_options const& options)
+      : optimizer_memory(for_job(ranks, layout), options, ranks.ranks_per_node()) {}
+
+ private:
+  template <class... Shape>
+  optimizer_memory(layout const& layout, sparse_optimizer_options const& options, Shape... shape)
+      : owned_storage(Optimizer::storage_bytes(layout, options, shape...)),
+        owned_scratch(Optimizer::scratch_bytes(layout, options, shape...)),
+        owned_residual(options.offload_residual ? Optimizer::residual_bytes(layout, shape...) : 0) {
+  }
 };
 
 }  // namespace detail
 
-//! A sparse_optimizer whose common members need no context. For the others, and for
+//! An optimizer whose common members need no context. For the others, and for
 //! checkpoint_directory, pass context(). Not movable: initialize a member from make_optimizer(), or
 //! pass the constructor's arguments to std::make_unique.
-template <update_rule Rule, communicator C>
-class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule, C>>,
-                         public sparse_optimizer<Rule, C> {
-  using base = sparse_optimizer<Rule, C>;
+template <update_rule Rule, class C, class Optimizer = sparse_optimizer<Rule, C>>
+class owning_optimizer : private detail::optimizer_memory<Optimizer>, public Optimizer {
+  using base = Optimizer;
 
  public:
   using context_type = typename C::context_type;
@@ -50,7 +61,7 @@ class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule,
   //! Runs on the pool or stream of `where`, whose scratch memory is not used.
   owning_optimizer(C& comm, layout const& layout, sparse_optimizer_options const& options,
                    context_type const& where)
-      : detail::optimizer_memory<base>(layout, options),
+      : detail::optimizer_memory<base>(comm, layout, options),
         base(comm, layout, options, this->owned_storage.bytes(), this->owned_residual.bytes()),
         context_(where) {
     context_.scratch = this->owned_scratch.bytes();
@@ -75,6 +86,7 @@ class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule,
   using base::set_arguments;
   using base::step;
   using base::synchronize;
+  using base::wait_for_masks;
 
   template <real_range Weights, real_range Gradient>
   step_report const& step(Weights&& weights, Gradient const& gradient,
@@ -86,6 +98,7 @@ class owning_optimizer : private detail::optimizer_memory<sparse_optimizer<Rule,
     return base::step(context_, weights, gradient);
   }
   void set_arguments(step_arguments const& arguments) { base::set_arguments(context_, arguments); }
+  void wait_for_masks() { base::wait_for_masks(context_); }
   void synchronize() { base::synchronize(context_); }
   [[nodiscard]] step_report report() { return base::report(context_); }
   void save(std::ostream& out) { base::save(context_, out); }

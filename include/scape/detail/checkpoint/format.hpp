@@ -23,6 +23,7 @@
 #include <vector>
 
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/host/runtime.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 
@@ -50,13 +51,32 @@ enum class spread : std::uint8_t {
   masks     //!< every rank has the same global masks, one after the other
 };
 
+//! A backend's runtime::copy.
+using copy_function = void (*)(caller, void* to, void const* from, std::size_t bytes);
+
+//! Elements that pass through host memory at a time, on their way to or from a file.
+template <class T>
+inline constexpr std::size_t piece_length = (std::size_t{1} << 20) / sizeof(T);
+
+//! Calls f with consecutive pieces of `values`, copied to the host.
+template <class T, class F>
+void for_each_piece(caller who, copy_function copy, std::span<T const> values, F const& f) {
+  std::vector<T> piece;
+  for (; !values.empty(); values = values.subspan(piece.size())) {
+    piece.resize(std::min(values.size(), piece_length<T>));
+    copy(who, piece.data(), values.data(), piece.size() * sizeof(T));
+    f(piece);
+  }
+}
+
 //! A part of an optimizer's state.
 struct checkpoint_section {
   std::string_view name;
   spread kind;
   std::size_t element;  //!< bytes
   std::span<std::byte> bytes;
-  bool required = true;  //!< or else all 0 where a file lacks it
+  bool required = true;                              //!< or else all 0 where a file lacks it
+  copy_function copy = runtime<host_context>::copy;  //!< reaches `bytes`
 
   template <class T>
   checkpoint_section(std::string_view title, spread how, std::span<T> values)
@@ -87,7 +107,8 @@ inline void save_checkpoint(caller who, std::ostream& out, checkpoint_header con
     to.text(header.whole_master_weights && section.name == rest_section ? master_section
                                                                         : section.name);
     to.value(std::uint64_t{section.bytes.size()});
-    to.write(section.bytes);
+    for_each_piece(who, section.copy, std::as_bytes(section.bytes),
+                   [&](auto const& piece) { to.write(piece); });
   }
   to.hash();
 }

@@ -27,6 +27,9 @@ namespace scape::detail {
 //! Of the texts in a file, so that a damaged length takes no memory to speak of.
 inline constexpr std::size_t longest_text = 1 << 16;
 
+//! See part_header.hpp.
+inline constexpr std::array<char, 8> part_magic = {'s', 'c', 'a', 'p', 'e', 'p', 'r', 't'};
+
 //! Writes values and hashes of all before.
 class hashing_writer {
  public:
@@ -105,7 +108,12 @@ class basic_hashing_reader {
   }
 
   void expect_magic(std::array<char, 8> const& magic, std::string_view what) {
-    if (value(std::array<char, 8>{}) != magic) fail("this is not " + std::string(what));
+    auto const found = value(std::array<char, 8>{});
+    if (found == magic) return;
+    if (found == part_magic) {
+      fail("this is a hierarchical checkpoint; it needs a hierarchy with the same ranks per node");
+    }
+    fail("this is not " + std::string(what));
   }
   //! Fails unless a number in the file is what it must be.
   template <class Number>

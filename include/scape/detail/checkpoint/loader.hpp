@@ -102,9 +102,9 @@ class checkpoint_loader {
   [[nodiscard]] std::uint64_t masks_hash() const noexcept { return masks_hash_; }
 
   //! Replaces the state and returns how far it has come.
-  checkpoint_header const& commit() noexcept {
+  checkpoint_header const& commit() {
     for (std::size_t s = 0; s < sections_.size(); ++s) {
-      std::ranges::copy(staged_[s], sections_[s].bytes.begin());
+      sections_[s].copy(who_, sections_[s].bytes.data(), staged_[s].data(), staged_[s].size());
     }
     return header_;
   }

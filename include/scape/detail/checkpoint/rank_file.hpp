@@ -4,6 +4,7 @@
 //! @file
 //! One rank's file in a checkpoint folder: its shard of the weights, then the optimizer's state.
 
+#include <algorithm>
 #include <array>
 #include <cerrno>
 #include <cstddef>
@@ -15,12 +16,14 @@
 #include <stdexcept>
 #include <string>
 #include <system_error>
+#include <vector>
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/format2.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 
@@ -29,39 +32,74 @@ namespace scape::detail {
 inline constexpr std::array<char, 8> weights_magic = {'s', 'c', 'a', 'p', 'e', 'w', 't', 's'};
 inline constexpr std::uint32_t weights_version = 1;
 
+template <class Optimizer>
+concept has_parts = requires(Optimizer const& optimizer) {
+  optimizer.part_optimizer();
+};
+
+//! The sparse_optimizer whose state a rank saves, and the elements that it works on.
+template <class Optimizer>
+struct saved_share {
+  using loaded_state = typename Optimizer::loaded_state;
+  Optimizer& optimizer;
+  checkpoint_part part;
+  index_range elements;
+
+  template <class Weight>
+  [[nodiscard]] std::span<Weight> of(std::span<Weight> all) const noexcept {
+    return all.subspan(static_cast<std::size_t>(elements.begin),
+                       static_cast<std::size_t>(elements.size()));
+  }
+};
+
 //! What a file of weights belongs to.
 inline std::array<std::int64_t, 7> weights_identity(checkpoint_set const& set, int rank,
                                                     std::int64_t n, std::int64_t begin) noexcept {
   return {set.run, set.id, set.step, set.ranks, rank, n, begin};
 }
 
-inline void write_weights(caller who, std::ostream& out, checkpoint_set const& set, layout const& l,
-                          std::span<float const> weights) {
-  auto const begin = l.begin(who.rank), count = l.shard_size(who.rank);
+//! Files hold floats, which represent 16-bit weights exactly.
+template <class Weight>
+void write_weights(caller who, std::ostream& out, checkpoint_set const& set, layout const& l,
+                   int shard, std::span<Weight const> weights, copy_function copy) {
+  auto const begin = l.begin(shard), count = l.shard_size(shard);
   hashing_writer to(who, out);
   to.write(weights_magic);
   to.value(weights_version);
   to.write(weights_identity(set, who.rank, l.size(), begin));
   to.value(count);
   to.hash();
-  to.write(weights.subspan(static_cast<std::size_t>(begin), static_cast<std::size_t>(count)));
+  auto const own =
+      weights.subspan(static_cast<std::size_t>(begin), static_cast<std::size_t>(count));
+  std::vector<float> floats;
+  for_each_piece(who, copy, own, [&](auto const& piece) {
+    floats.resize(piece.size());
+    std::ranges::transform(piece, floats.begin(), [](Weight x) { return static_cast<float>(x); });
+    to.write(floats);
+  });
   to.hash();
 }
 
 //! Reads `count` weights and their checksum, and returns where they end.
-template <class Reader>
+template <class Reader, class Weight>
 std::int64_t read_weight_values(Reader& from, std::int64_t begin, std::int64_t count,
-                                std::span<float> weights) {
+                                std::span<Weight> weights) {
   if (count < 0 || count > std::ssize(weights) - begin) from.fail("the number of weights is wrong");
-  from.read(std::as_writable_bytes(
-      weights.subspan(static_cast<std::size_t>(begin), static_cast<std::size_t>(count))));
+  std::vector<float> piece;
+  for (std::int64_t done = 0; done < count; done += std::ssize(piece)) {
+    piece.resize(std::min(static_cast<std::size_t>(count - done), piece_length<float>));
+    from.read(std::as_writable_bytes(std::span(piece)));
+    std::ranges::transform(piece, weights.begin() + begin + done,
+                           [](float x) { return static_cast<Weight>(x); });
+  }
   from.hash();
   return begin + count;
 }
 
 //! Reads the shard of rank p, which begins at `begin`, and returns where it ends.
-inline std::int64_t read_weights(hashing_reader from, checkpoint_set const& set, int p,
-                                 std::int64_t begin, std::span<float> weights) {
+template <class Weight>
+std::int64_t read_weights(hashing_reader from, checkpoint_set const& set, int p, std::int64_t begin,
+                          std::span<Weight> weights) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
   from.expect_same("the format version", from.value(std::uint32_t{}), weights_version);
   auto const n = std::ssize(weights);
@@ -75,8 +113,9 @@ inline std::int64_t read_weights(hashing_reader from, checkpoint_set const& set,
 }
 
 //! The same for c2d1980, whose header has only the magic, n, the shard's offset and its length.
-inline std::int64_t read_format2_weights(format2::reader from, std::int64_t begin,
-                                         std::span<float> weights) {
+template <class Weight>
+std::int64_t read_format2_weights(format2::reader from, std::int64_t begin,
+                                  std::span<Weight> weights) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
   auto const [n, offset, count] = from.value(std::array<std::int64_t, 3>{});
   from.expect_same("n", n, std::int64_t{std::ssize(weights)});
@@ -84,13 +123,17 @@ inline std::int64_t read_format2_weights(format2::reader from, std::int64_t begi
   return read_weight_values(from, begin, count, weights);
 }
 
-//! Reads all weights, and what this rank needs of the optimizer's state. Throws checkpoint_error
-//! if a file is damaged or another than its name says, std::runtime_error if it cannot be read.
-inline void read_checkpoint_set(caller who, std::filesystem::path const& folder,
-                                checkpoint_set const& set, std::span<float> weights,
-                                checkpoint_loader& state) {
+//! Reads a part's weights, and what this rank needs of the optimizer's state. Throws
+//! checkpoint_error if a file is damaged or another than its name says, std::runtime_error if it
+//! cannot be read.
+template <class Weight>
+void read_checkpoint_set(caller who, std::filesystem::path const& folder, checkpoint_set const& set,
+                         checkpoint_part part, std::span<Weight> weights,
+                         checkpoint_loader& state) {
   std::int64_t begin = 0;
-  for (int p = 0; p < set.ranks; ++p) {
+  int const shards = part.nodes(who, set.ranks);
+  for (int shard = 0; shard < shards; ++shard) {
+    int const p = part.file_of(shard);
     auto const name = (folder / checkpoint_file_name(set, p)).string();
     errno = 0;
     std::ifstream in(name, std::ios::binary);
@@ -99,10 +142,11 @@ inline void read_checkpoint_set(caller who, std::filesystem::path const& folder,
     };
     if (!in) throw unreadable(std::generic_category().message(errno));
     try {
+      part.read(who, in);
       auto const end = is_format2(set) ? read_format2_weights({who, in}, begin, weights)
                                        : read_weights({who, in}, set, p, begin, weights);
-      if (state.needs(p, set.ranks, {begin, end})) {
-        state.add(in, p, set.ranks);
+      if (state.needs(shard, shards, {begin, end})) {
+        state.add(in, shard, shards);
         if (in.peek() != std::ifstream::traits_type::eof()) {
           fail_checkpoint(who, "the file goes on after its end");
         }

@@ -1,0 +1,90 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! A hierarchy of GPUs. Needs the CUDA runtime and NCCL, not nvcc.
+
+#include <scape/config.hpp>  // first: it tells an old compiler what is wrong
+
+#include <nccl.h>
+#include <unistd.h>
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <cstdlib>
+#include <fstream>
+#include <memory>
+#include <span>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <scape/comm/nccl.hpp>
+#include <scape/detail/hierarchy/placement.hpp>
+#include <scape/detail/xxh64.hpp>
+#include <scape/hierarchy.hpp>
+
+namespace scape {
+
+namespace detail {
+
+//! Identifies the machine by NCCL_HOSTID, or else by boot id and host name.
+inline std::uint64_t nccl_machine() {
+  std::string name;
+  if (char const* const given = std::getenv("NCCL_HOSTID")) {
+    name = given;
+  } else {
+    std::getline(std::ifstream("/proc/sys/kernel/random/boot_id"), name);
+    std::array<char, 256> host = {};
+    if (::gethostname(host.data(), host.size() - 1) == 0) name += host.data();
+  }
+  xxh64 hash;
+  hash.add(std::as_bytes(std::span(name)));
+  return hash.value();
+}
+
+inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job, node_claim own) {
+  std::vector<node_claim> claims(static_cast<std::size_t>(who.size), own);
+  std::vector<std::int64_t> const counts(claims.size(), sizeof(own));
+  cuda_stream const stream;
+  cuda_context const ctx(stream.get(), {});
+  auto memory = std::make_unique<device_buffer>(claims.size() * sizeof(own));
+  auto const all = memory->bytes();
+  auto const copy = [&](void* to, void const* from) {
+    check_cuda(cudaMemcpyAsync(to, from, all.size(), cudaMemcpyDefault, ctx.stream), who,
+               "cudaMemcpyAsync");
+    stream.synchronize();
+  };
+  copy(all.data(), claims.data());
+  try {
+    auto const block = all.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
+    job.all_gather(ctx, block, all, counts).wait(ctx);
+    job.synchronize(ctx);
+  } catch (...) {
+    static_cast<void>(memory.release());  // cudaFree would wait until the owner aborts `job`
+    throw;
+  }
+  copy(claims.data(), all.data());
+  return claims;
+}
+
+}  // namespace detail
+
+//! Collective, from one thread per rank with its device current: splits `job` into nodes of
+//! `ranks_per_node` consecutive ranks, or by default of the ranks of one machine. `job` stays the
+//! caller's and must be idle. Throws argument_error on all ranks if the nodes are unequal, and
+//! otherwise what nccl_communicator::split throws.
+[[nodiscard]] inline hierarchy<nccl_communicator> make_hierarchy(ncclComm_t job,
+                                                                 int ranks_per_node = detect_nodes,
+                                                                 nccl_options const& options = {}) {
+  nccl_communicator_ref all(job, options);
+  detail::caller const who{"make_hierarchy", all.rank(), all.size()};
+  auto place = detail::place_ranks(
+      who, detail::gather_claims(who, all, {detail::nccl_machine(), ranks_per_node}));
+  auto within = nccl_communicator::split(job, place.node, place.local_rank, options);
+  auto between = nccl_communicator::split(job, place.local_rank, place.node, options);
+  return {std::move(within), std::move(between), std::move(place.ranks)};
+}
+
+}  // namespace scape

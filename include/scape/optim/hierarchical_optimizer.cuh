@@ -1,0 +1,25 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! hierarchical_optimizer over CUDA communicators.
+
+#include <scape/optim/hierarchical_optimizer.hpp>
+#include <scape/optim/make_optimizer.cuh>
+
+namespace scape {
+
+//! A hierarchical optimizer that allocates on the current device and enqueues its steps on
+//! `stream`. `ranks` and `stream` must outlive it. Throws argument_error for invalid options or if
+//! they belong to another device, and cuda_error if memory runs out.
+template <update_rule Rule, cuda_communicator C>
+[[nodiscard]] owning_hierarchical_optimizer<Rule, C> make_optimizer(
+    hierarchy<C>& ranks, layout const& layout, sparse_optimizer_options const& options,
+    cudaStream_t stream) {
+  cuda_context const where(stream, {});
+  detail::expect_device_of({"make_optimizer", ranks.rank(), ranks.size()}, where,
+                           ranks.within_node());
+  return {ranks, layout, options, where};
+}
+
+}  // namespace scape

@@ -1,0 +1,302 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Hierarchical data parallelism: dense within a node, sparse between nodes. Include the .cuh
+//! beside it for streams.
+
+#include <scape/config.hpp>  // first: it tells an old compiler what is wrong
+
+#include <algorithm>
+#include <concepts>
+#include <cstddef>
+#include <cstdint>
+#include <istream>
+#include <ostream>
+#include <span>
+#include <string_view>
+#include <vector>
+
+#include <scape/detail/checkpoint/part_header.hpp>
+#include <scape/detail/hierarchy/node_collectives.hpp>
+#include <scape/detail/hierarchy/placement.hpp>
+#include <scape/hierarchy.hpp>
+#include <scape/optim/make_optimizer.hpp>
+#include <scape/optim/sparse_optimizer.hpp>
+
+namespace scape {
+
+//! Local rank l of every node works on part l of the flat vector. A step is a dense reduce-scatter
+//! within the node, a sparse_optimizer step on the part between the nodes, and a dense all-gather
+//! within the node. All ranks use one gradient norm and skip the same steps.
+//!
+//! Members without a comment behave as those of sparse_optimizer. The layout describes the whole
+//! vector and has one shard per rank of the job. Its spans, scope and block length apply; the
+//! optimizer places the shard boundaries itself. After a peer_error, make hierarchy and optimizer
+//! anew and load a checkpoint.
+template <update_rule Rule, communicator C>
+class hierarchical_optimizer {
+  using inner = sparse_optimizer<Rule, C>;
+  using dense = detail::node_collectives<C>;
+
+ public:
+  using context_type = typename C::context_type;
+
+  //! The sizes suffice for every rank. They throw argument_error for invalid options, or if the
+  //! layout's shards do not fill nodes of `ranks_per_node`.
+  [[nodiscard]] static std::size_t storage_bytes(layout const& layout,
+                                                 sparse_optimizer_options const& options,
+                                                 int ranks_per_node) {
+    auto const state = largest(inner::storage_bytes, layout, options, ranks_per_node);
+    return state + dense::storage_bytes({layout.size(), ranks_per_node});
+  }
+  [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
+                                                 sparse_optimizer_options const& options,
+                                                 int ranks_per_node) {
+    auto const messages = largest(inner::scratch_bytes, layout, options, ranks_per_node);
+    detail::node_parts const parts{layout.size(), ranks_per_node};
+    return workspace_size()
+        .add<float>(parts.longest())
+        .add_bytes(std::max(messages, dense::scratch_bytes(parts)))
+        .bytes();
+  }
+  [[nodiscard]] static std::size_t residual_bytes(layout const& layout, int ranks_per_node) {
+    detail::expect_equal_nodes(name, layout.shards(), ranks_per_node);
+    detail::node_parts const parts{layout.size(), ranks_per_node};
+    return workspace_size().add<float>(parts.longest()).bytes();
+  }
+
+  //! `ranks`, `storage` and, with options.offload_residual, `residual` must outlive the optimizer.
+  //! Does not communicate. Throws argument_error for invalid options or too little memory.
+  hierarchical_optimizer(hierarchy<C>& ranks, layout const& layout,
+                         sparse_optimizer_options const& options, std::span<std::byte> storage,
+                         std::span<std::byte> residual = {})
+      : ranks_(&ranks),
+        layout_(detail::for_job(ranks, layout)),
+        options_(checked(who(), layout_, options)),
+        storage_(storage, who()),
+        node_(ranks.within_node(), layout_.size(), storage_),
+        part_(ranks.between_nodes(),
+              detail::part_layout(layout_, ranks.ranks_per_node(), ranks.local_rank(),
+                                  options.density),
+              options, storage_.rest(), residual) {}
+
+  //! Collective. Every rank passes its whole gradient and its copy of all weights, layout.size()
+  //! elements each. On CUDA the step is enqueued on ctx.stream. Throws argument_error before
+  //! anything is changed. The report's `density` is that of this rank's part, and its `bytes` are
+  //! those received from other nodes.
+  template <real_range Weights, real_range Gradient>
+  step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient,
+                          step_arguments const& arguments) {
+    return run(ctx, detail::mutable_span(weights), detail::const_span(gradient), &arguments);
+  }
+  template <real_range Weights, real_range Gradient>
+  step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
+    return run(ctx, detail::mutable_span(weights), detail::const_span(gradient), nullptr);
+  }
+  void set_arguments(context_type const& ctx, step_arguments const& arguments) {
+    part_.set_arguments(ctx, arguments);
+  }
+
+  //! A step leaves the all-gather of the next mask running. With NCCL, call this before a
+  //! collective on any other communicator; it orders ctx.stream after it and does not block.
+  void wait_for_masks(context_type const& ctx) {
+    between_nodes([&] { part_.wait_for_masks(ctx); });
+  }
+  void synchronize(context_type const& ctx) {
+    between_nodes([&] { part_.synchronize(ctx); });
+    synchronize_node(ctx);
+  }
+  [[nodiscard]] step_report report(context_type const& ctx) {
+    auto result = between_nodes([&] { return part_.report(ctx); });
+    synchronize_node(ctx);
+    result.milliseconds = report_.milliseconds;
+    return result;
+  }
+
+  [[nodiscard]] layout const& parameters() const noexcept { return layout_; }
+  [[nodiscard]] int rank() const noexcept { return ranks_->rank(); }
+  [[nodiscard]] std::int64_t calls() const noexcept { return part_.calls(); }
+  [[nodiscard]] std::span<group_arguments> arguments() const noexcept { return part_.arguments(); }
+  //! The elements of this rank's part, and their optimizer, which has residual and moments.
+  [[nodiscard]] index_range part() const noexcept {
+    return detail::node_parts{layout_.size(), ranks_->ranks_per_node()}[ranks_->local_rank()];
+  }
+  [[nodiscard]] sparse_optimizer<Rule, C> const& part_optimizer() const noexcept { return part_; }
+
+  [[nodiscard]] bool settled() const noexcept { return part_.settled(); }
+  [[nodiscard]] std::int64_t slots() const noexcept { return part_.slots(); }
+  [[nodiscard]] std::int64_t slot() const { return part_.slot(); }
+  void replayed() noexcept { part_.replayed(); }
+
+  void save(context_type const& ctx, std::ostream& out) {
+    synchronize(ctx);
+    saved_part().write(who("hierarchical_optimizer::save"), out);
+    part_.save(ctx, out);
+  }
+  //! This rank's own file. Nodes, densities and policies must be unchanged, since they place the
+  //! shards.
+  void load(context_type const& ctx, std::istream& in) {
+    saved_part().read(who("hierarchical_optimizer::load"), in);
+    part_.load(ctx, in);
+    started_ = false;
+  }
+  //! The files of all ranks, node by node, of a job with the same number of ranks per node.
+  void load(context_type const& ctx, std::span<std::istream* const> files) {
+    auto const op = who("hierarchical_optimizer::load");
+    auto const saved = saved_part();
+    std::vector<std::istream*> own;
+    for (int node = 0; node < saved.nodes(op, static_cast<int>(files.size())); ++node) {
+      saved.read(op, *own.emplace_back(files[static_cast<std::size_t>(saved.file_of(node))]));
+    }
+    part_.load(ctx, own);
+    started_ = false;
+  }
+
+ private:
+  friend class checkpoint_directory;
+  using runtime = detail::runtime<context_type>;
+  static constexpr std::string_view name = "hierarchical_optimizer";
+
+  [[nodiscard]] detail::caller who(std::string_view operation = name) const noexcept {
+    return {operation, ranks_->rank(), ranks_->size()};
+  }
+  //! Against the whole layout, so that the ranks of all parts refuse alike.
+  static sparse_optimizer_options checked(detail::caller op, layout const& whole,
+                                          sparse_optimizer_options const& given) {
+    auto const options = detail::resolved<Rule, wire_of_options>(op, given);
+    detail::expect_valid(op, whole, options);
+    detail::expect(options.clip_norm == 0, op,
+                   "clip_norm needs each rank's own gradient; use max_norm");
+    return options;
+  }
+  template <class Bytes>
+  static std::size_t largest(Bytes const& bytes_of, layout const& whole,
+                             sparse_optimizer_options options, int parts) {
+    detail::expect_equal_nodes(name, whole.shards(), parts);
+    options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);  // no size depends on it
+    options = checked(name, whole, options);
+    std::size_t most = 0;
+    for (int p = 0; p < parts; ++p) {
+      most =
+          std::max(most, bytes_of(detail::part_layout(whole, parts, p, options.density), options));
+    }
+    return most;
+  }
+
+  template <class F>
+  void within_node(F const& f) {
+    detail::on_level(*ranks_, detail::level::within_node, f);
+  }
+  template <class F>
+  auto between_nodes(F const& f) {
+    return detail::on_level(*ranks_, detail::level::between_nodes, f);
+  }
+  void synchronize_node(context_type const& ctx) {
+    within_node([&] { runtime::synchronize(who(), ctx, ranks_->within_node()); });
+  }
+
+  //! No collective starts on one communicator before those on the other are complete. The mask's
+  //! all-gather comes last, so that it overlaps with the next forward and backward pass.
+  template <class Weight, class Gradient>
+  step_report const& run(context_type const& ctx, std::span<Weight> weights,
+                         std::span<Gradient const> gradient, step_arguments const* arguments) {
+    auto const op = who("hierarchical_optimizer::step");
+    expect_ready(op, ctx, weights, gradient);
+    if (arguments != nullptr) set_arguments(ctx, *arguments);
+    if (!started_) expect_same_start<Gradient>(op, ctx, std::as_bytes(weights));
+    auto const own = node_.own_part(weights);
+    arena scratch(ctx.scratch, op);
+    auto const sums = scratch.take<float>(std::ssize(own));
+    std::span<float const> const mean = sums;
+    auto const rest = detail::with_scratch(ctx, scratch);
+
+    detail::stopwatch watch;
+    wait_for_masks(rest);
+    auto const mask_time = watch.lap();
+    within_node([&] { node_.reduce_scatter(op, rest, gradient, sums); });
+    auto const dense_time = watch.lap();
+    auto const share = [&](auto const& what) {
+      within_node([&] { node_.all_reduce(op, rest, what); });
+    };
+    report_ = between_nodes([&] {
+      part_.check(rest, own, mean);
+      if (options_.skip_nonfinite || most_node_norm_ > 0)
+        share(detail::share_check{part_.state_, most_node_norm_});
+      part_.reduce(rest, mean);
+      if (options_.max_norm > 0) share(detail::share_norm{part_.state_});
+      return part_.update(rest, own, mean,
+                          [&] { within_node([&] { node_.all_gather(op, rest, weights); }); });
+    });
+    report_.milliseconds.mask_wait = report_.milliseconds.mask += mask_time;
+    report_.milliseconds.reduce_scatter += dense_time;
+    started_ = true;
+    return report_;
+  }
+
+  template <class Weight, class Gradient>
+  void expect_ready(detail::caller op, context_type const& ctx, std::span<Weight> weights,
+                    std::span<Gradient> gradient) const {
+    detail::expect_equal(op, "the length of weights", std::ssize(weights), layout_.size());
+    detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
+    detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
+    part_.expect_ready(op, ctx);
+    detail::named_buffer const w("weights", weights), g("gradient", gradient);
+    runtime::expect_usable(op, ctx, ranks_->within_node());
+    runtime::expect_reachable(op, ctx, {w, g});
+  }
+
+  //! Compares all ranks of the job; the optimizer of a part sees only one of each node.
+  template <class Gradient>
+  void expect_same_start(detail::caller op, context_type const& ctx,
+                         std::span<std::byte const> weights) {
+    synchronize(ctx);
+    std::vector<group_arguments> groups(arguments().size());
+    runtime::copy(op, groups.data(), arguments().data(), arguments().size_bytes());
+    auto const own = detail::start_record_of(op, Rule::name, layout_, options_, groups, calls(), 0,
+                                             detail::hash_of<context_type>(op, weights));
+    detail::expect_same_records(op, own, gather(ctx, *ranks_, own));
+    auto const type = sizeof(Gradient) + (detail::has_half_range<Gradient> ? 1 : 0);
+    detail::expect(std::ranges::count(gather(ctx, *ranks_, type), type) == op.size, op,
+                   "the ranks' gradients have different element types");
+  }
+
+  [[nodiscard]] detail::checkpoint_part saved_part() const noexcept {
+    return {ranks_->local_rank(), ranks_->ranks_per_node()};
+  }
+  //! For checkpoint_directory, once every rank has loaded its part.
+  template <class Weight>
+  void finish_load(context_type const& ctx, std::span<Weight> weights) {
+    started_ = false;
+    within_node([&] { node_.all_gather(who(), ctx, weights); });
+    synchronize_node(ctx);
+  }
+
+  hierarchy<C>* ranks_;
+  layout layout_;
+  sparse_optimizer_options options_;
+  arena storage_;
+  dense node_;
+  inner part_;
+  double most_node_norm_ = detail::own_norm_bound(layout_, options_) / ranks_->ranks_per_node();
+  std::size_t scratch_bytes_ = scratch_bytes(layout_, options_, ranks_->ranks_per_node());
+  bool started_ = false;  // a step was taken since construction or the last load
+  step_report report_;
+};
+
+//! What make_optimizer() returns for a hierarchy.
+template <update_rule Rule, communicator C>
+using owning_hierarchical_optimizer =
+    owning_optimizer<Rule, hierarchy<C>, hierarchical_optimizer<Rule, C>>;
+
+//! A hierarchical optimizer on the host that owns its memory. `ranks` and `pool` must outlive it.
+//! Throws argument_error for invalid options. The .cuh has the overload that takes a stream.
+template <update_rule Rule, communicator C>
+requires std::same_as<typename C::context_type, host_context>
+[[nodiscard]] owning_hierarchical_optimizer<Rule, C> make_optimizer(
+    hierarchy<C>& ranks, layout const& layout, sparse_optimizer_options const& options,
+    host_pool* pool = nullptr) {
+  return {ranks, layout, options, host_context{{}, pool}};
+}
+
+}  // namespace scape

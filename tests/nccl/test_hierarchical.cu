@@ -1,0 +1,88 @@
+// SPDX-License-Identifier: Apache-2.0
+#include <scape/hierarchy/nccl.hpp>
+
+#include <cstdlib>
+#include <span>
+
+#include <scape/scape.cuh>
+
+#include "cases/hierarchical.hpp"
+#include "nccl/nccl_probe.hpp"
+#include "nccl/rank_processes.hpp"
+#include "support/captured_graph.cuh"
+#include "support/killed_save.hpp"
+#include "support/temporary_folder.hpp"
+
+namespace scape::testing {
+namespace {
+
+TEST_CASE("steps replay from a graph, and run without a host wait in between") {
+  on_nodes<nccl_backend>(2, 2, [](auto& ranks) {
+    auto const l = rig_layout(1403, 4);
+    hierarchical_rig<nccl_backend> eager(ranks, l, rig_options(0.1), 1),
+        r(ranks, l, rig_options(0.1));
+    eager.train_until(1);
+    for (int i = 0; i < 2; ++i) eager.opt.step(eager.weights, eager.gradient);
+    auto const want = eager.hash();
+    r.train_until(1);
+    auto const step = [&] { r.opt.step(r.weights, r.gradient); };
+    auto* const stream = r.opt.context().stream;
+    captured_graph const too_early(stream, [&] {
+      CHECK(rejects(step, {"synchronize()"}));
+      CHECK(rejects([&] { r.load("unused"); }, {"captured"}));
+    });
+    r.opt.synchronize();
+    captured_graph const graph(stream, step);
+    for (int i = 0; i < 2; ++i) {
+      graph.launch();
+      r.opt.replayed();
+    }
+    CHECK(r.hash() == want);
+  });
+}
+
+TEST_CASE("a flat optimizer saves and loads 16-bit weights in device memory") {
+  temporary_folder const folder;
+  on_nodes<nccl_backend>(2, 1, [&](auto& ranks) {
+    hierarchical_rig<nccl_backend, bfloat16> r(ranks, layout(300, 2), rig_options(0.1));
+    r.train_until(2);
+    r.save(folder.path / "in");
+    auto const want = r.hash();
+    r.train_until(3);
+    r.opt.synchronize();
+    auto flat = make_optimizer<adamw>(ranks.between_nodes(), layout(300, 2), rig_options(0.1),
+                                      r.opt.context().stream);
+    checkpoint_directory in(folder.path / "in"), out(folder.path / "out");
+    CHECK(in.load(flat.context(), flat, r.weights).has_value());
+    out.save(flat.context(), flat, r.weights);
+    r.train_until(4);
+    r.load(folder.path / "out");
+    CHECK(r.hash() == want);
+  });
+}
+
+TEST_CASE("failure: a rank that is killed during a save ends the others, which resume exactly") {
+  for (int const width : {2, 4}) {
+    if (!nccl_backend::has_ranks(2 * width)) continue;
+    temporary_folder const folder;
+    setenv("SCAPE_TEST_FOLDER", folder.path.c_str(), 1);
+    auto const statuses = run_processes("train", 2 * width, nccl_unique_id());
+    CHECK(WTERMSIG(statuses[1]) == SIGKILL);
+    CHECK(std::ranges::count(statuses, 0) == 2 * width - 1);
+    check_resume<nccl_backend>(width, folder.path);
+  }
+}
+
+TEST_CASE("process rank" * doctest::skip()) {
+  auto const self = this_process();
+  REQUIRE(self.size > 0);
+  cudaSetDevice(self.rank);
+  nccl_communicator job(self.id, self.rank, self.size);
+  with_nodes(job, self.size / 2, [](auto& ranks) {
+    CHECK_THROWS_AS(train_until_killed<nccl_backend>(ranks, shared_folder()), peer_error);
+  });
+  job.abort("a rank is gone");
+}
+
+}  // namespace
+}  // namespace scape::testing

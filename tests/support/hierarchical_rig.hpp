@@ -1,0 +1,196 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! One rank of a hierarchical training on any backend, over communicators that count bytes.
+
+#include <doctest/doctest.h>
+
+#include <algorithm>
+#include <array>
+#include <cstdint>
+#include <filesystem>
+#include <limits>
+#include <memory>
+#include <span>
+#include <sstream>
+#include <string>
+#include <vector>
+
+#include <scape/scape.hpp>
+
+#include "counting_communicator.hpp"
+#include "rank_data.hpp"
+
+namespace scape::testing {
+
+//! Fails the test if an operation starts before those of the other level have been waited for.
+template <class C>
+struct counted_level : counting_communicator<C> {
+  using base = counting_communicator<C>;
+  struct decrement {
+    void operator()(int* count) const noexcept { --*count; }
+  };
+  struct handle_type {
+    typename C::handle_type operation;
+    std::unique_ptr<int, decrement> pending;
+    void wait(typename C::context_type const& ctx) {
+      pending.reset();
+      operation.wait(ctx);
+    }
+  };
+
+  explicit counted_level(C& comm) : base(comm), counted(&comm) {}
+  template <class... A>
+  handle_type all_gather(A const&... a) {
+    return started(base::all_gather(a...));
+  }
+  template <class... A>
+  handle_type exchange(A const&... a) {
+    return started(base::exchange(a...));
+  }
+  void abort(std::string const& why) { counted->abort(why); }
+
+  handle_type started(typename C::handle_type operation) {
+    if (other != nullptr && other->pending > 0) FAIL_CHECK("both levels have operations in flight");
+    ++pending;
+    return {std::move(operation), std::unique_ptr<int, decrement>(&pending)};
+  }
+
+  C* counted;
+  counted_level const* other = nullptr;
+  int pending = 0;
+};
+template <class Backend>
+using level_of = counted_level<typename Backend::communicator>;
+
+template <class C>
+hierarchy<C> split(C& job, int width) {
+  if constexpr (requires { job.native_handle(); }) {
+    return make_hierarchy(job.native_handle(), width);
+  } else {
+    return make_hierarchy(job, width);
+  }
+}
+
+template <class C, class F>
+void with_nodes(C& job, int width, F const& f) {
+  auto plain = split(job, width);
+  hierarchy ranks(counted_level(plain.within_node()), counted_level(plain.between_nodes()));
+  ranks.within_node().other = &ranks.between_nodes();
+  ranks.between_nodes().other = &ranks.within_node();
+  CHECK(plain.rank() == job.rank());
+  f(ranks);
+}
+template <class Backend, class F>
+void on_nodes(int nodes, int width, F const& f) {
+  Backend::ranks(nodes * width, [&](auto& job) { with_nodes(job, width, f); });
+}
+
+inline constexpr std::array<group_arguments, 2> rig_groups = {{{0.01F, 0.1F}, {0.02F, 0}}};
+
+//! Matrices, a frozen tensor, and 1-D tensors at the end in a group of their own.
+inline layout rig_layout(std::int64_t n, int ranks, layout_options const& options = {}) {
+  auto const unit = n / 10;
+  return {n,
+          ranks,
+          {{"first", 0, 4 * unit},
+           {"frozen", 4 * unit, unit, span_policy::frozen},
+           {"second", 5 * unit, 4 * unit},
+           {"norms", 9 * unit, n - 9 * unit, span_policy::always, {}, 1}},
+          options};
+}
+inline sparse_optimizer_options rig_options(double density) {
+  return {.density = density, .ramp_steps = 0, .max_norm = 1};
+}
+//! Small integers, and NaN where nobody may look.
+inline std::vector<float> rig_gradient(layout const& l, int rank, std::int64_t call) {
+  auto g = integer_gradient(3, rank, call, l.size());
+  for (auto const& s : l.spans()) {
+    if (s.policy != span_policy::frozen) continue;
+    std::fill_n(g.begin() + s.offset, s.length, std::numeric_limits<float>::quiet_NaN());
+  }
+  return g;
+}
+
+//! Weights and gradient of type T lie in the backend's memory, `offset` elements after an aligned
+//! address.
+template <class Backend, class T = float>
+struct hierarchical_rig {
+  using runtime = detail::runtime<typename Backend::context>;
+  hierarchy<level_of<Backend>>& ranks;
+  typename Backend::place place;
+  typename Backend::buffer weight_memory, gradient_memory;
+  std::span<T> weights, gradient;
+  owning_hierarchical_optimizer<adamw, level_of<Backend>> opt;
+
+  hierarchical_rig(hierarchy<level_of<Backend>>& job, layout const& l,
+                   sparse_optimizer_options const& options, int offset = 0)
+      : ranks(job),
+        weight_memory(at(l.size() + offset) * sizeof(T)),
+        gradient_memory(at(l.size() + offset) * sizeof(T)),
+        weights(reinterpret_cast<T*>(weight_memory.bytes().data()) + offset, at(l.size())),
+        gradient(reinterpret_cast<T*>(gradient_memory.bytes().data()) + offset, at(l.size())),
+        opt(make(l, options)) {
+    write(weights, initial_weights(l.size()));
+  }
+
+  step_report step(std::vector<float> const& values) {
+    write(gradient, values);
+    auto const groups = std::span(rig_groups).first(at(opt.parameters().parameter_groups()));
+    opt.step(weights, gradient, {.groups = groups});
+    return opt.report();
+  }
+  step_report train_until(std::int64_t calls) {
+    while (opt.calls() < calls) step(rig_gradient(opt.parameters(), ranks.rank(), opt.calls()));
+    return opt.report();
+  }
+  void save(std::filesystem::path const& folder) {
+    checkpoint_directory(folder).save(opt.context(), opt, weights);
+  }
+  void load(std::filesystem::path const& folder) {
+    (void)checkpoint_directory(folder).load(opt.context(), opt, weights);
+  }
+
+  static void write(std::span<T> to, std::vector<float> const& values) {
+    std::vector<T> const converted(values.begin(), values.end());
+    runtime::copy("test", to.data(), converted.data(), to.size_bytes());
+  }
+  [[nodiscard]] std::vector<float> read() const {
+    std::vector<T> values(weights.size());
+    runtime::copy("test", values.data(), weights.data(), weights.size_bytes());
+    return make_vector(std::ssize(values),
+                       [&](auto j) { return static_cast<float>(values[at(j)]); });
+  }
+  [[nodiscard]] std::string saved() {
+    std::ostringstream out;
+    opt.save(out);
+    return out.str();
+  }
+  //! Of all weights and this rank's whole state.
+  [[nodiscard]] std::uint64_t hash() {
+    auto const state = hash_of<char>(saved());
+    return scramble(state, hash_of<float>(read()));
+  }
+  template <class Value>
+  [[nodiscard]] std::vector<Value> gathered(Value own) {
+    opt.wait_for_masks();
+    return gather(opt.context(), ranks, own);
+  }
+  void check_replicas() {
+    auto const own = hash_of<float>(read());
+    CHECK(std::ranges::count(gathered(own), own) == ranks.size());
+  }
+
+ private:
+  owning_hierarchical_optimizer<adamw, level_of<Backend>> make(
+      layout const& l, sparse_optimizer_options const& options) {
+    if constexpr (Backend::cuda) {
+      return make_optimizer<adamw>(ranks, l, options, place.stream.get());
+    } else {
+      return make_optimizer<adamw>(ranks, l, options);
+    }
+  }
+};
+
+}  // namespace scape::testing

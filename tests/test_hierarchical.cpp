@@ -12,6 +12,7 @@
 #include <scape/scape.hpp>
 
 #include "cases/hierarchical.hpp"
+#include "cases/hierarchical_communicator.hpp"
 #include "support/allocation_counter.hpp"
 #include "support/killed_save.hpp"
 #include "support/temporary_folder.hpp"
@@ -142,6 +143,21 @@ TEST_CASE("a failure reaches the ranks that share no communicator with it") {
   };
   CHECK_THROWS_WITH(on_rigs(2, 2, 0.1, train), "out of data");
   CHECK(told == 3);
+}
+
+TEST_CASE("hierarchical_communicator: barrier, refusals and a lost rank") {
+  on_joined_levels<thread_backend>(2, 2, [](auto& comm) {
+    std::vector<float> data(4000);
+    std::vector<std::int64_t> const counts(4, 1000);
+    CHECK(rejects([&] { (void)comm.broadcast({}, std::span(data), 4); }, {"root is 4"}));
+    auto const own = std::span(data).subspan(at(comm.rank()) * 1000, 1000);
+    CHECK(rejects([&] { (void)comm.reduce_scatter({}, data, own, counts); }, {"workspace"}));
+    comm.barrier({}).wait({});
+  });
+  on_joined_levels<thread_backend>(2, 2, [](auto& comm) {
+    if (comm.rank() == 3) return comm.abort("out of data");
+    CHECK(raises<peer_error>([&] { comm.barrier({}).wait({}); }, {" of 4]", "out of data"}));
+  });
 }
 
 TEST_CASE("a job that is killed during a save resumes exactly") {

@@ -7,6 +7,7 @@
 #include <scape/scape.cuh>
 
 #include "cases/hierarchical.hpp"
+#include "cases/hierarchical_communicator.hpp"
 #include "nccl/nccl_probe.hpp"
 #include "nccl/rank_processes.hpp"
 #include "support/captured_graph.cuh"
@@ -17,6 +18,8 @@ namespace scape::testing {
 namespace {
 
 TEST_CASE("steps replay from a graph, and run without a host wait in between") {
+  if (!nccl_backend::has_ranks(4)) return;
+  nccl_probe const probe;
   on_nodes<nccl_backend>(2, 2, [](auto& ranks) {
     auto const l = rig_layout(1403, 4);
     hierarchical_rig<nccl_backend> eager(ranks, l, rig_options(0.1), 1),
@@ -39,6 +42,8 @@ TEST_CASE("steps replay from a graph, and run without a host wait in between") {
     }
     CHECK(r.hash() == want);
   });
+  CHECK(probe.all_gathers > 0);
+  CHECK(probe.broadcasts == 0);
 }
 
 TEST_CASE("a flat optimizer saves and loads 16-bit weights in device memory") {

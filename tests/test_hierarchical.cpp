@@ -73,8 +73,11 @@ TEST_CASE("7 B parameters in bf16 on 8 x 8 ranks: balanced messages") {
   for (double const density : {0.1, 0.01}) {
     std::vector<std::int64_t> counts;
     for (int part = 0; part < 8; ++part) {
-      auto const plan = detail::part_layout(whole, 8, part, density).plan(density);
-      counts.insert(counts.end(), plan.counts.begin(), plan.counts.end());
+      auto const l = detail::part_layout(whole, 8, part, density);
+      auto const values = l.plan(density).counts;
+      for (int p = 0; p < 8; ++p)
+        counts.push_back(
+            detail::message_shape(wire::float4, l.shard_size(p), values[at(p)]).bytes());
     }
     CHECK(std::ranges::max(counts) * 64 < std::reduce(counts.begin(), counts.end()) * 11 / 10);
   }
@@ -218,6 +221,25 @@ TEST_CASE("a checkpoint loads with another density and number of nodes") {
     CHECK(raises<checkpoint_error>([&] { r.opt.load(other); }, {"rank within the node"}));
     r.opt.load(own);
     CHECK((r.saved() == own.str()));
+  });
+}
+
+TEST_CASE("16-bit weights resume exactly, and load as floats") {
+  temporary_folder const folder;
+  on_rigs(2, 2, 0.1, [&](rig& wide) {
+    hierarchical_rig<thread_backend, bfloat16> r(wide.ranks, wide.opt.parameters(),
+                                                 rig_options(0.1));
+    r.train_until(2);
+    r.save(folder.path);
+    wide.load(folder.path);
+    CHECK(same_bits(wide.read(), r.read()));
+    r.train_until(4);
+    auto const want = r.hash();
+    r.load(folder.path);
+    CHECK(r.opt.calls() == 2);
+    r.train_until(4);
+    CHECK(r.hash() == want);
+    r.check_replicas();
   });
 }
 

@@ -49,20 +49,19 @@ TEST_CASE("steps replay from a graph, and run without a host wait in between") {
 TEST_CASE("a flat optimizer saves and loads 16-bit weights in device memory") {
   temporary_folder const folder;
   on_nodes<nccl_backend>(2, 1, [&](auto& ranks) {
-    hierarchical_rig<nccl_backend, bfloat16> r(ranks, layout(300, 2), rig_options(0.1));
-    r.train_until(2);
-    r.save(folder.path / "in");
-    auto const want = r.hash();
-    r.train_until(3);
-    r.opt.synchronize();
-    auto flat = make_optimizer<adamw>(ranks.between_nodes(), layout(300, 2), rig_options(0.1),
-                                      r.opt.context().stream);
-    checkpoint_directory in(folder.path / "in"), out(folder.path / "out");
-    CHECK(in.load(flat.context(), flat, r.weights).has_value());
-    out.save(flat.context(), flat, r.weights);
-    r.train_until(4);
-    r.load(folder.path / "out");
-    CHECK(r.hash() == want);
+    layout const l(600'000, 2);  // each shard passes through the host in several pieces
+    hierarchical_rig<nccl_backend, __nv_bfloat16> r(ranks, l, rig_options(0.1));
+    auto flat =
+        make_optimizer<adamw>(ranks.between_nodes(), l, rig_options(0.1), r.opt.context().stream);
+    checkpoint_directory checkpoints(folder.path);
+    auto const want = r.read();
+    checkpoints.save(flat.context(), flat, r.weights);
+    std::vector<float> on_host(want.size());
+    CHECK(rejects([&] { checkpoints.load(flat.context(), flat, std::span(on_host).first(9)); },
+                  {"weights is 9"}));
+    r.write(r.weights, on_host);
+    CHECK(checkpoints.load(flat.context(), flat, r.weights).has_value());
+    CHECK(same_bits(r.read(), want));
   });
 }
 

@@ -113,24 +113,25 @@ inline std::vector<float> rig_gradient(layout const& l, int rank, std::int64_t c
   return g;
 }
 
-//! Weights and gradient of type T lie in the backend's memory, `offset` elements after an aligned
-//! address.
-template <class Backend, class T = float>
+//! Weights of type T and a gradient of type G lie in the backend's memory, `offset` elements after
+//! an aligned address.
+template <class Backend, class T = float, class G = T>
 struct hierarchical_rig {
   using runtime = detail::runtime<typename Backend::context>;
   hierarchy<level_of<Backend>>& ranks;
   typename Backend::place place;
   typename Backend::buffer weight_memory, gradient_memory;
-  std::span<T> weights, gradient;
+  std::span<T> weights;
+  std::span<G> gradient;
   owning_hierarchical_optimizer<adamw, level_of<Backend>> opt;
 
   hierarchical_rig(hierarchy<level_of<Backend>>& job, layout const& l,
                    sparse_optimizer_options const& options, int offset = 0)
       : ranks(job),
         weight_memory(at(l.size() + offset) * sizeof(T)),
-        gradient_memory(at(l.size() + offset) * sizeof(T)),
+        gradient_memory(at(l.size() + offset) * sizeof(G)),
         weights(reinterpret_cast<T*>(weight_memory.bytes().data()) + offset, at(l.size())),
-        gradient(reinterpret_cast<T*>(gradient_memory.bytes().data()) + offset, at(l.size())),
+        gradient(reinterpret_cast<G*>(gradient_memory.bytes().data()) + offset, at(l.size())),
         opt(make(l, options)) {
     write(weights, initial_weights(l.size()));
   }
@@ -152,8 +153,9 @@ struct hierarchical_rig {
     (void)checkpoint_directory(folder).load(opt.context(), opt, weights);
   }
 
-  static void write(std::span<T> to, std::vector<float> const& values) {
-    std::vector<T> const converted(values.begin(), values.end());
+  template <class U>
+  static void write(std::span<U> to, std::vector<float> const& values) {
+    std::vector<U> const converted(values.begin(), values.end());
     runtime::copy("test", to.data(), converted.data(), to.size_bytes());
   }
   [[nodiscard]] std::vector<float> read() const {

@@ -31,11 +31,11 @@ inline void die_while_writing() {
 
 template <class Backend>
 auto resumable_training(hierarchy<level_of<Backend>>& ranks) {
-  return hierarchical_rig<Backend, bfloat16>(ranks, rig_layout(2503, ranks.size()),
-                                             rig_options(0.1));
+  return hierarchical_rig<Backend, float, bfloat16>(ranks, rig_layout(2503, ranks.size()),
+                                                    rig_options(0.1));
 }
 
-//! Saves step 2. Rank 1 dies in the save of step 3, and the next step throws on the others.
+//! Saves step 2. Rank 1 dies in the save of step 3, and the others throw before they save again.
 template <class Backend>
 void train_until_killed(hierarchy<level_of<Backend>>& ranks, std::filesystem::path const& folder) {
   auto r = resumable_training<Backend>(ranks);
@@ -45,6 +45,7 @@ void train_until_killed(hierarchy<level_of<Backend>>& ranks, std::filesystem::pa
   if (ranks.rank() == 1) die_while_writing();
   r.save(folder);
   r.train_until(4);
+  r.save(folder);
 }
 
 //! The restart reaches the weights and state of an undisturbed training on threads, bitwise.

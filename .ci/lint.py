@@ -150,15 +150,20 @@ def lint_shell(files: list[str]) -> bool:
     return passes(["shellcheck", "--external-sources", "--source-path=SCRIPTDIR"], scripts)
 
 
-def lint_python(files: list[str]) -> bool:
-    modules = [file for file in files if file.endswith(".py")]
-    if not modules:
-        return True
+def install_python_tools() -> Path:
     tools = WORK / "env/bin"
     if not (tools / "pip").exists():
         subprocess.run([sys.executable, "-m", "venv", tools.parent], check=True)
     install = [f"{tools}/pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]
     subprocess.run([*install, *PYTHON_TOOLS], check=True)
+    return tools
+
+
+def lint_python(files: list[str]) -> bool:
+    modules = [file for file in files if file.endswith(".py")]
+    if not modules:
+        return True
+    tools = install_python_tools()
     ruff = ["--no-cache", "--quiet", "--config=.ci/ruff.toml"]
     mypy = ["--strict", "--follow-imports=silent", "--ignore-missing-imports"]
     typed = [file for file in modules if not file.startswith("tests/")]
@@ -174,12 +179,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="*", type=relative)
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
+    parser.add_argument("--install-only", action="store_true", help="only install ruff and mypy")
     arguments = parser.parse_args()
     os.chdir(ROOT)
     for file in arguments.files:
         if not Path(file).is_file():
             parser.error(f"{file} is not a file")
     WORK.mkdir(parents=True, exist_ok=True)
+    if arguments.install_only:
+        install_python_tools()
+        return 0
     files = arguments.files or all_new_files()
     more_sources = () if arguments.files else INSTANTIATING
     results = [lint_shell(files), lint_python(files), lint_cpp(files, more_sources, arguments.jobs)]

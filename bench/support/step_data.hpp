@@ -15,8 +15,8 @@
 
 #include <benchmark/benchmark.h>
 
-#include <scape/detail/host/norm.hpp>
 #include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/step_norms.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
@@ -108,8 +108,15 @@ class step_data {
              .apart = buffers_.own.data()},
             detail::error_feedback<float, detail::grow_older>{
                 gradient_.data(), residual_.data(), 0, plan.coefficient, {age_.data()}});
-      case step_pass::measure:
-        return measure(op, ctx, plan, received, age_.data(), square_.data());
+      case step_pass::measure: {
+        arena scratch(ctx.scratch, op);
+        auto all = detail::shards_of(plan);
+        detail::mask_index<Context>::build(op, ctx, all, scratch);
+        auto scanned = plan;
+        scanned.prefix = all.prefix;
+        sum_and_measure(op, ctx, scanned, received, age_.data(), square_.data(), scratch);
+        return;
+      }
       case step_pass::update:
         return update<adams>(ctx, plan, received, nullptr);
       case step_pass::update_adamw:

@@ -86,16 +86,17 @@ struct write_index {
 //! Between a vector and its `capacity` values under the mask, in either direction.
 template <bool Gather, class T>
 __global__ void __launch_bounds__(window_threads)
-    move_set(shard_table shard, ranked_mask mask, T const* in, std::int64_t capacity, T* out) {
-  for_each_window(shard, mask, [&](int, warp_window const& w) {
+    move_set(shard_entry shard, ranked_mask mask, T const* in, std::int64_t capacity, T* out) {
+  for_each_window(shard, mask, [&](warp_window const& w) {
     if (w.count == 0) return;
     T values[window_rows];  // all are under way before the first is stored
 #pragma unroll
     for (int step = 0; step < 2; ++step) {
 #pragma unroll
       for (int r = 0; r < window_rows; ++r) {
-        bool const set = w.set(r) && w.inside(r);
-        auto const rank = w.place + w.rank(r), i = w.begin + r * warp_size + w.lane;
+        auto const bit = w.of_row(r);
+        bool const set = bit.bits != 0 && w.inside(r);
+        auto const rank = w.place + bit.rank, i = w.element(r);
         if (!set || rank >= capacity) continue;
         if (step == 0) {
           values[r] = in[Gather ? i : rank];

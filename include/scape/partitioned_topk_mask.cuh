@@ -33,45 +33,6 @@ inline std::int64_t topk_capacity(layout const& layout) noexcept {
   return (std::int64_t{1} << topk_index_bits(layout)) / 32 + topk_tuning::collected_length;
 }
 
-//! Collects ranges whose bits do not depend on a statistic, and enqueues one kernel for all of
-//! those to clear and one for all of those to set.
-class mask_fill {
- public:
-  mask_fill(caller who, cuda_context const& ctx, mask_word* mask)
-      : who_(who), ctx_(ctx), mask_(mask) {}
-
-  void add(index_range range, bool value) {
-    auto& table = tables_[value ? 1 : 0];
-    if (table.full()) enqueue(value);
-    table.add(range);
-  }
-  //! What is in no mask: frozen elements, and bits without an element.
-  void add_unused(layout const& layout, int shard) {
-    for (auto const& part : layout.group_ranges(shard)) {
-      if (part.frozen) add(part.range, false);
-    }
-    add({layout.shard_size(shard), layout.words_per_shard() * mask_word_bits}, false);
-  }
-  void enqueue() {
-    enqueue(false);
-    enqueue(true);
-  }
-
- private:
-  void enqueue(bool value) {
-    auto& table = tables_[value ? 1 : 0];
-    constexpr int threads = topk_tuning::threads;
-    launch(who_, ctx_, topk_fill<topk_tuning>, blocks_for(who_, table.words, threads), threads,
-           table, mask_, value ? ~mask_word{0} : mask_word{0});
-    table = {};
-  }
-
-  caller who_;
-  cuda_context const& ctx_;
-  mask_word* mask_;
-  range_table tables_[2];
-};
-
 //! Enqueues the kernels of one selection on one stream.
 class topk_launcher {
   using tuning = topk_tuning;
@@ -100,21 +61,23 @@ class topk_launcher {
     job.k = task.k;
     job.hint = task.hint;
     job.whole = length <= tuning::collected_length;
+    job.most_passes = job.whole ? 1 : narrowing + 2;
+    int tables = 0;
     unsigned all_blocks = 0;
     for_each_table(ranges, [&](range_table const& table) {
-      if (all_blocks == 0) {
+      if (tables++ == 0) {
         launch(who_, ctx_, topk_begin<tuning, F>, 1, tuning::sample_threads, statistic, table, job);
       }
       all_blocks += pass_blocks(table);
     });
-    for (int pass = job.whole ? narrowing + 1 : 0; pass <= narrowing + 1; ++pass) {
-      job.last = pass == narrowing + 1;
+    for (unsigned pass = 0; pass < (tables == 1 ? 1 : job.most_passes); ++pass) {
       for_each_table(ranges, [&](range_table const& table) {
-        launch(who_, ctx_, topk_pass<tuning, F>, pass_blocks(table), tuning::threads, statistic,
+        launch(who_, ctx_, topk_run<tuning, F>, pass_blocks(table), tuning::threads, statistic,
                table, job, all_blocks);
       });
     }
-    launch(who_, ctx_, topk_settle<tuning>, blocks(std::min(length, job.capacity), tuning::threads),
+    if (tables == 1) return;
+    launch(who_, ctx_, topk_end<tuning>, blocks(std::min(length, job.capacity), tuning::threads),
            tuning::threads, job);
   }
 
@@ -152,11 +115,10 @@ inline std::size_t partitioned_topk_mask_bytes<cuda_context>(layout const& layou
 
 //! The same bits as on the host, enqueued on ctx.stream.
 //!
-//! Kernels per selection group: begin, five passes and settle; a single pass if the group has no
-//! more than 2^14 elements. With a hint that holds, or a sample that does in its place, the first
-//! pass does everything and the inputs are read once; else it takes two or three of them, at worst
-//! all. For more than 128 ranges a pass is several launches. Elements whose bits do not depend on
-//! the statistic take one kernel for those in no mask and one for those in every mask.
+//! A selection group takes two kernels. With a hint that holds, or a sample that does in its place,
+//! the inputs are read once; else two or three times, at worst five. A group of more than 128
+//! ranges takes five more kernels per 128. One kernel writes the bits that do not depend on the
+//! statistic.
 //!
 //! @param statistic  trivially copyable, a __device__ float operator()(std::int64_t) const; once
 //!                   per element and pass
@@ -186,12 +148,15 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
 
   detail::block_scratch const blocks(layout, memory);
   clear_words(who, ctx, blocks.mask);
-  mask_fill fill(who, ctx, mask.data());
+  mask_fill<2 * range_table::capacity> fill(who, ctx, mask.data());
   detail::select_groups(
       who, ctx, layout, plan, shard, statistic, mask, options, blocks,
       [&](auto const& ranking, detail::topk_task const& task) { launcher.select(ranking, task); },
       [&](index_range range, bool bit) { fill.add(range, bit); });
-  fill.add_unused(layout, shard);
+  for (auto const& part : layout.group_ranges(shard)) {
+    if (part.frozen) fill.add(part.range, false);
+  }
+  fill.add({layout.shard_size(shard), layout.words_per_shard() * mask_word_bits}, false);
   fill.enqueue();
 }
 

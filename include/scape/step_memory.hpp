@@ -68,8 +68,8 @@ class step_memory {
     messages_.plan(layout_, plan, format_);
     auto memory = arena_;
     buffers_ = message_buffers(memory, messages_, rank_);
-    runtime::run(who, ctx, detail::begin_step{state_, layout_.shards()});
-    runtime::run(who, ctx, detail::end_step{state_});
+    runtime::run(who, ctx,
+                 in_order(detail::begin_step{state_, layout_.shards()}, detail::end_step{state_}));
     return {layout_,
             messages_,
             format_,

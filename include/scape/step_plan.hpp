@@ -35,6 +35,9 @@ struct step_plan {
   detail::step_state const* state;           //!< a skipped step changes nothing
   bool const* skipped;       //!< of `state`, for the collectives, which do not know its type
   float const* coefficient;  //!< likewise
+  // Results that sparse_optimizer shares among its CUDA passes. If null, each pass computes them.
+  std::int64_t const* prefix = nullptr;  //!< of the mask's bits
+  float const* sums = nullptr;           //!< of the received messages
 
   [[nodiscard]] mask_word const* block(int shard) const noexcept {
     return mask + shard * layout.words_per_shard();
@@ -89,7 +92,8 @@ class message_buffers {
 namespace detail {
 
 [[nodiscard]] inline masked_shards shards_of(step_plan const& plan) noexcept {
-  return {&plan.layout, 0, plan.messages.values(), plan.mask, plan.trained, plan.skipped};
+  return {&plan.layout, 0,          plan.messages.values(), plan.mask, plan.trained,
+          plan.skipped, plan.prefix};
 }
 
 }  // namespace detail

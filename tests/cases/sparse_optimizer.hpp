@@ -161,6 +161,7 @@ TEST_CASE_TEMPLATE("waiting within a step changes nothing", Backend, COMMUNICATO
         r.optimizer.reduce(r.ctx, gradient);
         if (waits) r.optimizer.synchronize(r.ctx);
         r.optimizer.update(r.ctx, std::span(r.weights), gradient);
+        if (waits) r.optimizer.wait_for_masks(r.place.with({}));
       }
       r.optimizer.synchronize(r.ctx);
       if (comm.rank() == 0) weights[waits] = r.current_weights();

@@ -29,6 +29,7 @@
 
 #include "pytorch.cuh"
 #include "readme.cuh"  // a function with the README's code, to see that it compiles
+#include "step_kernels.cuh"
 
 namespace {
 

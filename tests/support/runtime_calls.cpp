@@ -42,6 +42,10 @@ SCAPE_TEST_INTERCEPT(waits, cudaEventSynchronize, (cudaEvent_t e), (e))
 SCAPE_TEST_INTERCEPT(waits, cudaEventQuery, (cudaEvent_t e), (e))
 SCAPE_TEST_INTERCEPT(waits, cudaFree, (void* p), (p))
 SCAPE_TEST_INTERCEPT(waits, cudaMemset, (void* p, int v, std::size_t n), (p, v, n))
+SCAPE_TEST_INTERCEPT(launches, cudaLaunchKernelExC,
+                     (cudaLaunchConfig_t const* c, void const* f, void** a), (c, f, a))
+SCAPE_TEST_INTERCEPT(fills, cudaMemsetAsync, (void* p, int v, std::size_t n, cudaStream_t s),
+                     (p, v, n, s))
 SCAPE_TEST_INTERCEPT(reads, cudaMemcpy,
                      (void* to, void const* from, std::size_t n, cudaMemcpyKind kind),
                      (to, from, n, kind))

@@ -12,6 +12,8 @@ struct runtime_calls {
   int allocations = 0;
   int waits = 0;
   int reads = 0;
+  int launches = 0;  //!< of kernels, with cudaLaunchKernelEx as the library does
+  int fills = 0;
 };
 inline thread_local runtime_calls calls_of_thread;
 

@@ -45,7 +45,7 @@ template <class Context>
   scratch_lease::expect_free(who, ctx.scratch);
   arena scratch(ctx.scratch, who);
   if (origin == mask_origin::user) mask_index<Context>::check(who, ctx, shards, scratch);
-  mask_index<Context>::build(who, ctx, shards, scratch);
+  if (shards.prefix == nullptr) mask_index<Context>::build(who, ctx, shards, scratch);
   return shards;
 }
 

@@ -23,6 +23,13 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE bool is_trained(mask_word const* trained,
   return trained == nullptr || (trained[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0;
 }
 
+//! CUDA scans a shard's mask in at most this many segments: see cuda/mask_scan.cuh.
+inline constexpr int scan_segments = 32;
+//! Entries of masked_shards::prefix per shard.
+SCAPE_HOST_DEVICE constexpr std::int64_t prefix_entries(std::int64_t windows) noexcept {
+  return scan_segments + windows + 1;
+}
+
 //! Consecutive shards of a layout under a mask. Every pointer starts at shard `first`, and passes
 //! count elements and packed values from there. All but `counts` are in the context's memory.
 struct masked_shards {
@@ -62,7 +69,7 @@ struct masked_shards {
             block(s),
             trained_block(s),
             skip,
-            prefix == nullptr ? nullptr : prefix + s * windows};
+            prefix == nullptr ? nullptr : prefix + s * prefix_entries(windows)};
   }
   [[nodiscard]] masked_shards unless(bool const* flag) const noexcept {
     auto result = *this;

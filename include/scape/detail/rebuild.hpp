@@ -25,7 +25,7 @@ void fused_rebuild(Context const& ctx, step_plan const& plan, received_messages 
   update_shard<Rule>(
       who, ctx, indexed(who, ctx, shards_of(plan).only(plan.rank), origin),
       update_job<Gradient, Weight>{plan.state, plan.ranges, groups, state, gradient, weights},
-      encoded_values{received, plan.format, message});
+      encoded_values{received, plan.format, message, plan.sums});
 }
 
 struct count_step {

@@ -29,6 +29,7 @@ struct step_state {
   bool skipped = false;   //!< this step changes nothing
   bool bias_correction = true;
   double own_norm = 0;  //!< of this rank's gradient, after the divisor and before clipping
+  mutable unsigned finished_blocks = 0;  //!< of the running CUDA norm kernel; 0 between kernels
 
   SCAPE_HOST_DEVICE void set_clip_factor(double factor) {
     clip_factor = factor;
@@ -37,12 +38,13 @@ struct step_state {
   }
 };
 
-//! sum = values[0] + values[1] + ...
+//! sum = values[0] + values[1] + ..., unless `sum` is null.
 struct add_values {
   double const* values;
   int count;
   double* sum;
   SCAPE_HOST_DEVICE void operator()() const {
+    if (sum == nullptr) return;
     double total = 0;
     for (int i = 0; i < count; ++i) total += values[i];
     *sum = total;
@@ -89,6 +91,7 @@ struct clip {
   step_state* state;
   double max_norm;
   SCAPE_HOST_DEVICE void operator()() const {
+    if (max_norm == 0) return;
     auto& s = *state;
     auto const norm = std::sqrt(s.squared_norm);
     s.set_clip_factor(norm > max_norm ? max_norm / norm : 1.0);
@@ -101,5 +104,20 @@ struct end_step {
     ++(state->skipped ? state->skipped_steps : state->steps);
   }
 };
+
+//! Two of these functions in one launch.
+template <class First, class Second>
+struct sequence {
+  First first;
+  Second second;
+  SCAPE_HOST_DEVICE void operator()() const {
+    first();
+    second();
+  }
+};
+template <class First, class Second>
+[[nodiscard]] sequence<First, Second> in_order(First const& first, Second const& second) {
+  return {first, second};
+}
 
 }  // namespace scape::detail

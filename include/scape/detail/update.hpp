@@ -31,6 +31,7 @@ struct encoded_values {
   received_messages received;
   wire format;
   std::byte* message;
+  float const* sums = nullptr;  //!< step_plan::sums
 };
 
 //! Standalone: reads packed sums and writes packed new weights, or the weights in place if null.

@@ -25,15 +25,15 @@
 #include <scape/detail/checkpoint.hpp>
 #include <scape/detail/checkpoint/staging.hpp>
 #include <scape/detail/density_schedule.hpp>
-#include <scape/detail/host/norm.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/messages.hpp>
 #include <scape/detail/optimizer_state.hpp>
+#include <scape/detail/phase.hpp>
 #include <scape/detail/same_start.hpp>
 #include <scape/detail/scaled_groups.hpp>
 #include <scape/detail/score_choice.hpp>
 #include <scape/detail/scratch_lease.hpp>
-#include <scape/detail/stopwatch.hpp>
+#include <scape/detail/step_norms.hpp>
 #include <scape/float16.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
@@ -151,9 +151,9 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
     std::span const w(std::ranges::data(weights), std::ranges::size(weights));
     std::span const g(std::ranges::data(gradient), std::ranges::size(gradient));
-    check(ctx, w, g);
-    reduce(ctx, g);
-    return update(ctx, w, g);
+    auto const nonfinite = check_part(ctx, w, g);
+    auto const norm = reduce_part(ctx, g, nonfinite);
+    return update_part(ctx, w, g, norm, [] {});
   }
   //! c2d1980's spelling, step<Gradient>(...).
   template <class Gradient>
@@ -169,63 +169,11 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   //! done.
   template <class Weight, class Gradient>
   void check(context_type const& ctx, std::span<Weight> weights, std::span<Gradient> gradient) {
-    static_assert(detail::is_real<std::remove_const_t<Gradient>>,
-                  "gradients are float, float16 or bfloat16");
-    auto const op = who("sparse_optimizer::step");
-    expect_lengths(op, weights.size(), gradient.size());
-    expect_ready(op, ctx);
-    if (options_.check_agreement) this->check_agreement(op, ctx, std::as_bytes(weights));
-    if (!started_) expect_same_start(ctx, op, std::as_bytes(weights));
-    begin(op, part::check);
-    if (std::exchange(whole_master_weights_, false)) {
-      detail::subtract_model_weights<context_type>(op, rest_,
-                                                   weights.data() + layout_.begin(rank()));
-    }
-    watch_.lap();
-    report_ = {};
-    report_.step = call_;
-    if (options_.skip_nonfinite || most_own_norm_ != 0) {
-      squared_norm(op, ctx, layout_, trained_.data(), gradient.data(), own_sum());
-      if (detail::clips_mean_square(options_)) {
-        add_over_ranks(op, ctx, &state_->nonfinite);
-        runtime::run(op, ctx,
-                     detail::clip_mean_square{state_, own_sum(), most_own_norm_, comm_->size(),
-                                              options_.skip_nonfinite});
-      } else {
-        runtime::run(op, ctx, detail::bound_gradient{state_, own_sum(), most_own_norm_});
-        if (options_.skip_nonfinite) add_over_ranks(op, ctx, &state_->nonfinite);
-      }
-    }
-    report_.milliseconds.check = watch_.lap();
-    next_ = part::reduce;
+    add_now(ctx, check_part(ctx, weights, gradient));
   }
   template <class Gradient>
   void reduce(context_type const& ctx, std::span<Gradient> gradient) {
-    auto const op = who("sparse_optimizer::reduce");
-    detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
-    begin(op, part::reduce);
-    auto& ms = report_.milliseconds;
-    runtime::run(op, ctx, detail::begin_step{state_, comm_->size()});
-    auto const mask = current_mask(op, ctx, gradient.data());
-    history_.push(op, ctx, state_, mask.data());
-    if (before_send_ && options_.lag > 0) select(op, ctx, call_ + options_.lag, gradient.data());
-    messages_.plan(layout_, plan_, options_.format);
-    ms.mask = watch_.lap();
-
-    arena scratch(ctx.scratch, op);
-    buffers_ = message_buffers(scratch, messages_, rank());
-    scratch_ = scratch.rest();
-    auto const plan = plan_with(mask);
-    received_ = detail::fused_reduce_scatter(
-        inner(ctx), *comm_, plan, gradient.data(), residual_.data(),
-        detail::grow_older{age_.data(), silence_}, buffers_, detail::mask_origin::topk,
-        {detail::exchange_rounds(layout_, options_.chunks), &beside_});
-    ms.reduce_scatter = watch_.lap();
-    if (options_.max_norm > 0) {
-      measure(op, inner(ctx), plan, received_, age_.data(), own_sum());
-      add_over_ranks(op, ctx, &state_->squared_norm);
-    }
-    next_ = part::update;
+    add_now(ctx, reduce_part(ctx, gradient, {}));
   }
   template <class Weight, class Gradient>
   step_report const& update(context_type const& ctx, std::span<Weight> weights,
@@ -238,47 +186,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   template <class Weight, class Gradient, std::invocable Then>
   step_report const& update(context_type const& ctx, std::span<Weight> weights,
                             std::span<Gradient> gradient, Then const& after_weights) {
-    static_assert(detail::is_real<Weight>, "weights are float, float16 or bfloat16, not const");
-    auto const op = who("sparse_optimizer::update");
-    expect_lengths(op, weights.size(), gradient.size());
-    begin(op, part::update);
-    auto& ms = report_.milliseconds;
-    if (options_.max_norm > 0) {
-      runtime::run(op, ctx, detail::clip{state_, options_.max_norm});
-    }
-    auto* const shard = weights.data() + layout_.begin(rank());
-    auto const plan = plan_with(masks_.global(call_));
-    detail::with_rule<Rule>(options_.legacy_recipe, [&](auto chosen) {
-      detail::fused_rebuild<typename decltype(chosen)::type>(
-          inner(ctx), plan, received_, scaled_.apply(op, ctx, groups_.data()),
-          {m_.data(), v_.data(), age_.data(), rest_.empty() ? nullptr : rest_.data()},
-          gradient.data() + layout_.begin(rank()), shard, buffers_.returned.data());
-    });
-    if (options_.unmasked == unmasked_moment::decay) {
-      runtime::for_each_index(op, ctx, shard_size(),
-                              detail::decay_unsent_moment{state_, age_.data(), m_.data()});
-    }
-    ms.rebuild = watch_.lap();
-    detail::fused_all_gather(inner(ctx), *comm_, plan, buffers_, weights.data());
-    after_weights();
-    ms.all_gather = watch_.lap();
-    if (options_.lag > 0) {
-      if (!before_send_)
-        select<std::remove_const_t<Gradient>>(op, ctx, call_ + options_.lag, nullptr);
-      masks_.start(ctx, *comm_, call_ + options_.lag, next_plan_);
-    }
-    bool const capturing = runtime::is_capturing(op, ctx);
-    if (capturing) masks_.wait_all(ctx);
-    runtime::run(op, ctx, detail::end_step{state_});
-    ms.select = watch_.lap();
-    detail::report_traffic(report_, options_, layout_, rank(), plan_, messages_,
-                           masks_.received_bytes());
-    if constexpr (std::same_as<context_type, host_context>) fill(report_, *state_);
-    ++call_;
-    if (capturing && ++captured_ == slots()) call_ -= std::exchange(captured_, 0);  // none has run
-    next_ = part::check;
-    started_ = true;
-    return report_;
+    return update_part(ctx, weights, gradient, {}, after_weights);
   }
 
   //! Learning rate and weight decay of the steps to come, in the order of the context's work.
@@ -295,8 +203,9 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
       std::ranges::copy(arguments.groups, groups.begin());
     }
     runtime::enqueue_copy(op, ctx, groups_.data(), groups.data(), groups_.size_bytes());
+    if (arguments.gradient_divisor == divisor_) return;
+    runtime::run(op, ctx, detail::set_divisor{state_, arguments.gradient_divisor});
     divisor_ = arguments.gradient_divisor;
-    runtime::run(op, ctx, detail::set_divisor{state_, divisor_});
   }
 
   //! In the context's memory: see check().
@@ -453,6 +362,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   friend class hierarchical_optimizer;
   friend class detail::legacy_members<sparse_optimizer, context_type>;
   using runtime = detail::runtime<context_type>;
+  using phase = detail::phase<context_type>;
   //! Of a step; none while one runs, and after it has failed.
   enum class part : std::uint8_t { check, reduce, update, none };
   //! Of the small all-gathers, the first is the largest.
@@ -541,6 +451,137 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
                    "synchronize()");
   }
 
+  // The parts of a step. Each returns the sum over the ranks that is still to be taken, so that
+  // step() can take it in the first kernel of the next part.
+  template <class Weight, class Gradient>
+  detail::add_values check_part(context_type const& ctx, std::span<Weight> weights,
+                                std::span<Gradient> gradient) {
+    static_assert(detail::is_real<std::remove_const_t<Gradient>>,
+                  "gradients are float, float16 or bfloat16");
+    auto const op = who("sparse_optimizer::step");
+    expect_lengths(op, weights.size(), gradient.size());
+    expect_ready(op, ctx);
+    if (options_.check_agreement) this->check_agreement(op, ctx, std::as_bytes(weights));
+    if (!started_) expect_same_start(ctx, op, std::as_bytes(weights));
+    begin(op, part::check);
+    if (std::exchange(whole_master_weights_, false)) {
+      detail::subtract_model_weights<context_type>(op, rest_,
+                                                   weights.data() + layout_.begin(rank()));
+    }
+    report_ = {};
+    report_.step = call_;
+    phase const timed("scape::check", report_.milliseconds.check);
+    detail::add_values nonfinite = {};
+    if (options_.skip_nonfinite || most_own_norm_ != 0) {
+      bool const together = detail::clips_mean_square(options_);
+      own_norm(op, ctx, layout_, trained_.data(), gradient.data(), state_,
+               detail::bound_gradient{together ? nullptr : state_, own_sum(), most_own_norm_});
+      if (together || options_.skip_nonfinite) nonfinite = gather_sums(ctx, &state_->nonfinite);
+      if (together) {
+        detail::clip_mean_square const clip{state_, own_sum(), most_own_norm_, comm_->size(),
+                                            options_.skip_nonfinite};
+        runtime::run(op, ctx, in_order(std::exchange(nonfinite, {}), clip));
+      }
+    }
+    next_ = part::reduce;
+    return nonfinite;
+  }
+  template <class Gradient>
+  detail::add_values reduce_part(context_type const& ctx, std::span<Gradient> gradient,
+                                 detail::add_values const& nonfinite) {
+    auto const op = who("sparse_optimizer::reduce");
+    detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
+    begin(op, part::reduce);
+    auto& ms = report_.milliseconds;
+    {
+      phase const timed("scape::mask", ms.mask);
+      runtime::run(op, ctx, in_order(nonfinite, detail::begin_step{state_, comm_->size()}));
+      history_.push(op, ctx, state_, current_mask(op, ctx, gradient.data()).data());
+      if (before_send_ && options_.lag > 0) select(op, ctx, call_ + options_.lag, gradient.data());
+      messages_.plan(layout_, plan_, options_.format);
+    }
+    arena scratch(ctx.scratch, op);
+    {
+      phase const timed("scape::reduce_scatter", ms.reduce_scatter);
+      buffers_ = message_buffers(scratch, messages_, rank());
+      auto shards = detail::shards_of(current_plan());
+      detail::mask_index<context_type>::build(op, ctx, shards, scratch);
+      prefix_ = shards.prefix;
+      received_ = detail::fused_reduce_scatter(
+          detail::with_scratch(ctx, scratch), *comm_, current_plan(), gradient.data(),
+          residual_.data(), detail::grow_older{age_.data(), silence_}, buffers_,
+          detail::mask_origin::topk, {detail::exchange_rounds(layout_, options_.chunks), &beside_});
+    }
+    phase const timed("scape::sum", ms.rebuild);
+    bool const clips = options_.max_norm > 0;
+    reduced_ = sum_and_measure(op, ctx, current_plan(), received_, age_.data(),
+                               clips ? own_sum() : nullptr, scratch);
+    scratch_ = scratch.rest();
+    auto const norm = clips ? gather_sums(inner(ctx), &state_->squared_norm) : detail::add_values{};
+    next_ = part::update;
+    return norm;
+  }
+  template <class Weight, class Gradient, class Then>
+  step_report const& update_part(context_type const& ctx, std::span<Weight> weights,
+                                 std::span<Gradient> gradient, detail::add_values const& norm,
+                                 Then const& after_weights) {
+    static_assert(detail::is_real<Weight>, "weights are float, float16 or bfloat16, not const");
+    auto const op = who("sparse_optimizer::update");
+    expect_lengths(op, weights.size(), gradient.size());
+    begin(op, part::update);
+    auto& ms = report_.milliseconds;
+    // Counting the step early saves a launch, but a statistic must see the old count.
+    bool const counts_last =
+        std::same_as<context_type, host_context> || detail::uses_statistic<Statistic>(options_);
+    {
+      phase const timed("scape::rebuild", ms.rebuild);
+      auto const clip = in_order(norm, detail::clip{state_, options_.max_norm});
+      counts_last ? runtime::run(op, ctx, clip)
+                  : runtime::run(op, ctx, in_order(clip, detail::end_step{state_}));
+      rebuild(op, ctx, weights.data() + layout_.begin(rank()),
+              gradient.data() + layout_.begin(rank()));
+    }
+    {
+      phase const timed("scape::all_gather", ms.all_gather);
+      detail::fused_all_gather(inner(ctx), *comm_, current_plan(), buffers_, weights.data());
+      after_weights();
+    }
+    bool const capturing = runtime::is_capturing(op, ctx);
+    {
+      phase const timed("scape::select", ms.select);
+      if (options_.lag > 0) {
+        if (!before_send_)
+          select<std::remove_const_t<Gradient>>(op, ctx, call_ + options_.lag, nullptr);
+        masks_.start(ctx, *comm_, call_ + options_.lag, next_plan_);
+      }
+      if (capturing) masks_.wait_all(ctx);  // a capture must join every stream that it forks
+      if (counts_last) runtime::run(op, ctx, detail::end_step{state_});
+    }
+    detail::report_traffic(report_, options_, layout_, rank(), plan_, messages_,
+                           masks_.received_bytes());
+    if constexpr (std::same_as<context_type, host_context>) fill(report_, *state_);
+    ++call_;
+    if (capturing && ++captured_ == slots()) call_ -= std::exchange(captured_, 0);  // none has run
+    next_ = part::check;
+    started_ = true;
+    return report_;
+  }
+  //! The pointers start at this rank's shard.
+  template <class Weight, class Gradient>
+  void rebuild(detail::caller op, context_type const& ctx, Weight* weights,
+               Gradient const* gradient) {
+    detail::with_rule<Rule>(options_.legacy_recipe, [&](auto chosen) {
+      detail::fused_rebuild<typename decltype(chosen)::type>(
+          inner(ctx), current_plan(), received_, scaled_.apply(op, ctx, groups_.data()),
+          {m_.data(), v_.data(), age_.data(), rest_.empty() ? nullptr : rest_.data()}, gradient,
+          weights, buffers_.returned.data());
+    });
+    if (options_.unmasked == unmasked_moment::decay) {
+      runtime::for_each_index(op, ctx, shard_size(),
+                              detail::decay_unsent_moment{state_, age_.data(), m_.data()});
+    }
+  }
+
   //! State of a run that has come so far.
   void restart(detail::caller op, detail::checkpoint_header const& header) {
     auto fresh = detail::initial_state(options_);
@@ -573,7 +614,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
 
   //! This rank's place in the small all-gather.
   [[nodiscard]] double* own_sum() const noexcept { return sums_.data() + rank(); }
-  void add_over_ranks(detail::caller op, context_type const& ctx, double* sum) {
+  //! All-gathers own_sum(). The result, once it is run, writes their total to `sum`.
+  [[nodiscard]] detail::add_values gather_sums(context_type const& ctx, double* sum) {
     if (comm_->size() > 1) {
       auto const all = sums_.first(at(comm_->size()));
       comm_
@@ -581,7 +623,13 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
                        counts_)
           .wait(ctx);
     }
-    runtime::run(op, ctx, detail::add_values{sums_.data(), comm_->size(), sum});
+    return {sums_.data(), comm_->size(), sum};
+  }
+  void add_now(context_type const& ctx, detail::add_values const& add) {
+    if (add.sum == nullptr) return;
+    auto const next = std::exchange(next_, part::none);  // stays so if the launch fails
+    runtime::run(who("sparse_optimizer"), ctx, add);
+    next_ = next;
   }
 
   //! The context with the scratch memory that the messages leave.
@@ -590,10 +638,19 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     result.scratch = scratch_;
     return result;
   }
-  [[nodiscard]] step_plan plan_with(std::span<mask_word const> mask) const noexcept {
-    return {scaled_.parameters(), messages_,           options_.format,  rank(),
-            mask.data(),          trained_.data(),     scaled_.ranges(), state_,
-            &state_->skipped,     &state_->coefficient};
+  [[nodiscard]] step_plan current_plan() const noexcept {
+    return {scaled_.parameters(),
+            messages_,
+            options_.format,
+            rank(),
+            masks_.global(call_).data(),
+            trained_.data(),
+            scaled_.ranges(),
+            state_,
+            &state_->skipped,
+            &state_->coefficient,
+            prefix_,
+            reduced_};
   }
 
   //! The mask of this step, complete, with plan_ to match.
@@ -711,6 +768,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   typename runtime::beside beside_;
   message_buffers buffers_;  // between reduce() and update() ...
   received_messages received_ = {};
+  std::int64_t const* prefix_ = nullptr;
+  float const* reduced_ = nullptr;
   std::span<std::byte> scratch_;  // ... and what they leave of the scratch memory
   std::vector<group_arguments> group_arguments_;
   std::vector<std::int64_t> counts_;  // of one double per rank
@@ -723,7 +782,6 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   part next_ = part::check;
   bool started_ = false;          // a step was taken since the start or load()
   std::uint64_t masks_hash_ = 0;  // of the masks that were loaded
-  detail::stopwatch watch_;
   detail::checkpoint_runs checkpoint_runs_;
   bool whole_master_weights_ = false;  // in rest_, from load() until the next step
   step_report report_;

@@ -19,6 +19,28 @@ namespace scape::detail::cuda {
 
 inline constexpr int warp_size = 32;
 
+[[nodiscard]] __device__ inline int lane_index() {
+  return static_cast<int>(threadIdx.x % warp_size);
+}
+//! In the block.
+[[nodiscard]] __device__ inline int warp_index() {
+  return static_cast<int>(threadIdx.x / warp_size);
+}
+
+//! True in the last of `blocks` blocks to come here, which sees what the others wrote before.
+__device__ inline bool is_last_block(unsigned* arrived, unsigned blocks) {
+  __shared__ bool last;
+  __syncthreads();
+  if (threadIdx.x == 0) {
+    __threadfence();
+    last = atomicAdd(arrived, 1U) == blocks - 1;
+    if (last) *arrived = 0;
+    __threadfence();
+  }
+  __syncthreads();
+  return last;
+}
+
 //! Enqueues kernel(arguments...) on ctx.stream; nothing if the grid is empty.
 template <class... Parameters, class... Arguments>
 void launch(caller who, cuda_context const& ctx, void (*kernel)(Parameters...), dim3 grid,
@@ -40,6 +62,13 @@ inline unsigned blocks_for(caller who, std::int64_t items, int per_block) {
              "cudaDeviceGetAttribute");
   return static_cast<unsigned>(std::clamp<std::int64_t>((items + per_block - 1) / per_block, 0,
                                                         std::int64_t{processors} * 32));
+}
+
+//! The same for `rows` loops over `items` each, one per blockIdx.y.
+inline dim3 grid_for(caller who, std::int64_t items, int per_block, int rows) {
+  auto const all = blocks_for(who, (items + per_block - 1) / per_block * rows, 1);
+  auto const y = static_cast<unsigned>(rows);
+  return {(all + y - 1) / y, y};
 }
 
 template <class F>

@@ -4,6 +4,7 @@
 //! @file
 //! Elias-Fano coding of masks on a stream. See host/mask_codec.hpp.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -25,55 +26,116 @@ struct copy_plain {
   __device__ void operator()(std::int64_t w) const { out[w] = is_skipped(refused) ? 0 : mask[w]; }
 };
 
-struct fill_elements {
-  mask_word* mask;
-  std::int64_t elements;
-  __device__ void operator()(std::int64_t w) const { mask[w] = lanes_of(w, 0, elements); }
+//! Collects one thread's bits for ascending words of zeroed memory and stores whole words. Only its
+//! first and its last word may be shared with other threads.
+class word_writer {
+ public:
+  __device__ explicit word_writer(mask_word* words) : words_(words) {}
+  __device__ void add(std::uint64_t word, mask_word bits) {
+    if (word != at_ && bits_ != 0) {
+      if (first_) {
+        finish();
+      } else {
+        words_[at_] = bits_;
+      }
+      first_ = false;
+      bits_ = 0;
+    }
+    at_ = word;
+    bits_ |= bits;
+  }
+  __device__ void finish() const {
+    if (bits_ != 0) atomicOr(reinterpret_cast<unsigned long long*>(words_ + at_), bits_);
+  }
+
+ private:
+  mask_word* words_;
+  std::uint64_t at_ = 0;
+  mask_word bits_ = 0;
+  bool first_ = true;
 };
 
-//! Called for a mask's set bits: writes its code.
-struct encode_bit {
-  mask_code code;
-  mask_word* out;
-  bool const* refused;
-  __device__ void operator()(std::int64_t index, std::int64_t i) const {
-    auto const set = [&](auto word, mask_word bits) { store_lanes(out + word, bits, bits); };
-    if (i < code.bits && !is_skipped(refused)) code.add(i, index, set);
+//! Calls f(word, its first bit's index, set bits before it) for the first `words` words of a shard,
+//! a thread for each.
+template <class F>
+__device__ void for_each_word(ranked_mask const& mask, int shard, std::int64_t words, F const& f) {
+  auto w = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x;
+  if (w - lane_index() >= words) return;
+  prefix_reader const prefix(mask, shard);
+#pragma unroll 1
+  for (; w - lane_index() < words; w += std::int64_t{gridDim.x} * blockDim.x) {
+    auto const word = w < words ? mask.of_shard(shard)[w] : 0;
+    auto const start = prefix.start(static_cast<int>((w - lane_index()) / window_words));
+    int before = 0;
+    cub::WarpScan<int>::TempStorage unused;  // a whole warp scans with shuffles
+    cub::WarpScan<int>(unused).ExclusiveSum(__popcll(word), before);
+    f(word, w * mask_word_bits, start.packed + before);
   }
-};
+}
+
+[[nodiscard]] __device__ inline int lowest_bit(mask_word word) {
+  return __ffsll(static_cast<long long>(word)) - 1;
+}
+
+//! Into zeros.
+template <int Threads>
+__global__ void __launch_bounds__(Threads)
+    encode_mask(ranked_mask mask, mask_code code, mask_word* out, bool const* refused) {
+  if (is_skipped(refused)) return;
+  auto const upper_words = static_cast<std::uint64_t>(code.upper_words());
+  for_each_word(mask, 0, mask_words(code.elements),
+                [&](mask_word word, std::int64_t first, std::int64_t i) {
+                  word_writer upper(out), lower(out);
+                  word &= lanes_of(0, 0, code.elements - first);
+                  for (; word != 0 && i < code.bits; word &= word - 1, ++i) {
+                    code.add(i, first + lowest_bit(word), [&](std::uint64_t at, mask_word bits) {
+                      at < upper_words ? upper.add(at, bits) : lower.add(at, bits);
+                    });
+                  }
+                  upper.finish();
+                  lower.finish();
+                });
+}
+
+//! The codes of the shards from `first` on, as a kernel parameter.
 struct mask_codes {
-  mask_code of[shard_table::capacity];  //!< of a table's shards
+  int first = 0;
+  int own = 0;
+  mask_code of[shard_table::capacity];
 };
 //! Into the blocks of a global mask, which are zeros. What a peer sent is not judged: nothing here
 //! writes beyond its block, or more bits than it has.
 template <int Threads>
 __global__ void __launch_bounds__(Threads)
-    decode_masks(shard_table shards, ranked_mask in, mask_codes const __grid_constant__ codes,
-                 mask_word* mask, std::int64_t words) {
-  for_each_window(shards, in, [&](int s, warp_window const& w) {
-    auto const& code = codes.of[s];
-    auto const p = std::int64_t{shards.first} + s;
-    if (p == shards.own || code.low == mask_code::nothing || w.count == 0) return;
-    auto* const block = mask + p * words;
-    if (code.low == mask_code::plain) {
-      auto const half = w.index * window_rows + w.lane;
-      if (w.lane < window_rows && half < 2 * mask_words(code.elements)) {
-        reinterpret_cast<std::uint32_t*>(block)[half] = w.half;
-      }
-      return;
+    decode_masks(mask_codes const __grid_constant__ codes, ranked_mask in, mask_word* mask,
+                 std::int64_t words) {
+  auto const shard = codes.first + static_cast<int>(blockIdx.y);
+  auto const code = codes.of[blockIdx.y];
+  if (shard == codes.own || code.bits == 0) return;
+  auto* const block = mask + shard * words;
+  auto const* const from = in.of_shard(shard);
+  if (code.low == mask_code::plain || code.low == mask_code::nothing) {
+#pragma unroll 1
+    for (auto w = std::int64_t{blockIdx.x} * Threads + threadIdx.x; w < mask_words(code.elements);
+         w += std::int64_t{gridDim.x} * Threads) {
+      block[w] = code.low == mask_code::plain ? from[w] : lanes_of(w, 0, code.elements);
     }
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const i = w.place + w.rank(r);
-      if (!set || i >= code.bits) continue;
-      auto const index = code.index(in.words + p * in.words_per_shard, i, w.element(r));
-      if (index < code.elements) {
-        auto const bit = mask_word{1} << (index % mask_word_bits);
-        store_lanes(block + index / mask_word_bits, bit, bit);
-      }
-    }
-  });
+    return;
+  }
+  for_each_word(in, shard, code.upper_words(),
+                [&](mask_word word, std::int64_t first, std::int64_t i) {
+                  word_writer out(block);
+                  for (; word != 0 && i < code.bits; word &= word - 1, ++i) {
+                    auto const index =
+                        static_cast<std::uint64_t>(code.index(from, i, first + lowest_bit(word)));
+                    if (index >= static_cast<std::uint64_t>(code.elements)) break;
+                    out.add(index / mask_word_bits, mask_word{1} << (index % mask_word_bits));
+                  }
+                  out.finish();
+                });
 }
+
+inline constexpr int codec_threads = 128;
 
 }  // namespace cuda
 
@@ -87,37 +149,29 @@ inline void encode_mask(caller who, cuda_context const& ctx, std::span<mask_word
                                 cuda::copy_plain{mask.data(), out.data(), refused});
   }
   cuda::clear_words(who, ctx, out);
-  cuda::launch_over_mask(who, ctx, mask, code.elements, cuda::visit_set<cuda::encode_bit>,
-                         cuda::encode_bit{code, out.data(), refused});
+  arena scratch(ctx.scratch, who);
+  constexpr int threads = cuda::codec_threads;
+  cuda::launch(who, ctx, cuda::encode_mask<threads>,
+               cuda::blocks_for(who, std::ssize(mask), threads), threads,
+               cuda::rank_mask(who, ctx, mask, std::ssize(mask), scratch, false), code, out.data(),
+               refused);
 }
 
 inline void decode_masks(caller who, cuda_context const& ctx, std::span<mask_word const> in,
                          std::span<mask_code const> codes, std::span<mask_word> mask) {
   cuda::clear_words(who, ctx, mask);
   auto const ranks = std::ssize(codes), words = std::ssize(mask) / ranks;
-  for (std::int64_t p = 0; p < ranks; ++p) {
-    auto const& code = codes[static_cast<std::size_t>(p)];
-    if (p == who.rank || code.low != mask_code::nothing || code.bits == 0) continue;
-    cuda::for_each_index(who, ctx, words,
-                         cuda::fill_elements{mask.data() + p * words, code.elements});
-  }
-  if (in.empty()) return;
+  if (ranks == 1) return;
   arena scratch(ctx.scratch, who);
   auto const places = cuda::rank_mask(who, ctx, in, std::ssize(in) / ranks, scratch, false);
-  for (std::int64_t p = 0; p < ranks;) {
-    cuda::shard_table table;
-    cuda::mask_codes some;
-    table.first = static_cast<int>(p);
-    table.own = who.rank;
-    for (; p < ranks && table.count < table.capacity; ++p) {
-      some.of[table.count++] = codes[static_cast<std::size_t>(p)];
-      table.begin[table.count] = table.count * places.words_per_shard * mask_word_bits;
-    }
-    constexpr int threads = cuda::window_threads;
-    auto const blocks =
-        cuda::blocks_for(who, table.count * places.windows_per_shard(), threads / cuda::warp_size);
-    cuda::launch(who, ctx, cuda::decode_masks<threads>, blocks, threads, table, places, some,
-                 mask.data(), words);
+  cuda::mask_codes some;
+  some.own = who.rank;
+  for (; some.first < ranks; some.first += cuda::shard_table::capacity) {
+    auto const count = std::min(static_cast<int>(ranks) - some.first, cuda::shard_table::capacity);
+    std::copy_n(codes.begin() + some.first, count, some.of);
+    constexpr int threads = cuda::codec_threads;
+    cuda::launch(who, ctx, cuda::decode_masks<threads>, cuda::grid_for(who, words, threads, count),
+                 threads, some, places, mask.data(), words);
   }
 }
 

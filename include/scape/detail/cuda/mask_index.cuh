@@ -15,7 +15,6 @@
 #include <scape/detail/backend.hpp>
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/runtime.cuh>
-#include <scape/detail/cuda/tuning/partitioned_topk_mask.cuh>
 #include <scape/detail/cuda/windows.cuh>
 #include <scape/detail/masked_shards.hpp>
 #include <scape/detail/message_set.hpp>
@@ -37,12 +36,23 @@ void for_each_shard_table(masked_shards const& shards, message_set const& messag
     table.packed[s] = m.packed;
     table.packed[s + 1] = m.packed + m.shape.values;
     table.message[s] = m.data;
-    table.scales[s] = m.shape.code_bytes();
+    table.scales[s] = static_cast<std::uint32_t>(m.shape.code_bytes() / table.scales_unit);
     if (table.count < shard_table::capacity && m.shard + 1 < shards.size()) return;
     f(table);
     table.first += table.count;
     table.count = 0;
   });
+}
+
+//! Needs mask_index::build.
+[[nodiscard]] inline ranked_mask ranked(masked_shards const& shards) {
+  return {shards.mask, shards.words(), true, shards.prefix};
+}
+//! For kernels that run over one shard.
+[[nodiscard]] inline shard_entry first_entry(masked_shards const& shards, wire format,
+                                             std::byte* message = nullptr) {
+  auto const length = shards.length(0);
+  return {length, message, message_shape(format, length, shards.count(0)).code_bytes()};
 }
 
 //! Enqueues kernel(table, mask, skip, arguments...) with a warp per window. Needs
@@ -52,37 +62,38 @@ void launch_over_shards(caller who, cuda_context const& ctx, masked_shards const
                         message_set const& messages,
                         void (*kernel)(shard_table, ranked_mask, bool const*, Parameters...),
                         Arguments const&... arguments) {
-  ranked_mask const mask{shards.mask, shards.words(), true, shards.prefix};
+  auto const mask = ranked(shards);
   for_each_shard_table(shards, messages, [&](shard_table const& table) {
-    auto const windows = table.count * mask.windows_per_shard();
-    launch(who, ctx, kernel, blocks_for(who, windows, window_threads / warp_size), window_threads,
+    launch(who, ctx, kernel, grid_for(who, mask.windows, window_warps, table.count), window_threads,
            table, mask, shards.skip, arguments...);
   });
 }
 
 template <class Selected, class Each>
 __global__ void __launch_bounds__(window_threads)
-    visit_selected(shard_table shards, ranked_mask mask, bool const* skip, Selected selected,
-                   Each each) {
+    visit_selected(shard_table const __grid_constant__ shards, ranked_mask mask, bool const* skip,
+                   Selected selected, Each each) {
   if (is_skipped(skip)) return;
-  for_each_window(shards, mask, [&](int s, warp_window const& w) {
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const packed = shards.packed[s] + w.packed + w.rank(r);
-      auto const element = shards.begin[s] + w.element(r);
-      if (w.inside(r)) each(element);
-      if (set) selected(element, packed);
-    }
+  auto const shard = shards.current();
+  for_each_window(shard, mask, [&](warp_window const& w) {
+    auto const first = shard.begin + w.begin;
+    for (int i = w.lane; i < w.length; i += warp_size) each(first + i);
+    auto const* const at = w.list();
+    w.for_each_value([&](int r) { selected(first + at[r], shard.packed + w.packed + r); });
   });
 }
 
-template <class F>
-struct visit_trailers {
-  F f;
+struct trailer_table {
   int first = 0;
+  int count = 0;
   std::byte* at[shard_table::capacity] = {};
-  __device__ void operator()(std::int64_t s) const { f(first + static_cast<int>(s), at[s]); }
 };
+//! One warp.
+template <class F>
+__global__ void visit_trailers(trailer_table const __grid_constant__ table, F f) {
+#pragma unroll 1
+  for (int s = lane_index(); s < table.count; s += warp_size) f(table.first + s, table.at[s]);
+}
 
 using tally = unsigned long long;  //!< the type that atomicAdd takes
 
@@ -105,7 +116,7 @@ struct begin_check {
 //! Counts and hashes the bits of the table's shard blockIdx.y.
 template <int Threads>
 __global__ void __launch_bounds__(Threads)
-    survey_mask(shard_table shards, int first_shard, mask_word const* mask,
+    survey_mask(shard_table const __grid_constant__ shards, int first_shard, mask_word const* mask,
                 mask_word const* trained, std::int64_t words, tally* bits, verdict* outcome) {
   using block_reduce = cub::BlockReduce<tally, Threads>;
   __shared__ typename block_reduce::TempStorage rooms[2];
@@ -130,22 +141,21 @@ __global__ void __launch_bounds__(Threads)
   atomicAdd(&outcome->fingerprint, fingerprint);
 }
 
-struct compare_counts {
-  shard_table shards;
-  int first_shard;
-  bool gathered;
-  tally const* bits;
-  verdict* outcome;
-  __device__ void operator()(std::int64_t i) const {
-    auto const s = shards.first + static_cast<int>(i);
+//! One block.
+template <int Threads>
+__global__ void compare_counts(shard_table const __grid_constant__ shards, int first_shard,
+                               bool gathered, tally const* bits, verdict* outcome) {
+#pragma unroll 1
+  for (auto i = static_cast<int>(threadIdx.x); i < shards.count; i += Threads) {
+    auto const s = shards.first + i;
     auto const got = static_cast<std::int64_t>(bits[s]);
     auto const want = shards.packed[i + 1] - shards.packed[i];
-    if (got == want) return;
+    if (got == want) continue;
     bool const peer = gathered && s != outcome->who.rank;
     outcome->raise(
         {peer ? fault_kind::peer_refused : fault_kind::bit_count, first_shard + s, got, want});
   }
-};
+}
 
 }  // namespace cuda
 
@@ -161,7 +171,7 @@ struct mask_index<cuda_context> {
 
   static void build(caller who, cuda_context const& ctx, masked_shards& shards, arena& scratch) {
     std::span const mask(shards.mask, static_cast<std::size_t>(shards.size() * shards.words()));
-    shards.prefix = cuda::rank_mask(who, ctx, mask, shards.words(), scratch, true).before;
+    shards.prefix = cuda::rank_mask(who, ctx, mask, shards.words(), scratch, true).prefix;
   }
 
   //! Enqueues the check. A wrong mask raises the device's flag, and passes over `shards` skip.
@@ -180,9 +190,8 @@ struct mask_index<cuda_context> {
                       static_cast<unsigned>(table.count));
       cuda::launch(who, ctx, cuda::survey_mask<threads>, grid, threads, table, shards.first,
                    shards.mask, shards.trained, shards.words(), bits, outcome);
-      cuda::for_each_index(
-          who, ctx, table.count,
-          cuda::compare_counts{table, shards.first, shards.gathered, bits, outcome});
+      cuda::launch(who, ctx, cuda::compare_counts<threads>, 1, threads, table, shards.first,
+                   shards.gathered, bits, outcome);
     });
     shards.skip = &outcome->refused;
   }
@@ -193,19 +202,10 @@ struct mask_index<cuda_context> {
   static void mark_trained(caller who, cuda_context const& ctx, masked_shards const& shards,
                            std::span<mask_word> trained) {
     cuda::clear_words(who, ctx, trained);
-    cuda::range_table table;
-    auto const flush = [&] {
-      constexpr int threads = cuda::topk_tuning::threads;
-      cuda::launch(who, ctx, cuda::topk_fill<cuda::topk_tuning>,
-                   cuda::blocks_for(who, table.words, threads), threads, table, trained.data(),
-                   ~mask_word{0});
-      table = {};
-    };
-    for_each_trained_range(shards, [&](index_range bits) {
-      if (table.full()) flush();
-      table.add(bits);
-    });
-    flush();
+    constexpr int most_ranges = 1280;  // that fit into a kernel's parameters
+    cuda::mask_fill<most_ranges> fill(who, ctx, trained.data());
+    for_each_trained_range(shards, [&](index_range bits) { fill.add(bits, true); });
+    fill.enqueue();
   }
 };
 
@@ -219,13 +219,13 @@ void for_each_selected(caller who, cuda_context const& ctx, masked_shards const&
 template <class F>
 void for_each_trailer(caller who, cuda_context const& ctx, masked_shards const& shards,
                       message_set const& messages, F const& f) {
-  cuda::visit_trailers<F> batch{f};
+  cuda::trailer_table table;
   for_each_message(shards, messages, [&](shard_message const& m) {
-    auto const count = m.shard + 1 - batch.first;
-    batch.at[count - 1] = m.data + m.shape.bytes();
-    if (count < cuda::shard_table::capacity && m.shard + 1 < shards.size()) return;
-    cuda::for_each_index(who, ctx, count, batch);
-    batch.first += count;
+    table.at[table.count++] = m.data + m.shape.bytes();
+    if (table.count < cuda::shard_table::capacity && m.shard + 1 < shards.size()) return;
+    cuda::launch(who, ctx, cuda::visit_trailers<F>, 1, cuda::warp_size, table, f);
+    table.first += table.count;
+    table.count = 0;
   });
 }
 

@@ -2,14 +2,16 @@
 #pragma once
 
 //! @file
-//! Gradient norms on a stream. See host/norm.hpp.
+//! Gradient norms on a stream. See step_norms.hpp, and norm.hpp for the order of additions.
 
+#include <algorithm>
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
 #include <span>
 
 #include <scape/detail/cuda/reduce.cuh>
+#include <scape/detail/cuda/vector.cuh>
 #include <scape/detail/norm.hpp>
 #include <scape/detail/step_state.hpp>
 #include <scape/step_plan.hpp>
@@ -18,106 +20,236 @@ namespace scape::detail {
 
 namespace cuda {
 
+static_assert(tile_windows == warp_size && sum_lanes == window_threads);
+
 //! Not cub::WarpReduce, which does not promise the order of additions that the host repeats.
 [[nodiscard]] __device__ inline double warp_sum(double x) {
   for (int step = warp_size / 2; step > 0; step /= 2) x += __shfl_down_sync(~0U, x, step);
   return x;
 }
 
-//! A warp for each window.
-template <class Gradient>
-__global__ void squared_norm(Gradient const* gradient, std::int64_t n, mask_word const* trained,
-                             double* squares) {
-  auto const step = std::int64_t{gridDim.x} * blockDim.x;
-  auto const lane = static_cast<int>(threadIdx.x) % warp_size;
-  for (auto i = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x;
-       i / warp_size < window_count(n); i += step) {
-    auto const window = i / warp_size;
+//! The sum over the tiles, which the last block to finish computes.
+struct tile_sums {
+  double* of_tile;
+  std::int64_t tiles;
+  unsigned* finished;
+  unsigned blocks;  //!< of all launches that contribute
+  double* total;
+
+  //! All threads call it. True on the one that has written the total.
+  __device__ bool finish() const {
+    if (!is_last_block(finished, blocks)) return false;
+    __shared__ double sums[sum_lanes];
+    auto const lane = static_cast<int>(threadIdx.x);
     double sum = 0;
-    for (int r = 0; r < window_rows; ++r) {
-      auto const j = window * window_length + std::int64_t{r} * warp_size + lane;
-      if (j >= n || !is_trained(trained, j)) continue;
-      auto const x = static_cast<double>(static_cast<float>(gradient[j]));
-      sum = fmadd(x, x, sum);
-    }
-    sum = warp_sum(sum);
-    if (lane == 0) squares[window] = sum;
-  }
-}
-
-template <class Code>
-__global__ void __launch_bounds__(window_threads)
-    measure(shard_table shard, ranked_mask ranks, bool const* skip, received_messages received,
-            std::uint16_t const* age, step_state const* state, double* squares) {
-  summed_messages<Code> const sums{received, shard.scales[0]};
-  for_each_window(shard, ranks, [&](int, warp_window const& w) {
-    double square = 0;
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const rank = w.rank(r);
-      if (!set || is_skipped(skip)) continue;
-      auto const i = w.element(r);
-      auto const tau = static_cast<float>(age[i]);
-      square =
-          add_square(square, mean_gradient(sums(w, rank) * state->mean, tau, state->scalars), tau);
-    }
-    square = warp_sum(square);
-    if (w.lane == 0) squares[w.index] = square;
-  });
-}
-
-//! One block.
-template <int Lanes>
-__global__ void __launch_bounds__(Lanes)
-    add_squares(double const* squares, std::int64_t count, double* sum) {
-  __shared__ double sums[Lanes];
-  auto const lane = static_cast<int>(threadIdx.x);
-  double total = 0;
 #pragma unroll 8  // loads under way
-  for (std::int64_t i = lane; i < count; i += Lanes) total += squares[i];
-  sums[lane] = total;
-  for (int step = Lanes / 2; step > 0; step /= 2) {
-    __syncthreads();
-    if (lane < step) sums[lane] += sums[lane + step];
+    for (std::int64_t i = lane; i < tiles; i += sum_lanes) sum += of_tile[i];
+    for (int step = sum_lanes / 2; step >= warp_size; step /= 2) {
+      if (lane >= step && lane < 2 * step) sums[lane] = sum;
+      __syncthreads();
+      if (lane < step) sum += sums[lane + step];
+    }
+    if (lane >= warp_size) return false;
+    sum = warp_sum(sum);
+    if (lane == 0) *total = sum;
+    return lane == 0;
   }
-  if (lane == 0) *sum = sums[0];
+};
+
+//! Consecutive ranges of for_each_range(), as a kernel parameter.
+struct norm_ranges {
+  static constexpr int capacity = shard_table::capacity;
+  static_assert(capacity % tile_windows == 0, "no tile may span two launches");
+  int count = 0;
+  int windows = 0;         //!< per range
+  std::int64_t words = 0;  //!< of `trained`, per range
+  mask_word const* trained = nullptr;
+  std::int64_t first_tile = 0;
+  std::int64_t begin[capacity + 1] = {};
+};
+
+//! Adds the squares of a window's elements to N of its 32 lane sums, those from `column` on.
+template <class Gradient, int N>
+__device__ void add_columns(Gradient const* gradient, int length, mask_word const* trained,
+                            int column, double (&sums)[N]) {
+  auto const add = [&](int k, Gradient g) {
+    auto const x = static_cast<double>(static_cast<float>(g));
+    sums[k] = fmadd(x, x, sums[k]);
+  };
+  bool whole = length == window_length && are_vector_aligned(gradient);
+  if (trained != nullptr && length == window_length) {
+    mask_word all = ~mask_word{0}, any = 0;
+#pragma unroll
+    for (int w = 0; w < window_words; ++w) {
+      all &= trained[w];
+      any |= trained[w];
+    }
+    if (any == 0) return;
+    whole = whole && all == ~mask_word{0};
+  }
+  if (whole) {
+    constexpr int batch = 8;
+#pragma unroll 1
+    for (int first = 0; first < window_rows; first += batch) {
+      packed_vector<Gradient> rows[batch];
+#pragma unroll
+      for (int r = 0; r < batch; ++r) rows[r].load(gradient + ((first + r) * warp_size + column));
+#pragma unroll
+      for (int i = 0; i < batch * N; ++i) add(i % N, rows[i / N][i % N]);
+    }
+    return;
+  }
+#pragma unroll 1
+  for (int i = column; i < length; i += warp_size) {
+    auto const bits =
+        trained == nullptr ? ~mask_word{0} : trained[i / mask_word_bits] >> (i % mask_word_bits);
+    Gradient row[N];
+#pragma unroll
+    for (int k = 0; k < N; ++k)
+      row[k] = i + k < length && (bits >> k & 1) != 0 ? gradient[i + k] : Gradient(0.0F);
+#pragma unroll
+    for (int k = 0; k < N; ++k) add(k, row[k]);
+  }
+}
+
+//! A warp per tile. A thread holds as many of a window's lane sums as a vector has elements, so a
+//! team of 8 or 4 threads takes a window.
+template <class Gradient>
+__global__ void __launch_bounds__(window_threads, 3)
+    squared_norm(norm_ranges const __grid_constant__ ranges, Gradient const* gradient,
+                 tile_sums out, bound_gradient bound) {
+  constexpr int length = vector_length<Gradient>, team = warp_size / length, teams = length;
+  auto const lane = lane_index();
+  auto const tile = std::int64_t{blockIdx.x} * window_warps + warp_index();
+  auto const windows = std::int64_t{ranges.count} * ranges.windows - tile * tile_windows;
+  double of_window = 0;  // lane l has window l of the tile
+#pragma unroll 1
+  for (int first = 0; first < tile_windows && first < windows; first += teams) {
+    double sums[length] = {};
+    if (auto const own = first + lane / team; own < windows) {
+      auto const window = tile * tile_windows + own;
+      auto const r = ranges.count == 1 ? 0 : window / ranges.windows;
+      auto const index = window - r * ranges.windows,
+                 begin = ranges.begin[r] + index * window_length;
+      if (auto const left = ranges.begin[r + 1] - begin; left > 0) {
+        auto const* const trained = ranges.trained == nullptr
+                                        ? nullptr
+                                        : ranges.trained + r * ranges.words + index * window_words;
+        add_columns(gradient + begin, static_cast<int>(min(left, window_length)), trained,
+                    lane % team * length, sums);
+      }
+    }
+#pragma unroll
+    for (int step = warp_size / 2; step > 0; step /= 2) {
+#pragma unroll
+      for (int k = 0; k < length; ++k) {
+        if (step >= length) {
+          sums[k] += __shfl_down_sync(~0U, sums[k], step / length);
+        } else if (k < step) {
+          sums[k] += sums[k + step];
+        }
+      }
+    }
+    auto const sum = __shfl_sync(~0U, sums[0], lane % teams * team);
+    if (lane >= first && lane < first + teams) of_window = sum;
+  }
+  if (windows > 0) {
+    auto const sum = warp_sum(of_window);
+    if (lane == 0) out.of_tile[ranges.first_tile + tile] = sum;
+  }
+  if (out.finish() && bound.state != nullptr) bound();
+}
+
+//! A block per tile: sums the messages, into `stored` unless that is null, and takes their norm.
+template <class Code>
+__global__ void __launch_bounds__(window_threads, 4)
+    measure(shard_entry shard, ranked_mask ranks, received_messages received, float* stored,
+            std::uint16_t const* age, step_state const* state, tile_sums out) {
+  __shared__ double squares[tile_windows];
+  auto const first = static_cast<int>(blockIdx.x) * tile_windows;
+  auto const last = state->skipped
+                        ? first
+                        : min(first + tile_windows, static_cast<int>(window_count(shard.length)));
+  if (first < last && stored != nullptr) sum_tile<Code>(shard, ranks, first, received, stored);
+  __syncthreads();
+  for_each_window(
+      shard, ranks, first + warp_index(), last, window_warps, [&](warp_window const& w) {
+        auto const* const sums = window_sums<Code>(w, shard, received, stored);
+        auto const* const at = w.list();
+        double square = 0;
+        w.for_each_value([&](int r) {
+          auto const tau = static_cast<float>(age[w.begin + at[r]]);
+          square =
+              add_square(square, mean_gradient(sums[r] * state->mean, tau, state->scalars), tau);
+        });
+        square = warp_sum(square);
+        if (w.lane == 0) squares[w.index - first] = square;
+      });
+  __syncthreads();
+  if (warp_index() == 0 && out.tiles > 0) {
+    auto const sum = warp_sum(first + lane_index() < last ? squares[lane_index()] : 0);
+    if (lane_index() == 0) out.of_tile[blockIdx.x] = sum;
+  }
+  out.finish();
 }
 
 }  // namespace cuda
 
-inline void add_squares(caller who, cuda_context const& ctx, std::span<double const> squares,
-                        double* sum) {
-  cuda::launch(who, ctx, cuda::add_squares<sum_lanes>, 1, sum_lanes, squares.data(),
-               std::ssize(squares), sum);
-}
-
 template <class Gradient>
-void squared_norm(caller who, cuda_context const& ctx, layout const& layout,
-                  mask_word const* trained, Gradient const* gradient, double* square) {
-  arena scratch(ctx.scratch, who);
-  auto const squares = scratch.take<double>(most_windows(layout));
-  auto const windows = for_each_range(
+void own_norm(caller who, cuda_context const& ctx, layout const& layout, mask_word const* trained,
+              Gradient const* gradient, step_state const* state, bound_gradient const& bound) {
+  cuda::norm_ranges ranges;
+  int left = trained == nullptr ? 1 : layout.shards();
+  auto const windows = window_count(trained == nullptr ? layout.size() : layout.max_shard_size());
+  ranges.windows = static_cast<int>(windows);
+  ranges.words = layout.words_per_shard();
+  auto const blocks = [&](int count) {  // at least one, which writes the total
+    return static_cast<unsigned>(cuda::tile_count(count * windows) / cuda::window_warps + 1);
+  };
+  auto const tiles = cuda::tile_count(left * windows);
+  cuda::tile_sums out{arena(ctx.scratch, who).take<double>(tiles).data(), tiles,
+                      &state->finished_blocks, 0, bound.square};
+  for (int n = left; n > 0; n -= ranges.capacity)
+    out.blocks += blocks(std::min(n, ranges.capacity));
+  for_each_range(
       layout, trained,
       [&](std::int64_t begin, std::int64_t n, mask_word const* bits, std::int64_t before) {
-        cuda::launch(who, ctx, cuda::squared_norm<Gradient>,
-                     cuda::blocks_for(who, window_count(n), cuda::window_threads / cuda::warp_size),
-                     cuda::window_threads, gradient + begin, n, bits, squares.data() + before);
+        if (ranges.count == 0) {
+          ranges.trained = bits;
+          ranges.first_tile = before / tile_windows;
+          ranges.begin[0] = begin;
+        }
+        ranges.begin[++ranges.count] = begin + n;
+        if (--left > 0 && ranges.count < ranges.capacity) return;
+        cuda::launch(who, ctx, cuda::squared_norm<Gradient>, blocks(ranges.count),
+                     cuda::window_threads, ranges, gradient, out, bound);
+        ranges.count = 0;
       });
-  add_squares(who, ctx, squares.first(static_cast<std::size_t>(windows)), square);
 }
 
-//! A template, so that only its callers compile the kernels.
-void measure(caller who, std::same_as<cuda_context> auto const& ctx, step_plan const& s,
-             received_messages const& received, std::uint16_t const* age, double* square) {
-  arena scratch(ctx.scratch, who);
-  auto const squares = scratch.take<double>(window_count(s.layout.shard_size(s.rank)));
-  auto shard = shards_of(s).only(s.rank);
-  mask_index<cuda_context>::build(who, ctx, shard, scratch);
-  with_code(s.format, [&]<class Code>(Code) {
-    cuda::launch_over_shards(who, ctx, shard, {s.format, nullptr}, cuda::measure<Code>, received,
-                             age, s.state, squares.data());
-  });
-  add_squares(who, ctx, squares, square);
+//! A template, so that only its callers compile the kernels. The sums are kept if they fit into
+//! what shorter messages leave of a dense step's scratch memory, so they never enlarge it.
+float const* sum_and_measure(caller who, std::same_as<cuda_context> auto const& ctx,
+                             step_plan const& s, received_messages const& received,
+                             std::uint16_t const* age, double* square, arena& scratch) {
+  auto const shard = shards_of(s).only(s.rank);
+  auto const tiles = cuda::tile_count(window_count(shard.length(0)));
+  auto* const of_tile = scratch.take<double>(tiles).data();
+  bool const keeps =
+      received.ranks > 1 && saturated_bytes(shard.count(0), sizeof(float)) <= scratch.rest().size();
+  auto* const sums = keeps ? scratch.take<float>(shard.count(0)).data() : nullptr;
+  if (square != nullptr) {
+    auto const blocks = std::max(static_cast<unsigned>(tiles), 1U);
+    with_code(s.format, [&]<class Code>(Code) {
+      cuda::launch(who, ctx, cuda::measure<Code>, blocks, cuda::window_threads,
+                   cuda::first_entry(shard, s.format), cuda::ranked(shard), received, sums, age,
+                   s.state,
+                   cuda::tile_sums{of_tile, tiles, &s.state->finished_blocks, blocks, square});
+    });
+  } else if (sums != nullptr) {
+    reduce_messages(who, ctx, shard, s.format, received, sums);
+  }
+  return sums;
 }
 
 }  // namespace scape::detail

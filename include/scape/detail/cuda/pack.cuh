@@ -9,6 +9,7 @@
 
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
+#include <scape/detail/cuda/vector.cuh>
 #include <scape/detail/error_feedback.hpp>
 #include <scape/detail/message_set.hpp>
 
@@ -16,80 +17,156 @@ namespace scape::detail {
 
 namespace cuda {
 
-template <class Code, class Gradient, class Visitor>
-__global__ void __launch_bounds__(window_threads)
-    accumulate(shard_table shards, ranked_mask ranks, bool const* skip, mask_word const* trained,
-               error_feedback<Gradient, Visitor> in) {
-  __shared__ code_rooms rooms;
-  if (is_skipped(skip)) return;
-  auto const coefficient = in.factor();
-  auto const* const gradient = in.gradient;
-  auto* const residual = in.residual;
-  for_each_window(shards, ranks, [&](int s, warp_window const& w) {
-    auto const first = shards.begin[s];
-    bool const owns = shards.first + s == shards.own;
-    auto const* const bits =
-        trained == nullptr ? nullptr : trained + (shards.first + s) * ranks.words_per_shard;
-    float u[window_rows];
-    std::uint32_t largest = 0;
+//! A visitor that changes nothing but age[i], so that it can work on a copy in registers.
+template <class Visitor>
+concept age_visitor = requires(Visitor visitor, std::uint16_t* age) {
+  visitor.age = age;
+};
+
+//! Calls visit(i + k, gradient[k]) for the elements of one vector.
+template <class Visitor, class Gradient, int N>
+__device__ void visit_vector(Visitor const& visit, std::int64_t i,
+                             packed_vector<Gradient, N> const& gradient) {
+  if constexpr (age_visitor<Visitor>) {
+    packed_vector<std::uint16_t, N> ages;
+    ages.load(visit.age + i);
 #pragma unroll
-    for (int r = 0; r < window_rows; ++r) {
-      auto const j = first + w.element(r);
-      bool const set = w.set(r);
-      if (!w.inside(r)) continue;
-      bool const changes = is_trained(bits, w.element(r));
-      u[r] =
-          changes ? fmadd(coefficient, static_cast<float>(gradient[j]), residual[j]) : residual[j];
-      if (set) largest = max(largest, magnitude_bits(u[r]));
+    for (int k = 0; k < N; ++k) {
+      auto age = ages[k];
+      auto local = visit;
+      local.age = &age;
+      local(0, gradient[k]);
+      ages.set(k, age);
     }
-    for (int r = 0; owns && r < window_rows; ++r) {  // apart: a store above would part the loads
-      auto const i = w.element(r);
-      if (w.inside(r) && is_trained(bits, i)) in.visit_own(i, gradient[first + i]);
-    }
-    auto* const message = shards.message[s];
-    auto const scale = w.count == 0 ? 0U : write_scale<Code>(w, largest, message, shards.scales[s]);
-    code_writer<Code> codes(w, message, rooms[threadIdx.x / warp_size]);
+    ages.store(visit.age + i);
+  } else {
 #pragma unroll
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const rank = w.rank(r);
-      if (!w.inside(r)) continue;
-      if (set) {
-        auto const code = Code::encode(u[r], scale);
-        codes.put(rank, code);
-        u[r] = rest_of(u[r], Code::decode(code, scale));
+    for (int k = 0; k < N; ++k) visit(i + k, gradient[k]);
+  }
+}
+
+//! Writes u = coefficient * gradient + residual for a whole, aligned window without frozen
+//! elements. `in` starts at the shard. All loads are issued before the first is used.
+template <class Gradient, class Visitor>
+__device__ void add_vectors(warp_window const& w, error_feedback<Gradient, Visitor> const& in,
+                            bool owns, float* u) {
+  constexpr int length = vector_length<Gradient>, vectors = window_rows / length;
+  constexpr int floats = vector_length<float>, parts = length / floats;
+  auto const offset = [&](int v, int part) {
+    return (v * warp_size + w.lane) * length + part * floats;
+  };
+  packed_vector<Gradient> g[vectors];
+  packed_vector<float> e[vectors][parts];
+#pragma unroll
+  for (int v = 0; v < vectors; ++v) {
+    g[v].load(in.gradient + w.begin + offset(v, 0));
+#pragma unroll
+    for (int p = 0; p < parts; ++p) e[v][p].load(in.residual + w.begin + offset(v, p));
+  }
+#pragma unroll
+  for (int v = 0; v < vectors; ++v) {
+#pragma unroll
+    for (int p = 0; p < parts; ++p) {
+#pragma unroll
+      for (int k = 0; k < floats; ++k) {
+        e[v][p].set(k, fmadd(in.coefficient, static_cast<float>(g[v][p * floats + k]), e[v][p][k]));
       }
-      residual[first + w.element(r)] = u[r];
+      e[v][p].store(u + offset(v, p));
     }
-    codes.finish();
+  }
+  if (!owns) return;
+#pragma unroll
+  for (int v = 0; v < vectors; ++v) visit_vector(in.visit_own, w.begin + offset(v, 0), g[v]);
+}
+
+//! The same for any window, four rows at a time. `trained` is its lane_bits().
+template <class Gradient, class Visitor>
+__device__ void add_rows(warp_window const& w, error_feedback<Gradient, Visitor> const& in,
+                         bool owns, unsigned trained, float* u) {
+  constexpr int rows = 4;
+#pragma unroll 1
+  for (int first = 0; first * warp_size < w.length; first += rows) {
+    Gradient g[rows];
+    float e[rows];
+    bool changes[rows];
+#pragma unroll
+    for (int r = 0; r < rows; ++r) {
+      auto const bits = __shfl_sync(~0U, trained, 2 * (first + r) + (w.lane >> 4));
+      changes[r] = w.inside(first + r) && (bits >> (w.lane & 15) & 1U) != 0;
+      g[r] = changes[r] ? in.gradient[w.element(first + r)] : Gradient();
+      e[r] = w.inside(first + r) ? in.residual[w.element(first + r)] : 0.0F;
+    }
+#pragma unroll
+    for (int r = 0; r < rows; ++r) {
+      u[(first + r) * warp_size + w.lane] =
+          changes[r] ? fmadd(in.coefficient, static_cast<float>(g[r]), e[r]) : e[r];
+      if (owns && changes[r]) in.visit_own(w.element(first + r), g[r]);
+    }
+  }
+}
+
+//! A window passes through shared memory, where full warps quantize its selected values.
+template <class Code, class Gradient, class Visitor>
+__global__ void __launch_bounds__(window_threads, 3)
+    accumulate(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,
+               mask_word const* trained, error_feedback<Gradient, Visitor> in) {
+  if (is_skipped(skip)) return;
+  auto const shard = shards.current();
+  bool const owns = shard.number == shards.own;
+  in.coefficient = in.factor();
+  in.gradient += shard.begin;
+  in.residual += shard.begin;
+  bool aligned = are_vector_aligned(in.gradient, in.residual);
+  if constexpr (age_visitor<Visitor>) aligned = aligned && are_vector_aligned(in.visit_own.age);
+  for_each_window(shard, ranks, [&](warp_window const& w) {
+    constexpr unsigned all = 0xffff;
+    auto changing = all;
+    bool whole = aligned && w.length == window_length;
+    if (trained != nullptr) {
+      changing = lane_bits(trained + shard.number * ranks.words_per_shard, shard.length, w.index);
+      if (__all_sync(~0U, (changing | w.bits) == 0)) return;
+      whole = __all_sync(~0U, whole && changing == all);
+    }
+    auto* const u = window_room<float>();
+    whole ? add_vectors(w, in, owns, u) : add_rows(w, in, owns, changing, u);
+    if (w.count > 0) {
+      auto const* const at = w.list();
+      encode_window<Code>(
+          w, shard, [&](int r) { return u[at[r]]; },
+          [&](int r, float sent) { u[at[r]] = rest_of(u[at[r]], sent); });
+    }
+    __syncwarp();
+    auto* const residual = in.residual + w.begin;
+    if (whole) {
+#pragma unroll
+      for (int v = 0; v < window_rows / vector_length<float>; ++v) {
+        auto const i = (v * warp_size + w.lane) * vector_length<float>;
+        packed_vector<float> kept;
+        kept.load(u + i);
+        kept.store(residual + i);
+      }
+    } else {
+#pragma unroll 1
+      for (int i = w.lane; i < w.length; i += warp_size) residual[i] = u[i];
+    }
   });
 }
 
 template <class Code, class Source>
 __global__ void __launch_bounds__(window_threads)
-    encode_selected(shard_table shards, ranked_mask ranks, bool const* skip, Source source) {
-  __shared__ code_rooms rooms;
+    encode_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,
+                    Source source) {
   if (is_skipped(skip)) return;
-  for_each_window(shards, ranks, [&](int s, warp_window const& w) {
+  auto const shard = shards.current();
+  for_each_window(shard, ranks, [&](warp_window const& w) {
     if (w.count == 0) return;
-    auto const first = shards.begin[s];
-    float values[window_rows];
-    std::uint32_t largest = 0;
-#pragma unroll
-    for (int r = 0; r < window_rows; ++r) {
-      auto const packed = shards.packed[s] + w.packed + w.rank(r);
-      values[r] = w.set(r) ? source(first + w.element(r), packed) : 0.0F;
-    }
-#pragma unroll
-    for (auto const value : values) largest = max(largest, magnitude_bits(value));
-    auto const scale = write_scale<Code>(w, largest, shards.message[s], shards.scales[s]);
-    code_writer<Code> codes(w, shards.message[s], rooms[threadIdx.x / warp_size]);
-#pragma unroll
-    for (int r = 0; r < window_rows; ++r) {
-      auto const rank = w.rank(r);
-      if (w.set(r)) codes.put(rank, Code::encode(values[r], scale));
-    }
-    codes.finish();
+    auto const* const at = w.list();
+    auto* const values = window_room<float>();
+    w.for_each_value<4>([&](int r) {
+      values[r] = source(shard.begin + w.begin + at[r], shard.packed + w.packed + r);
+    });
+    encode_window<Code>(
+        w, shard, [&](int r) { return values[r]; }, ignore_element());
   });
 }
 

@@ -17,8 +17,9 @@ namespace scape::detail::cuda {
 
 //! Ranges of a shard for one launch, by value, so that no table needs to be copied. Their words
 //! are numbered through; a word that two ranges share has two numbers.
-struct range_table {
-  static constexpr int capacity = 128;
+template <int Capacity>
+struct basic_range_table {
+  static constexpr int capacity = Capacity;
   int count = 0;
   std::int64_t words = 0;
   std::int64_t first[capacity] = {};  //!< number of the range's first word
@@ -46,6 +47,7 @@ struct range_table {
     return at[range].begin / mask_word_bits + (v - first[range]);
   }
 };
+using range_table = basic_range_table<128>;
 
 //! Calls visit(table) with the ranges, as many at a time as a table holds.
 template <class Visit>
@@ -68,17 +70,50 @@ __device__ inline void store_lanes(mask_word* word, mask_word lanes, mask_word b
   if ((lanes & bits) != 0) atomicOr(shared, lanes & bits);
 }
 
-//! Sets or clears all elements of the ranges.
-template <class Tuning>
-__global__ void __launch_bounds__(Tuning::threads)
-    topk_fill(range_table const __grid_constant__ table, mask_word* mask, mask_word bits) {
-  auto const step = std::int64_t{gridDim.x} * Tuning::threads;
-  for (auto v = std::int64_t{blockIdx.x} * Tuning::threads + threadIdx.x; v < table.words;
-       v += step) {
-    auto const r = table.find(v);
-    auto const w = table.word(r, v);
-    store_lanes(mask + w, lanes_of(w, table.at[r].begin, table.at[r].end), bits);
+template <int Capacity>
+struct fill_table {
+  basic_range_table<Capacity> ranges;
+  bool set[Capacity] = {};
+};
+
+//! Sets or clears all elements of each range.
+template <int Capacity>
+__global__ void fill_ranges(fill_table<Capacity> const __grid_constant__ table, mask_word* mask) {
+  auto const& ranges = table.ranges;
+  auto const step = std::int64_t{gridDim.x} * blockDim.x;
+  for (auto v = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x; v < ranges.words; v += step) {
+    auto const r = ranges.find(v);
+    auto const w = ranges.word(r, v);
+    store_lanes(mask + w, lanes_of(w, ranges.at[r].begin, ranges.at[r].end),
+                table.set[r] ? ~mask_word{0} : 0);
   }
 }
+
+//! Collects disjoint ranges of a mask to set or clear, and enqueues one kernel per `Capacity`.
+template <int Capacity>
+class mask_fill {
+ public:
+  mask_fill(caller who, cuda_context const& ctx, mask_word* mask)
+      : who_(who), ctx_(ctx), mask_(mask) {}
+
+  void add(index_range range, bool value) {
+    if (table_.ranges.full()) enqueue();
+    table_.set[table_.ranges.count] = value;
+    table_.ranges.add(range);
+  }
+  void enqueue() {
+    constexpr int threads = 256;
+    launch(who_, ctx_, fill_ranges<Capacity>, blocks_for(who_, table_.ranges.words, threads),
+           threads, table_, mask_);
+    table_.ranges.count = 0;
+    table_.ranges.words = 0;
+  }
+
+ private:
+  caller who_;
+  cuda_context const& ctx_;
+  mask_word* mask_;
+  fill_table<Capacity> table_;
+};
 
 }  // namespace scape::detail::cuda

@@ -15,33 +15,86 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! The sum over the ranks of a value, in their order.
-template <class Code>
-struct summed_messages {
-  received_messages received;
-  std::int64_t scales;
-  [[nodiscard]] __device__ float operator()(warp_window const& w, int rank) const {
-    float sum = 0;
-    for (int r = 0; r < received.ranks; ++r) {
-      auto const* const message = received.from(r);
-      auto const value =
-          read_value<Code>(message, w.place + rank, read_scale<Code>(message, scales, w.index));
-      sum = r == 0 ? value : sum + value;
+//! Sums a code_pair over the ranks, in their order, with the loads of `Batch` ranks in flight.
+template <class Code, int Batch>
+[[nodiscard]] __device__ float2 sum_pair(received_messages const& received, std::int64_t pair,
+                                         std::int64_t scale) {
+  auto const load = [&](int r) { return code_pair<Code>(received.from(r), pair, scale); };
+  float2 sum = {};
+#pragma unroll 1
+  for (int first = 0; first < received.ranks; first += Batch) {
+    code_pair<Code> codes[Batch];
+#pragma unroll
+    for (int b = 0; b < Batch; ++b) codes[b] = load(min(first + b, received.ranks - 1));
+#pragma unroll
+    for (int b = 0; b < Batch; ++b) {
+      float2 const value = {codes[b].value(0), codes[b].value(1)};
+      float2 const added = first + b == 0 ? value : float2{sum.x + value.x, sum.y + value.y};
+      sum = first + b < received.ranks ? added : sum;
     }
-    return sum;
   }
-};
+  return sum;
+}
 
-//! Lanes run over the packed values, so that warps are full at any density.
+//! Writes the packed sums of the 32 windows from `first` on, with all threads of a block. Lanes run
+//! over pairs of codes and across windows, so that warps are full at low densities too.
+template <class Code>
+__device__ void sum_tile(shard_entry const& shard, ranked_mask const& ranks, int first,
+                         received_messages const& received, float* sums) {
+  prefix_reader const prefix(ranks, 0);
+  auto const lane = lane_index();
+  // Lane l describes window first + l, relative to the tile.
+  auto const tile = prefix.start(first), begin = prefix.start(min(first + lane, ranks.windows)),
+             end = prefix.start(min(first + lane + 1, ranks.windows));
+  auto const place = static_cast<int>(begin.place - tile.place);
+  auto const padding = place - static_cast<int>(begin.packed - tile.packed);
+  auto const packed_end = static_cast<int>(end.packed - tile.packed);
+  auto const places = __shfl_sync(~0U, static_cast<int>(end.place - tile.place), warp_size - 1);
+#pragma unroll 1
+  for (auto at = 2 * static_cast<int>(threadIdx.x); at - 2 * lane < places;
+       at += 2 * window_threads) {
+    int window = 0;
+#pragma unroll
+    for (int step = warp_size / 2; step > 0; step /= 2) {
+      if (__shfl_sync(~0U, place, window + step) <= at) window += step;
+    }
+    auto const packed = at - __shfl_sync(~0U, padding, window);
+    bool const both = packed + 1 < __shfl_sync(~0U, packed_end, window);
+    if (at >= places) continue;
+    auto const sum =
+        sum_pair<Code, 4>(received, (tile.place + at) >> 1, shard.scales + first + window);
+    sums[tile.packed + packed] = sum.x;
+    if (both) sums[tile.packed + packed + 1] = sum.y;
+  }
+}
+
+//! The sums of a window: in `stored`, which sum_tile() wrote, or if that is null, computed into
+//! the warp's shared memory. Synchronize the warp before reading them.
+template <class Code>
+[[nodiscard]] __device__ float const* window_sums(warp_window const& w, shard_entry const& shard,
+                                                  received_messages const& received,
+                                                  float const* stored) {
+  if (stored != nullptr) return stored + w.packed;
+  auto* const sums = window_room<float>();
+#pragma unroll 1
+  for (int pair = w.lane; 2 * pair < w.count; pair += warp_size) {
+    reinterpret_cast<float2*>(sums)[pair] =
+        sum_pair<Code, 2>(received, (w.place >> 1) + pair, shard.scales + w.index);
+  }
+  return sums;
+}
+
+//! A block per 32 windows.
 template <class Code>
 __global__ void __launch_bounds__(window_threads)
-    sum_selected(shard_table shard, ranked_mask ranks, bool const* skip, received_messages received,
-                 float* out) {
+    sum_selected(shard_entry shard, ranked_mask ranks, bool const* skip, received_messages received,
+                 float* sums) {
   if (is_skipped(skip)) return;
-  summed_messages<Code> const sums{received, shard.scales[0]};
-  for_each_window(shard, ranks, [&](int, warp_window const& w) {
-    for (int r = w.lane; r < w.count; r += warp_size) out[w.packed + r] = sums(w, r);
-  });
+  sum_tile<Code>(shard, ranks, static_cast<int>(blockIdx.x) * warp_size, received, sums);
+}
+
+[[nodiscard]] SCAPE_HOST_DEVICE constexpr std::int64_t tile_count(std::int64_t windows) noexcept {
+  return (windows + warp_size - 1) / warp_size;
 }
 
 }  // namespace cuda
@@ -50,9 +103,10 @@ __global__ void __launch_bounds__(window_threads)
 void reduce_messages(caller who, std::same_as<cuda_context> auto const& ctx,
                      masked_shards const& shard, wire format, received_messages const& received,
                      float* sums) {
+  auto const tiles = static_cast<unsigned>(cuda::tile_count(window_count(shard.length(0))));
   with_code(format, [&]<class Code>(Code) {
-    cuda::launch_over_shards(who, ctx, shard, {format, nullptr}, cuda::sum_selected<Code>, received,
-                             sums);
+    cuda::launch(who, ctx, cuda::sum_selected<Code>, tiles, cuda::window_threads,
+                 cuda::first_entry(shard, format), cuda::ranked(shard), shard.skip, received, sums);
   });
 }
 

@@ -8,8 +8,8 @@
 //! A pass over all elements sets the bits above the range, counts what is inside in bins and
 //! collects it. If T lay elsewhere or too much was inside, the next pass gets a range that is
 //! known to hold T: everything on the right side, or the bin of T. Otherwise the elements of T's
-//! bin are settled among themselves and the bits of the collected elements set. All passes that
-//! can be needed are enqueued; those behind the end return at once. Composites are unique, so
+//! bin are settled among themselves and the bits of the collected elements set. One kernel runs
+//! as many passes as are needed, and settles: see topk_run(). Composites are unique, so
 //! neither the order of the candidates nor the way taken can be seen in the mask.
 
 #include <cuda/std/functional>
@@ -36,7 +36,9 @@ struct topk_state {
   std::int64_t rest_rank, rest_count;
   composite rest_listed;
   topk::key threshold;
-  unsigned arrived;  //!< blocks of the running kernel that are through
+  unsigned arrived;   //!< blocks of the running kernel that are through
+  unsigned tickets;   //!< parts of passes that blocks have claimed
+  unsigned progress;  //!< twice the concluded passes, plus `done`; written last
   bool first, done;
 };
 
@@ -53,7 +55,7 @@ struct topk_job {
   std::int64_t length, k;
   topk::composite_order order;
   bool whole;  //!< all elements can be collected
-  bool last;   //!< there is no further pass
+  unsigned most_passes;
   bool nan_last;
 
   [[nodiscard]] __device__ bool excludes(std::int64_t i) const {
@@ -277,9 +279,10 @@ __device__ void topk_conclude(topk_job const& job, composite_range tried) {
   composite_bins const bins(tried, Tuning::digit_bits);
   std::int64_t inside = 0;
   auto const found = finder::find(memory, job.totals, bins.count, job.k - above, inside);
+  auto const passes = state.progress / 2 + 1;
   // Many in the bin, as where values tie, are better divided by another pass than by one block.
   bool const complete = found.bin >= 0 && state.collected <= static_cast<composite>(job.capacity) &&
-                        (found.count <= Tuning::rest_capacity || job.last);
+                        (found.count <= Tuning::rest_capacity || passes == job.most_passes);
   bool const done = above == job.k || complete;
   if (!done) {
     for (auto b = static_cast<int>(threadIdx.x); b < bins.count; b += Tuning::threads) {
@@ -306,14 +309,14 @@ __device__ void topk_conclude(topk_job const& job, composite_range tried) {
   } else {
     state.tried = bins.bin(found.bin);
   }
+  __threadfence();
+  atomicExch(&state.progress, 2 * passes + (done ? 1 : 0));
 }
 
-//! A pass over the elements of the table, of a total of `blocks` blocks with all tables.
+//! One of the gridDim.x parts of a pass over the table's elements. All tables have `blocks` parts.
 template <class Tuning, class F>
-__global__ void __launch_bounds__(Tuning::threads)
-    topk_pass(F const statistic, range_table const __grid_constant__ table, topk_job const job,
-              unsigned blocks) {
-  if (job.state->done) return;
+__device__ void topk_pass(F const& statistic, range_table const& table, topk_job const& job,
+                          unsigned part, unsigned blocks) {
   using collector = topk_collector<Tuning>;
   constexpr int max_bins = 1 << Tuning::digit_bits;
   constexpr int warps = Tuning::threads / warp_size;
@@ -328,8 +331,7 @@ __global__ void __launch_bounds__(Tuning::threads)
   collector inside(job, tried, kept[warp], counts, lane);
   std::int64_t above = 0;
   auto const step = std::int64_t{gridDim.x} * warps * Tuning::words;
-  for (auto v = (std::int64_t{blockIdx.x} * warps + warp) * Tuning::words; v < table.words;
-       v += step) {
+  for (auto v = (std::int64_t{part} * warps + warp) * Tuning::words; v < table.words; v += step) {
     auto const range = table.find(v);
     auto const begin = table.word(range, v) * mask_word_bits;
     bool const whole = table.at[range].begin <= begin &&
@@ -349,10 +351,10 @@ __global__ void __launch_bounds__(Tuning::threads)
   if (is_last_block(&job.state->arrived, blocks)) topk_conclude<Tuning>(job, tried);
 }
 
-//! Sets the bits of the candidates that are taken, and learns for the next time.
+//! Sets the bits of the candidates that are taken, and learns for the next time. One of gridDim.x
+//! parts. Not inlined, so that it is compiled once for all statistics.
 template <class Tuning>
-__global__ void __launch_bounds__(Tuning::threads) topk_settle(topk_job const job) {
-  if (!job.state->done) return;
+__device__ __noinline__ void topk_settle(topk_job const& job, unsigned part) {
   using divider = list_divider<Tuning::threads, Tuning::list_digit_bits>;
   __shared__ typename divider::storage memory;
   auto& state = *job.state;
@@ -361,7 +363,7 @@ __global__ void __launch_bounds__(Tuning::threads) topk_settle(topk_job const jo
   bool const listing = state.rest_count <= Tuning::rest_capacity;
   auto const step = std::int64_t{gridDim.x} * Tuning::threads;
   auto const lane = static_cast<int>(threadIdx.x) % warp_size;
-  for (auto first = std::int64_t{blockIdx.x} * Tuning::threads; first < size; first += step) {
+  for (auto first = std::int64_t{part} * Tuning::threads; first < size; first += step) {
     auto const i = first + threadIdx.x;
     auto const c = i < size ? job.candidates[i] : 0;
     if (i < size && c > rest.hi) job.take(c);
@@ -393,6 +395,55 @@ __global__ void __launch_bounds__(Tuning::threads) topk_settle(topk_job const jo
   if (threadIdx.x == 0 && job.hint != nullptr) {
     topk::learn(*job.hint, {threshold, state.inside, !job.whole}, job.length);
   }
+}
+
+enum class topk_action : std::uint8_t { pass, settle, leave };
+struct topk_work {
+  topk_action action;
+  unsigned part;
+};
+
+//! Claims the next part for this block, and waits until the passes before it are concluded. Parts
+//! are claimed in order, so a block only waits for blocks that are running. Unlike a grid-wide
+//! barrier, this makes progress while other kernels, such as NCCL's, occupy part of the device.
+__device__ inline topk_work topk_claim(topk_job const& job) {
+  __shared__ topk_work work;
+  __syncthreads();
+  if (threadIdx.x == 0) {
+    auto const ticket = atomicAdd(&job.state->tickets, 1U), pass = ticket / gridDim.x;
+    unsigned const volatile& published = job.state->progress;
+    unsigned progress = published;
+    for (; progress < 2 * pass && progress % 2 == 0; progress = published) __nanosleep(200);
+    __threadfence();
+    work = {topk_action::leave, ticket % gridDim.x};
+    if (progress == 2 * pass && pass < job.most_passes) work.action = topk_action::pass;
+    if (progress == 2 * pass + 1) work.action = topk_action::settle;
+  }
+  __syncthreads();
+  return work;
+}
+
+//! The rest of a selection after topk_begin, if the table has all its ranges. Otherwise the grid
+//! has fewer than `blocks` blocks and runs this table's share of one pass.
+template <class Tuning, class F>
+__global__ void __launch_bounds__(Tuning::threads, 2)
+    topk_run(F const statistic, range_table const __grid_constant__ table,
+             topk_job const __grid_constant__ job, unsigned blocks) {
+  bool const alone = blocks == gridDim.x;
+  if (!alone && job.state->done) return;
+  auto work = alone ? topk_claim(job) : topk_work{topk_action::pass, blockIdx.x};
+  for (; work.action == topk_action::pass; work = topk_claim(job)) {
+    topk_pass<Tuning>(statistic, table, job, work.part, blocks);
+    if (!alone) return;
+  }
+  // Every block leaves the loop once, so each part of this is claimed.
+  if (work.action == topk_action::settle) topk_settle<Tuning>(job, work.part);
+}
+
+//! Ends a selection of several tables.
+template <class Tuning>
+__global__ void __launch_bounds__(Tuning::threads) topk_end(topk_job const __grid_constant__ job) {
+  if (job.state->done) topk_settle<Tuning>(job, blockIdx.x);
 }
 
 }  // namespace scape::detail::cuda

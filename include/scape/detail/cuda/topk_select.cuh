@@ -139,18 +139,4 @@ __device__ T reduce_block(T value, Op op) {
   return reduce(memory).Reduce(value, op);
 }
 
-//! True in the last of `blocks` blocks to come here, which sees what the others wrote before.
-__device__ inline bool is_last_block(unsigned* arrived, unsigned blocks) {
-  __shared__ bool last;
-  __syncthreads();
-  if (threadIdx.x == 0) {
-    __threadfence();
-    last = atomicAdd(arrived, 1U) == blocks - 1;
-    if (last) *arrived = 0;
-    __threadfence();
-  }
-  __syncthreads();
-  return last;
-}
-
 }  // namespace scape::detail::cuda

@@ -8,27 +8,63 @@
 
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
+#include <scape/detail/cuda/vector.cuh>
 #include <scape/detail/message_set.hpp>
+#include <scape/detail/replica.hpp>
 
 namespace scape::detail {
 
 namespace cuda {
 
-template <class Code, class Sink>
-__global__ void __launch_bounds__(window_threads)
-    apply(shard_table shards, ranked_mask ranks, bool const* skip, bool omit_own, Sink sink) {
-  if (is_skipped(skip)) return;
-  for_each_window(shards, ranks, [&](int s, warp_window const& w) {
-    if ((omit_own && shards.first + s == shards.own) || w.count == 0) return;
-    auto const* const message = shards.message[s];
-    auto const scale = read_scale<Code>(message, shards.scales[s], w.index);
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const rank = w.rank(r);
-      if (!set) continue;
-      sink(shards.begin[s] + w.element(r), shards.packed[s] + w.packed + rank,
-           read_value<Code>(message, w.place + rank, scale));
+//! Applies the values of a whole, aligned window and returns true; else returns false. Only vectors
+//! with a selected element are touched, and all are loaded before the message is.
+template <class Code, class T>
+__device__ bool apply_vectors(warp_window const& w, shard_entry const& shard,
+                              apply_to<T> const& sink) {
+  constexpr int length = vector_length<T>, vectors = window_rows / length;
+  if (w.length < window_length || !are_vector_aligned(sink.dense + shard.begin)) return false;
+  auto* const dense = sink.dense + shard.begin + w.begin;
+  auto const offset = [&](int v) { return (v * warp_size + w.lane) * length; };
+  bool const overwrites = sink.whole && w.count == window_length;
+  warp_window::slice selected[vectors];
+  packed_vector<T> x[vectors];
+#pragma unroll
+  for (int v = 0; v < vectors; ++v) {
+    selected[v] = w.from<length>(offset(v));
+    if (selected[v].bits != 0 && !overwrites) x[v].load(dense + offset(v));
+  }
+  auto const* const values = decode_window<Code>(w, shard);
+#pragma unroll
+  for (int v = 0; v < vectors; ++v) {
+    if (selected[v].bits == 0) continue;
+    auto const* value = values + selected[v].rank;
+#pragma unroll
+    for (int k = 0; k < length; ++k) {
+      if ((selected[v].bits >> k & 1U) != 0) x[v].set(k, followed(sink.whole, x[v][k], *value++));
     }
+    x[v].store(dense + offset(v));
+  }
+  return true;
+}
+//! Other sinks take one value at a time.
+template <class Code, class Sink>
+__device__ bool apply_vectors(warp_window const&, shard_entry const&, Sink const&) {
+  return false;
+}
+
+template <class Code, class Sink>
+__global__ void __launch_bounds__(window_threads, 4)
+    apply(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,
+          bool omit_own, Sink sink) {
+  auto const shard = shards.current();
+  if (is_skipped(skip) || (omit_own && shard.number == shards.own)) return;
+  for_each_window(shard, ranks, [&](warp_window const& w) {
+    if (w.count == 0 || apply_vectors<Code>(w, shard, sink)) return;
+    auto const* const values = decode_window<Code>(w, shard);
+    auto const* const at = w.list();
+    w.for_each_value([&](int r) {
+      sink(shard.begin + w.begin + at[r], shard.packed + w.packed + r, values[r]);
+    });
   });
 }
 

@@ -41,13 +41,20 @@ struct lane_update {
   mask_word const* trained;
   layout::group_range const* range;
 
-  __device__ void observe(std::int64_t i, bool set) const {
+  //! Of all elements. Synchronize the warp before step().
+  __device__ void observe(warp_window const& w) const {
     if constexpr (observing_rule<Rule>) {
-      auto const tau = job.own.age[i];
-      auto const h =
-          within(static_cast<float>(job.gradient[i]) * job.state->observed, largest_gradient);
-      if (is_trained(trained, i) && (tau <= longest_silence || h != 0) && !(set && tau == 1)) {
-        Rule::observe(job.state->scalars, h, job.own.v[i]);
+#pragma unroll 1
+      for (int row = 0; row * warp_size < w.length; ++row) {
+        bool const set = w.of_row(row).bits != 0;
+        if (!w.inside(row)) continue;
+        auto const i = w.element(row);
+        auto const tau = job.own.age[i];
+        auto const h =
+            within(static_cast<float>(job.gradient[i]) * job.state->observed, largest_gradient);
+        if (is_trained(trained, i) && (tau <= longest_silence || h != 0) && !(set && tau == 1)) {
+          Rule::observe(job.state->scalars, h, job.own.v[i]);
+        }
       }
     }
   }
@@ -55,14 +62,17 @@ struct lane_update {
   __device__ float step(std::int64_t i, float sum) {
     auto const& own = job.own;
     auto const& scalars = job.state->scalars;
-    auto const tau = static_cast<float>(own.age[i]);
-    own.age[i] = 0;
-    while (range->range.end <= i) ++range;
+    auto const age = own.age[i];
+    auto const weight = job.weights[i];
     float m = own.m[i], v = own.v == nullptr ? 0 : own.v[i];
-    auto now = static_cast<float>(job.weights[i]);
-    if (own.rest != nullptr) now += own.rest[i];
+    auto const rest = own.rest == nullptr ? 0 : own.rest[i];
+    while (range->range.end <= i) ++range;
+    auto const tau = static_cast<float>(age);
+    auto now = static_cast<float>(weight);
+    if (own.rest != nullptr) now += rest;
     Rule::update(scalars, job.groups[range->group],
                  within(sum * job.state->mean, scalars.largest_sum), tau, m, v, now);
+    own.age[i] = 0;
     own.m[i] = m;
     if (own.v != nullptr) own.v[i] = v;
     return now;
@@ -74,71 +84,58 @@ struct lane_update {
 };
 
 template <class Rule, class Code, class Gradient, class Weight>
-__global__ void __launch_bounds__(window_threads)
-    update(shard_table shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
-           std::int64_t range_count, update_job<Gradient, Weight> job, received_messages received) {
-  __shared__ code_rooms rooms;
+__global__ void __launch_bounds__(window_threads, 3)
+    update(shard_entry shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
+           std::int64_t range_count, update_job<Gradient, Weight> job, encoded_values values) {
   if (is_skipped(skip)) return;
   constexpr bool whole = Code::bits == 32;
-  summed_messages<Code> const sums{received, shard.scales[0]};
-  for_each_window(shard, ranks, [&](int, warp_window const& w) {
+  for_each_window(shard, ranks, [&](warp_window const& w) {
     lane_update<Rule, Gradient, Weight> lane{job, trained,
                                              range_of(job.ranges, range_count, w.begin)};
-    float now[window_rows];
-    std::uint32_t largest = 0;
-#pragma unroll
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const rank = w.rank(r);
-      if (!w.inside(r)) continue;
-      auto const i = w.element(r);
-      lane.observe(i, set);
-      if (!set) continue;
-      now[r] = lane.step(i, sums(w, rank));
-      largest = max(largest, magnitude_bits(change(whole, job.weights[i], now[r])));
-    }
+    lane.observe(w);
     if (w.count == 0) return;
-    auto const scale = write_scale<Code>(w, largest, shard.message[0], shard.scales[0]);
-    code_writer<Code> codes(w, shard.message[0], rooms[threadIdx.x / warp_size]);
-#pragma unroll
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const rank = w.rank(r);
-      if (!set) continue;
-      auto const i = w.element(r);
-      auto const old = job.weights[i];
-      auto const code = Code::encode(change(whole, old, now[r]), scale);
-      codes.put(rank, code);
-      lane.store(i, followed(whole, old, Code::decode(code, scale)), now[r]);
-    }
-    codes.finish();
+    auto const* const sums = window_sums<Code>(w, shard, values.received, values.sums);
+    auto const* const at = w.list();
+    auto* const now = window_room<float>();  // may replace the sums, one by one
+    w.for_each_value([&](int r) { now[r] = lane.step(w.begin + at[r], sums[r]); });
+    auto const* const old = job.weights + w.begin;
+    encode_window<Code>(
+        w, shard, [&](int r) { return change(whole, old[at[r]], now[r]); },
+        [&](int r, float sent) {
+          lane.store(w.begin + at[r], followed(whole, old[at[r]], sent), now[r]);
+        });
   });
 }
 
 template <class Rule, class Gradient, class Weight>
-__global__ void __launch_bounds__(window_threads)
-    update_packed(shard_table shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
+__global__ void __launch_bounds__(window_threads, 3)
+    update_packed(shard_entry shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
                   std::int64_t range_count, update_job<Gradient, Weight> job,
                   packed_values values) {
   if (is_skipped(skip)) return;
-  for_each_window(shard, ranks, [&](int, warp_window const& w) {
+  for_each_window(shard, ranks, [&](warp_window const& w) {
     lane_update<Rule, Gradient, Weight> lane{job, trained,
                                              range_of(job.ranges, range_count, w.begin)};
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r);
-      auto const packed = w.packed + w.rank(r);
-      if (!w.inside(r)) continue;
-      auto const i = w.element(r);
-      lane.observe(i, set);
-      if (!set) continue;
-      auto const now = lane.step(i, values.sums[packed]);
+    lane.observe(w);
+    auto const* const at = w.list();
+    w.for_each_value([&](int r) {
+      auto const i = w.begin + at[r];
+      auto const now = lane.step(i, values.sums[w.packed + r]);
       if (values.updated == nullptr) {
         lane.store(i, static_cast<Weight>(now), now);
       } else {
-        values.updated[packed] = now;
+        values.updated[w.packed + r] = now;
       }
-    }
+    });
   });
+}
+
+template <class Kernel, class Job, class Values>
+void launch_update(caller who, cuda_context const& ctx, Kernel kernel, masked_shards const& shard,
+                   shard_entry const& entry, Job const& job, Values const& values) {
+  launch(who, ctx, kernel, blocks_for(who, window_count(entry.length), window_warps),
+         window_threads, entry, ranked(shard), shard.skip, shard.trained,
+         std::ssize(shard.layout->group_ranges(shard.first)), job, values);
 }
 
 }  // namespace cuda
@@ -147,19 +144,16 @@ template <class Rule, class Gradient, class Weight>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
                   update_job<Gradient, Weight> const& job, encoded_values const& values) {
   with_code(values.format, [&]<class Code>(Code) {
-    cuda::launch_over_shards(who, ctx, shard, {values.format, values.message},
-                             cuda::update<Rule, Code, Gradient, Weight>, shard.trained,
-                             std::ssize(shard.layout->group_ranges(shard.first)), job,
-                             values.received);
+    cuda::launch_update(who, ctx, cuda::update<Rule, Code, Gradient, Weight>, shard,
+                        cuda::first_entry(shard, values.format, values.message), job, values);
   });
 }
 
 template <class Rule, class Gradient, class Weight>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
                   update_job<Gradient, Weight> const& job, packed_values const& values) {
-  cuda::launch_over_shards(who, ctx, shard, no_messages,
-                           cuda::update_packed<Rule, Gradient, Weight>, shard.trained,
-                           std::ssize(shard.layout->group_ranges(shard.first)), job, values);
+  cuda::launch_update(who, ctx, cuda::update_packed<Rule, Gradient, Weight>, shard,
+                      {shard.length(0)}, job, values);
 }
 
 }  // namespace scape::detail

@@ -27,64 +27,83 @@ struct larger {
 #endif
 }
 
-//! Shared memory for the code_writer of each warp of a block.
-using code_rooms = std::uint8_t[window_threads / warp_size][window_length + 1];
-
-//! Codes of a window's set elements on their way into a message; 4-bit ones in pairs.
-template <class Code>
-class code_writer {
- public:
-  //! `room` is the warp's own, window_length + 1 codes.
-  __device__ code_writer(warp_window const& w, std::byte* message, std::uint8_t* room)
-      : w_(w), codes_(message + w.place * Code::bits / 8), room_(room) {}
-  __device__ void put(int rank, typename Code::type code) {
+//! Quantizes value(r) for the window's selected values into the shard's message, and calls
+//! sent(r, what the receiver decodes). Both run on lane r mod 32. Needs w.count > 0.
+template <class Code, class Value, class Sent>
+__device__ void encode_window(warp_window const& w, shard_entry const& shard, Value const& value,
+                              Sent const& sent) {
+  std::uint32_t scale = 0;
+  if constexpr (Code::scaled) {
+    std::uint32_t largest = 0;
+    w.for_each_value([&](int r) { largest = max(largest, magnitude_bits(value(r))); });
+    scale = Code::scale_of(warp_max(largest));
+    if (w.lane == 0) shard.message[shard.scales + w.index] = static_cast<std::byte>(scale);
+  }
+  auto* const codes =
+      reinterpret_cast<typename Code::type*>(shard.message + (w.place >> 1) * (Code::bits / 4));
+#pragma unroll 1
+  for (int r = w.lane; r - w.lane < w.count; r += warp_size) {
+    typename Code::type code = 0;
+    if (r < w.count) {
+      code = Code::encode(value(r), scale);
+      sent(r, Code::decode(code, scale));
+      if constexpr (Code::bits != 4) codes[r] = code;
+    }
     if constexpr (Code::bits == 4) {
-      room_[rank] = code;
-    } else {
-      reinterpret_cast<typename Code::type*>(codes_)[rank] = code;
+      auto const pair = code | __shfl_down_sync(~0U, unsigned{code}, 1) << 4;
+      if (r < w.count && (r & 1) == 0) codes[r >> 1] = static_cast<std::uint8_t>(pair);
     }
   }
-  __device__ void finish() {
+}
+
+//! The codes at places 2 pair and 2 pair + 1 of a message, which are always of one window.
+template <class Code>
+class code_pair {
+ public:
+  code_pair() = default;
+  //! `scale`: the offset of the window's scale in the message.
+  __device__ code_pair(std::byte const* message, std::int64_t pair, std::int64_t scale)
+      : codes_(reinterpret_cast<codes const*>(message)[pair]),
+        scale_(Code::scaled ? static_cast<std::uint32_t>(message[scale]) : 0U) {}
+
+  [[nodiscard]] __device__ float value(int which) const {
     if constexpr (Code::bits == 4) {
-      if (w_.lane == 0) room_[w_.count] = 0;
-      __syncwarp();
-      for (int i = w_.lane; i < (w_.count + 1) / 2; i += warp_size) {
-        int const even = 2 * i;
-        codes_[i] = static_cast<std::byte>(room_[even] | room_[even + 1] << 4);
-      }
-      __syncwarp();
+      return Code::decode(static_cast<std::uint8_t>(codes_.at[0] >> (4 * which) & 15), scale_);
+    } else {
+      return Code::decode(which == 0 ? codes_.at[0] : codes_.at[1], scale_);
     }
   }
 
  private:
-  warp_window const& w_;
-  std::byte* codes_;
-  std::uint8_t* room_;
+  struct alignas(Code::bits / 4) codes {
+    typename Code::type at[Code::bits == 4 ? 1 : 2];
+  };
+  codes codes_;
+  std::uint32_t scale_;
 };
 
+//! Decodes the window's values from the shard's message into the warp's shared memory, and
+//! synchronizes the warp.
 template <class Code>
-[[nodiscard]] __device__ float read_value(std::byte const* message, std::int64_t place,
-                                          std::uint32_t scale) {
-  if constexpr (Code::bits == 4) {
-    auto const pair = static_cast<std::uint8_t>(message[place / 2]);
-    return Code::decode(static_cast<std::uint8_t>(place % 2 == 0 ? pair & 15 : pair >> 4), scale);
-  } else {
-    return Code::decode(reinterpret_cast<typename Code::type const*>(message)[place], scale);
+[[nodiscard]] __device__ float const* decode_window(warp_window const& w,
+                                                    shard_entry const& shard) {
+  auto* const values = window_room<float>();
+  auto const load = [&](int pair) {
+    return code_pair<Code>(shard.message, (w.place >> 1) + pair, shard.scales + w.index);
+  };
+  auto const store = [&](int pair, code_pair<Code> const& codes) {
+    reinterpret_cast<float2*>(values)[pair] = {codes.value(0), codes.value(1)};
+  };
+  int pair = w.lane;
+#pragma unroll 1
+  for (; 2 * (pair + warp_size) < w.count; pair += 2 * warp_size) {  // two loads in flight
+    auto const first = load(pair), second = load(pair + warp_size);
+    store(pair, first);
+    store(pair + warp_size, second);
   }
-}
-template <class Code>
-[[nodiscard]] __device__ std::uint32_t read_scale(std::byte const* message, std::int64_t scales,
-                                                  std::int64_t window) {
-  return Code::scaled ? static_cast<std::uint32_t>(message[scales + window]) : 0U;
-}
-
-template <class Code>
-[[nodiscard]] __device__ std::uint32_t write_scale(warp_window const& w, std::uint32_t largest,
-                                                   std::byte* message, std::int64_t scales) {
-  if constexpr (!Code::scaled) return 0;
-  auto const scale = Code::scale_of(warp_max(largest));
-  if (w.lane == 0) message[scales + w.index] = static_cast<std::byte>(scale);
-  return scale;
+  if (2 * pair < w.count) store(pair, load(pair));
+  __syncwarp();
+  return values;
 }
 
 }  // namespace scape::detail::cuda

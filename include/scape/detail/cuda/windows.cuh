@@ -2,13 +2,10 @@
 #pragma once
 
 //! @file
-//! The one traversal of shards under their masks. A warp takes a window of 512 elements: row r of
-//! it are the 32 from 32 r on, one for each lane. Where a window's values are in a message comes
-//! from one scan over the set bits of all windows.
+//! The one traversal of a shard under its mask. A warp takes a window of 512 elements. Its lanes
+//! run over the selected values, over 128-bit vectors, or over rows: row r is the 32 elements from
+//! 32 r.
 
-#include <thrust/iterator/counting_iterator.h>
-#include <thrust/iterator/transform_iterator.h>
-#include <cub/device/device_scan.cuh>
 #include <cub/warp/warp_scan.cuh>
 
 #include <cstddef>
@@ -17,6 +14,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/cuda/launch.cuh>
+#include <scape/detail/cuda/mask_scan.cuh>
 #include <scape/detail/scratch_lease.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
@@ -24,178 +22,170 @@
 namespace scape::detail::cuda {
 
 inline constexpr int window_threads = 256;
+inline constexpr int window_warps = window_threads / warp_size;
 inline constexpr int window_rows = static_cast<int>(window_length) / warp_size;
 
-//! The blocks of a global mask, and how many places the windows before each one take.
-struct ranked_mask {
-  mask_word const* words = nullptr;
-  std::int64_t words_per_shard = 0;
-  bool paired = true;  //!< odd counts become even, as in messages
-  std::int64_t const* before = nullptr;
-
-  //! If paired, one scan sums two counts: set bits below this bit, odd windows from it on. Sums may
-  //! wrap around, since only differences within a shard, of less than 2^33 elements, are used.
-  static constexpr int odd_shift = 34;
-
-  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t windows_per_shard() const {
-    return (words_per_shard + window_words - 1) / window_words;
-  }
-  //! Word `w` of a window; 0 past the block's end.
-  [[nodiscard]] __device__ mask_word word(std::int64_t shard, std::int64_t window, int w) const {
-    auto const at = window * window_words + w;
-    return at < words_per_shard ? words[shard * words_per_shard + at] : 0;
-  }
-  //! What the i-th window of all adds to the scan.
-  [[nodiscard]] __device__ std::uint64_t operator()(std::int64_t i) const {
-    int count = 0;
-#pragma unroll
-    for (int w = 0; w < window_words; ++w) {
-      count += __popcll(word(i / windows_per_shard(), i % windows_per_shard(), w));
-    }
-    auto const bits = static_cast<std::uint64_t>(count);
-    return paired ? bits | bits % 2 << odd_shift : bits;
-  }
+//! One shard of a masked_shards, with its message.
+struct shard_entry {
+  std::int64_t length = 0;
+  std::byte* message = nullptr;
+  std::int64_t scales = 0;  //!< their offset in the message
+  int number = 0;
+  std::int64_t begin = 0;
+  std::int64_t packed = 0;  //!< set bits before it
 };
 
-//! Bytes that cub::DeviceScan needs, if `memory` is null, or the scan of all windows.
-inline std::size_t scan_windows(caller who, ranked_mask const& mask, std::int64_t windows,
-                                std::span<std::byte> memory, std::int64_t* before,
-                                cudaStream_t stream) {
-  thrust::transform_iterator<ranked_mask, thrust::counting_iterator<std::int64_t>, std::uint64_t,
-                             std::uint64_t> const counts({}, mask);
-  auto bytes = memory.size();
-  static_cast<void>(cudaGetLastError());  // CUB takes an earlier call's error for one of its own
-  check_cuda(
-      cub::DeviceScan::ExclusiveSum(memory.data(), bytes, counts,
-                                    reinterpret_cast<std::uint64_t*>(before), windows, stream),
-      who, "cub::DeviceScan");
-  return bytes;
-}
-
-[[nodiscard]] inline std::size_t rank_mask_bytes(std::int64_t words_per_shard,
-                                                 std::int64_t shards) {
-  auto const windows = shards * ranked_mask{nullptr, words_per_shard}.windows_per_shard();
-  return workspace_size()
-      .add<std::int64_t>(windows)
-      .add_bytes(scan_windows("rank_mask", {nullptr, 1}, windows, {}, nullptr, nullptr))
-      .bytes();
-}
-
-//! Enqueues the scan. `mask` has the blocks of all shards; scratch stays in use while the result
-//! is.
-[[nodiscard]] inline ranked_mask rank_mask(caller who, cuda_context const& ctx,
-                                           std::span<mask_word const> mask,
-                                           std::int64_t words_per_shard, arena& scratch,
-                                           bool paired) {
-  ranked_mask result{mask.data(), words_per_shard, paired};
-  if (mask.empty()) return result;
-  auto const windows = std::ssize(mask) / words_per_shard * result.windows_per_shard();
-  auto const before = scratch.take<std::int64_t>(windows);
-  auto const bytes = scan_windows(who, result, windows, {}, nullptr, ctx.stream);
-  auto const memory = scratch.take<std::byte>(static_cast<std::int64_t>(bytes));
-  scan_windows(who, result, windows, memory, before.data(), ctx.stream);
-  result.before = before.data();
-  return result;
-}
-
-//! What a launch knows of up to 64 shards, by value.
+//! Shards as a kernel parameter, which a graph captures by value. It fits the 32764 bytes that
+//! CUDA allows from 12.1 on. Declare it __grid_constant__, or every thread may get a copy.
 struct shard_table {
-  static constexpr int capacity = 64;
+  static constexpr int capacity = 1024;
+  static constexpr std::int64_t scales_unit = 16;
   int first = 0;
   int count = 0;
   int own = -1;  //!< this rank's shard
   std::int64_t begin[capacity + 1] = {};
-  std::int64_t packed[capacity + 1] = {};  //!< set bits before each one
-  std::byte* message[capacity] = {};       //!< where each one's is
-  std::int64_t scales[capacity] = {};      //!< and the scales in it
+  std::int64_t packed[capacity + 1] = {};
+  std::byte* message[capacity] = {};
+  std::uint32_t scales[capacity] = {};  //!< in scales_unit bytes
+
+  //! The shard of this thread block.
+  [[nodiscard]] __device__ shard_entry current() const {
+    auto const s = static_cast<int>(blockIdx.y);
+    return {begin[s + 1] - begin[s],
+            message[s],
+            scales[s] * scales_unit,
+            first + s,
+            begin[s],
+            packed[s]};
+  }
 };
 
-//! One lane's view of a window.
+//! Of a window of a shard's mask, the 16 bits from 16 times the lane on; 0 past the shard's end.
+[[nodiscard]] __device__ inline unsigned lane_bits(mask_word const* mask, std::int64_t length,
+                                                   int window) {
+  auto const at = std::int64_t{window} * warp_size + lane_index();
+  return at * window_rows < length ? reinterpret_cast<std::uint16_t const*>(mask)[at] : 0U;
+}
+
+//! The calling warp's shared memory for a window of T. A kernel has one per type.
+template <class T>
+[[nodiscard]] __device__ T* window_room() {
+  __shared__ __align__(16) T rooms[window_warps][window_length];
+  return rooms[warp_index()];
+}
+
+//! One lane's view of a window. All lanes call from(), of_row() and list() together.
 struct warp_window {
-  std::int64_t index;   //!< in the shard
+  int index;            //!< in the shard
   std::int64_t begin;   //!< in the shard
-  std::int64_t length;  //!< up to 512
+  int length;           //!< up to 512
   std::int64_t place;   //!< of its first value in a message
   std::int64_t packed;  //!< set bits of the shard before it
   int count;            //!< set bits
-  unsigned half;        //!< of the mask: lane l has row l
-  int before;           //!< set bits before row `lane`
+  unsigned bits;        //!< lane_bits() of the mask
+  int before;           //!< set bits before those
   int lane;
+
+  struct slice {
+    unsigned bits;
+    int rank;  //!< set bits of the window before them
+  };
+  //! The N bits from `offset` on. N divides both 16 and the offset.
+  template <int N>
+  [[nodiscard]] __device__ slice from(int offset) const {
+    auto const both = __shfl_sync(~0U, static_cast<unsigned>(before) << 16 | bits, offset >> 4);
+    auto const shift = offset & 15;
+    return {both >> shift & ((1U << N) - 1U),
+            static_cast<int>(both >> 16) + __popc(both & ((1U << shift) - 1U))};
+  }
 
   //! This lane's element of a row, in the shard.
   [[nodiscard]] __device__ std::int64_t element(int row) const {
-    return begin + row * warp_size + lane;
+    return begin + (row * warp_size + lane);
   }
   [[nodiscard]] __device__ bool inside(int row) const { return row * warp_size + lane < length; }
-  [[nodiscard]] __device__ bool set(int row) const {
-    return (__shfl_sync(~0U, half, row) >> lane & 1U) != 0;
+  [[nodiscard]] __device__ slice of_row(int row) const { return from<1>(row * warp_size + lane); }
+
+  //! Lists the offsets of the set bits in the warp's shared memory, and synchronizes the warp.
+  [[nodiscard]] __device__ std::uint16_t const* list() const {
+    auto* const offsets = window_room<std::uint16_t>();
+    if (count == window_length) {  // the general loop would have bank conflicts
+      for_each_value([&](int r) { offsets[r] = static_cast<std::uint16_t>(r); });
+    } else {
+      auto* next = offsets + before;
+      for (auto rest = bits; rest != 0; rest &= rest - 1) {
+        *next++ =
+            static_cast<std::uint16_t>(lane * window_rows + __ffs(static_cast<int>(rest)) - 1);
+      }
+    }
+    __syncwarp();
+    return offsets;
   }
-  //! Set bits of the window before this lane's element.
-  [[nodiscard]] __device__ int rank(int row) const {
-    return __shfl_sync(~0U, before, row) +
-           __popc(__shfl_sync(~0U, half, row) & ((1U << lane) - 1U));
+  //! Calls f(r) for the r-th selected value, on lane r mod 32.
+  template <int Unroll = 1, class F>
+  __device__ void for_each_value(F const& f) const {
+#pragma unroll Unroll
+    for (int r = lane; r < count; r += warp_size) f(r);
   }
 };
 
-//! Calls f(shard's number in the table, window) for the windows of a table's shards.
+//! Calls f(warp_window) for the windows first, first + step, ... below `last`. The mask is loaded
+//! one window ahead, so that f's loads do not wait for it.
 template <class F>
-__device__ void for_each_window(shard_table const& shards, ranked_mask const& mask, F const& f) {
-  auto const lane = static_cast<int>(threadIdx.x) % warp_size;
-  auto const warp = (std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x) / warp_size;
-  auto const warps = std::int64_t{gridDim.x} * blockDim.x / warp_size;
-  auto const per_shard = mask.windows_per_shard();
-  for (auto i = warp; i < shards.count * per_shard; i += warps) {
-    auto const s = static_cast<int>(i / per_shard);
-    auto const index = i % per_shard, begin = index * window_length;
-    auto const n = shards.begin[s + 1] - shards.begin[s];
-    if (begin >= n) continue;
-    auto const block = static_cast<std::int64_t>(shards.first) + s;
-    auto const word = lane < window_rows ? mask.word(block, index, lane / 2) : mask_word{0};
-    warp_window w;
-    w.index = index;
-    w.begin = begin;
-    w.length = min(window_length, n - begin);
-    w.lane = lane;
-    w.half = static_cast<unsigned>(word >> (lane % 2 * warp_size));
-    auto const sums = static_cast<std::uint64_t>(mask.before[block * per_shard + index]) -
-                      static_cast<std::uint64_t>(mask.before[block * per_shard]);
-    auto const odd = mask.paired ? sums >> mask.odd_shift : 0;
-    w.packed = static_cast<std::int64_t>(sums - (odd << mask.odd_shift));
-    w.place = w.packed + static_cast<std::int64_t>(odd);
+__device__ void for_each_window(shard_entry const& shard, ranked_mask const& mask, int first,
+                                int last, int step, F const& f) {
+  if (first >= last) return;
+  prefix_reader const prefix(mask, shard.number);
+  auto const* const words = mask.of_shard(shard.number);
+  auto next_bits = lane_bits(words, shard.length, first);
+  auto next_sums = prefix.load(first);
+#pragma unroll 1
+  for (int index = first; index < last; index += step) {
+    auto const start = prefix.start(index, next_sums);
+    auto const begin = index * window_length;
+    auto const length = static_cast<int>(min(window_length, shard.length - begin));
+    warp_window w{index, begin, length, start.place, start.packed, 0, next_bits, 0, lane_index()};
+    if (index + step < last) {
+      next_bits = lane_bits(words, shard.length, index + step);
+      next_sums = prefix.load(index + step);
+    }
     cub::WarpScan<int>::TempStorage unused;  // a whole warp scans with shuffles
-    cub::WarpScan<int>(unused).ExclusiveSum(__popc(w.half), w.before, w.count);
-    f(s, w);
+    cub::WarpScan<int>(unused).ExclusiveSum(__popc(w.bits), w.before, w.count);
+    f(w);
+    __syncwarp();  // the next window uses the same shared memory
   }
+}
+//! The same for all windows of the shard, shared among the warps of a row of the grid.
+template <class F>
+__device__ void for_each_window(shard_entry const& shard, ranked_mask const& mask, F const& f) {
+  for_each_window(shard, mask, static_cast<int>(blockIdx.x) * window_warps + warp_index(),
+                  static_cast<int>(window_count(shard.length)),
+                  static_cast<int>(gridDim.x) * window_warps, f);
 }
 
 //! Calls f(element, r) for the r-th set bit.
 template <class F>
 __global__ void __launch_bounds__(window_threads)
-    visit_set(shard_table shard, ranked_mask mask, F f) {
-  for_each_window(shard, mask, [&](int, warp_window const& w) {
-    if (w.count == 0) return;
-    for (int r = 0; r < window_rows; ++r) {
-      bool const set = w.set(r) && w.inside(r);
-      auto const rank = w.place + w.rank(r);
-      if (set) f(w.begin + r * warp_size + w.lane, rank);
-    }
+    visit_set(shard_entry shard, ranked_mask mask, F f) {
+  for_each_window(shard, mask, [&](warp_window const& w) {
+    auto const* const at = w.list();
+    w.for_each_value([&](int r) {
+      if (at[r] < w.length) f(w.begin + at[r], w.place + r);
+    });
   });
 }
 
-//! Enqueues kernel(table, ranked mask, arguments...) over the n elements of a mask that is no
+//! Enqueues kernel(shard, ranked mask, arguments...) over the n elements of a mask that is no
 //! layout's. Takes rank_mask_bytes(mask_words(n), 1) of the context's scratch.
 template <class... Parameters, class... Arguments>
 void launch_over_mask(caller who, cuda_context const& ctx, std::span<mask_word const> mask,
-                      std::int64_t n, void (*kernel)(shard_table, ranked_mask, Parameters...),
+                      std::int64_t n, void (*kernel)(shard_entry, ranked_mask, Parameters...),
                       Arguments const&... arguments) {
   scratch_lease::expect_free(who, ctx.scratch);
   arena scratch(ctx.scratch, who);
   auto const ranked = rank_mask(who, ctx, mask, std::ssize(mask), scratch, false);
-  shard_table table;
-  table.count = 1;
-  table.begin[1] = n;
-  launch(who, ctx, kernel, blocks_for(who, ranked.windows_per_shard(), window_threads / warp_size),
-         window_threads, table, ranked, arguments...);
+  launch(who, ctx, kernel, blocks_for(who, ranked.windows, window_warps), window_threads,
+         shard_entry{n}, ranked, arguments...);
 }
 
 }  // namespace scape::detail::cuda

@@ -1,0 +1,22 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! NVTX ranges around the phases of a step, if the toolkit has the header-only NVTX 3. Define
+//! SCAPE_NO_NVTX in all translation units to leave them out.
+
+#include <scape/context/cuda.hpp>
+#include <scape/detail/phase.hpp>
+
+// NVTX 3 refuses to follow the header of an older version.
+#if __has_include(<nvtx3/nvToolsExt.h>) && !defined(SCAPE_NO_NVTX) && (!defined(NVTX_VERSION) || NVTX_VERSION >= 3)
+#include <nvtx3/nvToolsExt.h>
+
+template <>
+struct scape::detail::profiler_range<scape::cuda_context> {
+  explicit profiler_range(char const* name) noexcept { nvtxRangePushA(name); }
+  profiler_range(profiler_range const&) = delete;
+  profiler_range& operator=(profiler_range const&) = delete;
+  ~profiler_range() { nvtxRangePop(); }
+};
+#endif

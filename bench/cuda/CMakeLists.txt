@@ -30,6 +30,10 @@ add_custom_target(cuda_benchmarks)
 add_dependencies(cuda_benchmarks ${programs})
 file(GENERATE OUTPUT programs.txt CONTENT "$<JOIN:${programs},\n>\n")
 
+# One rank's steps for a profiler or step_counters.sh; built on request.
+add_executable(cuda_step_counters EXCLUDE_FROM_ALL step_counters.cu)
+target_link_libraries(cuda_step_counters PRIVATE scape_development scape::cuda)
+
 # Registers and spills of all kernels on real architectures, as a table; needs no device.
 add_custom_target(kernel_report
   COMMAND ${CMAKE_COMMAND} -E env NVCC=${CMAKE_CUDA_COMPILER}

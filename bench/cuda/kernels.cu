@@ -48,4 +48,5 @@ void use_all_kernels(scape::cuda_context const& ctx, scape::layout const& layout
   step<scape::adams>(ctx, comm, layout, memory, x, x);
   step<scape::adams>(ctx, comm, layout, memory, b, b);
   step<scape::adamw>(ctx, comm, layout, memory, x, b);
+  step<scape::adamw>(ctx, comm, layout, memory, x, x);
 }

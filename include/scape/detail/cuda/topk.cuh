@@ -426,7 +426,7 @@ __device__ inline topk_work topk_claim(topk_job const& job) {
 //! The rest of a selection after topk_begin, if the table has all its ranges. Otherwise the grid
 //! has fewer than `blocks` blocks and runs this table's share of one pass.
 template <class Tuning, class F>
-__global__ void __launch_bounds__(Tuning::threads, 2)
+__global__ void __launch_bounds__(Tuning::threads, Tuning::blocks_per_processor)
     topk_run(F const statistic, range_table const __grid_constant__ table,
              topk_job const __grid_constant__ job, unsigned blocks) {
   bool const alone = blocks == gridDim.x;

@@ -29,8 +29,9 @@ __device__ bool apply_vectors(warp_window const& w, shard_entry const& shard,
   warp_window::slice selected[vectors];
   packed_vector<T> x[vectors];
 #pragma unroll
-  for (int v = 0; v < vectors; ++v) {
-    selected[v] = w.from<length>(offset(v));
+  for (int v = 0; v < vectors; ++v) selected[v] = w.from<length>(offset(v));
+#pragma unroll
+  for (int v = 0; v < vectors; ++v) {  // apart: ptxas waits for a load between two shuffles
     if (selected[v].bits != 0 && !overwrites) x[v].load(dense + offset(v));
   }
   auto const* const values = decode_window<Code>(w, shard);

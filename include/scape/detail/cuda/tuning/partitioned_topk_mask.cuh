@@ -7,7 +7,7 @@ namespace scape::detail::cuda {
 
 struct topk_tuning {
   static constexpr int threads = 256;
-  static constexpr int blocks_per_processor = 4;  //!< of a pass
+  static constexpr int blocks_per_processor = 3;  //!< of a pass
   static constexpr int words = 4;        //!< of 64 elements a warp loads before it looks at them
   static constexpr int digit_bits = 12;  //!< by which a pass over all elements narrows the bracket
   static constexpr int list_digit_bits = 10;  //!< by which one block narrows it over a list

@@ -10,7 +10,7 @@
 #include <span>
 #include <sstream>
 
-#include <scape/comm/nccl.hpp>
+#include <scape/hierarchy/nccl.hpp>
 #include <scape/scape.cuh>
 
 #ifdef SCAPE_TEST_OLDEST
@@ -19,9 +19,8 @@ static_assert(CUDART_VERSION == 12040 && NCCL_MINOR == 19, "the build found newe
 
 void train(ncclComm_t native, cudaStream_t stream, scape::layout const& layout,
            std::span<__nv_bfloat16> weights, std::span<__nv_bfloat16> gradient) {
-  scape::nccl_communicator_ref(native).check();
-  auto comm = scape::nccl_communicator::split(native, 0, 0);
-  auto optimizer = scape::make_optimizer<scape::adamw>(comm, layout, {}, stream);
+  auto ranks = scape::make_hierarchy(native);
+  auto optimizer = scape::make_optimizer<scape::adamw>(ranks, layout, {}, stream);
   optimizer.step(weights, gradient, {.lr = 1e-3F});
   std::stringstream state;
   optimizer.save(optimizer.context(), state);

@@ -77,7 +77,7 @@ list_devices() {
     -o "$gpu_build/list_devices" || fail "$nvcc cannot build a program"
   say devices
   devices=$("$gpu_build/list_devices") ||
-    fail 'no usable CUDA device (CUDA 12 needs NVIDIA driver 525 or later, CUDA 13 needs 580)'
+    fail 'no usable CUDA device (scape needs NVIDIA driver 530 or later, and 580 with CUDA 13)'
   printf '%s\n' "$devices"
   case $devices in
     *', emulated') emulated=true suffix=-virtual ;;

@@ -48,7 +48,7 @@ if(SCAPE_CUDA)
   target_include_directories(scape_cuda PRIVATE include)
   target_compile_options(scape_cuda PRIVATE -std=c++20 --threads=0)
   set_target_properties(scape_cuda PROPERTIES POSITION_INDEPENDENT_CODE ON CUDA_VISIBILITY_PRESET hidden)
-  target_link_libraries(_core PRIVATE scape_cuda CUDA::cudart_static)
+  target_link_libraries(_core PRIVATE scape_cuda CUDA::cudart_static ${CMAKE_DL_LIBS})
   target_include_directories(_core PRIVATE ${CUDAToolkit_INCLUDE_DIRS})
 endif()
 

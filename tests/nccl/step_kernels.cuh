@@ -131,6 +131,7 @@ TEST_CASE("more shards than a kernel's table holds have the host's bits") {
 //! Counts the all-gathers that NCCL would run as broadcasts or copy byte by byte.
 struct watched_communicator : counting_communicator<nccl_communicator> {
   using counting_communicator::counting_communicator;
+  // NOLINTNEXTLINE(bugprone-derived-method-shadowing-base-method): communicators bind statically
   handle_type all_gather(cuda_context const& ctx, std::span<std::byte const> send,
                          std::span<std::byte> recv, std::span<std::int64_t const> counts) {
     bool const aligned = counts[0] % 16 == 0 || counts[0] == sizeof(double);

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "cases/compat_optimizer.hpp"
+#include "nccl/hierarchical.cuh"  // shares this program's kernels, which compile slowly
 #include "support/nccl_backend.cuh"
 #include "support/raises.hpp"
 

@@ -75,9 +75,10 @@ TEST_CASE("7 B parameters in bf16 on 8 x 8 ranks: balanced messages") {
     for (int part = 0; part < 8; ++part) {
       auto const l = detail::part_layout(whole, 8, part, density);
       auto const values = l.plan(density).counts;
-      for (int p = 0; p < 8; ++p)
+      for (int p = 0; p < 8; ++p) {
         counts.push_back(
             detail::message_shape(wire::float4, l.shard_size(p), values[at(p)]).bytes());
+      }
     }
     CHECK(std::ranges::max(counts) * 64 < std::reduce(counts.begin(), counts.end()) * 11 / 10);
   }

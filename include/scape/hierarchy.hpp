@@ -85,7 +85,7 @@ namespace detail {
 
 //! Returns `whole` if it has a shard for each rank.
 template <class C>
-layout const& for_job(hierarchy<C> const& ranks, layout const& whole) {
+[[nodiscard]] layout for_job(hierarchy<C> const& ranks, layout whole) {
   expect_equal({"hierarchical_optimizer", ranks.rank(), ranks.size()}, "the number of shards",
                whole.shards(), ranks.size(), "a layout has one shard per rank of the job");
   return whole;

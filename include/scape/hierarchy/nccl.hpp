@@ -62,7 +62,8 @@ inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job,
     job.all_gather(ctx, block, all, counts).wait(ctx);
     job.synchronize(ctx);
   } catch (...) {
-    static_cast<void>(memory.release());  // cudaFree would wait until the owner aborts `job`
+    // Leaked, because cudaFree would wait until the owner aborts `job`.
+    [[maybe_unused]] auto const* const leaked = memory.release();
     throw;
   }
   copy(claims.data(), all.data());

@@ -23,7 +23,6 @@
 #include <scape/compat/legacy_step.hpp>
 #include <scape/concepts.hpp>
 #include <scape/detail/checkpoint.hpp>
-#include <scape/detail/checkpoint/staging.hpp>
 #include <scape/detail/density_schedule.hpp>
 #include <scape/detail/mask_ranges.hpp>
 #include <scape/detail/messages.hpp>
@@ -285,9 +284,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     masks_.wait_all(ctx);
     next_ = part::check;
     auto const now = state(ctx);
-    detail::staged_state<context_type> const image(op, parts(), true);
-    detail::save_checkpoint(op, out, file_header(now.steps, now.skipped_steps), layout_,
-                            image.parts);
+    detail::save_checkpoint(op, out, file_header(now.steps, now.skipped_steps), layout_, parts());
   }
 
   //! Restores it bit for bit, or throws checkpoint_error and leaves the state as it is. The file
@@ -320,10 +317,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
    private:
     friend class sparse_optimizer;
     friend class checkpoint_directory;
-    using image = detail::staged_state<context_type>;
-    loaded_state(image&& memory, detail::checkpoint_loader&& loader)
-        : image_(std::move(memory)), loader_(std::move(loader)) {}
-    image image_;
+    explicit loaded_state(detail::checkpoint_loader&& loader) : loader_(std::move(loader)) {}
     detail::checkpoint_loader loader_;
   };
   [[nodiscard]] loaded_state read(context_type const& ctx, std::istream& in) {
@@ -340,7 +334,6 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     auto const op = who("sparse_optimizer::load");
     next_ = part::none;  // until all of it is here
     auto const& header = state.loader_.commit();
-    state.image_.upload(op);
     restart(op, header);
     for (auto call = call_; call < call_ + options_.lag; ++call) {
       auto const words = at(layout_.mask_words());
@@ -720,6 +713,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     if (Rule::keeps_second_moment) result.emplace_back("second moment", sharded, v_);
     if (keeps_weights(options_))
       result.emplace_back(detail::rest_section, sharded, rest_).required = false;
+    for (auto& section : result) section.copy = runtime::copy;
     return result;
   }
 
@@ -728,9 +722,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
     // Within a step the masks take the memory of its messages.
     if (!masks_.drain(ctx, *comm_) || next_ == part::update) next_ = part::none;
-    detail::staged_state<context_type> image(op, parts(), false);
-    detail::checkpoint_loader loader(op, file_header(0, 0), layout_, image.parts);
-    return {std::move(image), std::move(loader)};
+    return loaded_state(detail::checkpoint_loader(op, file_header(0, 0), layout_, parts()));
   }
 
   //! Collective, before the first step and after load().

@@ -1,0 +1,247 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Times gradient synchronization, clipping and AdamW on CPUs: dense PyTorch against scape.
+
+    python bench/step_time.py                                 # over loopback
+    python bench/step_time.py --links loopback 10gbit 1gbit   # rates need root and iproute2
+    python bench/step_time.py --size 160                      # ten times the parameters
+
+Two ranks with one compute thread each communicate over gloo. With a rate, each runs on an emulated
+host of bench/network/hosts.sh. Gradients are Gaussian noise. Producing them is not timed, and
+scape's mask all-gather overlaps with that, as it does with a backward pass.
+
+The plain dense steps call all_reduce, clip_grad_norm_ and fused AdamW. The tuned ones overlap casts
+and norms with a bucketed all-reduce, and clip inside AdamW's kernel.
+
+Needs Linux and the package in examples/pytorch.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import math
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import scape
+import torch
+import torch.distributed as dist
+
+HOSTS = Path(__file__).resolve().parent / "network" / "hosts.sh"
+LOOPBACK = "loopback"
+RANKS = 2
+MAX_NORM = 1.0
+BUCKET = 1 << 21  # elements per all-reduce of the tuned dense steps
+SHIFT = 61  # elements by which each step's gradient moves through the noise
+DENSE_WARMUP = 2
+PHASES = ("check", "mask", "reduce_scatter", "rebuild", "all_gather", "select")
+
+# Takes one step, and returns the milliseconds of its PHASES if it has any.
+Step = Callable[[], list[float]]
+Method = Callable[[torch.Tensor, torch.Tensor], Step]
+
+
+def plain_dense(weights: torch.Tensor, gradient: torch.Tensor, dtype: torch.dtype) -> Step:
+    optimizer = torch.optim.AdamW([weights], fused=True)
+    message = gradient.to(dtype)  # for float32 the gradient itself, which makes the copies no-ops
+
+    def step() -> list[float]:
+        dist.all_reduce(message.copy_(gradient))
+        gradient.copy_(message)  # the division by RANKS can go into the loss for free
+        torch.nn.utils.clip_grad_norm_([weights], MAX_NORM)
+        optimizer.step()
+        return []
+
+    return step
+
+
+def tuned_dense(weights: torch.Tensor, gradient: torch.Tensor, dtype: torch.dtype) -> Step:
+    optimizer = torch.optim.AdamW([weights], fused=True)
+    divisor = torch.ones(())
+    optimizer.grad_scale = divisor  # type: ignore[attr-defined]  # as GradScaler does
+    buckets = [(part, part.to(dtype)) for part in gradient.view(-1).split(BUCKET)]
+
+    def step() -> list[float]:
+        works = [dist.all_reduce(message.copy_(part), async_op=True) for part, message in buckets]
+        square = 0.0
+        for work, (part, message) in zip(works, buckets):
+            work.wait()
+            part.copy_(message)
+            square += float(part.dot(part))
+        divisor.fill_(max(RANKS, math.sqrt(square) / MAX_NORM))
+        optimizer.step()
+        return []
+
+    return step
+
+
+def sparse(weights: torch.Tensor, _: torch.Tensor, density: float, block_length: int = 1) -> Step:
+    optimizer = scape.SparseAdamW(
+        [weights], density=density, ramp_steps=0, max_grad_norm=MAX_NORM, block_length=block_length
+    )
+    weights.sum().backward()  # moves .grad into the optimizer's flat buffer, as in training
+
+    def step() -> list[float]:
+        optimizer.step()
+        report = optimizer.report()
+        return [report[f"{phase}_ms"] for phase in PHASES]
+
+    return step
+
+
+PLAIN: dict[str, Method] = {
+    "dense fp32, plain": partial(plain_dense, dtype=torch.float32),
+    "dense bf16, plain": partial(plain_dense, dtype=torch.bfloat16),
+}
+TUNED: dict[str, Method] = {
+    "dense fp32, tuned": partial(tuned_dense, dtype=torch.float32),
+    "dense bf16, tuned": partial(tuned_dense, dtype=torch.bfloat16),
+}
+SPARSE: dict[str, Method] = {
+    "scape 10 %": partial(sparse, density=0.1),
+    "scape 10 %, blocks of 16": partial(sparse, density=0.1, block_length=16),
+    "scape 1 %": partial(sparse, density=0.01),
+}
+
+
+@dataclass
+class Result:
+    """Medians over the timed steps. Wall time is the slower rank's; the rest is this rank's."""
+
+    wall_ms: float
+    cpu_ms: float
+    phases_ms: list[float]
+    peak_mib: float  # resident during the steps, with weights and gradient
+
+
+def resident_mib(field: str) -> float:
+    return int(Path("/proc/self/status").read_text().split(f"{field}:")[1].split()[0]) / 1024
+
+
+def measure(method: Method, noise: torch.Tensor, n: int, warmup: int, steps: int) -> Result:
+    gc.collect()
+    before = resident_mib("VmRSS")
+    weights = torch.nn.Parameter(torch.zeros(n // 1024, 1024))
+    weights.grad = torch.zeros_like(weights)
+    step = method(weights, weights.grad)
+    Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
+    rows = []
+    for t in range(warmup + steps):
+        weights.grad.view(-1).copy_(noise.narrow(0, SHIFT * t, n))
+        dist.barrier()
+        wall, cpu = time.perf_counter(), time.process_time()
+        phases = step()
+        wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+        slowest = torch.tensor(wall)
+        dist.all_reduce(slowest, dist.ReduceOp.MAX)
+        rows.append([1e3 * float(slowest), 1e3 * cpu, *phases])
+    wall, cpu, *phases = (statistics.median(column) for column in zip(*rows[warmup:]))
+    return Result(wall, cpu, phases, resident_mib("VmHWM") - before)
+
+
+def print_results(results: dict[str, Result]) -> None:
+    plain = min(results[name].wall_ms for name in PLAIN)
+    best = min(results[name].wall_ms for name in PLAIN | TUNED)
+    print(f"{'':24}  wall ms   CPU ms  peak MiB  speed-up over: plain dense  best dense")
+    for name, r in results.items():
+        print(
+            f"{name:24}{r.wall_ms:9.1f}{r.cpu_ms:9.1f}{r.peak_mib:10.0f}"
+            f"{plain / r.wall_ms:28.2f}{best / r.wall_ms:12.2f}"
+        )
+    print(f"\n{'wall ms by phase':24}", *PHASES, sep="   ")
+    for name in SPARSE:
+        cells = (f"{ms:{len(phase) + 3}.1f}" for phase, ms in zip(PHASES, results[name].phases_ms))
+        print(f"{name:24}", *cells, sep="", flush=True)
+
+
+def run_rank(args: argparse.Namespace) -> None:
+    dist.init_process_group(
+        "gloo", args.store, timeout=timedelta(minutes=5), world_size=RANKS, rank=args.rank
+    )
+    torch.set_num_threads(1)
+    torch.manual_seed(args.rank)
+    torch.optim.AdamW([torch.zeros(1)])  # its lazy imports would count as the first method's memory
+    n = args.size << 20
+    noise = torch.randn(n + SHIFT * (max(args.warmup, DENSE_WARMUP) + args.steps)).mul_(1e-4)
+    results = {
+        name: measure(method, noise, n, args.warmup if name in SPARSE else DENSE_WARMUP, args.steps)
+        for name, method in (PLAIN | TUNED | SPARSE).items()
+    }
+    if args.rank == 0:
+        print_results(results)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+@contextmanager
+def hosts(link: str) -> Iterator[list[list[str]]]:
+    """Yields the command prefix that runs a program on each rank's host."""
+    if link == LOOPBACK:
+        yield [[]] * RANKS
+        return
+    try:
+        if subprocess.call(["sh", HOSTS, "up", str(RANKS), link]) != 0:
+            sys.exit(f"cannot emulate '{link}': this needs root, iproute2 and a rate such as 1gbit")
+        yield [["ip", "netns", "exec", f"scape-{rank}"] for rank in range(RANKS)]
+    finally:
+        subprocess.call(["sh", HOSTS, "down"])
+
+
+def launch(link: str) -> None:
+    interface = "lo" if link == LOOPBACK else "wire"
+    environment = {**os.environ, "GLOO_SOCKET_IFNAME": interface, "OMP_NUM_THREADS": "1"}
+    with hosts(link) as prefixes, tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, __file__, *sys.argv[1:], f"--store=file://{folder}/store"]
+        ranks = [
+            subprocess.Popen([*prefix, *command, f"--rank={rank}"], env=environment)
+            for rank, prefix in enumerate(prefixes)
+        ]
+        try:
+            while (codes := [rank.poll() for rank in ranks]) != [0] * RANKS:
+                if any(codes):
+                    sys.exit(f"a rank failed; exit codes: {codes}")
+                time.sleep(0.5)
+        finally:
+            for rank in ranks:
+                rank.kill()
+                rank.wait()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--size", type=int, default=16, help="parameters / 2^20 (default: 16)")
+    parser.add_argument("--links", nargs="+", default=[LOOPBACK], help="loopback, or rates of tc")
+    parser.add_argument("--steps", type=int, default=15, help="timed steps (default: 15)")
+    parser.add_argument(
+        "--warmup",
+        type=int,
+        default=20,
+        help="scape's untimed steps (default: 20); the staleness bound acts from 1.5 / density on",
+    )
+    parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--store", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if min(args.size, args.steps, args.warmup) < 1:
+        parser.error("--size, --steps and --warmup must be at least 1")
+    if args.rank is not None:
+        run_rank(args)
+        return
+    for link in args.links:
+        print(f"\n== {link}, {RANKS} ranks, {args.size << 20:,} parameters", flush=True)
+        launch(link)
+
+
+if __name__ == "__main__":
+    main()

@@ -68,7 +68,7 @@ def plain_dense(weights: torch.Tensor, gradient: torch.Tensor, dtype: torch.dtyp
 def tuned_dense(weights: torch.Tensor, gradient: torch.Tensor, dtype: torch.dtype) -> Step:
     optimizer = torch.optim.AdamW([weights], fused=True)
     divisor = torch.ones(())
-    optimizer.grad_scale = divisor  # type: ignore[attr-defined]  # as GradScaler does
+    optimizer.grad_scale = divisor  # as GradScaler does
     buckets = [(part, part.to(dtype)) for part in gradient.view(-1).split(BUCKET)]
 
     def step() -> list[float]:

@@ -100,7 +100,7 @@ struct window {
     for (std::int64_t r = 0; r < count; ++r) room[r] = in[begin + at[r]];
     return room;
   }
-  //! The same, with the last ones repeated up to lanes(), so that rules meet valid values there.
+  //! The same, with some of them repeated up to lanes(), so that rules meet valid values there.
   template <class T>
   T const* load(T const* in, T* SCAPE_RESTRICT room) const noexcept {
     if (dense()) return in + begin;
@@ -265,7 +265,7 @@ class windows {
       std::copy_n(set - octet, octet, set);
     } else {
       list_bits(words, w.count, set);
-      std::fill_n(set + w.count, vector_lanes, set[w.count - 1]);
+      std::fill_n(set + w.count, vector_lanes, set[0]);
     }
   }
   [[nodiscard]] std::int64_t places(window const& w) const noexcept {

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/host/value_codec.hpp>
 #include <scape/detail/host/windows.hpp>
 #include <scape/wire.hpp>
 

@@ -5,7 +5,7 @@
     python bench/step_time.py --links loopback 10gbit 1gbit   # rates need root and iproute2
     python bench/step_time.py --size 160                      # ten times the parameters
 
-Two ranks with one compute thread each communicate over gloo. With a rate, each runs on an emulated
+Two ranks pinned to one core each communicate over gloo. With a rate, each runs on an emulated
 host of bench/network/hosts.sh. Gradients are Gaussian noise. Producing them is not timed, and
 scape's mask all-gather overlaps with that, as it does with a backward pass.
 
@@ -165,6 +165,8 @@ def print_results(results: dict[str, Result]) -> None:
 
 
 def run_rank(args: argparse.Namespace) -> None:
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, [cores[args.rank % len(cores)]])
     dist.init_process_group(
         "gloo", args.store, timeout=timedelta(minutes=5), world_size=RANKS, rank=args.rank
     )
@@ -173,10 +175,13 @@ def run_rank(args: argparse.Namespace) -> None:
     torch.optim.AdamW([torch.zeros(1)])  # its lazy imports would count as the first method's memory
     n = args.size << 20
     noise = torch.randn(n + SHIFT * (max(args.warmup, DENSE_WARMUP) + args.steps)).mul_(1e-4)
-    results = {
-        name: measure(method, noise, n, args.warmup if name in SPARSE else DENSE_WARMUP, args.steps)
-        for name, method in (PLAIN | TUNED | SPARSE).items()
-    }
+    rounds: dict[str, list[Result]] = {name: [] for name in PLAIN | TUNED | SPARSE}
+    for _ in range(args.rounds):  # in turns, because a shared machine's speed drifts
+        for name, method in (PLAIN | TUNED | SPARSE).items():
+            warmup = args.warmup if name in SPARSE else DENSE_WARMUP
+            rounds[name].append(measure(method, noise, n, warmup, args.steps))
+    middle = args.rounds // 2
+    results = {name: sorted(rounds[name], key=lambda r: r.wall_ms)[middle] for name in rounds}
     if args.rank == 0:
         print_results(results)
     dist.barrier()
@@ -200,6 +205,7 @@ def hosts(link: str) -> Iterator[list[list[str]]]:
 def launch(link: str) -> None:
     interface = "lo" if link == LOOPBACK else "wire"
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": interface, "OMP_NUM_THREADS": "1"}
+    environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch uses huge pages, for all methods
     with hosts(link) as prefixes, tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, __file__, *sys.argv[1:], f"--store=file://{folder}/store"]
         ranks = [
@@ -223,7 +229,8 @@ def main() -> None:
     )
     parser.add_argument("--size", type=int, default=16, help="parameters / 2^20 (default: 16)")
     parser.add_argument("--links", nargs="+", default=[LOOPBACK], help="loopback, or rates of tc")
-    parser.add_argument("--steps", type=int, default=15, help="timed steps (default: 15)")
+    parser.add_argument("--steps", type=int, default=7, help="timed steps (default: 7)")
+    parser.add_argument("--rounds", type=int, default=5, help="the median counts (default: 5)")
     parser.add_argument(
         "--warmup",
         type=int,
@@ -233,8 +240,8 @@ def main() -> None:
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--store", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if min(args.size, args.steps, args.warmup) < 1:
-        parser.error("--size, --steps and --warmup must be at least 1")
+    if min(args.size, args.steps, args.rounds, args.warmup) < 1:
+        parser.error("--size, --steps, --rounds and --warmup must be at least 1")
     if args.rank is not None:
         run_rank(args)
         return

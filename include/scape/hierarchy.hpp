@@ -112,7 +112,8 @@ decltype(auto) on_level(hierarchy<C>& ranks, level where, F const& f) {
       peer = within ? ranks.rank_of(ranks.node(), peer) : ranks.rank_of(peer, ranks.local_rank());
       text = "contact with rank " + std::to_string(peer) + " is lost " + text;
     }
-    text += std::string(", in that communicator's numbering: ") + e.what();
+    text += std::string("; that level's communicator, which numbers its ranks from 0, says: ") +
+            e.what();
     ranks.abort(text);
     throw peer_error("hierarchy", text, peer, ranks.rank(), ranks.size());
   } catch (std::exception const& e) {

@@ -89,6 +89,7 @@ void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent
   alignas(64) window_values<Weight> moved;
   alignas(64) window_values<> lacking;
   auto const n = w.lanes();
+  if (n <= 0) return;  // or GCC warns that the arrays may be uninitialized
   for (std::int64_t i = 0; i < n; ++i) moved[i] = followed(whole, replica[i], sent[i]);
   w.store<Weight>(moved, weights);
   if (rest == nullptr) return;

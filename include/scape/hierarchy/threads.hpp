@@ -37,7 +37,8 @@ namespace scape {
   }
   // Leaked if the job fails here, because a peer may still be copying it.
   auto const* const offered = new std::shared_ptr<thread_groups>(groups);
-  groups = *gather(ctx, job, offered).front();
+  auto const* const first = gather<void const*>(ctx, job, offered).front();
+  groups = *static_cast<std::shared_ptr<thread_groups> const*>(first);
   job.barrier(ctx).wait(ctx);
   delete offered;
   return {groups->within[static_cast<std::size_t>(place.node)].communicator(place.local_rank),

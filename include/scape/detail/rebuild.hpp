@@ -20,12 +20,13 @@ template <class Rule, class Context, class Gradient, class Weight>
 void fused_rebuild(Context const& ctx, step_plan const& plan, received_messages const& received,
                    group_arguments const* groups, owned_state const& state,
                    Gradient const* gradient, Weight* weights, std::byte* message,
-                   mask_origin origin = mask_origin::topk) {
+                   mask_origin origin = mask_origin::topk,
+                   rule_scalars const* group_scalars = nullptr) {
   caller const who{"single_buffer_moment_rebuild", plan.rank, plan.layout.shards()};
-  update_shard<Rule>(
-      who, ctx, indexed(who, ctx, shards_of(plan).only(plan.rank), origin),
-      update_job<Gradient, Weight>{plan.state, plan.ranges, groups, state, gradient, weights},
-      encoded_values{received, plan.format, message, plan.sums});
+  update_shard<Rule>(who, ctx, indexed(who, ctx, shards_of(plan).only(plan.rank), origin),
+                     update_job<Gradient, Weight>{plan.state, plan.ranges, groups, state, gradient,
+                                                  weights, group_scalars},
+                     encoded_values{received, plan.format, message, plan.sums});
 }
 
 struct count_step {

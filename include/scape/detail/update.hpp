@@ -24,6 +24,17 @@ struct update_job {
   owned_state own;
   Gradient const* gradient;
   Weight* weights;
+  rule_scalars const* group_scalars = nullptr;  //!< one per group, in place of the state's
+
+  [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {
+    return group_scalars == nullptr ? state->scalars : group_scalars[group];
+  }
+  //! Turns a sum over the ranks into the rule's u. Sums carry the state's factor 1 - beta1.
+  [[nodiscard]] SCAPE_HOST_DEVICE float mean(int group) const noexcept {
+    if (group_scalars == nullptr) return state->mean;
+    return state->mean *
+           (state->scalars.inverse_one_minus_beta1 / group_scalars[group].inverse_one_minus_beta1);
+  }
 };
 
 //! Fused: sums the ranks' messages, and encodes the change of the weights into `message`.

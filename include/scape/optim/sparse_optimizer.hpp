@@ -217,6 +217,33 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   }
   //! What set_arguments() sets, for each parameter group of the layout, in the context's memory.
   [[nodiscard]] std::span<group_arguments> arguments() const noexcept { return groups_; }
+  //! step_arguments::gradient_divisor in the context's memory, for a caller that writes arguments()
+  //! there itself, such as one whose loss scale is on the device. Write it before each step.
+  [[nodiscard]] float* gradient_divisor() const noexcept { return &state_->divisor; }
+
+  //! Replaces options.max_norm from the next step on; alike on all ranks. Captured graphs keep the
+  //! old value. Throws argument_error within a step, or for a value that the constructor refuses.
+  void set_max_norm(float max_norm) {
+    auto const op = who("sparse_optimizer::set_max_norm");
+    expect_next(op, part::check);
+    auto changed = options_;
+    changed.max_norm = max_norm;
+    options_ = checked(*comm_, layout_, changed);
+    most_own_norm_ = detail::own_norm_bound(layout_, options_);
+  }
+  //! Gives each parameter group betas, an epsilon and a bias correction of its own: Rule::update
+  //! gets scalars[g] for group g, with u scaled to that beta1. They are in the context's memory,
+  //! must outlive the steps, and are yours to correct() before each update and to save. Scores and
+  //! `observe` keep the options' scalars. Throws argument_error unless there is one per group, or
+  //! with legacy_recipe or spans that have scales.
+  void use_group_scalars(std::span<rule_scalars const> scalars) {
+    auto const op = who("sparse_optimizer::use_group_scalars");
+    detail::expect_equal(op, "the number of scalars", std::ssize(scalars),
+                         layout_.parameter_groups(), "give one per parameter group of the layout");
+    detail::expect(!layout_.has_scales() && !options_.legacy_recipe, op,
+                   "this does not work with lr_scale, decay_scale or legacy_recipe");
+    group_scalars_ = scalars.data();
+  }
 
   //! The layout of weights and gradient that it was made with.
   [[nodiscard]] layout const& parameters() const noexcept { return layout_; }
@@ -271,6 +298,8 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   //! Of this rank's shard, in the context's memory.
   [[nodiscard]] std::span<float const> first_moment() const noexcept { return m_; }
   [[nodiscard]] std::span<float const> second_moment() const noexcept { return v_; }
+  //! The owner's master weights minus the model's. Empty for a float32 wire without master_weights.
+  [[nodiscard]] std::span<float const> weight_residual() const noexcept { return rest_; }
   //! Steps since each coordinate was last sent, at most 65535. Without bounded staleness, an age
   //! of 32 or more grows only in steps where this rank's gradient is not zero.
   [[nodiscard]] std::span<std::uint16_t const> ages() const noexcept { return age_; }
@@ -567,7 +596,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
       detail::fused_rebuild<typename decltype(chosen)::type>(
           inner(ctx), current_plan(), received_, scaled_.apply(op, ctx, groups_.data()),
           {m_.data(), v_.data(), age_.data(), rest_.empty() ? nullptr : rest_.data()}, gradient,
-          weights, buffers_.returned.data());
+          weights, buffers_.returned.data(), detail::mask_origin::topk, group_scalars_);
     });
     if (options_.unmasked == unmasked_moment::decay) {
       runtime::for_each_index(op, ctx, shard_size(),
@@ -752,6 +781,7 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
   std::span<mask_word> trained_;  // empty if nothing is frozen
   std::span<topk_hint> hints_;
   std::span<group_arguments> groups_;
+  rule_scalars const* group_scalars_ = nullptr;
   detail::scaled_groups<context_type> scaled_;
   detail::mask_history<context_type> history_;
   std::span<double> sums_;

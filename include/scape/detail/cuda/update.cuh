@@ -61,17 +61,17 @@ struct lane_update {
   //! Returns the new weight.
   __device__ float step(std::int64_t i, float sum) {
     auto const& own = job.own;
-    auto const& scalars = job.state->scalars;
     auto const age = own.age[i];
     auto const weight = job.weights[i];
     float m = own.m[i], v = own.v == nullptr ? 0 : own.v[i];
     auto const rest = own.rest == nullptr ? 0 : own.rest[i];
     while (range->range.end <= i) ++range;
+    auto const& scalars = job.scalars(range->group);
     auto const tau = static_cast<float>(age);
     auto now = static_cast<float>(weight);
     if (own.rest != nullptr) now += rest;
     Rule::update(scalars, job.groups[range->group],
-                 within(sum * job.state->mean, scalars.largest_sum), tau, m, v, now);
+                 within(sum * job.mean(range->group), scalars.largest_sum), tau, m, v, now);
     own.age[i] = 0;
     own.m[i] = m;
     if (own.v != nullptr) own.v[i] = v;

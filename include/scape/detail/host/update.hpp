@@ -193,7 +193,7 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     }
     prefetch_state<4>(w, own, weights);
     for_each_group(w, ranges, [&](int group, std::int64_t first, std::int64_t last) {
-      update_run<Rule>(job.state->scalars, job.groups[group], job.state->mean, last - first,
+      update_run<Rule>(job.scalars(group), job.groups[group], job.mean(group), last - first,
                        sums + first, tau + first, m + first, v + first, now + first);
     });
     prefetch_state<5>(w, own, weights);

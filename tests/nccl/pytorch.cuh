@@ -24,6 +24,7 @@ namespace pytorch_cases {
 using namespace scape::testing;
 using scape::pytorch::address;
 using scape::pytorch::counts;
+using scape::pytorch::element_type;
 
 template <class Context>
 constexpr bool on_host = std::same_as<Context, scape::host_context>;
@@ -48,7 +49,9 @@ scape::pytorch::process_group group_over(C& comm, typename C::context_type const
           .size = comm.size(),
           .allocate =
               [&memory](std::size_t size) {
-                return reinterpret_cast<address>(memory.emplace(size).bytes().data());
+                std::vector<std::byte> const zeros(size);
+                copy_memory(memory.emplace(size).bytes().data(), zeros.data(), size);
+                return reinterpret_cast<address>(memory->bytes().data());
               },
           .all_gather =
               [=, &comm, &ctx](address send, address recv, counts const& c) {
@@ -69,7 +72,7 @@ struct outcome {
 };
 
 //! Ten steps, of which all ranks skip one.
-template <class C>
+template <class Element, class C>
 outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
   using context = typename C::context_type;
   std::vector<scape::pytorch::tensor> const tensors = {
@@ -78,15 +81,20 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
   std::optional<buffer<context>> memory;
   auto const opt = scape::pytorch::make_optimizer<context>(
       "adamw", tensors, {.density = 0.1, .ramp_steps = 5, .max_norm = 1, .chunks = 2},
-      group_over(comm, ctx, memory), 1, {.alignment = 128, .balance = 0.1});
-  buffer<context> const weights(n * sizeof(float)), gradient(n * sizeof(float));
+      group_over(comm, ctx, memory), 1, {.alignment = 128, .balance = 0.1},
+      {std::same_as<Element, float> ? element_type::float32 : element_type::bfloat16});
+  buffer<context> const weights(n * sizeof(Element)), gradient(n * sizeof(Element));
   auto const at_device = [](auto const& b) { return reinterpret_cast<address>(b.bytes().data()); };
   std::vector<scape::group_arguments> const arguments = {
       {1e-2F, 0.1F}, {1e-2F, 0}, {0, 0}};  // c stays as it is
   copy_memory(opt->memory().arguments, arguments.data(), 3 * sizeof(arguments[0]));
   for (int t = 0; t < 10; ++t) {
-    auto const g = normal_gradient(1, comm.rank(), t, n);
-    copy_memory(gradient.bytes().data(), g.data(), n * sizeof(float));
+    std::vector<scape::pytorch::tensor_settings> const settings = {
+        {0.9F, 0.95F, 1e-8F, 1}, {t < 4 ? 0.8F : 0.7F, 0.99F, 1e-6F, 1}, {0.9F, 0.95F, 1e-8F, 0}};
+    copy_memory(opt->memory().settings, settings.data(), 3 * sizeof(settings[0]));
+    auto const exact = normal_gradient(1, comm.rank(), t, n);
+    std::vector<Element> const g(exact.begin(), exact.end());
+    copy_memory(gradient.bytes().data(), g.data(), n * sizeof(Element));
     opt->check(at_device(weights), at_device(gradient), stream);
     scape::detail::runtime<context>::finish("pytorch_cases", ctx);
     double const skip = t == 7 ? 1 : 0;
@@ -96,8 +104,12 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
     if (t % 2 == 0) opt->wait_for_masks(stream);
     CHECK(opt->report(stream).skipped == (t == 7));
   }
-  outcome result{std::vector<float>(n), opt->save(stream)};
-  copy_memory(result.weights.data(), weights.bytes().data(), n * sizeof(float));
+  std::vector<Element> last(n);
+  copy_memory(last.data(), weights.bytes().data(), n * sizeof(Element));
+  outcome result{{last.begin(), last.end()}, opt->save(stream)};
+  counts steps(3);
+  copy_memory(steps.data(), opt->memory().steps, 3 * sizeof(steps[0]));
+  CHECK(steps == counts{9, 9, 0});
   CHECK(opt->other_boundaries(result.state).empty());
   auto const loaded = opt->read(result.state, stream);
   CHECK(loaded.calls == 10);
@@ -106,15 +118,16 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
   return result;
 }
 
-TEST_CASE("the optimizer of the Python package has the same state on host and device") {
+TEST_CASE_TEMPLATE("the optimizer of the Python package has the same state on host and device",
+                   Element, float, scape::bfloat16) {
   constexpr int ranks = 2;
   if (!nccl_backend::has_ranks(ranks)) return;
   std::vector<outcome> host(ranks), device(ranks);
   scape::run_threads(ranks, [&](scape::thread_communicator& comm) {
-    host[at(comm.rank())] = trained(comm, scape::host_context{}, 0);
+    host[at(comm.rank())] = trained<Element>(comm, scape::host_context{}, 0);
   });
   on_ranks(ranks, {}, [&](scape::nccl_communicator& comm, scape::cuda_context const& ctx) {
-    device[at(comm.rank())] = trained(comm, ctx, reinterpret_cast<address>(ctx.stream));
+    device[at(comm.rank())] = trained<Element>(comm, ctx, reinterpret_cast<address>(ctx.stream));
   });
   CHECK(device == host);
   CHECK(host[0].weights == host[1].weights);

@@ -28,7 +28,7 @@ def make(model: nn.Module, **options: object) -> torch.optim.Optimizer:
 def half_a_model() -> None:
     model = Model()
     if dist.get_rank() == 1:
-        model.hidden.half()
+        model.hidden.double()
     make(model)
 
 
@@ -116,7 +116,7 @@ def errors(functions: list[Callable[[], object]]) -> list[str]:
 
 def test_wrong_input_is_one_error_on_every_rank(ranks):
     expected = [
-        (half_a_model, "rank 1: parameter 'hidden.weight' is torch.float16"),
+        (half_a_model, "rank 1: parameter 'hidden.weight' is torch.float64"),
         (two_devices, "'hidden.weight' is on meta and 'tokens.weight' on cpu"),
         (no_device, "is on meta, expected a CPU or a GPU"),
         (another_type_later, "has become torch.bfloat16"),
@@ -124,7 +124,7 @@ def test_wrong_input_is_one_error_on_every_rank(ranks):
         (two_densities, r"rank 1: .*density.*0.2.* differs from .*0.1.* on rank 0"),
         (two_buffers, r"rank 1: .*buffer.*\(3,\).* differs from .*\(2,\)"),
         (unfrozen_later, "make a new optimizer after unfreezing"),
-        (two_rates, r"rank 1: .*lr of group 0.* 2\) differs from .* 1\)"),
+        (two_rates, r"rank 1: .*lr of group 0.* 2.0\) differs from .* 1.0\)"),
         (backward_too_late, "modified by an inplace operation"),
         (another_memory_format, "strides"),
         (activation_checkpointing, "no error"),
@@ -133,10 +133,10 @@ def test_wrong_input_is_one_error_on_every_rank(ranks):
         (lambda: make(Model(), ramp_steps=None), "ramp_steps is not set"),
         (lambda: make(Model(), ramp_steps=2.5), "ramp_steps is 2.5, expected a whole number"),
         (lambda: make(Model(), wire="float5"), "wire is 'float5'"),
-        (lambda: make(Model(), lr=dist.get_rank()), r"rank 1: .*lr.* 1\) differs from .*lr.* 0\)"),
+        (lambda: make(Model(), lr=dist.get_rank()), r"rank 1: .*lr.* 1.0\) differs .*lr.* 0.0\)"),
         (lambda: make(Model(), lr=-1), "lr is -1, expected 0 or more"),
         (lambda: make(DistributedDataParallel(Model())), "hand over its module"),
-        (lambda: scape.SparseAdamW([{"params": Model().parameters(), "eps": 1}]), "not of a group"),
+        (lambda: scape.SparseAdamW([{"params": Model().parameters(), "eps": 0}]), "eps is 0"),
         (lambda: make(Model()).add_param_group({"params": []}), "parameters cannot be added"),
         (lambda: copy.deepcopy(make(Model())), "cannot be copied"),
         (lambda: make(Model()).load_state_dict({}), "not a state of scape"),

@@ -180,8 +180,9 @@ def find_nodes() -> None:
         Run(ranks_per_node=4)
 
     run = Run(ranks_per_node="auto", process_group=dist.new_group(timeout=timeout))
+    run.train(0, 3)  # these steps audit all ranks
     with logged() as calls:
-        run.train(0, 1)
+        run.train(3, 4)
     assert {tuple(call.ranks) for call in calls} == {(rank & 2, rank | 1), (rank & 1, rank | 2)}
     for call in calls:
         assert call.arguments["group"]._get_backend(torch.device("cpu")).options._timeout == timeout

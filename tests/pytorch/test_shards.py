@@ -34,7 +34,7 @@ def test_messages_are_balanced_when_biases_come_last(ranks: Ranks) -> None:
 def adopt_shards(folder: Path) -> None:
     saved = Run()
     n = saved.optimizer.memory()["residual"] // 4
-    saved.optimizer._engine._start([0, (n + 127) // 128 * 64, n])  # as ea9d5b1 cuts them
+    saved.optimizer._buckets[0].engine._start([0, (n + 127) // 128 * 64, n])  # as ea9d5b1 cuts them
     saved.train(0, 4)
     saved.save(folder)
     expected, balanced = saved.train(4, 8), Run().train(0, 8)
@@ -49,7 +49,7 @@ def adopt_shards(folder: Path) -> None:
     run, state = Run(), saved.optimizer.state_dict()
     run.train(0, 4)
     if dist.get_rank() == 1:
-        state["state"]["1"][-100] ^= 1
+        state["state"][0]["scape"]["1"][-100] ^= 1
     with pytest.raises(ValueError, match="rank 1"):
         run.optimizer.load_state_dict(state)
     assert run.train(4, 8) == balanced
@@ -61,7 +61,7 @@ def test_saved_shards_are_adopted_unless_a_part_is_corrupt(ranks: Ranks, tmp_pat
 
 def change_density(folder: Path) -> None:
     def own_state(run: Run) -> torch.Tensor:
-        return run.optimizer.state_dict()["state"][str(dist.get_rank())]
+        return run.optimizer.state_dict()["state"][0]["scape"][str(dist.get_rank())]
 
     saved = Run(density=0.5)
     saved.train(0, 3)
@@ -88,11 +88,11 @@ def test_a_state_of_another_density_loads_whole(ranks: Ranks, tmp_path: Path) ->
 
 def gather_as_on_nccl() -> None:
     run = Run(density=0.01)
-    run.optimizer._comm.nccl = True
+    run.optimizer._buckets[0].comm.nccl = True
     with logged() as calls:
         weights = run.train(0, 5)
     assert weights == Run(density=0.01).train(0, 5)
-    assert run.optimizer._comm.staging.numel() > 0  # some counts were unequal
+    assert run.optimizer._buckets[0].comm.staging.numel() > 0  # some counts were unequal
     assert {c.name for c in calls} == {"all_reduce", "all_to_all_single", "all_gather_into_tensor"}
     blocks = [c.received() // 3 for c in calls if c.name == "all_gather_into_tensor"]
     assert all(block % 16 == 0 for block in blocks[1:] if block > 8)  # not the start check or sums

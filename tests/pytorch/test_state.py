@@ -113,7 +113,7 @@ def load_wrongly(state: str) -> None:
     model = Model()
     optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
     if state == "of torch":
-        dense = torch.optim.AdamW(model.parameters())
+        dense = torch.optim.SGD(model.parameters(), momentum=0.9)
         loss(model, 0).backward()
         dense.step()
         optimizer.load_state_dict(dense.state_dict())
@@ -161,10 +161,9 @@ def ask_torch_for_the_state() -> int:
     optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
     optimizer.load_state_dict(optimizer.state_dict())
     optimizer.step()
-    with pytest.raises(KeyError):
-        get_optimizer_state_dict(model, optimizer)
+    get_optimizer_state_dict(model, optimizer)
     return optimizer.report()["step"]
 
 
-def test_torch_takes_no_step_when_it_fails_to_get_the_state(ranks):
+def test_torch_takes_no_step_to_get_the_state(ranks):
     assert ranks(2, ask_torch_for_the_state) == [0, 0]

@@ -6,4 +6,4 @@
 template std::unique_ptr<scape::pytorch::optimizer>
 scape::pytorch::make_optimizer<scape::cuda_context>(std::string_view, std::vector<tensor> const&,
                                                     sparse_optimizer_options const&, process_group,
-                                                    int, layout_options const&);
+                                                    int, layout_options const&, vectors);

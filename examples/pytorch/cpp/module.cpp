@@ -3,6 +3,7 @@
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/function.h>
+#include <nanobind/stl/optional.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/unique_ptr.h>
 #include <nanobind/stl/vector.h>
@@ -18,7 +19,7 @@ using namespace scape::pytorch;
 
 extern template std::unique_ptr<optimizer> scape::pytorch::make_optimizer<scape::cuda_context>(
     std::string_view, std::vector<tensor> const&, scape::sparse_optimizer_options const&,
-    process_group, int, scape::layout_options const&);
+    process_group, int, scape::layout_options const&, vectors);
 #endif
 
 namespace {
@@ -36,6 +37,10 @@ scape::wire wire_of(std::string const& name) {
   }
   throw std::invalid_argument("wire is '" + name +
                               "', expected float32, bfloat16, float8 or float4");
+}
+
+nb::tuple addresses(auto const*... pointers) {
+  return nb::make_tuple(reinterpret_cast<address>(pointers)...);
 }
 
 nb::dict report(optimizer& self, address stream) {
@@ -61,7 +66,13 @@ NB_MODULE(_core, m) {
   nb::set_leak_warnings(false);  // what is alive when the interpreter ends
 
   nb::class_<tensor>(m, "Tensor")
-      .def(nb::init<std::string, std::int64_t, bool>(), "name"_a, "length"_a, "sparse"_a);
+      .def(nb::init<std::string, std::int64_t, bool, std::optional<double>>(), "name"_a, "length"_a,
+           "sparse"_a, "density"_a.none());
+
+  nb::enum_<element_type>(m, "ElementType")
+      .value("float32", element_type::float32)
+      .value("bfloat16", element_type::bfloat16)
+      .value("float16", element_type::float16);
 
   nb::class_<process_group>(m, "ProcessGroup")
       .def(nb::init<int, int, decltype(process_group::allocate),
@@ -82,11 +93,21 @@ NB_MODULE(_core, m) {
           "state"_a)
       .def("memory",
            [](optimizer const& self) {
-             auto const [nonfinite, squared_norm, arguments] = self.memory();
-             return nb::make_tuple(reinterpret_cast<address>(nonfinite),
-                                   reinterpret_cast<address>(squared_norm),
-                                   reinterpret_cast<address>(arguments));
+             auto const s = self.memory();
+             return addresses(s.nonfinite, s.squared_norm, s.arguments, s.settings, s.steps,
+                              s.divisor);
            })
+      .def("shard",
+           [](optimizer const& self) {
+             auto const s = self.shard();
+             auto const sized = [](auto span) {
+               return nb::make_tuple(reinterpret_cast<address>(span.data()), span.size());
+             };
+             return nb::make_tuple(counts(s.boundaries.begin(), s.boundaries.end()),
+                                   sized(s.residual), sized(s.first_moment), sized(s.second_moment),
+                                   sized(s.weight_residual), sized(s.ages));
+           })
+      .def("set_max_norm", &optimizer::set_max_norm, "max_norm"_a)
       .def_prop_ro("state_bytes", &optimizer::state_bytes)
       .def("report", report, "stream"_a)
       .def(
@@ -123,14 +144,18 @@ NB_MODULE(_core, m) {
       [](std::string const& rule, std::vector<tensor> const& tensors, process_group group,
          std::string const& wire, double density, std::int64_t ramp_steps, float beta1, float beta2,
          float epsilon, float max_norm, bool cuda, int threads, int block_length,
-         counts const& boundaries) {
+         counts const& boundaries, int lag, bool master_weights, element_type type,
+         address residual) {
         scape::sparse_optimizer_options const options{.density = density,
                                                       .ramp_steps = ramp_steps,
                                                       .beta1 = beta1,
                                                       .beta2 = beta2,
                                                       .epsilon = epsilon,
                                                       .max_norm = max_norm,
-                                                      .format = wire_of(wire)};
+                                                      .format = wire_of(wire),
+                                                      .lag = lag,
+                                                      .master_weights = master_weights,
+                                                      .offload_residual = residual != 0};
         // 128 elements are 16 bytes of an uncompressed mask, which NCCL copies fastest.
         scape::layout_options shards{
             .alignment = 128, .boundaries = boundaries, .block_length = block_length};
@@ -138,7 +163,7 @@ NB_MODULE(_core, m) {
         if (cuda) {
 #if SCAPE_CUDA
           return make_optimizer<scape::cuda_context>(rule, tensors, options, std::move(group), 1,
-                                                     shards);
+                                                     shards, {type, residual});
 #else
           throw std::invalid_argument(
               "scape was installed without CUDA; install it again where nvcc 12.4 or later is on "
@@ -146,8 +171,9 @@ NB_MODULE(_core, m) {
 #endif
         }
         return make_optimizer<scape::host_context>(rule, tensors, options, std::move(group),
-                                                   threads, shards);
+                                                   threads, shards, {type, residual});
       },
       "rule"_a, "tensors"_a, "group"_a, "wire"_a, "density"_a, "ramp_steps"_a, "beta1"_a, "beta2"_a,
-      "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a);
+      "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a, "lag"_a,
+      "master_weights"_a, "type"_a, "residual"_a);
 }

@@ -16,6 +16,7 @@
 #include <istream>
 #include <list>
 #include <memory>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <streambuf>
@@ -29,6 +30,8 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
+
+#include "tensor_state.hpp"
 
 namespace scape::pytorch {
 
@@ -103,8 +106,19 @@ class optimizer {
     double* nonfinite;           //!< behind check(): how many ranks want to skip the step
     double* squared_norm;        //!< behind reduce(): of the mean gradient
     group_arguments* arguments;  //!< written before update(): one for every tensor
+    tensor_settings* settings;   //!< likewise
+    std::int64_t* steps;         //!< of every tensor; no part of save()
+    float* divisor;              //!< of the gradient; written before check()
   };
   [[nodiscard]] virtual shared memory() const = 0;
+  //! Where the shards begin, and this rank's state. Some spans may be empty.
+  struct shard_state {
+    std::span<std::int64_t const> boundaries;
+    std::span<float const> residual, first_moment, second_moment, weight_residual;
+    std::span<std::uint16_t const> ages;
+  };
+  [[nodiscard]] virtual shard_state shard() const = 0;
+  virtual void set_max_norm(float max_norm) = 0;
 
   //! A step is all three, in this order. Weights and gradient stay where they are until it is done;
   //! further groups of ranks may add up what memory() has.
@@ -134,33 +148,69 @@ class optimizer {
 struct tensor {
   std::string name;
   std::int64_t length;
-  bool sparse;  //!< or always sent
+  bool sparse;                                   //!< or always sent
+  std::optional<double> density = std::nullopt;  //!< of its own
+};
+
+//! Of weights and gradient alike.
+enum class element_type : std::uint8_t { float32, bfloat16, float16 };
+
+//! The caller's vectors.
+struct vectors {
+  element_type type = element_type::float32;
+  address residual = 0;  //!< for options.offload_residual: a float per element, and 512 bytes
 };
 
 template <class Rule, class Context>
 class optimizer_of final : public optimizer {
  public:
   optimizer_of(std::vector<tensor> const& tensors, sparse_optimizer_options const& options,
-               process_group group, int threads, layout_options const& shards)
+               process_group group, int threads, layout_options const& shards, vectors given)
       : group_(std::move(group)),
+        element_type_(given.type),
         pool_(new host_pool(threads)),
         layout_(layout_of(tensors, group_.size, shards)),
-        state_bytes_(type::storage_bytes(layout_, options)),
+        state_bytes_(per_tensor_bytes() + type::storage_bytes(layout_, options)),
         memory_(allocate(state_bytes_ + type::scratch_bytes(layout_, options))),
-        optimizer_(comm_, layout_, options, memory_.first(state_bytes_)) {}
+        optimizer_(comm_, layout_, options, memory_.first(state_bytes_).subspan(per_tensor_bytes()),
+                   std::span(reinterpret_cast<std::byte*>(given.residual),
+                             given.residual == 0 ? 0 : type::residual_bytes(layout_))) {
+    arena memory(memory_, who());
+    settings_ = memory.take<tensor_settings>(tensor_count()).data();
+    steps_ = memory.take<std::int64_t>(tensor_count()).data();
+    scalars_ = memory.take<rule_scalars>(tensor_count());
+    optimizer_.use_group_scalars(scalars_);
+  }
 
   [[nodiscard]] shared memory() const override {
-    return {optimizer_.sums().nonfinite, optimizer_.sums().squared_norm,
-            optimizer_.arguments().data()};
+    return {optimizer_.sums().nonfinite,
+            optimizer_.sums().squared_norm,
+            optimizer_.arguments().data(),
+            settings_,
+            steps_,
+            optimizer_.gradient_divisor()};
   }
+  [[nodiscard]] shard_state shard() const override {
+    return {layout_.boundaries(),       optimizer_.residual(),        optimizer_.first_moment(),
+            optimizer_.second_moment(), optimizer_.weight_residual(), optimizer_.ages()};
+  }
+  void set_max_norm(float max_norm) override { optimizer_.set_max_norm(max_norm); }
   void check(address weights, address gradient, address stream) override {
-    weights_ = floats<float>(weights);
-    gradient_ = floats<float const>(gradient);
-    optimizer_.check(context(stream), weights_, gradient_);
+    weights_ = weights;
+    gradient_ = gradient;
+    with_vectors([&](auto w, auto g) { optimizer_.check(context(stream), w, g); });
   }
-  void reduce(address stream) override { optimizer_.reduce(context(stream), gradient_); }
+  void reduce(address stream) override {
+    with_vectors([&](auto, auto g) { optimizer_.reduce(context(stream), g); });
+  }
   double update(address stream) override {
-    return optimizer_.update(context(stream), weights_, gradient_).density;
+    auto const ctx = context(stream);
+    detail::runtime<Context>::for_each_index(
+        who(), ctx, tensor_count(),
+        advance_tensor{settings_, optimizer_.sums().nonfinite, steps_, scalars_.data()});
+    double density = 0;
+    with_vectors([&](auto w, auto g) { density = optimizer_.update(ctx, w, g).density; });
+    return density;
   }
   void wait_for_masks(address stream) override { optimizer_.wait_for_masks(context(stream)); }
 
@@ -201,7 +251,19 @@ class optimizer_of final : public optimizer {
   }
 
  private:
-  using type = sparse_optimizer<Rule, group_communicator<Context>>;
+  using type = sparse_optimizer<pausable<Rule>, group_communicator<Context>>;
+
+  [[nodiscard]] detail::caller who() const noexcept {
+    return {"sparse_optimizer", group_.rank, group_.size};
+  }
+  [[nodiscard]] std::int64_t tensor_count() const noexcept { return layout_.parameter_groups(); }
+  [[nodiscard]] std::size_t per_tensor_bytes() const {
+    return workspace_size()
+        .template add<tensor_settings>(tensor_count())
+        .template add<std::int64_t>(tensor_count())
+        .template add<rule_scalars>(tensor_count())
+        .bytes();
+  }
 
   loaded_state loaded(typename type::loaded_state&& state) {
     auto const held = std::make_shared<typename type::loaded_state>(std::move(state));
@@ -238,6 +300,7 @@ class optimizer_of final : public optimizer {
                        .offset = std::exchange(n, n + t.length),
                        .length = t.length,
                        .policy = t.sparse ? span_policy::sparse : span_policy::always,
+                       .density = t.density,
                        .group = static_cast<int>(spans.size())});
     }
     return {n, ranks, std::move(spans), shards};
@@ -245,8 +308,20 @@ class optimizer_of final : public optimizer {
   std::span<std::byte> allocate(std::size_t bytes) {
     return {reinterpret_cast<std::byte*>(group_.allocate(bytes)), bytes};
   }
+  //! Calls f with the weights and the gradient of the step that has begun.
+  template <class F>
+  void with_vectors(F const& f) const {
+    switch (element_type_) {
+      case element_type::float32:
+        return f(at<float>(weights_), at<float const>(gradient_));
+      case element_type::bfloat16:
+        return f(at<bfloat16>(weights_), at<bfloat16 const>(gradient_));
+      case element_type::float16:
+        return f(at<float16>(weights_), at<float16 const>(gradient_));
+    }
+  }
   template <class T>
-  [[nodiscard]] std::span<T> floats(address first) const noexcept {
+  [[nodiscard]] std::span<T> at(address first) const noexcept {
     return {reinterpret_cast<T*>(first), static_cast<std::size_t>(layout_.size())};
   }
   //! The memory behind the state is scratch.
@@ -268,14 +343,17 @@ class optimizer_of final : public optimizer {
   };
 
   process_group group_;
+  element_type element_type_;
   group_communicator<Context> comm_{group_};
   std::unique_ptr<host_pool, end_pool> pool_;
   layout layout_;
   std::size_t state_bytes_;
   std::span<std::byte> memory_;
   type optimizer_;
-  std::span<float> weights_;  // of the step that has begun
-  std::span<float const> gradient_;
+  tensor_settings* settings_ = nullptr;
+  std::int64_t* steps_ = nullptr;
+  std::span<rule_scalars> scalars_;
+  address weights_ = 0, gradient_ = 0;  // of the step that has begun
 };
 
 //! The optimizer with the rule of that name, on a backend.
@@ -283,10 +361,10 @@ template <class Context>
 std::unique_ptr<optimizer> make_optimizer(std::string_view rule, std::vector<tensor> const& tensors,
                                           sparse_optimizer_options const& options,
                                           process_group group, int threads,
-                                          layout_options const& shards = {}) {
+                                          layout_options const& shards = {}, vectors given = {}) {
   auto const make = [&]<class Rule>(Rule) -> std::unique_ptr<optimizer> {
     return std::make_unique<optimizer_of<Rule, Context>>(tensors, options, std::move(group),
-                                                         threads, shards);
+                                                         threads, shards, given);
   };
   return rule == adamw::name ? make(adamw{}) : make(adams{});
 }

@@ -32,14 +32,8 @@ def explain_errors() -> Iterator[None]:
 class Communicator:
     """Moves bytes of its memory between the ranks of a group: scape's communicator."""
 
-    def __init__(
-        self,
-        group: dist.ProcessGroup | None,
-        model_parallel: Iterable[dist.ProcessGroup],
-        device: torch.device,
-    ) -> None:
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self.group = group
-        self.model_parallel = list(model_parallel)
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self.memory = torch.empty(0, dtype=torch.uint8, device=device)
@@ -143,17 +137,22 @@ class Communicator:
             dist.broadcast(whole, self.global_rank(0), self.group)
         tensor.detach().copy_(whole)
 
+    def broadcast_together(self, tensors: Sequence[torch.Tensor]) -> None:
+        """From rank 0, in one message."""
+        tensors = sorted(tensors, key=lambda t: -t.element_size())  # which keeps each one aligned
+        pieces = [t.detach().contiguous().view(-1).view(torch.uint8) for t in tensors]
+        message = torch.cat([piece.to(self.memory.device) for piece in pieces])
+        self.broadcast(message)
+        if self.rank != 0:
+            self.received += message.nbytes
+            for tensor, piece in zip(tensors, message.split([t.nbytes for t in tensors])):
+                tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
+
     def any_rank(self, flags: torch.Tensor) -> None:
         """Starts to make flags the largest of all ranks', which they are after the next wait().
         Where a rank is gone, this operation fails on all at once, and not all others do."""
         self.received += 2 * flags.nbytes
         self._first = [dist.all_reduce(flags, dist.ReduceOp.MAX, self.group, async_op=True)]
-
-    def add_parts(self, value: torch.Tensor) -> None:
-        """Adds value up over the parts of the model."""
-        for group in self.model_parallel:
-            with explain_errors():
-                dist.all_reduce(value, group=group)
 
 
 def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> None:

@@ -1,31 +1,84 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Owns the C++ optimizer, and replaces it when a saved state has other shards."""
+"""Owns the C++ optimizer, and replaces it when the shards or the densities change."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
-from ._core import Optimizer, ProcessGroup, Tensor, make_optimizer
+from ._core import ElementType, Optimizer, ProcessGroup, Tensor, make_optimizer
 from .communicator import Communicator
 
 # The step of a state that has been validated, and the function that restores it.
 Validated = tuple[int, Callable[[], None]]
 
+RESIDUAL_SLACK = 512  # bytes, for its alignment
+_VIEWS = (
+    *("nonfinite", "squared_norm", "arguments", "settings", "steps", "divisor"),
+    *("first_moment", "second_moment", "weight_residual", "ages", "_residual"),
+)
+
+
+class Span(NamedTuple):
+    name: str
+    length: int
+    sparse: bool  # or always sent
+    density: float
+
 
 class Engine:
-    """The C++ optimizer `core`, and tensors over the scalars that it shares with Python."""
+    """The C++ optimizer `core`, and tensors over the memory that it shares with Python.
 
-    def __init__(self, comm: Communicator, tensors: list[Tensor], options: dict[str, Any]) -> None:
-        self._comm, self._tensors, self._options = comm, tensors, options
+    cpp/optimizer.hpp describes that memory. The moments, the weight residual and the ages are
+    those of the elements in `shard`.
+
+    Attributes:
+        has_moved: false while no change of a weight can be pending.
+    """
+
+    def __init__(
+        self, comm: Communicator, spans: list[Span], dtype: torch.dtype, options: dict[str, Any]
+    ) -> None:
+        """`options` are make_optimizer's, and "offload_residual"."""
+        self._comm, self.spans, self._dtype, self._options = comm, spans, dtype, dict(options)
+        self._length = sum(span.length for span in spans)
+        size = 4 * self._length + RESIDUAL_SLACK if self._options.pop("offload_residual") else 0
+        self._offloaded = torch.empty(
+            size, dtype=torch.uint8, device="cpu", pin_memory=comm.memory.is_cuda and size > 0
+        )
+        self.weight_residual_kept = self._options["wire"] != "float32" or dtype != torch.float32
+        self.has_moved = False
         self._start(boundaries=[])
 
     def stream(self) -> int:
         memory = self._comm.memory
         return torch.cuda.current_stream(memory.device).cuda_stream if memory.is_cuda else 0
+
+    def set_max_norm(self, max_norm: float) -> None:
+        if max_norm != self._options["max_norm"]:
+            self.core.set_max_norm(max_norm)
+            self._options["max_norm"] = max_norm
+
+    def set_spans(self, spans: list[Span]) -> None:
+        """Changes densities. The state passes through host memory; all ranks call it."""
+        state, steps = self.core.save(self.stream()), self.steps.clone()
+        self.spans = spans
+        self._options["ramp_steps"] = max(self._options["ramp_steps"], 0)
+        self._adopt(self._boundaries, state)
+        self.steps.copy_(steps)
+
+    def restart(self) -> None:
+        """Goes back to the state before the first step."""
+        self._replace(self._boundaries)
+        self.has_moved = False
+
+    def clear_residual(self, elements: slice) -> None:
+        if self._residual.device != self.steps.device:  # a step may still be writing it
+            torch.cuda.current_stream().synchronize()
+        self._residual[elements] = 0
 
     def read_own(self, state: torch.Tensor) -> Validated:
         """Validates this rank's state and changes nothing. Top-k is per shard, so an exact resume
@@ -35,8 +88,8 @@ class Engine:
             loaded = self.core.read(state, self.stream())
             return loaded.calls, loaded.restore
         # Validate on the host, because a GPU may have no room for two optimizers.
-        host = Communicator(self._comm.group, [], torch.device("cpu"))
-        step = self._make(host, boundaries).read(state, 0).calls
+        host = Communicator(self._comm.group, torch.device("cpu"))
+        step = self._make(host, boundaries, residual=0).read(state, 0).calls
         return step, partial(self._adopt, boundaries, state)
 
     def read_all(self, states: list[torch.Tensor]) -> Validated:
@@ -44,27 +97,66 @@ class Engine:
         loaded = self.core.read_all(states, self.stream())
         return loaded.calls, loaded.restore
 
-    def _make(self, comm: Communicator, boundaries: Sequence[int]) -> Optimizer:
+    def memory(self) -> dict[str, int]:
+        comm, residual = self._comm, 4 * self._length
+        state = self.core.state_bytes
+        return {
+            "residual": residual,
+            "shard": state if self._offloaded.numel() else state - residual,
+            "scratch": comm.memory.nbytes - state + comm.staging.nbytes,
+        }
+
+    def _make(self, comm: Communicator, boundaries: Sequence[int], residual: int) -> Optimizer:
+        shared = self._options["density"]  # spans without their own compete with each other
         return make_optimizer(
-            tensors=self._tensors,
+            tensors=[
+                Tensor(name, length, sparse, None if density == shared else density)
+                for name, length, sparse, density in self.spans
+            ],
             group=ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, comm.exchange),
             cuda=comm.memory.is_cuda,
             threads=torch.get_num_threads(),
             boundaries=boundaries,
+            master_weights=self.weight_residual_kept,
+            type=ElementType[str(self._dtype).removeprefix("torch.")],
+            residual=residual,
             **self._options,
         )
 
     def _start(self, boundaries: Sequence[int]) -> None:
         """Without `boundaries` the shards are balanced."""
-        comm = self._comm
-        self.core = self._make(comm, boundaries)
-        nonfinite, squared_norm, arguments = self.core.memory()
-        self.nonfinite = comm.at(nonfinite, 8).view(torch.float64)
-        self.squared_norm = comm.at(squared_norm, 8).view(torch.float64)
-        self.arguments = comm.at(arguments, 8 * len(self._tensors)).view(torch.float32).view(-1, 2)
+        self.weight_residual_kept |= any(span.sparse and span.density < 1 for span in self.spans)
+        self.core = self._make(self._comm, boundaries, self._offloaded.data_ptr())
+
+        def view(address: int, count: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+            return self._comm.at(address, count * dtype.itemsize).view(dtype)
+
+        tensors = len(self.spans)
+        nonfinite, squared_norm, arguments, settings, steps, divisor = self.core.memory()
+        self.nonfinite = view(nonfinite, 1, torch.float64)
+        self.squared_norm = view(squared_norm, 1, torch.float64)
+        self.arguments = view(arguments, 2 * tensors).view(-1, 2)
+        self.settings = view(settings, 4 * tensors).view(-1, 4)
+        self.steps = view(steps, tensors, torch.int64)
+        self.divisor = view(divisor, 1)
+
+        self._boundaries, residual, first, second, weight_residual, ages = self.core.shard()
+        self.shard = self._boundaries[self._comm.rank : self._comm.rank + 2]
+        self.first_moment, self.second_moment = view(*first), view(*second)
+        self.weight_residual = view(*weight_residual)
+        self.ages = view(ages[0], ages[1], torch.int16)
+        if self._offloaded.numel() and self._length:
+            start = residual[0] - self._offloaded.data_ptr()
+            self._residual = self._offloaded.narrow(0, start, 4 * self._length).view(torch.float32)
+        else:
+            self._residual = view(*residual)
+
+    def _replace(self, boundaries: Sequence[int]) -> None:
+        self.core.wait_for_masks(self.stream())  # they arrive in the memory that is freed next
+        for name in ("core", *_VIEWS):
+            delattr(self, name)
+        self._start(boundaries)
 
     def _adopt(self, boundaries: Sequence[int], state: torch.Tensor) -> None:
-        self.core.wait_for_masks(self.stream())  # they arrive in the memory that is freed next
-        del self.core, self.nonfinite, self.squared_norm, self.arguments
-        self._start(boundaries)
+        self._replace(boundaries)
         self.core.read(state, self.stream()).restore()

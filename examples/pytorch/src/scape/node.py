@@ -24,6 +24,7 @@ class Node:
         gradient: the same slice of the node's mean gradient. It is a separate buffer, so that a
             step leaves each parameter's `grad` as it was.
         lengths: how many elements of each parameter lie in the slice.
+        skipped: how many lie before it.
     """
 
     def __init__(self, group: dist.ProcessGroup, flat: FlatParameters) -> None:
@@ -37,16 +38,16 @@ class Node:
         offsets = [0, *accumulate(p.length for p in flat.parameters)]
         inside = [min(max(offset - begin, 0), length) for offset in offsets]
         self.lengths = [inside[i + 1] - inside[i] for i in range(len(flat.parameters))]
+        self.skipped = [max(begin - offset, 0) for offset in offsets[:-1]]
         self._fraction = sum(self.lengths) / max(offsets[-1], 1)
         self._density = self.weights.new_zeros(1, dtype=torch.float64)
         self._received = 0
         self._seconds = 0.0
 
-    def reduce_scatter(self, used: torch.Tensor) -> None:
-        """Fills `gradient`, and sets each flag of `used` that any rank of the node has set."""
+    def reduce_scatter(self) -> None:
+        """Fills `gradient`."""
         start = time.perf_counter()
         with explain_errors():
-            dist.all_reduce(used, dist.ReduceOp.MAX, group=self._group)
             dist.reduce_scatter_tensor(self.gradient, self._flat.gradient, group=self._group)
         self.gradient.div_(self._size)
         self._received = (self._size - 1) * self.gradient.nbytes

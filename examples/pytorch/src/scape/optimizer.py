@@ -1,37 +1,29 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
-import copy
-import warnings
-from collections import OrderedDict
+import math
 from numbers import Integral
-from typing import Any, Callable, Iterable
+from typing import Any, Callable, Iterable, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from . import _core, topology
+from . import topology
+from .adamw_state import AdamWState, export_state, is_adamw_state
+from .audit import Audit, listed
+from .bucket import Bucket, sort_into_buckets
 from .communicator import Communicator, expect_agreement, expect_backend, explain_errors
-from .engine import Engine, Validated
-from .node import ALIGNMENT, Node
-from .parameters import FlatParameters, check_options, local, trained
-from .resize import extend_default_planner
+from .control import Control, differing
+from .groups import Settings, check_density, settings_of, unsupported
+from .listing import Listing
+from .parallel import ModelParts, describe
+from .parameters import local, mark_shared, trained
+from .planner import extend_default_planner
+from .second_optimizer import SecondOptimizer
+from .state import KEY, Part, SavedState, find_parts, gather_parts, own_parts, plain_options
 
-
-class Part(dict):
-    """One rank's part of the state. Files often hold rank 0's alone."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        warnings.warn(
-            "scape: this is one rank's part of the optimizer's state; if other ranks do not save "
-            "theirs too, call consolidate_state_dict() before state_dict()",
-            stacklevel=2,
-        )
-        return OrderedDict, (), None, None, iter(self.items())
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Part:
-        return Part({key: copy.deepcopy(value, memo) for key, value in self.items()})
+Self = TypeVar("Self", bound="SparseOptimizer")
 
 
 class SparseOptimizer(torch.optim.Optimizer):
@@ -42,7 +34,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     weights of rank 0.
 
     Args:
-        params: as for torch.optim; float32. Groups may have their own `lr` and `weight_decay`, and
+        params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups
+            may have their own `lr`, `weight_decay`, `betas`, `eps`, `maximize` and `density`, and
             schedulers may change them, alike on all ranks: one that follows the loss needs the mean
             over the ranks. What needs no gradient by now is left alone.
         lr: learning rate; that of the dense optimizer is right.
@@ -56,12 +49,14 @@ class SparseOptimizer(torch.optim.Optimizer):
             density of 1 %. Has to be given where the density is below 1.
         max_grad_norm: clips the norm of the ranks' mean gradient, as `clip_grad_norm_` does behind
             DistributedDataParallel. Below a density of 1 it is the norm of what is sent, about half.
+            `math.inf` only measures it. The attribute of this name may be set between steps.
         wire: "float4", "float8", "bfloat16" or "float32", for every value sent. What rounding
             leaves out is sent later.
         process_group: the ranks that each have a copy of the model; all by default. Where it is
             split too, as by FSDP2, the ranks with the same part.
         model: give it, and its buffers and its parameters that are not trained here become those of
             rank 0 too, and errors and saved states name the parameters: give it always or never.
+            It also lets the optimizer warn of parameters that come to differ between ranks.
         block_length: 8 or 16 selects runs of so many neighbouring parameters (block top-k), which
             makes the step faster and the mask smaller, at some cost in loss. 1 selects singly.
         ranks_per_node: above 1, hierarchical sync: so many consecutive ranks average their
@@ -71,6 +66,14 @@ class SparseOptimizer(torch.optim.Optimizer):
         overlap_masks: whether the next mask's all-gather may still run when `step` returns. NCCL
             can deadlock if another group is used meanwhile, so by default it may only where the
             optimizer uses the default group alone. Results do not depend on it.
+        pipeline_group: one rank of each pipeline stage, this one included. All stages then share
+            one gradient norm and one decision to skip a step.
+        lag: steps between the selection of a mask and its use. 0 gathers masks synchronously;
+            values above 1 hurt convergence. A saved state needs the same lag.
+        offload_residual: keeps the error-feedback residual, 4 bytes per parameter, in pinned host
+            memory, which a step on a GPU then reads and writes over the bus.
+        broadcast_buffers: as DistributedDataParallel's: each step gives all ranks rank 0's values
+            of the persistent buffers of `model` that differ, such as BatchNorm's statistics.
     """
 
     _rule: str
@@ -93,102 +96,172 @@ class SparseOptimizer(torch.optim.Optimizer):
         block_length: int = 1,
         ranks_per_node: int | str = 1,
         overlap_masks: bool | None = None,
+        pipeline_group: dist.ProcessGroup | None = None,
+        lag: int = 1,
+        offload_residual: bool = False,
+        broadcast_buffers: bool = True,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
-        options = {
+        self.max_grad_norm = max_grad_norm
+        self._options = {
             "rule": self._rule,
             "density": density,
             "ramp_steps": -1 if ramp_steps is None else ramp_steps,
             "beta1": betas[0],
             "beta2": betas[1],
             "epsilon": eps,
-            "max_norm": max_grad_norm or 0.0,
             "wire": str(wire),
             "block_length": block_length,
+            "lag": lag,
+            "offload_residual": bool(offload_residual),
         }
-        facts = [*options.items(), ("ranks_per_node", ranks_per_node)]
+        self._model, self._broadcast_buffers = model, broadcast_buffers
+        self._process_group, self._pipeline_group = process_group, pipeline_group
+        self._wanted_ranks_per_node, self._wanted_overlap = ranks_per_node, overlap_masks
+        self._second: list[SecondOptimizer] = []
         error = None
         try:
-            if not 0 < density <= 1:
-                raise ValueError(f"density is {density}, expected more than 0 and at most 1")
-            if not isinstance(options["ramp_steps"], Integral):
-                raise TypeError(f"ramp_steps is {ramp_steps}, expected a whole number")
+            check_density(density)
+            for name in ("ramp_steps", "lag"):
+                if not isinstance(self._options[name], Integral):
+                    raise TypeError(f"{name} is {self._options[name]}, expected a whole number")
+            if lag < 0:
+                raise ValueError(f"lag is {lag}, expected 0 or more")
             if not isinstance(block_length, Integral) or block_length not in (1, 8, 16):
                 raise ValueError(f"block_length is {block_length!r}, expected 1, 8 or 16")
             if isinstance(model, DistributedDataParallel):
                 raise ValueError("model is a DistributedDataParallel; hand over its module")
-            super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
-            for g, group in enumerate(self.param_groups):
-                facts += [(f"{option} of group {g}", group[option]) for option in self.defaults]
+            defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
+            super().__init__(params, defaults)
+        except (TypeError, ValueError) as e:
+            error = e
+        self._build(error)
+        extend_default_planner()
+
+    @classmethod
+    def from_optimizer(cls: type[Self], optimizer: torch.optim.AdamW, **options: Any) -> Self:
+        """Takes the place of a torch.optim.AdamW, also in the middle of a run. Every rank calls it.
+
+        Both then share `param_groups`, so schedulers keep working. The moments move here and leave
+        `optimizer` empty. `options` are the keyword arguments of this class.
+        """
+        if not isinstance(optimizer, torch.optim.AdamW):
+            raise TypeError(f"scape: expected a torch.optim.AdamW, got {type(optimizer).__name__}")
+        names = ("lr", "betas", "eps", "weight_decay")
+        if given := [name for name in names if name in options]:
+            raise TypeError(f"scape: {given[0]} comes from the optimizer's groups; set it there")
+        lr, betas, eps, weight_decay = (optimizer.defaults[name] for name in names)
+        self = cls(optimizer.param_groups, lr, (*map(float, betas),), eps, weight_decay, **options)
+        self.param_groups = optimizer.param_groups
+        if optimizer.state:
+            self.load_state_dict(optimizer.state_dict())
+            optimizer.state.clear()
+        return self
+
+    def _build(self, error: Exception | None = None) -> None:
+        """Collective. Takes over what the groups list, or raises on all ranks if one has an error."""
+        group, model, ranks_per_node = self._process_group, self._model, self._wanted_ranks_per_node
+        options = {**self._options, "max_norm": self.max_grad_norm or 0.0}
+        facts = [*options.items(), ("ranks_per_node", ranks_per_node)]
+        facts.append(("broadcast_buffers", self._broadcast_buffers))
+        try:
+            if error is not None:
+                raise error
+            settings = self._settings()
+            for g, values in enumerate(settings):
+                facts += [(f"{name} of group {g}", x) for name, x in values._asdict().items()]
             parameters = trained(self.param_groups, model)
-            expect_backend(process_group, parameters[0].tensor.device)
-            topology.check_request(ranks_per_node, process_group, bool(parameters[0].split_over()))
+            device = parameters[0].tensor.device
+            expect_backend(group, device)
+            split = dict.fromkeys(g for p in parameters for g in p.split_over())
+            topology.check_request(ranks_per_node, group, bool(split))
             in_flat = {p.tensor for p in parameters}
             others = [] if model is None else [*model.parameters(), *model.buffers()]
             others = [tensor for tensor in others if tensor not in in_flat]
-            part = [dist.get_rank(group) for group in parameters[0].split_over()]
+            part = [dist.get_rank(g) for g in split]
             facts.append(("part of the model, which all of a process_group need to share", part))
-            facts += [(f"parameter '{p.name}'", tuple(p.tensor.shape)) for p in parameters]
+            facts += [
+                (f"parameter '{p.name}'", describe(p.tensor), p.tensor.dtype) for p in parameters
+            ]
             facts += [("buffer or other parameter", tuple(tensor.shape)) for tensor in others]
+            parts = ModelParts(group, self._pipeline_group)
+            parts.include(p.tensor for p in parameters)
         except (TypeError, ValueError) as e:
             error = e
-        expect_agreement([process_group], facts, error)
+        expect_agreement([group], facts, error)
+        if parts.pipeline is not None:
+            expect_agreement([parts.pipeline], [("max_grad_norm", self.max_grad_norm)])
 
-        device = parameters[0].tensor.device
-        self._replicas = Communicator(process_group, parameters[0].split_over(), device)
-        self._ranks_per_node = topology.node_size(ranks_per_node, process_group)
-        self._node: Node | None = None
-        if self._ranks_per_node == 1:
-            self._flat = FlatParameters(parameters)
-            self._comm = self._replicas
-        else:
-            within, between = topology.subgroups(process_group, self._ranks_per_node, device)
-            self._flat = FlatParameters(parameters, ALIGNMENT * self._ranks_per_node)
-            self._node = Node(within, self._flat)
-            self._comm = Communicator(between, [within], device)
-        one_group = self._comm.group in (None, dist.group.WORLD) and not self._comm.model_parallel
-        self._overlap_masks = one_group if overlap_masks is None else overlap_masks
-        self._start_engine(options)
-        extend_default_planner()
-        self._replicas.broadcast(self._flat.weights)
+        self._parts, self._parameters = parts, parameters
+        self._replicas = Communicator(group, device)
+        self._ranks_per_node = topology.node_size(ranks_per_node, group)
+        self._within, between = None, group
+        if self._ranks_per_node > 1:
+            self._within, between = topology.subgroups(group, self._ranks_per_node, device)
+        one_group = between in (None, dist.group.WORLD) and not parts.groups
+        self._overlap_masks = one_group if self._wanted_overlap is None else self._wanted_overlap
+        mark_shared(parameters, others)
+        self._buckets = [Bucket(b, between, self._within) for b in sort_into_buckets(parameters)]
+        self._start_engines(options, settings)
+
+        for bucket in self._buckets:
+            self._replicas.broadcast(bucket.flat.weights)
+            bucket.flat.spread_weights(after_step=False)
         for tensor in others:
             self._replicas.broadcast(local(tensor))
-        self._flat.spread_weights()
-        self._all_states: dict[str, Any] | None = None
-        self.state["scape"] = {}  # torch's get_state_dict takes a step where there is no state
-        every = (p for group in self.param_groups for p in group["params"])
-        self._frozen = [p for p in every if p not in in_flat]
+        self._listing = Listing(self.param_groups, self._buckets)
+        self._audit = Audit(self._replicas, parts, parameters, model, self._broadcast_buffers)
+        self._warn_of_ignored_options()
+        self._has_state, self._removed_entries = False, 0
+        self._consolidated: dict[str, Any] | None = None
+        self.state.clear()
+        self._mark_state()
 
-    def _start_engine(self, options: dict[str, Any]) -> None:
-        parameters = self._flat.parameters
-        self._lengths = self._node.lengths if self._node else [p.length for p in parameters]
-        tensors = [
-            _core.Tensor(p.saved_name, length, p.tensor.dim() > 1)
-            for p, length in zip(parameters, self._lengths)
-        ]
+    def _start_engines(self, options: dict[str, Any], settings: list[Settings]) -> None:
         error = None
         try:
-            self._engine = Engine(self._comm, tensors, options)
+            for bucket in self._buckets:
+                bucket.start_engine(options, settings)
         except (RuntimeError, ValueError) as e:
-            if not self._node:
+            if self._within is None:
                 raise
             error = e
-        if self._node:  # options can be valid for some slices only
+        if self._within is not None:  # options can be valid for some slices only
             expect_agreement([self._replicas.group], [], error)
 
     def __getstate__(self) -> dict[str, Any]:
         raise TypeError("scape: an optimizer cannot be copied or pickled; use state_dict()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if hasattr(self, "_engine"):
+        if hasattr(self, "_buckets"):
             raise RuntimeError("scape: parameters cannot be added; make a new optimizer with them")
         super().add_param_group(param_group)
 
+    def average_gradients(self, optimizer: torch.optim.Optimizer) -> None:
+        """Does for a second optimizer, such as Muon, what DistributedDataParallel did: from now on
+        its gradients are averaged densely before each of its steps. Every rank calls it, once.
+
+        With `max_grad_norm` or a GradScaler, call scape's `step` first, after the same backward
+        pass: it then clips the gradients of both by their joint norm.
+        """
+        if isinstance(optimizer, SparseOptimizer) or optimizer in (
+            s.optimizer for s in self._second
+        ):
+            raise ValueError("scape: the gradients of this optimizer are averaged already")
+        theirs = [p for group in optimizer.param_groups for p in group["params"]]
+        in_both = set(theirs)
+        if both := [p.name for p in self._parameters if p.listed and p.tensor in in_both]:
+            raise ValueError(f"scape: both optimizers have {listed(both)}")
+        for p in theirs:
+            self._replicas.broadcast(local(p))
+        self._parts.include(theirs)
+        self._second.append(SecondOptimizer(optimizer, self._replicas, self._warn_of_no_clipping))
+
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
-        """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. A
-        parameter without a gradient on any rank stays as it is, but for changes that were not sent
-        yet."""
+        """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
+        step does not count for a parameter without a gradient on any rank: that only receives
+        changes that were not sent yet, and none while it is frozen."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -199,144 +272,260 @@ class SparseOptimizer(torch.optim.Optimizer):
     @torch.compiler.disable  # compiled, it would lose the self of _core's methods
     @torch.no_grad()
     def _take_step(self) -> None:
-        if any(p.requires_grad for p in self._frozen):
-            raise RuntimeError(
-                "scape: a parameter needs a gradient that needed none when the optimizer was made; "
-                "make a new optimizer after unfreezing parameters"
-            )
-        for group in self.param_groups:
-            check_options(group)
-        self._flat.expect_float32()
-        flat, comm, node, engine = self._flat, self._comm, self._node, self._engine
-        stream = engine.stream()
-        comm.received = 0
-        self._all_states = None
-        used = flat.collect_gradient()
-        flat.collect_weights()
-        scale = getattr(self, "grad_scale", None)
-        if scale is not None:
-            flat.gradient.div_(scale)
+        self._follow_changes()
+        self._listing.expect_frozen()
+        settings, buckets = self._settings(), self._buckets
+        self._warn_of_ignored_options()
+        max_norm, scale = float(self.max_grad_norm or 0), getattr(self, "grad_scale", None)
+        for bucket in buckets:
+            bucket.flat.expect_unchanged()
+            bucket.engine.set_max_norm(max_norm)
+        self._has_state, self._consolidated, self._replicas.received = True, None, 0
 
-        names = ("lr", "weight_decay")
-        groups = [[max(0.0, float(group[name])) for name in names] for group in self.param_groups]
-        arguments = engine.arguments
-        arguments.copy_(torch.tensor([groups[p.group] for p in flat.parameters]), non_blocking=True)
-        flags = torch.tensor(used, dtype=torch.uint8).to(flat.gradient.device, non_blocking=True)
-        if node:
-            node.reduce_scatter(flags)
-        comm.any_rank(flags)
-        synced = node or flat
-        engine.core.check(synced.weights.data_ptr(), synced.gradient.data_ptr(), stream)
-        comm.wait()  # a rank alone did not
-        arguments.mul_(flags[:, None])
-        comm.add_parts(engine.nonfinite)
-        engine.core.reduce(stream)
-        comm.add_parts(engine.squared_norm)
-        density = engine.core.update(stream)
-        if not self._overlap_masks:
-            engine.core.wait_for_masks(stream)
-        if node:
-            node.all_gather(density)
-        flat.spread_weights()
+        used = [has for bucket in buckets for has in bucket.collect()]
+        self._audit.before_step([g for b in buckets for g in b.flat.gradients], any(used))
+        second = [s for s in self._second if s.join_step(max_norm > 0 or scale is not None)]
+        moves = [
+            (has or (p.listed and p.tensor.requires_grad)) and settings[p.group].lr > 0
+            for p, has in zip((p for bucket in buckets for p in bucket.parameters), used)
+        ]
+        control = self._start_control(used, moves, (max_norm, self._removed_entries), settings)
+        self._follow_densities(control, settings)
+        for bucket in buckets:
+            bucket.set_arguments(settings, scale)
+            bucket.check()
+        buckets[0].comm.wait()  # a rank alone did not
+        self._audit.note_hyperparameters(control.differences())
+
+        squares = [item for s in second for item in s.squares(scale).items()]
+        self._share_skip([square for _, square in squares])
+        sizes = [len(bucket.parameters) for bucket in buckets]
+        for bucket, flags in zip(buckets, control.used.split(sizes)):
+            bucket.reduce(flags)
+        if max_norm > 0:
+            self._share_norm(squares)
+            for s in second:
+                s.scale((max_norm / self.gradient_norm()).clamp(max=1).nan_to_num(1))
+
+        # Only then can a parameter be still on all ranks, and does the host wait for the flags.
+        ask = not all(moves) or any(bucket.withheld for bucket in buckets)
+        for bucket, has, moving in zip(
+            buckets, control.used.split(sizes), control.moves.split(sizes)
+        ):
+            still = [i for i, flag in enumerate(moving.tolist()) if not flag] if ask else []
+            frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
+            bucket.update(frozen, still, wait_for_masks=not self._overlap_masks)
+            bucket.flat.spread_weights(after_step=True)
+
+    def _settings(self) -> list[Settings]:
+        return [settings_of(group, self._options["density"]) for group in self.param_groups]
+
+    def _follow_changes(self) -> None:
+        """Of the groups' lists of parameters, and of `state`."""
+        if (unknown := self._listing.follow(self.param_groups)) is not None:
+            if self._has_state:
+                raise RuntimeError(
+                    f"scape: {unknown} is new, or has another shape, dtype or sharding; make a new "
+                    "optimizer with it"
+                )
+            self._build()
+        for bucket in self._buckets:
+            for i, p in enumerate(bucket.parameters):
+                if p.listed and not self.state.get(p.tensor):
+                    bucket.forget(i)
+                    self.state[p.tensor] = {KEY: 0}
+                    self._removed_entries += 1
+                    self._consolidated = None
+
+    def _mark_state(self) -> None:
+        """The moments are sharded, so the entries are placeholders. Removing one resets them."""
+        self.state.update({p.tensor: {KEY: 0} for p in self._parameters if p.listed})
+
+    def _warn_of_ignored_options(self) -> None:
+        for g, group in enumerate(self.param_groups):
+            for option in unsupported(group):
+                names = listed([p.name for p in self._parameters if p.group == g])
+                self._audit.warn(f"group {g} ({names}) is trained without its {option}")
+        if self.max_grad_norm and self._parts.pipeline is None and self._parts.has_other_stages():
+            self._audit.warn(
+                "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "
+                "hold other pipeline stages of this model, pass pipeline_group"
+            )
+
+    def _warn_of_no_clipping(self) -> None:
+        if 0 < (self.max_grad_norm or 0) < math.inf:
+            self._audit.warn(
+                "max_grad_norm does not clip the second optimizer's gradients; call scape's step first"
+            )
+
+    def _start_control(
+        self,
+        used: list[bool],
+        moves: list[bool],
+        scalars: tuple[float, int],
+        settings: list[Settings],
+    ) -> Control:
+        """Its all-reduce is complete after the next wait() of the first bucket's communicator."""
+        control = Control(used, moves, scalars, settings, self._replicas.memory.device)
+        self._removed_entries = 0
+        comm = self._buckets[0].comm
+        comm.any_rank(control.message)
+        if self._within is not None:
+            comm.wait()  # two groups must not run at once
+            with explain_errors():
+                dist.all_reduce(control.message, dist.ReduceOp.MAX, group=self._within)
+        return control
+
+    def _follow_densities(self, control: Control, settings: list[Settings]) -> None:
+        """Densities decide the sizes of messages, so they change only if all ranks agree."""
+        changed = [b for b in self._buckets if b.spans(settings) != b.engine.spans]
+        if changed:
+            self._buckets[0].comm.wait()
+            if all(option != "density" for option, _ in differing(control.differences())):
+                for bucket in changed:
+                    bucket.engine.set_spans(bucket.spans(settings))
+
+    def _share_skip(self, squares: list[torch.Tensor]) -> None:
+        """Makes all buckets and parts of the model skip if one does, or if a square is not finite."""
+        flags = [bucket.engine.nonfinite for bucket in self._buckets]
+        if len(flags) > 1 or squares or self._parts.groups or self._within is not None:
+            total = sum([*flags[1:], *(~square.isfinite() for square in squares)], flags[0].clone())
+            self._add_within_node(total)
+            self._parts.add(total)
+            for flag in flags:
+                flag.copy_(total)
+
+    def _share_norm(self, squares: list[tuple[Any, torch.Tensor]]) -> None:
+        """Gives every bucket the whole model's squared norm; `squares` are the second optimizers'."""
+        own = [(bucket.split, bucket.engine.squared_norm) for bucket in self._buckets]
+        for _, square in own:
+            self._add_within_node(square)
+        if len(own) > 1 or squares or self._parts.groups:
+            splits, values = zip(*own, *squares)
+            total = self._parts.squared_norm(values, splits)
+            for _, square in own:
+                square.copy_(total)
+
+    def _add_within_node(self, value: torch.Tensor) -> None:
+        if self._within is not None:
+            with explain_errors():
+                dist.all_reduce(value, group=self._within)
+
+    def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
+        """For GradScaler: a flag that is set on one rank is set on all then."""
+        comm = self._buckets[0].comm
+        flag = found.setdefault(comm.memory.device, torch.zeros((), device=comm.memory.device))
+        comm.any_rank(flag)
+        comm.wait()
+        self._add_within_node(flag)
+        self._parts.add(flag)
 
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
         comm = self._replicas
-        if comm.model_parallel:
+        if self._is_split():
             raise RuntimeError(
                 "scape: these ranks have different parts of the model, which one file cannot hold; "
                 "use torch.distributed.checkpoint"
             )
         if not 0 <= to < comm.size:
             raise ValueError(f"scape: to is {to}, expected a rank from 0 to {comm.size - 1}")
-        self._all_states = {}
-        own = self._own_state()
-        with explain_errors():
-            if comm.rank != to:
-                comm.send_state(own[str(dist.get_rank())], to)
-                return
-            states = {"ranks": own["ranks"]}
-            for rank in range(comm.size):
-                key = str(comm.global_rank(rank))
-                states[key] = own[key] if rank == to else comm.receive_state(rank)
-        self._all_states = states
+        self._follow_changes()
+        self._consolidated = None
+        self._consolidated = gather_parts(self._own_parts(), comm, to)
+
+    def release_consolidated_state(self) -> None:
+        """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
+        self._consolidated = None
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
         rank; on one that `consolidate_state_dict` chose, the whole state."""
-        groups = super().state_dict()["param_groups"]
+        self._follow_changes()
+        packed = super().state_dict()
+        state = {i: {KEY: 0} for i in sorted(i for i in packed["state"] if isinstance(i, int))}
         own = dict if self._replicas.size == 1 else Part
-        return {"state": self._all_states or own(self._own_state()), "param_groups": groups}
+        state[min(state)][KEY] = (
+            {**self._consolidated} if self._consolidated else own(self._own_parts())
+        )
+        return {"state": state, "param_groups": packed["param_groups"]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores what `state_dict` gave: this rank's part, or the whole state, which may be of
-        another number of ranks with the same `ranks_per_node`. Every rank calls it; load the model's
-        weights too. Where one rank cannot load its part, all raise ValueError and go on as they
-        were."""
-        comm, groups = self._replicas, self.param_groups
-        self._all_states, step, error = None, None, None
+        another number of ranks with the same `ranks_per_node`. Also takes the state of a
+        torch.optim.AdamW, after which the sparsity warm-up begins anew.
+
+        Every rank calls it; load the model's weights too. Where one rank cannot load its part, all
+        raise ValueError and go on as they were."""
+        self._follow_changes()
+        groups, state = self.param_groups, self.state
+        self._consolidated, facts, error = None, [], None
         try:
-            state = (state_dict or {}).get("state", {})
-            if "ranks" not in state or "param_groups" not in state_dict:
-                raise ValueError("this is not a state of scape's optimizers")
-            step, restore = self._read(state)
-            super().load_state_dict(
-                {"state": self.state, "param_groups": state_dict["param_groups"]}
-            )
+            saved = self._read(state_dict or {})
+            packed = self._own_groups(state_dict["param_groups"], saved.groups)
+            super().load_state_dict({"state": {}, "param_groups": packed})
+            loaded = [{**old, **new} for old, new in zip(groups, self.param_groups)]
+            for group in loaded:
+                settings_of(group, self._options["density"])
+            facts = [("the kind of the state", type(saved).__name__)]
+            facts.append(("the step of the state", saved.step))
         except Exception as e:  # the others are to hear of it, whatever it is
             error = e
-        facts = [("the step of the state", step)]
-        try:
-            expect_agreement([comm.group, *comm.model_parallel], facts, error)
-        except Exception:  # also where a rank is gone
-            self.param_groups = groups
-            raise
-        restore()
+        self.param_groups, self.state = groups, state
+        expect_agreement([self._replicas.group, *self._parts.groups], facts, error)
+        saved.restore()
+        for group, options in zip(groups, loaded):
+            group.update(options)
+        self._has_state = self._has_state or saved.step > 0
+        self._removed_entries = 0
+        self._audit.restart()
 
-    def _read(self, state: dict[str, Any]) -> Validated:
-        """Chooses the parts that this rank needs, and validates them."""
-        comm, saved = self._replicas, state["ranks"]
-        nodes, per_node = saved if isinstance(saved, (tuple, list)) else (saved, 1)
-        if per_node != self._ranks_per_node:
-            raise ValueError(
-                f"the state was saved with ranks_per_node={per_node} and this optimizer has "
-                f"{self._ranks_per_node}; use the saved value, or go on with the weights and a new "
-                "optimizer"
-            )
-        ranks = nodes * per_node
-        parts = {rank: part.cpu() for rank, part in state.items() if rank != "ranks"}
-        own = parts.get(str(dist.get_rank()))
-        if ranks == comm.size and own is not None:
-            return self._engine.read_own(own)
-        if comm.model_parallel:
-            raise ValueError(
-                f"the state has the parts of ranks {[*parts]}, and a model that is split over "
-                "ranks needs each rank's own; start as many ranks as saved it"
-            )
-        if ranks != len(parts):
-            raise ValueError(
-                f"the state has only the parts of ranks {[*parts]} of {ranks}; call "
-                "consolidate_state_dict before state_dict, or load with scape.LoadPlanner; where "
-                "the others are lost, go on with the weights and a new optimizer"
-            )
-        ordered = [parts[rank] for rank in sorted(parts, key=int)]
-        if ranks == comm.size:  # saved by a group of other ranks
-            return self._engine.read_own(ordered[comm.rank])
-        return self._engine.read_all(ordered[comm.rank % per_node :: per_node])
+    def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
+        if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
+            if (parts := find_parts(state_dict["state"])) is not None:
+                split = self._is_split()
+                return SavedState(parts, self._buckets, self._replicas, self._ranks_per_node, split)
+            if is_adamw_state(state_dict):
+                return AdamWState(state_dict, self.param_groups, self._buckets)
+            if any(
+                isinstance(entry, dict) and KEY in entry for entry in state_dict["state"].values()
+            ):
+                raise ValueError(
+                    f"the state lacks the entry of '{self._parameters[0].name}', which holds it; "
+                    "set_state_dict leaves out frozen parameters, so freeze that one after loading"
+                )
+        raise ValueError("this is not a state of scape's optimizers or of torch.optim.AdamW")
 
-    def _own_state(self) -> dict[str, Any]:
-        # The topology shares one key, as torch.distributed.checkpoint refuses files that lack one.
-        ranks = (self._comm.size, self._ranks_per_node) if self._node else self._comm.size
-        return {"ranks": ranks, str(dist.get_rank()): self._engine.core.save(self._engine.stream())}
+    def _own_groups(
+        self, given: list[dict[str, Any]], own: list[dict[str, Any]] | None
+    ) -> list[dict[str, Any]]:
+        """torch.distributed.checkpoint keeps one value per key, so `given` may mix the groups of
+        several pipeline stages. Those that this rank saved with its part are `own`."""
+        if own is None or not self._parts.has_other_stages():
+            return given
+        groups = []
+        for g, (current, theirs, ours) in enumerate(zip(self.param_groups, given, own)):
+            ours = {k: tuple(v) if k == "betas" else v for k, v in ours.items()}
+            groups.append({**theirs, **ours, "params": range(len(current["params"]))})
+            if self._parts.pipeline is None and plain_options(theirs) != plain_options(groups[-1]):
+                self._audit.warn(
+                    f"the state's options of group {g} are not those that this rank saved, and are "
+                    "taken for another pipeline stage's; to change options, set them after loading"
+                )
+        return groups if len(given) == len(own) == len(self.param_groups) else given
 
-    def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
-        """For GradScaler: a flag that is set on one rank is set on all then."""
-        device = self._flat.weights.device
-        flag = found.setdefault(device, torch.zeros((), device=device))
-        self._comm.any_rank(flag)
-        self._comm.wait()
-        self._comm.add_parts(flag)
+    def _is_split(self) -> bool:
+        return bool(self._parts.meshes)
+
+    def _own_parts(self) -> dict[str, Any]:
+        return own_parts(
+            self._buckets, self.param_groups, self._replicas.size, self._ranks_per_node
+        )
+
+    def gradient_norm(self) -> torch.Tensor:
+        """report()["gradient_norm"] as a new tensor on the weights' device, without waiting for it."""
+        return self._buckets[0].engine.squared_norm[0].sqrt().float()
 
     def report(self) -> dict[str, float]:
         """Of the last step, for any logger: its number from 0, the share of the parameters that was
@@ -346,21 +535,44 @@ class SparseOptimizer(torch.optim.Optimizer):
 
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
         the dense collectives within the node."""
-        report = {**self._engine.core.report(self._engine.stream()), "bytes": self._comm.received}
-        return {**report, **self._node.report()} if self._node else report
+        reports = [bucket.report() for bucket in self._buckets]
+        report = dict(reports[0])
+        for key in (key for key in report if key.endswith(("_ms", "bytes"))):
+            report[key] = sum(r[key] for r in reports)
+        report["bytes"] += self._replicas.received
+        lengths = [sum(p.length for p in bucket.parameters) for bucket in self._buckets]
+        if len(reports) > 1 and sum(lengths):
+            report["density"] = sum(r["density"] * n for r, n in zip(reports, lengths)) / sum(
+                lengths
+            )
+        return report
 
     def memory(self) -> dict[str, int]:
-        """Bytes on this rank, besides weights and gradients."""
-        state, residual = self._engine.core.state_bytes, 4 * sum(self._lengths)
-        scratch = self._comm.memory.nbytes - state + self._comm.staging.nbytes
-        if self._node:
-            scratch += self._node.gradient.nbytes
-        return {"residual": residual, "shard": state - residual, "scratch": scratch}
+        """Bytes on this rank, besides the model's weights and gradients. With `offload_residual`,
+        "residual" is in host memory."""
+        parts = [bucket.memory() for bucket in self._buckets]
+        return {key: sum(part[key] for part in parts) for key in parts[0]}
 
 
 class SparseAdamW(SparseOptimizer):
     __doc__ = f"AdamW (arXiv 1711.05101). {SparseOptimizer.__doc__}"
     _rule = "adamw"
+
+    def adamw_state_dict(self) -> dict[str, Any]:
+        """The whole state, as torch.optim.AdamW loads it. Every rank calls it and gets it.
+
+        AdamW has no place for the error-feedback residual and the master weights, which are left
+        out. The moments are float32 and on the CPU; those of DTensors are sharded like them."""
+        self._follow_changes()
+        entries = export_state(self._buckets, self._replicas)
+        packed = torch.optim.Optimizer.state_dict(self)["param_groups"]
+        state = {
+            i: entries[p]
+            for group, numbered in zip(self.param_groups, packed)
+            for p, i in zip(group["params"], numbered["params"])
+            if p in entries
+        }
+        return {"state": state, "param_groups": packed}
 
 
 class SparseAdamS(SparseOptimizer):

@@ -3,14 +3,17 @@
 
 from __future__ import annotations
 
-import math
 import weakref
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Iterable
 
 import torch
 import torch.distributed as dist
+
+from .parallel import is_distributed, mesh_groups, placed_like
+
+DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -18,11 +21,18 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
 
 
-@dataclass
+def plain_name(name: str) -> str:
+    """Without the wrappers that torch's state_dict leaves out."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
+
+
+@dataclass(eq=False)
 class Parameter:
     name: str
     tensor: torch.Tensor
     group: int  # in param_groups
+    listed: bool = True  # until it is removed from there
+    shared: bool = False  # another tensor has the same memory
 
     @property
     def length(self) -> int:
@@ -40,20 +50,7 @@ class Parameter:
 
     def split_over(self) -> list[dist.ProcessGroup]:
         """The groups whose ranks have a part each, in the same order on all ranks."""
-        if not hasattr(self.tensor, "device_mesh"):
-            return []
-        places = enumerate(self.tensor.placements)
-        return [self.tensor.device_mesh.get_group(i) for i, p in places if not p.is_replicate()]
-
-
-def check_options(group: dict[str, Any]) -> None:
-    """Raises ValueError if a group has options that the optimizer cannot follow."""
-    if "betas" in group or "eps" in group:
-        raise ValueError("betas and eps are arguments of the optimizer, not of a group")
-    for option in ("lr", "weight_decay"):
-        # Rounding can end a schedule just below 0.
-        if not -1e-12 <= group[option] < math.inf:
-            raise ValueError(f"{option} is {group[option]}, expected 0 or more")
+        return mesh_groups(self.tensor, replicated=False)
 
 
 def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -> list[Parameter]:
@@ -62,18 +59,13 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
     names = {p: name for name, p in named}
     found: list[Parameter] = []
     for g, group in enumerate(param_groups):
-        check_options(group)
         for i, p in enumerate(group["params"]):
             if not p.requires_grad:
                 continue
             name = group["param_names"][i] if "param_names" in group else names.get(p, f"{g}.{i}")
-            for wrapper in ("_orig_mod.", "_checkpoint_wrapped_module."):  # as torch's state_dict
-                name = name.replace(wrapper, "")
-            if p.dtype != torch.float32:
-                raise ValueError(
-                    f"parameter '{name}' is {p.dtype}, expected torch.float32; "
-                    "torch.autocast computes in 16 bits"
-                )
+            name = plain_name(name)
+            if p.dtype not in DTYPES:
+                raise ValueError(f"parameter '{name}' is {p.dtype}, expected one of {DTYPES}")
             first = found[0] if found else Parameter(name, p, g)
             if p.device != first.tensor.device:
                 raise ValueError(
@@ -88,13 +80,30 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
                     f"scape: parameter '{name}' is on {p.device}, which is not the current device; "
                     "call torch.cuda.set_device first"
                 )
-            if Parameter(name, p, g).split_over() != first.split_over():
-                raise ValueError(f"parameter '{name}' is not split over ranks as '{first.name}' is")
+            if any(placement.is_partial() for placement in getattr(p, "placements", ())):
+                raise ValueError(f"parameter '{name}' is a partial sum; replicate or shard it")
             found.append(Parameter(name, p, g))
     if not found:
         raise ValueError("no parameter needs a gradient")
-    # What has an odd length is last, and all others are aligned.
-    return sorted(found, key=lambda p: p.length % 64 != 0)
+    return found
+
+
+def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> None:
+    """Finds the parameters whose memory overlaps that of another one, or of one of the `others`."""
+    extents = []
+    for p, tensor in [*((p, p.tensor) for p in parameters), *((None, t) for t in others)]:
+        tensor = local(tensor)
+        if tensor.layout == torch.strided and tensor.numel():
+            last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
+            begin = tensor.data_ptr()
+            extents.append((begin, begin + (last + 1) * tensor.element_size(), p))
+    reach, furthest = 0, None
+    for begin, end, p in sorted(extents, key=lambda extent: extent[:2]):
+        for overlapping in (p, furthest) if begin < reach else ():
+            if overlapping is not None:
+                overlapping.shared = True
+        if end > reach:
+            reach, furthest = end, p
 
 
 class FlatParameters:
@@ -104,18 +113,40 @@ class FlatParameters:
     def __init__(self, parameters: list[Parameter], multiple: int = 1) -> None:
         """Both vectors are padded with zeros to a `multiple` of elements."""
         self.parameters = parameters
-        n, device = sum(p.length for p in parameters), parameters[0].tensor.device
-        self.weights = torch.empty(n + -n % multiple, dtype=torch.float32, device=device)
+        n, first = sum(p.length for p in parameters), parameters[0].tensor
+        self.weights = torch.empty(n + -n % multiple, dtype=first.dtype, device=first.device)
         self.gradient = torch.empty_like(self.weights)
         self.weights[n:] = self.gradient[n:] = 0
         self._weights = self._views(self.weights)
-        self._gradients = self._views(self.gradient)
+        self.gradients = self._views(self.gradient)
         self.collect_weights()
-        for i, p in enumerate(parameters):
-            if local(p.tensor) is p.tensor:
+        for i in range(len(parameters)):
+            self._bind(i)
+
+    def _bind(self, i: int) -> None:
+        p = self.parameters[i]
+        if not is_distributed(p.tensor):
+            if not p.shared:
                 p.tensor.data = self._weights[i]
-                hook = partial(_move_gradient, weakref.ref(self), i)
-                p.tensor.register_post_accumulate_grad_hook(hook)
+            hook = partial(_move_gradient, weakref.ref(self), i)
+            p.tensor.register_post_accumulate_grad_hook(hook)
+
+    @torch.no_grad()
+    def replace(self, i: int, tensor: torch.Tensor) -> None:
+        """Puts another tensor of the same kind in a parameter's place."""
+        p, view = self.parameters[i], self._weights[i]
+        if local(p.tensor).data_ptr() == view.data_ptr():
+            p.tensor.data = view.clone()
+        self._release_gradient(i)
+        view.copy_(local(tensor))
+        p.tensor = tensor
+        self._bind(i)
+
+    def _release_gradient(self, i: int) -> None:
+        tensor = self.parameters[i].tensor
+        if tensor.grad is not None and not (is_distributed(tensor) or tensor.grad.is_sparse):
+            if tensor.grad.data_ptr() == self.gradients[i].data_ptr():
+                tensor.grad = tensor.grad.clone()
 
     def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
         """With a storage each, or savers would take the parameters for one that is used often."""
@@ -127,34 +158,55 @@ class FlatParameters:
             offset += like.numel()
         return views
 
-    def expect_float32(self) -> None:
-        for p in self.parameters:
-            if p.tensor.dtype != torch.float32:
+    def expect_unchanged(self) -> None:
+        for p, view in zip(self.parameters, self._weights):
+            tensor = local(p.tensor)
+            if tensor.dtype != view.dtype or tensor.shape != view.shape:
                 raise RuntimeError(
-                    f"scape: parameter '{p.name}' has become {p.tensor.dtype}; leave the model in "
-                    "float32, and use torch.autocast"
+                    f"scape: parameter '{p.name}' has become {tensor.dtype} of shape "
+                    f"{tuple(tensor.shape)}; convert or resize the model before making the optimizer"
                 )
 
-    def _apart(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Weights that lie elsewhere, and their places here."""
-        pairs = [(local(p.tensor), view) for p, view in zip(self.parameters, self._weights)]
-        return [(p, view) for p, view in pairs if p.data_ptr() != view.data_ptr()]
+    def _apart(self) -> list[tuple[torch.Tensor, torch.Tensor, bool]]:
+        """Weights that lie elsewhere, their places here, and whether their memory is shared."""
+        each = [
+            (local(p.tensor), view, p.shared) for p, view in zip(self.parameters, self._weights)
+        ]
+        return [(p, view, shared) for p, view, shared in each if p.data_ptr() != view.data_ptr()]
+
+    def copied_bytes(self) -> int:
+        """Of weights and gradients that the model has too."""
+        return sum(here.nbytes * (1 if shared else 2) for _, here, shared in self._apart())
 
     def collect_weights(self) -> None:
-        for elsewhere, here in self._apart():
+        for elsewhere, here, _ in self._apart():
             here.copy_(elsewhere)
 
     @torch.no_grad()
-    def spread_weights(self) -> None:
-        for elsewhere, here in self._apart():
-            elsewhere.copy_(here)
+    def spread_weights(self, after_step: bool) -> None:
+        """Memory that parameters share gets the step of each, as with torch.optim."""
+        apart = self._apart()
+        for elsewhere, here, shared in apart:
+            if shared and after_step:
+                here.sub_(elsewhere)
+        for elsewhere, here, shared in apart:
+            if shared and after_step:
+                elsewhere.add_(here)
+            else:
+                elsewhere.copy_(here)
         for p in self.parameters:  # so that autograd refuses a graph with the old weights
             torch.autograd.graph.increment_version(p.tensor)
 
     def collect_gradient(self) -> list[bool]:
         """Returns which parameters have one."""
-        gradients = [p.tensor.grad for p in self.parameters]
-        for gradient, view in zip(gradients, self._gradients):
+        gradients = [p.tensor.grad if p.listed else None for p in self.parameters]
+        # By name: unlike their order here, that is the same on all ranks of a mesh.
+        for i in sorted(range(len(gradients)), key=lambda i: self.parameters[i].name):
+            if not self.parameters[i].listed:
+                self._release_gradient(i)
+            elif gradients[i] is not None:
+                gradients[i] = placed_like(gradients[i], self.parameters[i].tensor)
+        for gradient, view in zip(gradients, self.gradients):
             if gradient is None:
                 view.zero_()
             elif gradient.is_sparse:
@@ -169,9 +221,11 @@ def _move_gradient(flat: weakref.ref[FlatParameters], i: int, parameter: torch.T
     gradient, owner = parameter.grad, flat()
     if owner is None or gradient is None or gradient.is_sparse or gradient.requires_grad:
         return
-    here = owner._gradients[i]
-    if (gradient.device, gradient.dtype) != (here.device, here.dtype):  # the model was moved
+    p, here = owner.parameters[i], owner.gradients[i]
+    if p.tensor is not parameter or not p.listed:
         return
+    if (gradient.device, gradient.dtype, gradient.shape) != (here.device, here.dtype, here.shape):
+        return  # the model was changed
     if gradient.data_ptr() != here.data_ptr():
         # A tensor of its own, as `parameter.grad.data` may be replaced.
         parameter.grad = here.copy_(gradient).detach()

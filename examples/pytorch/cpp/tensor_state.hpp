@@ -1,0 +1,71 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What torch.optim keeps for each tensor: its betas, its epsilon and its count of steps, of which
+//! those without a gradient are no part.
+
+#include <cstdint>
+#include <new>
+#include <string_view>
+
+#include <scape/config.hpp>
+#include <scape/optim/rule.hpp>
+
+namespace scape::pytorch {
+
+//! Written by the caller before each update.
+struct tensor_settings {
+  float beta1;
+  float beta2;
+  float epsilon;
+  float has_gradient;  //!< on any rank: 1 or 0
+};
+
+//! Counts a step for tensor i and brings its scalars up to date. All memory starts as zeros.
+struct advance_tensor {
+  tensor_settings const* settings;
+  double const* nonfinite;
+  std::int64_t* steps;
+  rule_scalars* scalars;
+
+  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const {
+    auto const wanted = settings[i];
+    auto& now = scalars[i];
+    if (now.beta1 != wanted.beta1 || now.beta2 != wanted.beta2 || now.epsilon != wanted.epsilon) {
+      // In place: a temporary would take 4 KB of every CUDA thread's stack.
+      new (&now) rule_scalars(wanted.beta1, wanted.beta2, wanted.epsilon);
+    }
+    if (*nonfinite == 0 && wanted.has_gradient != 0) ++steps[i];
+    now.correct(steps[i] > 0 ? steps[i] : 1);
+  }
+};
+
+//! The rule R for a caller that takes steps without a gradient out of the ages, so that tau can be
+//! 0. What arrives then is quantization error of earlier steps, and joins the first moment.
+template <class R>
+struct pausable {
+  using rule = detail::rule_of<R>;
+  static constexpr std::string_view name = rule::name;
+  static constexpr bool keeps_second_moment = rule::keeps_second_moment;
+  static constexpr bool scores_before_send = rule::scores_before_send;
+  static constexpr bool bounds_staleness = rule::bounds_staleness;
+
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static void update(rule_scalars const& c,
+                                                           group_arguments const& group, float u,
+                                                           float tau, float& m, float& v,
+                                                           float& w) noexcept {
+    auto const old_m = m, old_w = w;
+    [[maybe_unused]] auto const old_v = keeps_second_moment ? v : 0.0F;
+    rule::update(c, group, u, tau, m, v, w);
+    m = select(tau == 0, old_m + u, m);
+    if constexpr (keeps_second_moment) v = select(tau == 0, old_v, v);
+    w = select(tau == 0, old_w, w);
+  }
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float score(rule_scalars const& c, float m, float e,
+                                                           float age) noexcept {
+    return rule::score(c, m, e, age);
+  }
+};
+
+}  // namespace scape::pytorch

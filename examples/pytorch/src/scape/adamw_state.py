@@ -1,0 +1,111 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Converts between the sharded moments and the state of torch.optim.AdamW."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .bucket import Bucket
+from .communicator import Communicator, explain_errors
+from .parallel import describe, is_distributed, placed_like
+from .parameters import Parameter, local
+
+MOMENTS = ("exp_avg", "exp_avg_sq")
+Entries = dict[torch.Tensor, dict[str, Any]]  # by parameter, like an optimizer's `state`
+
+
+def is_adamw_state(state_dict: dict[str, Any]) -> bool:
+    entries, groups = state_dict["state"].values(), state_dict["param_groups"]
+    return all("betas" in group for group in groups) and all(
+        isinstance(entry, dict) and {"step", *MOMENTS} <= entry.keys() for entry in entries
+    )
+
+
+def _shaped(elements: torch.Tensor, p: Parameter) -> torch.Tensor:
+    like = p.packed()
+    return elements.as_strided(like.shape, like.stride())
+
+
+def export_state(buckets: Sequence[Bucket], replicas: Communicator) -> Entries:
+    """Collective. Plain tensors' moments are on the CPU; those of DTensors are DTensors."""
+    entries: Entries = {}
+    for bucket in buckets:
+        engine = bucket.engine
+        for i, (p, step) in enumerate(zip(bucket.parameters, engine.steps.tolist())):
+            if not p.listed:
+                continue
+            entry = entries[p.tensor] = {"step": torch.tensor(float(step), device="cpu")}
+            state, own = bucket.owned_elements(i)
+            for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
+                whole = shard.new_zeros(p.length)
+                whole[own] = shard[state]
+                with explain_errors():
+                    dist.all_reduce(whole, group=replicas.group)
+                if is_distributed(p.tensor):
+                    entry[name] = torch.empty_like(p.tensor, dtype=torch.float32)
+                    local(entry[name]).copy_(_shaped(whole, p))
+                else:
+                    entry[name] = _shaped(whole.cpu(), p)
+    return entries
+
+
+class AdamWState:
+    """Validates an AdamW state, and changes nothing until restore().
+
+    Attributes:
+        step: the parameters' largest count of steps.
+    """
+
+    groups = None
+
+    def __init__(
+        self,
+        state_dict: dict[str, Any],
+        groups: Sequence[dict[str, Any]],
+        buckets: Sequence[Bucket],
+    ) -> None:
+        self._buckets = buckets
+        saved = state_dict["state"]
+        self._entries: Entries = {
+            p: saved[key]
+            for group, theirs in zip(groups, state_dict["param_groups"])
+            for p, key in zip(group["params"], theirs["params"])
+            if key in saved
+        }
+        self.step = max((int(entry["step"]) for entry in self._entries.values()), default=0)
+        for p in (p for bucket in buckets for p in bucket.parameters):
+            for name in MOMENTS if p.tensor in self._entries else ():
+                moment = self._entries[p.tensor][name]
+                if moment.shape != p.tensor.shape or _mesh(moment) != _mesh(p.tensor):
+                    raise ValueError(
+                        f"{name} of parameter '{p.name}' has {describe(moment)} on {_mesh(moment)}, "
+                        f"expected {describe(p.tensor)} on {_mesh(p.tensor)}; list the parameters "
+                        "as the saved optimizer did, and reshard with torch.distributed.checkpoint"
+                    )
+
+    def restore(self) -> None:
+        for bucket in self._buckets:
+            engine = bucket.engine
+            engine.restart()
+            bucket.withheld = set()
+            for i, p in enumerate(bucket.parameters):
+                if (entry := self._entries.get(p.tensor)) is None:
+                    continue
+                engine.steps[i] = int(entry["step"])
+                state, own = bucket.owned_elements(i)
+                for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
+                    moment = local(placed_like(entry[name], p.tensor))
+                    if shard[state].numel():  # AdamS has no second moment
+                        whole = shard.new_empty(p.length)
+                        _shaped(whole, p).copy_(moment)
+                        shard[state] = whole[own]
+
+
+def _mesh(tensor: torch.Tensor) -> str:
+    return (
+        f"the mesh {tensor.device_mesh.mesh.tolist()}" if is_distributed(tensor) else "one device"
+    )

@@ -1,0 +1,197 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Looks for what would make a run differ from DistributedDataParallel without an error."""
+
+from __future__ import annotations
+
+import hashlib
+import warnings
+from collections.abc import Collection, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .communicator import Communicator, explain_errors
+from .control import differing
+from .parallel import ModelParts, is_distributed, mesh_groups, ranks_of
+from .parameters import Parameter, local, plain_name
+
+PERIOD = 128  # steps between audits, once the first ones have passed
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+
+
+def listed(names: Collection[str]) -> str:
+    """For a message: the first few."""
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return ", ".join(f"'{name}'" for name in list(names)[:3]) + more
+
+
+def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
+    """Integer sums, which do not depend on the order of the terms. Waits for the device."""
+    sums = [torch.zeros((), dtype=torch.int64, device=device)]
+    for tensor in tensors:
+        bits = local(tensor).detach()
+        bits = torch.view_as_real(bits) if bits.is_complex() else bits
+        bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
+        sums.append(bits.sum(dtype=bits.dtype).to(device, torch.int64))
+    return list(torch.stack(sums)[1:].tolist())
+
+
+class Audit:
+    """Compares the ranks in steps 0, 1, 2, 4, ... and then every PERIOD, and warns once of each
+    finding. Buffers that differ are broadcast from then on, in every step."""
+
+    def __init__(
+        self,
+        replicas: Communicator,
+        parts: ModelParts,
+        parameters: Sequence[Parameter],
+        model: torch.nn.Module | None,
+        broadcast_buffers: bool,
+    ) -> None:
+        self._replicas, self._parts, self._parameters = replicas, parts, parameters
+        self._model, self._broadcast_buffers = model, broadcast_buffers
+        self._device = replicas.memory.device
+        in_model = set(() if model is None else model.parameters())
+        self._of_model = [p for p in parameters if p.tensor in in_model]
+        self._changing: list[tuple[torch.nn.Module, str]] = []  # buffers
+        self._differences: torch.Tensor | None = None
+        self._warned: set[object] = set()
+        self.restart()
+
+    def restart(self) -> None:
+        self._steps = 0
+        self._due = True
+
+    def warn(self, text: str, topic: object = None) -> None:
+        """Once for each topic, by default for each text."""
+        if (topic or text) not in self._warned:
+            self._warned.add(topic or text)
+            warnings.warn(f"scape: {text}", stacklevel=2)
+
+    def before_step(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
+        """Collective."""
+        step, self._steps = self._steps, self._steps + 1
+        self._due = step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
+        if self._due:
+            self._check_gradients(gradients, has_gradient)
+            self._check_parameters()
+            self._find_changing_buffers()
+        if self._changing:
+            self._replicas.broadcast_together([getattr(*place) for place in self._changing])
+
+    def note_hyperparameters(self, differences: torch.Tensor) -> None:
+        """Takes Control.differences(). A GPU keeps them until an audit is due."""
+        if self._differences is not None and self._differences.shape == differences.shape:
+            differences |= self._differences
+        self._differences = differences
+        if differences.is_cuda and not self._due:
+            return
+        self._differences = None
+        for option, group in differing(differences):
+            names = [p.name for p in self._parameters if p.group == group]
+            where = "" if group is None else f" of group {group} ({listed(names)})"
+            self.warn(
+                f"{option}{where} differs between ranks, so the weights follow no one setting; set "
+                "it alike on all ranks, and give a scheduler that follows the loss its mean over them"
+            )
+
+    def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
+        sums = checksums(gradients, self._device)
+        if not self._same(self._replicas.group, (sums, has_gradient)):
+            return
+        if not has_gradient:
+            self.warn(
+                "no parameter has a gradient on any rank, so this step trains nothing; with FSDP2 "
+                "on a 2-D mesh, do not turn its all-reduce off, but shard over the inner dimension"
+            )
+        elif any(sums) and self._replicas.size > 1:
+            self.warn(
+                "all ranks have the same gradient. If it was averaged already, all of it still "
+                "crosses the network, which report() does not count: remove "
+                "DistributedDataParallel, shard FSDP2 over the inner mesh dimension alone, or use "
+                "scape.integrations under Trainer, Accelerate and Lightning. Otherwise give each "
+                "rank its own data"
+            )
+
+    def _check_parameters(self) -> None:
+        held = {p.tensor: p.name for p in self._parameters if p.listed}
+        names = dict(held)
+        if self._model is not None:
+            named = {p: plain_name(name) for name, p in self._model.named_parameters()}
+            names.update(
+                {p: name for p, name in named.items() if p.requires_grad and p not in held}
+            )
+            if gone := [p.name for p in self._of_model if p.listed and p.tensor not in named]:
+                self.warn(
+                    f"the model no longer has the {listed(gone)} that the optimizer trains; make "
+                    "the optimizer after replacing parameters"
+                )
+        sums = dict(zip(names, checksums(list(names), self._device)))
+
+        apart = self._differing(self._replicas.group, {names[p]: sums[p] for p in names})
+        ours = set(held.values())
+        if others := [name for name in apart if name not in ours]:
+            self.warn(
+                f"ranks have different {listed(others)}, which this optimizer does not train; for a "
+                "second optimizer, call average_gradients(that optimizer)"
+            )
+        if changed := [name for name in apart if name in ours]:
+            self.warn(
+                f"ranks have different {listed(changed)}; change weights alike on all ranks",
+                "changed",
+            )
+        for ranks, group in self._parts.meshes.items():
+            copies = {
+                names[p]: sums[p]
+                for p in names
+                if not is_distributed(p) or ranks in map(ranks_of, mesh_groups(p, replicated=True))
+            }
+            if apart := self._differing(group, copies):
+                self.warn(
+                    f"ranks {list(ranks)} have different {listed(apart)}, which the gradient norm "
+                    "takes for copies; give them the same values and gradients on all these ranks",
+                    ("copies", ranks),
+                )
+
+    def _find_changing_buffers(self) -> None:
+        if self._model is None or not self._broadcast_buffers:
+            return
+        places = {
+            f"{prefix}.{name}": (module, name)
+            for prefix, module in self._model.named_modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set and buffer.layout == torch.strided
+        }
+        buffers = [getattr(*place) for place in places.values()]
+        group = self._replicas.group
+        shapes = {name: (*b.shape, str(b.dtype)) for name, b in zip(places, buffers)}
+        if unlike := self._differing(group, shapes):
+            self.warn(
+                f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
+            )
+        apart = self._differing(group, dict(zip(places, checksums(buffers, self._device))))
+        self._changing = [
+            place
+            for name, place in places.items()
+            if name not in unlike and (name in apart or place in self._changing)
+        ]
+
+    def _same(self, group: dist.ProcessGroup | None, value: object) -> bool:
+        digest = hashlib.blake2b(repr(value).encode(), digest_size=8).digest()
+        bounds = torch.frombuffer(bytearray(digest), dtype=torch.uint8).to(self._device)
+        bounds = torch.stack([bounds, ~bounds])
+        if group is self._replicas.group:
+            self._replicas.received += 2 * bounds.nbytes
+        with explain_errors():
+            dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
+        return bool(torch.equal(bounds[0], ~bounds[1]))
+
+    def _differing(self, group: dist.ProcessGroup | None, own: dict[str, object]) -> list[str]:
+        """The keys whose values are not the same on all ranks of the group."""
+        if self._same(group, own):
+            return []
+        every = [own] * dist.get_world_size(group)
+        with explain_errors():
+            dist.all_gather_object(every, own, group)
+        keys = dict.fromkeys(key for values in every for key in values)
+        return [key for key in keys if any(values.get(key) != own.get(key) for values in every)]

@@ -1,0 +1,181 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Parameters of one dtype and one sharding, with their flat vectors and their C++ optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .communicator import Communicator, explain_errors
+from .engine import Engine, Span
+from .groups import Settings
+from .node import ALIGNMENT, Node
+from .parallel import split_ranks
+from .parameters import FlatParameters, Parameter
+
+
+def sort_into_buckets(parameters: Sequence[Parameter]) -> list[list[Parameter]]:
+    """A replicated tensor must not compete in a top-k with split ones: its copies would part."""
+    buckets: dict[object, list[Parameter]] = {}
+    for p in parameters:
+        buckets.setdefault((p.tensor.dtype, split_ranks(p.tensor)), []).append(p)
+    # What has an odd length is last, and all others are aligned.
+    return [sorted(bucket, key=lambda p: p.length % 64 != 0) for bucket in buckets.values()]
+
+
+class Bucket:
+    """Methods take parameters by their index in `parameters`.
+
+    Attributes:
+        withheld: the frozen parameters whose master weights may be ahead of the model.
+    """
+
+    def __init__(
+        self,
+        parameters: list[Parameter],
+        between: dist.ProcessGroup | None,
+        within: dist.ProcessGroup | None,
+    ) -> None:
+        """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync."""
+        self.parameters = parameters
+        self.split = split_ranks(parameters[0].tensor)
+        multiple = 1 if within is None else ALIGNMENT * dist.get_world_size(within)
+        self.flat = FlatParameters(parameters, multiple)
+        self.node = None if within is None else Node(within, self.flat)
+        self.comm = Communicator(between, self.flat.weights.device)
+        self.withheld: set[int] = set()
+        self._synced = self.node or self.flat
+        self._lengths = self.node.lengths if self.node else [p.length for p in parameters]
+        self._offsets = [0, *accumulate(self._lengths)]
+        self._missing: list[int] = []
+        self._negated: list[torch.Tensor] = []
+
+    def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
+        self.engine = Engine(self.comm, self.spans(groups), self.flat.weights.dtype, options)
+
+    def spans(self, groups: Sequence[Settings]) -> list[Span]:
+        return [
+            Span(p.saved_name, length, p.tensor.dim() > 1, groups[p.group].density)
+            for p, length in zip(self.parameters, self._lengths)
+        ]
+
+    def collect(self) -> list[bool]:
+        """Fills the flat vectors. Returns which parameters have a gradient."""
+        self.comm.received = 0
+        used = self.flat.collect_gradient()
+        self.flat.collect_weights()
+        self._missing = [i for i, has in enumerate(used) if not has]
+        return used
+
+    def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
+        """`scale` is GradScaler's."""
+        flat, engine = self.flat, self.engine
+        if flat.gradient.dtype == torch.float16:  # a division in place would underflow
+            engine.divisor[:] = 1 if scale is None else scale
+        elif scale is not None:
+            flat.gradient.div_(scale)
+        rows = [groups[p.group][:5] for p in self.parameters]
+        values = torch.tensor(rows, dtype=torch.float32, device="cpu")
+        values = values.to(flat.gradient.device, non_blocking=True)
+        engine.arguments.copy_(values[:, :2])
+        engine.settings[:, :3] = values[:, 2:]
+        pairs = zip(self.parameters, flat.gradients)
+        self._negated = [gradient for p, gradient in pairs if groups[p.group].maximize]
+
+    def check(self) -> None:
+        for gradient in self._negated:
+            gradient.neg_()
+        if self.node:
+            self.node.reduce_scatter()
+        synced, engine = self._synced, self.engine
+        engine.core.check(synced.weights.data_ptr(), synced.gradient.data_ptr(), engine.stream())
+
+    def reduce(self, used: torch.Tensor) -> None:
+        """`used` marks the parameters with a gradient on any rank. For the others the step does not
+        count, as with torch.optim."""
+        engine = self.engine
+        engine.core.reduce(engine.stream())
+        engine.settings[:, 3] = used
+        if self._missing:
+            idle = ((used == 0) & (engine.nonfinite == 0)).to(engine.ages.dtype)
+            for i in self._missing:
+                engine.ages[self.owned(i)[0]].sub_(idle[i])
+
+    def update(self, frozen: Sequence[int], still: Sequence[int], wait_for_masks: bool) -> None:
+        """The `still` parameters, which include the `frozen` ones, keep their bits. What error
+        feedback has yet to deliver to them goes into their master weights."""
+        engine = self.engine
+        if not engine.weight_residual_kept:
+            frozen = still = ()  # nothing is ever late
+        thawed = sorted(self.withheld.difference(still))
+        if thawed and engine.nonfinite.item() == 0:
+            for i in thawed:
+                self._catch_up(i)
+        self.withheld.update(i for i in frozen if engine.spans[i].sparse)
+        before = {i: self._weights(i).clone() for i in still if engine.has_moved}
+
+        density = engine.core.update(engine.stream())
+        engine.has_moved |= len(still) < len(self.parameters)
+        for i, old in before.items():
+            state, own = self.owned(i)
+            engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
+            self._weights(i).copy_(old)
+        if wait_for_masks:
+            engine.core.wait_for_masks(engine.stream())
+        if self.node:
+            self.node.all_gather(density)
+        for gradient in self._negated:
+            gradient.neg_()
+
+    def forget(self, i: int) -> None:
+        """Gives a parameter the state of a new optimizer."""
+        engine, state = self.engine, self.owned(i)[0]
+        for values in (engine.first_moment, engine.second_moment, engine.ages):
+            values[state] = 0
+        engine.steps[i] = 0
+        engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
+
+    def owned(self, i: int) -> tuple[slice, slice]:
+        """Where this rank's shard of a parameter lies: in the engine's state, and in _weights(i)."""
+        offset, (begin, end) = self._offsets[i], self.engine.shard
+        first, last = (min(max(x, begin), end) for x in (offset, self._offsets[i + 1]))
+        if first == last:
+            return slice(0, 0), slice(0, 0)
+        return slice(first - begin, last - begin), slice(first - offset, last - offset)
+
+    def owned_elements(self, i: int) -> tuple[slice, slice]:
+        """Like owned(), but second in the whole parameter, in the order of its memory."""
+        state, own = self.owned(i)
+        skipped = self.node.skipped[i] if self.node else 0
+        return state, slice(own.start + skipped, own.stop + skipped)
+
+    def report(self) -> dict[str, float]:
+        report = {**self.engine.core.report(self.engine.stream()), "bytes": self.comm.received}
+        return {**report, **self.node.report()} if self.node else report
+
+    def memory(self) -> dict[str, int]:
+        parts = self.engine.memory()
+        parts["scratch"] += self.flat.copied_bytes()
+        if self.node:
+            parts["scratch"] += self.node.gradient.nbytes
+        return parts
+
+    def _weights(self, i: int) -> torch.Tensor:
+        """The elements of a parameter that this rank syncs sparsely."""
+        return self._synced.weights[self._offsets[i] : self._offsets[i + 1]]
+
+    def _catch_up(self, i: int) -> None:
+        """Collective. Sets a parameter to its master weights with one dense all-reduce."""
+        weights, (state, own) = self._weights(i), self.owned(i)
+        master = torch.zeros_like(weights, dtype=torch.float32)
+        master[own] = weights[own] + self.engine.weight_residual[state]
+        self.comm.received += 2 * master.nbytes
+        with explain_errors():
+            dist.all_reduce(master, group=self.comm.group)
+        weights.copy_(master)
+        self.engine.weight_residual[state] = master[own] - weights[own]
+        self.withheld.remove(i)

@@ -1,0 +1,80 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads and validates the options of a parameter group."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+# Arguments of the optimizer that a group cannot have for itself.
+OPTIMIZER_ONLY = (
+    "block_length",
+    "broadcast_buffers",
+    "lag",
+    "max_grad_norm",
+    "offload_residual",
+    "overlap_masks",
+    "pipeline_group",
+    "process_group",
+    "ramp_steps",
+    "ranks_per_node",
+    "wire",
+)
+
+
+class Settings(NamedTuple):
+    """What a step follows of a group."""
+
+    lr: float
+    weight_decay: float
+    beta1: float
+    beta2: float
+    eps: float
+    density: float
+    maximize: bool
+
+
+def check_density(density: float) -> None:
+    if not 0 < density <= 1:
+        raise ValueError(f"density is {density}, expected more than 0 and at most 1")
+
+
+def settings_of(group: dict[str, Any], density: float) -> Settings:
+    """`density` is the optimizer's. Raises ValueError for an invalid option."""
+    for option in ("lr", "weight_decay"):
+        # Rounding can end a schedule just below 0.
+        if not -1e-12 <= group[option] < math.inf:
+            raise ValueError(f"{option} is {group[option]}, expected 0 or more")
+    betas = [float(beta) for beta in group["betas"]]
+    if len(betas) != 2 or not all(0 <= beta <= 1 - 2**-24 for beta in betas):
+        raise ValueError(f"betas is {group['betas']}, expected two numbers from 0 to below 1")
+    if not 1e-45 <= group["eps"] < 1e38:  # float32's range
+        raise ValueError(f"eps is {group['eps']}, expected a positive number")
+    if group.get("density") is not None:
+        density = group["density"]
+        check_density(density)
+    return Settings(
+        max(0.0, float(group["lr"])),
+        max(0.0, float(group["weight_decay"])),
+        betas[0],
+        betas[1],
+        float(group["eps"]),
+        float(density),
+        bool(group.get("maximize")),
+    )
+
+
+def unsupported(group: dict[str, Any]) -> list[str]:
+    """The options that torch.optim.AdamW or scape knows and a step cannot follow, with reasons."""
+    found = [
+        f"{option}=True, which is not implemented"
+        for option in ("amsgrad", "differentiable")
+        if group.get(option)
+    ]
+    if group["weight_decay"] != 0 and not group.get("decoupled_weight_decay", True):
+        found.append("decoupled_weight_decay=False; weight decay is always decoupled")
+    return found + [
+        f"{option}, which is an argument of the optimizer and not of a group"
+        for option in OPTIMIZER_ONLY
+        if option in group
+    ]

@@ -1,0 +1,89 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Averages, densely, the gradients of an optimizer that runs beside scape's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+
+from .communicator import Communicator, explain_errors
+from .parallel import Ranks, placed_like, split_ranks
+from .parameters import local
+
+
+class SecondOptimizer:
+    """Its gradients are averaged just before its step. Clipping and loss scaling need them sooner,
+    so then scape's step averages them, provided that it comes first.
+
+    Attributes:
+        follows: whether scape's step has always come first.
+    """
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        replicas: Communicator,
+        stepped_alone: Callable[[], None],
+    ) -> None:
+        self.optimizer, self._replicas, self._stepped_alone = optimizer, replicas, stepped_alone
+        self.follows = True
+        self._stepped = self._averaged = False
+        optimizer.register_step_pre_hook(self._before_its_step)
+
+    def parameters(self) -> list[torch.Tensor]:
+        return [p for group in self.optimizer.param_groups for p in group["params"]]
+
+    def join_step(self, needed: bool) -> bool:
+        """Called by each of scape's steps. Returns whether it has averaged the gradients."""
+        self._stepped = True
+        self._averaged = needed and self.follows
+        if self._averaged:
+            self._average()
+        return self._averaged
+
+    def squares(self, scale: torch.Tensor | None) -> dict[tuple[Ranks, ...], torch.Tensor]:
+        """The squared norm of the gradients, by the way they are split. `scale` is GradScaler's."""
+        found = {
+            split_ranks(p): self._replicas.memory.new_zeros(1).double() for p in self.parameters()
+        }
+        for p in self.parameters():
+            if p.grad is not None:
+                norm = torch.linalg.vector_norm(local(p.grad), dtype=torch.float32)
+                found[split_ranks(p)] += norm.double().square()
+        return found if scale is None else {key: x / scale / scale for key, x in found.items()}
+
+    def scale(self, factor: torch.Tensor) -> None:
+        for p in self.parameters():
+            if p.grad is not None:
+                local(p.grad).mul_(factor)
+
+    def _before_its_step(self, *_: object) -> None:
+        self.follows &= self._stepped
+        if not self._averaged:
+            self._average()
+            self._stepped_alone()
+        self._stepped = self._averaged = False
+
+    @torch.no_grad()
+    def _average(self) -> None:
+        comm, parameters = self._replicas, self.parameters()
+        if any(p.grad is not None and p.grad.is_sparse for p in parameters):
+            raise RuntimeError("scape: average_gradients cannot average sparse gradients")
+        used = comm.memory.new_tensor([p.grad is not None for p in parameters])
+        comm.any_rank(used)
+        comm.wait()
+        by_type: dict[torch.dtype, list[torch.Tensor]] = {}
+        for i, p in enumerate(parameters):
+            if p.grad is None and not (p.requires_grad and used[i]):
+                continue
+            p.grad = torch.zeros_like(p) if p.grad is None else placed_like(p.grad, p)
+            by_type.setdefault(p.grad.dtype, []).append(local(p.grad))
+        for gradients in by_type.values():
+            flat = torch.cat([gradient.flatten() for gradient in gradients]).div_(comm.size)
+            comm.received += 2 * flat.nbytes * (comm.size - 1) // comm.size
+            with explain_errors():
+                dist.all_reduce(flat, group=comm.group)
+            for gradient, mean in zip(gradients, flat.split([g.numel() for g in gradients])):
+                gradient.copy_(mean.view_as(gradient))

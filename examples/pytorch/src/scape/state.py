@@ -1,0 +1,214 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The format of the optimizer's state_dict.
+
+As with torch.optim, "state" has an entry per parameter. Shards do not follow tensors, so the
+first parameter's entry holds everything and the others a 0:
+
+    {"scape": {"ranks": number of replicas,
+               "<global rank>": the first bucket's state as bytes, in the C++ checkpoint format,
+               "<global rank>-1": the second bucket's, and so on,
+               "<global rank>-notes": compressed JSON; see own_parts()}}
+
+Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. In 0.2,
+"state" itself was this dict, with one bucket and no notes.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import warnings
+import zlib
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .bucket import Bucket
+from .communicator import Communicator, explain_errors
+from .engine import Validated
+from .parallel import describe
+
+KEY = "scape"
+Parts = dict[str, Any]
+
+
+class Part(dict[str, Any]):
+    """One rank's part of the state. Files often hold rank 0's alone."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        warnings.warn(
+            "scape: this is one rank's part of the optimizer's state; if other ranks do not save "
+            "theirs too, call consolidate_state_dict() before state_dict()",
+            stacklevel=2,
+        )
+        return OrderedDict, (), None, None, iter(self.items())
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Part:
+        return Part({key: copy.deepcopy(value, memo) for key, value in self.items()})
+
+
+def rank_of(key: str) -> str:
+    return key.partition("-")[0]
+
+
+def _bucket_key(rank: object, bucket: int) -> str:
+    return f"{rank}-{bucket}" if bucket else str(rank)
+
+
+def plain_options(group: dict[str, Any]) -> dict[str, Any]:
+    """The options of a group that JSON can hold."""
+    found: dict[str, Any] = {}
+    for option, value in group.items():
+        if torch.is_tensor(value) and value.numel() == 1:
+            value = value.item()
+        items = value if isinstance(value, (tuple, list)) else [value]
+        if option != "params" and all(isinstance(x, (int, float, str, type(None))) for x in items):
+            found[option] = list(value) if items is value else value
+    return found
+
+
+def own_parts(
+    buckets: Sequence[Bucket], groups: Sequence[dict[str, Any]], ranks: int, ranks_per_node: int
+) -> Parts:
+    notes = {
+        "ranks_per_node": ranks_per_node,
+        "groups": [plain_options(group) for group in groups],
+        "buckets": [
+            {
+                "sharding": {p.name: describe(p.tensor) for p in bucket.parameters},
+                "steps": bucket.engine.steps.tolist(),
+                "withheld": sorted(bucket.withheld),
+            }
+            for bucket in buckets
+        ],
+    }
+    rank = dist.get_rank()
+    # A tensor: torch.distributed.checkpoint misplaces other values below an integer key.
+    parts: Parts = {"ranks": torch.tensor(ranks, device="cpu")}
+    for b, bucket in enumerate(buckets):
+        parts[_bucket_key(rank, b)] = bucket.engine.core.save(bucket.engine.stream())
+    packed = bytearray(zlib.compress(json.dumps(notes).encode()))
+    parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
+    return parts
+
+
+def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
+    """Collective. Returns the parts of all ranks on rank `to`."""
+    keys = [key for key in own if key != "ranks"]
+    with explain_errors():
+        if comm.rank != to:
+            for key in keys:
+                comm.send_state(own[key], to)
+            return None
+        parts = {"ranks": own["ranks"]}
+        for rank in range(comm.size):
+            for key in keys:
+                theirs = str(comm.global_rank(rank)) + key.removeprefix(rank_of(key))
+                parts[theirs] = own[key] if rank == to else comm.receive_state(rank)
+    return parts
+
+
+def find_parts(state: dict[Any, Any]) -> Parts | None:
+    """In the "state" of a state_dict of any release."""
+    if "ranks" in state:
+        return state
+    entries = (entry.get(KEY) for entry in state.values() if isinstance(entry, dict))
+    return next((parts for parts in entries if isinstance(parts, dict) and "ranks" in parts), None)
+
+
+class SavedState:
+    """Validates the parts that this rank needs, and changes nothing until restore().
+
+    Attributes:
+        step: how many steps the run had taken.
+        groups: the options of the groups as this rank saved them, if the state has them.
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        buckets: Sequence[Bucket],
+        replicas: Communicator,
+        ranks_per_node: int,
+        split: bool,
+    ) -> None:
+        """`split` says that other ranks have other parts of the model."""
+        self._buckets = buckets
+        saved = sorted({rank_of(key) for key in parts if key != "ranks"}, key=int)
+        own = str(dist.get_rank())
+        ranks = int(parts["ranks"])
+        same = ranks == replicas.size
+        if not (same and own in saved):
+            if split:
+                raise ValueError(
+                    f"the state has the parts of ranks {saved}, and a model that is split over "
+                    "ranks needs each rank's own; start as many ranks as saved it"
+                )
+            if ranks != len(saved):
+                raise ValueError(
+                    f"the state has only the parts of ranks {saved} of {ranks}; call "
+                    "consolidate_state_dict before state_dict, or load with scape.LoadPlanner; "
+                    "where the others are lost, go on with the weights and a new optimizer"
+                )
+            own = saved[replicas.rank if same else 0]  # saved by a group of other ranks
+
+        self._notes = self._read_notes(parts.get(f"{own}-notes"))
+        self._check_notes(ranks_per_node)
+        self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
+        self._read: list[Validated] = []
+        for b, bucket in enumerate(buckets):
+            if same:
+                self._read.append(bucket.engine.read_own(parts[_bucket_key(own, b)].cpu()))
+            else:
+                peers = saved[replicas.rank % ranks_per_node :: ranks_per_node]
+                states = [parts[_bucket_key(rank, b)].cpu() for rank in peers]
+                self._read.append(bucket.engine.read_all(states))
+        self.step = self._read[0][0]
+
+    def restore(self) -> None:
+        for b, (bucket, (step, restore)) in enumerate(zip(self._buckets, self._read)):
+            restore()
+            engine = bucket.engine
+            engine.has_moved = step > 0
+            if self._notes:
+                notes = self._notes["buckets"][b]
+                engine.steps.copy_(torch.tensor(notes["steps"]))
+                bucket.withheld = set(notes["withheld"] if engine.weight_residual_kept else ())
+            else:
+                engine.steps.fill_(step - engine.core.report(engine.stream())["skipped_steps"])
+                bucket.withheld = set()
+
+    @staticmethod
+    def _read_notes(packed: torch.Tensor | None) -> dict[str, Any]:
+        if packed is None:
+            return {}
+        try:
+            return dict(json.loads(zlib.decompress(packed.cpu().numpy().tobytes())))
+        except zlib.error as error:
+            raise ValueError(f"the state is corrupt ({error})") from error
+
+    def _check_notes(self, ranks_per_node: int) -> None:
+        per_node = self._notes.get("ranks_per_node", 1)
+        if per_node != ranks_per_node:
+            raise ValueError(
+                f"the state was saved with ranks_per_node={per_node} and this optimizer has "
+                f"{ranks_per_node}; use the saved value, or go on with the weights and a new "
+                "optimizer"
+            )
+        advice = "; load it as it was saved, and move the run with adamw_state_dict()"
+        saved = self._notes.get("buckets", [{"sharding": {}}])
+        sharding = {name: text for notes in saved for name, text in notes["sharding"].items()}
+        for p in (p for bucket in self._buckets for p in bucket.parameters):
+            if sharding.get(p.name, describe(p.tensor)) != describe(p.tensor):
+                raise ValueError(
+                    f"parameter '{p.name}' was saved with {sharding[p.name]} and has "
+                    f"{describe(p.tensor)}{advice}"
+                )
+        if len(saved) != len(self._buckets):
+            raise ValueError(
+                f"the saved parameters had {len(saved)} combinations of dtype and sharding, and "
+                f"these have {len(self._buckets)}{advice}"
+            )

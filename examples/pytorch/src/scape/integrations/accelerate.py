@@ -1,0 +1,269 @@
+# SPDX-License-Identifier: Apache-2.0
+"""scape under Hugging Face Accelerate."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Callable, NoReturn
+from weakref import WeakSet
+
+import accelerate
+import torch
+import torch.distributed as dist
+from accelerate.optimizer import AcceleratedOptimizer
+
+from ..optimizer import SparseOptimizer
+from .clipping import DeferredClipping
+from .consolidation import whole_state
+from .conversion import Conversion, repoint, share_loss_scale
+
+__all__ = ["Accelerator"]
+
+
+class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
+    """What `prepare` returns for an optimizer. Its attribute `optimizer` is scape's."""
+
+    def __init__(self, optimizer: SparseOptimizer, scaler: torch.amp.GradScaler | None) -> None:
+        share_loss_scale(scaler, optimizer)
+        super().__init__(optimizer, device_placement=False, scaler=scaler)
+        self.clipping = DeferredClipping(optimizer)
+        self.state_to_save: dict[str, Any] | None = None
+
+    def step(self, closure: Callable[[], float] | None = None) -> None:
+        if not self.gradient_state.sync_gradients:
+            return
+        self.clipping.warn_if_clipped_locally()
+        super().step(closure)
+        self.clipping.finish(overflow=self.step_was_skipped)
+
+    def state_dict(self) -> Any:
+        return super().state_dict() if self.state_to_save is None else self.state_to_save
+
+
+class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
+    """accelerate.Accelerator with scape in place of DDP and AdamW.
+
+    `prepare` leaves models unwrapped and converts each torch.optim.AdamW; an optimizer of scape's
+    is used as it is. `clip_grad_norm_` takes effect in `optimizer.step()`. Every rank has to call
+    `save_state` and `load_state`. Without torch.distributed this is a plain Accelerator.
+
+    Args:
+        scape: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults to a
+            quarter of `total_steps`, the run's optimizer steps. That may be left out if `prepare`
+            gets, with the optimizer, a OneCycleLR or a Transformers schedule that has an end.
+            `optimizer_class` may be scape.SparseAdamS.
+    """
+
+    def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+        conversion = Conversion(scape)
+        for name in ("deepspeed_plugin", "deepspeed_plugins", "fsdp_plugin", "megatron_lm_plugin"):
+            if kwargs.get(name) is not None:
+                refuse_parallelism(name)
+        super().__init__(*args, **kwargs)
+        self._start(conversion)
+
+    def _start(self, conversion: Conversion) -> None:
+        if self.distributed_type.value not in ("NO", "MULTI_CPU", "MULTI_GPU"):
+            refuse_parallelism(self.distributed_type.value)
+        config = self.parallelism_config
+        if config is not None and config.total_size != config.dp_replicate_size:
+            refuse_parallelism("a parallelism_config that splits the model or the sequence")
+        if self.ddp_handler is not None and self.ddp_handler.comm_hook.value != "no":
+            raise ValueError("scape: comm_hook needs DDP, which scape replaces; remove it")
+        self._conversion = conversion
+        self._uses_scape = dist.is_initialized()
+        self._total_steps: int | None = None  # where a Trainer knows them
+        self._arguments: tuple[Any, ...] = ()  # of the current call of prepare
+        self._without_optimizer: WeakSet[torch.nn.Module] = WeakSet()
+
+    def prepare(self, *args: Any, device_placement: list[bool | None] | None = None) -> Any:
+        if len(args) < 2 or (device_placement is not None and len(device_placement) != len(args)):
+            return super().prepare(*args, device_placement=device_placement)
+        # An optimizer is converted after its model has been moved to the device.
+        order = sorted(range(len(args)), key=lambda i: isinstance(args[i], torch.optim.Optimizer))
+        placements = device_placement and [device_placement[i] for i in order]
+        self._arguments = args
+        try:
+            prepared = super().prepare(*(args[i] for i in order), device_placement=placements)
+        finally:
+            self._arguments = ()
+        return tuple(prepared[order.index(i)] for i in range(len(args)))
+
+    def prepare_model(
+        self,
+        model: torch.nn.Module,
+        device_placement: bool | None = None,
+        evaluation_mode: bool = False,
+    ) -> Any:
+        if self._uses_scape and not evaluation_mode:
+            if any(hasattr(p, "device_mesh") for p in model.parameters()):
+                refuse_parallelism("a model with DTensor parameters")
+            self._without_optimizer.add(model)
+        # Accelerate's evaluation mode does nothing but leave DDP out.
+        return super().prepare_model(model, device_placement, evaluation_mode or self._uses_scape)
+
+    def prepare_optimizer(
+        self, optimizer: torch.optim.Optimizer, device_placement: bool | None = None
+    ) -> Any:
+        if not self._uses_scape:
+            if not isinstance(optimizer, AcceleratedOptimizer):
+                _keep_dense(optimizer)
+            return super().prepare_optimizer(optimizer, device_placement)
+        trained = {p for group in optimizer.param_groups for p in group["params"]}
+        models = [m for m in self._models if not trained.isdisjoint(m.parameters())]
+        if not models:
+            raise ValueError(
+                "scape: no prepared model has this optimizer's parameters; pass the model to "
+                "prepare with the optimizer or before it"
+            )
+        prepared = optimizer
+        if not isinstance(optimizer, PreparedOptimizer):
+            model = models[0] if len(models) == 1 else torch.nn.ModuleList(models)
+            sparse = self._conversion(optimizer, model, lambda: self._run_length(optimizer))
+            prepared = PreparedOptimizer(sparse, self.scaler)
+        self._without_optimizer -= set(models)
+        if prepared not in self._optimizers:
+            self._optimizers.append(prepared)
+        return prepared
+
+    def _run_length(self, optimizer: torch.optim.Optimizer) -> int:
+        if self._total_steps is not None:
+            return self._total_steps
+        for scheduler in self._arguments if self.step_scheduler_with_optimizer else ():
+            if getattr(scheduler, "optimizer", None) is optimizer and (end := _end_of(scheduler)):
+                # A prepared scheduler advances once for every process's batch.
+                return end if self.split_batches else end // int(self.num_processes)
+        raise ValueError(
+            "scape: the sparsity warm-up needs the length of the run; pass "
+            'Accelerator(scape={"total_steps": n}) with the number of optimizer steps'
+        )
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        for prepared in self._prepared_optimizers():
+            repoint(scheduler, prepared.optimizer)
+        return super().prepare_scheduler(scheduler)
+
+    def _prepared_optimizers(self) -> list[PreparedOptimizer]:
+        return [opt for opt in self._optimizers if isinstance(opt, PreparedOptimizer)]
+
+    def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        super().backward(loss, **kwargs)
+        self._watch_gradients()
+        for model in list(self._without_optimizer):
+            if all(p.grad is None for p in model.parameters()):
+                continue
+            problem = (
+                f"scape: nothing averages the gradients of {type(model).__name__}; pass its "
+                "optimizer to prepare, or freeze it"
+            )
+            if not self._optimizers:
+                raise RuntimeError(problem)
+            warnings.warn(problem, stacklevel=2)
+            self._without_optimizer.remove(model)
+
+    def unscale_gradients(self, optimizer: Any = None) -> None:
+        super().unscale_gradients(optimizer)
+        if self.scaler is not None:
+            self._watch_gradients()
+
+    def _watch_gradients(self) -> None:
+        for prepared in self._prepared_optimizers():
+            prepared.clipping.watch()
+
+    def clip_grad_norm_(
+        self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2
+    ) -> Any:
+        """Makes the next `optimizer.step()` clip the ranks' mean gradient. The returned norm can
+        be read after that step."""
+        if not (self._uses_scape and self.sync_gradients):  # DDP has not averaged yet either
+            return super().clip_grad_norm_(parameters, max_norm, norm_type)
+        if float(norm_type) != 2:
+            raise ValueError(f"scape: norm_type is {norm_type}, but only the 2-norm can be clipped")
+        tensors = [parameters] if isinstance(parameters, torch.Tensor) else parameters
+        given = {p for p in tensors if p.requires_grad}
+        for prepared in self._prepared_optimizers():
+            own = set(prepared.clipping.parameters())
+            if own <= given and all(p.grad is None for p in given - own):
+                self.unscale_gradients(prepared)
+                return prepared.clipping.request(max_norm)
+        raise ValueError(
+            "scape: clip_grad_norm_ needs exactly the parameters of one prepared optimizer; freeze "
+            "those that it does not train, and clip each optimizer's parameters in one call"
+        )
+
+    def clip_grad_value_(self, parameters: Iterable[torch.Tensor], clip_value: float) -> None:
+        if self._uses_scape:
+            raise ValueError(
+                "scape: clipping by value needs the dense mean gradient; use clip_grad_norm_"
+            )
+        super().clip_grad_value_(parameters, clip_value)
+
+    def join_uneven_inputs(self, joinables: list[Any], even_batches: bool | None = None) -> Any:
+        if self._uses_scape:
+            raise ValueError(
+                "scape: join_uneven_inputs needs DDP; all ranks have to take the same number of "
+                "steps, so keep even_batches=True"
+            )
+        return super().join_uneven_inputs(joinables, even_batches)
+
+    def save_state(self, *args: Any, **kwargs: Any) -> Any:
+        """As Accelerate's, but every rank has to call it."""
+        each_node = self.project_configuration.save_on_each_node
+        with self._whole_states(self.is_local_main_process if each_node else self.is_main_process):
+            return super().save_state(*args, **kwargs)
+
+    def load_state(self, *args: Any, **kwargs: Any) -> Any:
+        if self._uses_scape:  # the file has the state of all ranks, which may not fit on a GPU
+            kwargs.setdefault("map_location", "cpu")
+        return super().load_state(*args, **kwargs)
+
+    @contextmanager
+    def _whole_states(self, writes: bool) -> Iterator[None]:
+        """Collective. Inside, `state_dict` has the state of all ranks where `writes` is true."""
+        optimizers = self._prepared_optimizers()
+        try:
+            for prepared in optimizers:
+                prepared.state_to_save = whole_state(prepared.optimizer, writes)
+            yield
+        finally:
+            for prepared in optimizers:
+                prepared.state_to_save = None
+
+
+def refuse_parallelism(what: str) -> NoReturn:
+    raise ValueError(
+        f"scape: this integration replaces plain DDP on CPUs or CUDA and cannot be used with {what}"
+    )
+
+
+def _end_of(scheduler: Any) -> int | None:
+    """Returns a schedule's length where it is certain to count batches. Others, such as
+    CosineAnnealingLR's T_max, may count epochs or one of several periods."""
+    if isinstance(scheduler, torch.optim.lr_scheduler.OneCycleLR):
+        return int(scheduler.total_steps)
+    function = getattr(scheduler, "lr_lambdas", [None])[0]
+    keywords = getattr(function, "keywords", {})  # Transformers makes a functools.partial
+    if "num_stable_steps" in keywords:
+        return sum(keywords[f"num_{phase}_steps"] for phase in ("warmup", "stable", "decay"))
+    return int(keywords["num_training_steps"]) if "num_training_steps" in keywords else None
+
+
+def _keep_dense(optimizer: torch.optim.Optimizer) -> None:
+    """For a process without torch.distributed, which has nothing to send."""
+
+    def refuse_sharded_state(_: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
+        if any("exp_avg" not in state for state in state_dict["state"].values()):
+            raise ValueError(
+                "scape: AdamW cannot load this state; to resume a scape run in one process, "
+                "launch it with torchrun --nproc_per_node=1"
+            )
+
+    warnings.warn(
+        f"scape: torch.distributed is not initialized, so {type(optimizer).__name__} is used "
+        "unchanged; launch with torchrun or accelerate launch to use scape",
+        stacklevel=2,
+    )
+    if isinstance(optimizer, torch.optim.AdamW):
+        optimizer.register_load_state_dict_pre_hook(refuse_sharded_state)

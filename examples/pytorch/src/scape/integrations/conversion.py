@@ -1,0 +1,123 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Replaces a script's torch.optim.AdamW and GradScaler with scape's."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import weakref
+from collections.abc import Mapping
+from numbers import Integral
+from typing import Any, Callable, NoReturn
+
+import torch
+
+from ..amp import GradScaler
+from ..optimizer import SparseAdamW, SparseOptimizer
+
+
+class Conversion:
+    """Holds the user's options: SparseAdamW's keyword-only arguments except `model`, and
+
+    total_steps: the run's optimizer steps, of which `ramp_steps` defaults to a quarter.
+    optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
+    """
+
+    def __init__(self, options: Mapping[str, Any] | None) -> None:
+        self._given = dict(options or {})
+        self._options = dict(self._given)
+        self._total_steps = self._options.pop("total_steps", None)
+        self._class = self._options.pop("optimizer_class", SparseAdamW)
+        if self._total_steps is not None and not (
+            isinstance(self._total_steps, Integral) and int(self._total_steps) > 0
+        ):
+            raise ValueError(
+                f"scape: total_steps is {self._total_steps!r}, expected a positive integer"
+            )
+        if not (isinstance(self._class, type) and issubclass(self._class, SparseOptimizer)):
+            raise TypeError(
+                f"scape: optimizer_class is {self._class!r}, expected scape.SparseAdamW or "
+                "scape.SparseAdamS"
+            )
+        arguments = inspect.signature(SparseOptimizer.__init__).parameters.values()
+        known = [a.name for a in arguments if a.kind is a.KEYWORD_ONLY and a.name != "model"]
+        for name in self._options:
+            if name not in known:
+                raise TypeError(
+                    f"scape: {name!r} is not one of the options {', '.join(known)}, total_steps "
+                    "and optimizer_class; lr, betas, eps and weight_decay come from your AdamW"
+                )
+
+    def __call__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: torch.nn.Module,
+        total_steps: Callable[[], int],
+    ) -> SparseOptimizer:
+        """Collective. Returns the optimizer to use. Calls `total_steps` only if the sparsity
+        warm-up depends on it."""
+        if isinstance(optimizer, SparseOptimizer):
+            if self._given:
+                raise ValueError(
+                    f"scape: the options {self._given} cannot be applied to an existing "
+                    f"{type(optimizer).__name__}; pass them to its constructor"
+                )
+            return optimizer
+        if not isinstance(optimizer, torch.optim.AdamW):
+            raise TypeError(
+                f"scape: the optimizer is {type(optimizer).__name__}, expected torch.optim.AdamW, "
+                "scape.SparseAdamW or scape.SparseAdamS; without DDP nothing would average its "
+                "gradients"
+            )
+        options = dict(self._options)
+        densities = [options.get("density"), *(g.get("density", 1) for g in optimizer.param_groups)]
+        if options.get("ramp_steps") is None and any(density != 1 for density in densities):
+            options["ramp_steps"] = (self._total_steps or total_steps()) // 4
+        sparse: SparseOptimizer = self._class.from_optimizer(optimizer, model=model, **options)
+        _retire(optimizer, sparse)
+        return sparse
+
+
+def _retire(adamw: torch.optim.Optimizer, sparse: SparseOptimizer) -> None:
+    """Makes a step of `adamw` an error, and reports those of `sparse` to torch's schedulers, which
+    warn unless they see the optimizer's first step."""
+
+    def refuse(*_: Any) -> NoReturn:
+        raise RuntimeError(
+            "scape: this AdamW was replaced and would use one rank's gradient; step the optimizer "
+            "that the framework returns"
+        )
+
+    successor, step = weakref.ref(sparse), type(sparse).step
+
+    @functools.wraps(step)
+    def tracked_step(*args: Any, **kwargs: Any) -> Any:
+        optimizer: Any = successor()
+        adamw._opt_called = optimizer._opt_called = True
+        return step(optimizer, *args, **kwargs)
+
+    tracked_step.__dict__["_wrapped_by_lr_sched"] = True
+    sparse.__dict__["step"] = tracked_step
+    adamw.register_step_pre_hook(refuse)
+
+
+def repoint(scheduler: Any, optimizer: torch.optim.Optimizer) -> None:
+    """Attaches a scheduler to `optimizer` if it was made for the AdamW that this replaced."""
+    groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
+    if groups is optimizer.param_groups and isinstance(scheduler.optimizer, torch.optim.AdamW):
+        scheduler.optimizer = optimizer
+
+
+def share_loss_scale(scaler: torch.amp.GradScaler | None, optimizer: SparseOptimizer) -> None:
+    """Makes the framework's scaler keep one scale on all ranks. After an overflow on any rank it
+    does not call `step`, which is how frameworks recognise a skipped step."""
+    if scaler is None:
+        return
+    if type(scaler) in (torch.amp.GradScaler, torch.cuda.amp.GradScaler):
+        scaler.__class__ = GradScaler
+    if not isinstance(scaler, GradScaler):
+        raise TypeError(
+            f"scape: the scaler is {type(scaler).__name__}, which would have another scale on each "
+            "rank; derive it from scape.GradScaler"
+        )
+    optimizer._step_supports_amp_scaling = False

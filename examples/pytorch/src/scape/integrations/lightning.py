@@ -1,0 +1,151 @@
+# SPDX-License-Identifier: Apache-2.0
+"""scape under PyTorch Lightning."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Callable
+
+import torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
+from lightning.pytorch.strategies import DDPStrategy
+
+from ..optimizer import SparseOptimizer
+from .clipping import DeferredClipping
+from .conversion import Conversion, repoint, share_loss_scale
+
+__all__ = ["ScapeStrategy"]
+
+STRATEGY_ARGUMENTS = (
+    "accelerator",
+    "parallel_devices",
+    "cluster_environment",
+    "checkpoint_io",
+    "precision_plugin",
+    "process_group_backend",
+    "timeout",
+    "start_method",
+)
+
+
+class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
+    """DDPStrategy with scape in place of DDP and AdamW.
+
+    It converts each torch.optim.AdamW of `configure_optimizers`; an optimizer of scape's is used as
+    it is. `gradient_clip_val` and `self.clip_gradients` take effect in the optimizer's step.
+
+    Args:
+        **options: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults
+            to a quarter of `total_steps`, and that to `trainer.estimated_stepping_batches`.
+            `optimizer_class` may be scape.SparseAdamS. DDPStrategy's arguments for launching, such
+            as `timeout` and `start_method`, are passed on.
+    """
+
+    strategy_name = "scape"
+    optimizers: list[Any]
+
+    def __init__(self, **options: Any) -> None:
+        launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
+        self._conversion = Conversion(options)
+        self._clippings: dict[torch.optim.Optimizer, DeferredClipping] = {}
+        super().__init__(**launch)
+
+    @classmethod
+    def register_strategies(cls, strategy_registry: Any) -> None:
+        """DDPStrategy's names keep their meaning."""
+
+    def configure_ddp(self) -> None:
+        """Leaves the model unwrapped."""
+
+    def setup_optimizers(self, trainer: Trainer) -> None:
+        if trainer.gradient_clip_val:
+            _expect_norm(trainer.gradient_clip_algorithm or "norm")
+        super().setup_optimizers(trainer)
+        # Estimating the run's length sets up the data loader. When resuming that has to wait until
+        # the loops are restored, or a stateful loader would lose its position.
+        if trainer.ckpt_path is None:
+            self._convert_optimizers()
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        if not self._clippings:
+            self._convert_optimizers()
+        super().load_optimizer_state_dict(checkpoint)
+
+    def _convert_optimizers(self) -> None:
+        if all(isinstance(optimizer, _MockOptimizer) for optimizer in self.optimizers):
+            return
+        self.optimizers = [
+            self._conversion(optimizer, self.lightning_module, self._run_length)
+            for optimizer in self.optimizers
+        ]
+        self._clippings = {optimizer: DeferredClipping(optimizer) for optimizer in self.optimizers}
+        for optimizer in self.optimizers:
+            share_loss_scale(self._scaler, optimizer)
+            for config in self.lr_scheduler_configs:
+                repoint(config.scheduler, optimizer)
+        self.precision_plugin.clip_gradients = self._clip_gradients
+
+    @property
+    def _scaler(self) -> Any:
+        return getattr(self.precision_plugin, "scaler", None)
+
+    def _run_length(self) -> int:
+        steps = self.lightning_module.trainer.estimated_stepping_batches
+        if not 0 <= steps < math.inf:
+            raise ValueError(
+                "scape: the sparsity warm-up needs the length of the run; pass "
+                "Trainer(max_steps=n) or ScapeStrategy(total_steps=n), in optimizer steps"
+            )
+        return int(steps)
+
+    def _clip_gradients(
+        self, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: str = "norm"
+    ) -> None:
+        if clip_val > 0:
+            _expect_norm(gradient_clip_algorithm)
+            self._clippings[_unwrapped(optimizer)].request(clip_val)
+
+    def post_backward(self, closure_loss: torch.Tensor) -> None:
+        if self._scaler is None:  # unscaling changes the gradients too
+            for clipping in self._clippings.values():
+                clipping.watch()
+
+    def optimizer_step(
+        self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
+    ) -> Any:
+        if isinstance(optimizer, _MockOptimizer):
+            return super().optimizer_step(optimizer, closure, model, **kwargs)
+        if optimizer not in self._clippings:
+            raise RuntimeError(
+                f"scape: nothing averages the gradients of this {type(optimizer).__name__}; return "
+                "every optimizer from configure_optimizers"
+            )
+        result = super().optimizer_step(optimizer, closure, model, **kwargs)
+        self._clippings[optimizer].warn_if_clipped_locally()
+        self._clippings[optimizer].finish()
+        return result
+
+    def optimizer_state(self, optimizer: Any) -> Any:
+        state, optimizer = super().optimizer_state(optimizer), _unwrapped(optimizer)
+        if isinstance(optimizer, SparseOptimizer):
+            optimizer.release_consolidated_state()
+        return state
+
+    def teardown(self) -> None:
+        self.precision_plugin.__dict__.pop("clip_gradients", None)
+        self._clippings = {}
+        super().teardown()
+
+
+def _unwrapped(optimizer: Any) -> Any:
+    return optimizer.optimizer if isinstance(optimizer, LightningOptimizer) else optimizer
+
+
+def _expect_norm(algorithm: str) -> None:
+    if algorithm != "norm":
+        raise ValueError(
+            "scape: clipping by value needs the dense mean gradient; use "
+            'gradient_clip_algorithm="norm"'
+        )

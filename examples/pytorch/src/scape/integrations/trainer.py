@@ -1,0 +1,78 @@
+# SPDX-License-Identifier: Apache-2.0
+"""scape under Hugging Face Transformers' Trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+from transformers.utils import check_torch_load_is_safe
+
+from .accelerate import Accelerator, PreparedOptimizer, refuse_parallelism
+from .conversion import Conversion, repoint
+
+__all__ = ["Trainer"]
+
+
+class Trainer(transformers.Trainer):  # type: ignore[misc]
+    """transformers.Trainer with scape in place of DDP and AdamW.
+
+    TrainingArguments keep their meaning. During and after training, `trainer.optimizer.optimizer`
+    is scape's optimizer. Without torch.distributed this is a plain Trainer. To use a subclass of
+    transformers.Trainer, name this class first:
+
+        class ScapeSeq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer): ...
+
+    Args:
+        scape: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults to a
+            quarter of the run's optimizer steps. `optimizer_class` may be scape.SparseAdamS.
+    """
+
+    def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+        if "max_grad_norm" in (scape or {}):
+            raise ValueError("scape: set max_grad_norm in TrainingArguments")
+        self._conversion = Conversion(scape)
+        super().__init__(*args, **kwargs)
+
+    def create_accelerator_and_postprocess(self) -> None:
+        for name in ("deepspeed", "fsdp"):
+            if getattr(self.args, name):
+                refuse_parallelism(f"TrainingArguments({name}=...)")
+        if getattr(self.model, "is_distributed_loading_by_transformers", False):
+            refuse_parallelism("a model that was sharded when it was loaded")
+        if self.args.enable_jit_checkpoint and not self.args.save_only_model:
+            raise ValueError(
+                "scape: with enable_jit_checkpoint each rank saves at a time of its own, but all "
+                "have to save the sharded optimizer state together; use save_steps"
+            )
+        super().create_accelerator_and_postprocess()
+        self.accelerator.__class__ = Accelerator  # Trainer has no way to name another class
+        self.accelerator._start(self._conversion)
+
+    def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
+        values = super().set_initial_training_values(*args, **kwargs)
+        self.accelerator._total_steps = values[-1]
+        return values
+
+    def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(self.optimizer, PreparedOptimizer):
+            repoint(self.lr_scheduler, self.optimizer.optimizer)
+        return super().create_scheduler(*args, **kwargs)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        with self.accelerator._whole_states(self.args.should_save):
+            super()._save_optimizer_and_scheduler(output_dir)
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        files = [Path(checkpoint or "", name) for name in (OPTIMIZER_NAME, SCHEDULER_NAME)]
+        if not (checkpoint and self.accelerator._uses_scape and all(f.is_file() for f in files)):
+            super()._load_optimizer_and_scheduler(checkpoint)
+            return
+        # The file has the state of all ranks, which Trainer would load into every GPU.
+        check_torch_load_is_safe()
+        for target, file in zip((self.optimizer, self.lr_scheduler), files):
+            target.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))

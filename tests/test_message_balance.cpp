@@ -90,7 +90,7 @@ TEST_CASE("very unequal messages are not padded") {
 }
 
 TEST_CASE("balanced shards cover any model, are aligned and grow by at most an eighth") {
-  std::mt19937 random(1);
+  std::mt19937 random(1);  // NOLINT(bugprone-random-generator-seed): reproducible on purpose
   auto const below = [&](int n) { return std::uniform_int_distribution(0, n - 1)(random); };
   for (int round = 0; round < 300; ++round) {
     model_spans model;

@@ -64,7 +64,8 @@ inline void report_state(step_report& report, sparse_optimizer_options const& o,
   report.skipped_steps = state.skipped_steps;
   bool const own = o.clip_norm > 0 || (o.legacy_recipe && o.max_norm == 0);
   report.clip_factor = own ? double{state.own_clip} : state.clip_factor;
-  report.gradient_norm = own ? state.own_norm : std::sqrt(state.squared_norm);
+  auto const mean_norm = o.max_norm > 0 ? std::sqrt(state.squared_norm) : 0;
+  report.gradient_norm = own ? state.own_norm : mean_norm;
   if (o.legacy_recipe) report.step = state.steps - (state.skipped || state.steps == 0 ? 0 : 1);
 }
 

@@ -82,9 +82,10 @@ class AdamWState:
                 moment = self._entries[p.tensor][name]
                 if moment.shape != p.tensor.shape or _mesh(moment) != _mesh(p.tensor):
                     raise ValueError(
-                        f"{name} of parameter '{p.name}' has {describe(moment)} on {_mesh(moment)}, "
-                        f"expected {describe(p.tensor)} on {_mesh(p.tensor)}; list the parameters "
-                        "as the saved optimizer did, and reshard with torch.distributed.checkpoint"
+                        f"{name} of parameter '{p.name}' has {describe(moment)} on "
+                        f"{_mesh(moment)}, expected {describe(p.tensor)} on {_mesh(p.tensor)}; "
+                        "list the parameters as the saved optimizer did, and reshard with "
+                        "torch.distributed.checkpoint"
                     )
 
     def restore(self) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 
 import hashlib
 import warnings
-from collections.abc import Collection, Sequence
+import zlib
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 
-from .communicator import Communicator, explain_errors
+from .communicator import Communicator, as_bytes, explain_errors
 from .control import differing
 from .parallel import ModelParts, is_distributed, mesh_groups, ranks_of
 from .parameters import Parameter, local, plain_name
@@ -91,8 +92,8 @@ class Audit:
             names = [p.name for p in self._parameters if p.group == group]
             where = "" if group is None else f" of group {group} ({listed(names)})"
             self.warn(
-                f"{option}{where} differs between ranks, so the weights follow no one setting; set "
-                "it alike on all ranks, and give a scheduler that follows the loss its mean over them"
+                f"{option}{where} differs between ranks; set it alike on all of them, and give a "
+                "scheduler that follows the loss the mean over the ranks"
             )
 
     def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
@@ -132,8 +133,8 @@ class Audit:
         ours = set(held.values())
         if others := [name for name in apart if name not in ours]:
             self.warn(
-                f"ranks have different {listed(others)}, which this optimizer does not train; for a "
-                "second optimizer, call average_gradients(that optimizer)"
+                f"ranks have different {listed(others)}, which this optimizer does not train; for "
+                "a second optimizer, call average_gradients(that optimizer)"
             )
         if changed := [name for name in apart if name in ours]:
             self.warn(
@@ -160,7 +161,9 @@ class Audit:
             f"{prefix}.{name}": (module, name)
             for prefix, module in self._model.named_modules()
             for name, buffer in module.named_buffers(recurse=False)
-            if name not in module._non_persistent_buffers_set and buffer.layout == torch.strided
+            if name not in module._non_persistent_buffers_set
+            and buffer.layout == torch.strided
+            and not is_distributed(buffer)
         }
         buffers = [getattr(*place) for place in places.values()]
         group = self._replicas.group
@@ -169,7 +172,9 @@ class Audit:
             self.warn(
                 f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
             )
-        apart = self._differing(group, dict(zip(places, checksums(buffers, self._device))))
+        # Not by sums, which are equal for counts with one total.
+        hashes = [zlib.crc32(as_bytes(b).cpu().numpy()) for b in buffers]
+        apart = self._differing(group, dict(zip(places, hashes)))
         self._changing = [
             place
             for name, place in places.items()
@@ -186,7 +191,7 @@ class Audit:
             dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
         return bool(torch.equal(bounds[0], ~bounds[1]))
 
-    def _differing(self, group: dist.ProcessGroup | None, own: dict[str, object]) -> list[str]:
+    def _differing(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
         """The keys whose values are not the same on all ranks of the group."""
         if self._same(group, own):
             return []

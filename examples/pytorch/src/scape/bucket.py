@@ -63,10 +63,14 @@ class Bucket:
             for p, length in zip(self.parameters, self._lengths)
         ]
 
+    def has_other_densities(self, groups: Sequence[Settings]) -> bool:
+        pairs = zip(self.parameters, self.engine.spans)
+        return any(groups[p.group].density != span.density for p, span in pairs)
+
     def collect(self) -> list[bool]:
         """Fills the flat vectors. Returns which parameters have a gradient."""
         self.comm.received = 0
-        used = self.flat.collect_gradient()
+        used: list[bool] = self.flat.collect_gradient()
         self.flat.collect_weights()
         self._missing = [i for i, has in enumerate(used) if not has]
         return used
@@ -140,7 +144,7 @@ class Bucket:
         engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
 
     def owned(self, i: int) -> tuple[slice, slice]:
-        """Where this rank's shard of a parameter lies: in the engine's state, and in _weights(i)."""
+        """This rank's shard of a parameter: in the engine's state, and in _weights(i)."""
         offset, (begin, end) = self._offsets[i], self.engine.shard
         first, last = (min(max(x, begin), end) for x in (offset, self._offsets[i + 1]))
         if first == last:

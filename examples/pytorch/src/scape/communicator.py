@@ -29,6 +29,11 @@ def explain_errors() -> Iterator[None]:
         ) from error
 
 
+def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """A copy, since view() refuses some strides even of one element."""
+    return tensor.new_empty(tensor.numel()).copy_(tensor.detach().flatten()).view(torch.uint8)
+
+
 class Communicator:
     """Moves bytes of its memory between the ranks of a group: scape's communicator."""
 
@@ -140,8 +145,7 @@ class Communicator:
     def broadcast_together(self, tensors: Sequence[torch.Tensor]) -> None:
         """From rank 0, in one message."""
         tensors = sorted(tensors, key=lambda t: -t.element_size())  # which keeps each one aligned
-        pieces = [t.detach().contiguous().view(-1).view(torch.uint8) for t in tensors]
-        message = torch.cat([piece.to(self.memory.device) for piece in pieces])
+        message = torch.cat([as_bytes(t).to(self.memory.device) for t in tensors])
         self.broadcast(message)
         if self.rank != 0:
             self.received += message.nbytes

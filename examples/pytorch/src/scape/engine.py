@@ -61,6 +61,7 @@ class Engine:
         if max_norm != self._options["max_norm"]:
             self.core.set_max_norm(max_norm)
             self._options["max_norm"] = max_norm
+            self.squared_norm.zero_()  # without a limit, no step writes it
 
     def set_spans(self, spans: list[Span]) -> None:
         """Changes densities. The state passes through host memory; all ranks call it."""

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
-import math
 from numbers import Integral
 from typing import Any, Callable, Iterable, TypeVar
 
@@ -12,9 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from . import topology
 from .adamw_state import AdamWState, export_state, is_adamw_state
 from .audit import Audit, listed
-from .bucket import Bucket, sort_into_buckets
-from .communicator import Communicator, expect_agreement, expect_backend, explain_errors
-from .control import Control, differing
+from .communicator import Communicator, expect_agreement, expect_backend
 from .groups import Settings, check_density, settings_of, unsupported
 from .listing import Listing
 from .parallel import ModelParts, describe
@@ -22,6 +19,7 @@ from .parameters import local, mark_shared, trained
 from .planner import extend_default_planner
 from .second_optimizer import SecondOptimizer
 from .state import KEY, Part, SavedState, find_parts, gather_parts, own_parts, plain_options
+from .sync import Sync
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -118,8 +116,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         }
         self._model, self._broadcast_buffers = model, broadcast_buffers
         self._process_group, self._pipeline_group = process_group, pipeline_group
-        self._wanted_ranks_per_node, self._wanted_overlap = ranks_per_node, overlap_masks
-        self._second: list[SecondOptimizer] = []
+        self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
         error = None
         try:
             check_density(density)
@@ -160,8 +157,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         return self
 
     def _build(self, error: Exception | None = None) -> None:
-        """Collective. Takes over what the groups list, or raises on all ranks if one has an error."""
-        group, model, ranks_per_node = self._process_group, self._model, self._wanted_ranks_per_node
+        """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
+        group, model, ranks_per_node = self._process_group, self._model, self._ranks_per_node
         options = {**self._options, "max_norm": self.max_grad_norm or 0.0}
         facts = [*options.items(), ("ranks_per_node", ranks_per_node)]
         facts.append(("broadcast_buffers", self._broadcast_buffers))
@@ -193,48 +190,31 @@ class SparseOptimizer(torch.optim.Optimizer):
         if parts.pipeline is not None:
             expect_agreement([parts.pipeline], [("max_grad_norm", self.max_grad_norm)])
 
-        self._parts, self._parameters = parts, parameters
-        self._replicas = Communicator(group, device)
-        self._ranks_per_node = topology.node_size(ranks_per_node, group)
-        self._within, between = None, group
-        if self._ranks_per_node > 1:
-            self._within, between = topology.subgroups(group, self._ranks_per_node, device)
-        one_group = between in (None, dist.group.WORLD) and not parts.groups
-        self._overlap_masks = one_group if self._wanted_overlap is None else self._wanted_overlap
+        replicas = Communicator(group, device)
+        node_size = topology.node_size(ranks_per_node, group)
         mark_shared(parameters, others)
-        self._buckets = [Bucket(b, between, self._within) for b in sort_into_buckets(parameters)]
-        self._start_engines(options, settings)
-
-        for bucket in self._buckets:
-            self._replicas.broadcast(bucket.flat.weights)
-            bucket.flat.spread_weights(after_step=False)
+        self._parameters = parameters
+        self._audit = Audit(replicas, parts, parameters, model, self._broadcast_buffers)
+        sync = Sync(parameters, replicas, parts, self._audit, node_size, self._overlap_masks)
+        sync.start(options, settings)
+        for second in self._sync.second if hasattr(self, "_sync") else ():
+            sync.add_second(second)
+        self._sync: Sync = sync
         for tensor in others:
-            self._replicas.broadcast(local(tensor))
-        self._listing = Listing(self.param_groups, self._buckets)
-        self._audit = Audit(self._replicas, parts, parameters, model, self._broadcast_buffers)
+            replicas.broadcast(local(tensor))
+        self._listing = Listing(self.param_groups, sync.buckets)
         self._warn_of_ignored_options()
         self._has_state, self._removed_entries = False, 0
         self._consolidated: dict[str, Any] | None = None
         self.state.clear()
-        self._mark_state()
-
-    def _start_engines(self, options: dict[str, Any], settings: list[Settings]) -> None:
-        error = None
-        try:
-            for bucket in self._buckets:
-                bucket.start_engine(options, settings)
-        except (RuntimeError, ValueError) as e:
-            if self._within is None:
-                raise
-            error = e
-        if self._within is not None:  # options can be valid for some slices only
-            expect_agreement([self._replicas.group], [], error)
+        # The moments are sharded, so these are placeholders. Removing one resets a parameter.
+        self.state.update({p.tensor: {KEY: 0} for p in parameters})
 
     def __getstate__(self) -> dict[str, Any]:
         raise TypeError("scape: an optimizer cannot be copied or pickled; use state_dict()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if hasattr(self, "_buckets"):
+        if hasattr(self, "_sync"):
             raise RuntimeError("scape: parameters cannot be added; make a new optimizer with them")
         super().add_param_group(param_group)
 
@@ -245,18 +225,16 @@ class SparseOptimizer(torch.optim.Optimizer):
         With `max_grad_norm` or a GradScaler, call scape's `step` first, after the same backward
         pass: it then clips the gradients of both by their joint norm.
         """
-        if isinstance(optimizer, SparseOptimizer) or optimizer in (
-            s.optimizer for s in self._second
-        ):
+        known = [second.optimizer for second in self._sync.second]
+        if isinstance(optimizer, SparseOptimizer) or optimizer in known:
             raise ValueError("scape: the gradients of this optimizer are averaged already")
         theirs = [p for group in optimizer.param_groups for p in group["params"]]
         in_both = set(theirs)
         if both := [p.name for p in self._parameters if p.listed and p.tensor in in_both]:
             raise ValueError(f"scape: both optimizers have {listed(both)}")
         for p in theirs:
-            self._replicas.broadcast(local(p))
-        self._parts.include(theirs)
-        self._second.append(SecondOptimizer(optimizer, self._replicas, self._warn_of_no_clipping))
+            self._sync.replicas.broadcast(local(p))
+        self._sync.add_second(SecondOptimizer(optimizer, self._sync.replicas))
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
@@ -274,48 +252,12 @@ class SparseOptimizer(torch.optim.Optimizer):
     def _take_step(self) -> None:
         self._follow_changes()
         self._listing.expect_frozen()
-        settings, buckets = self._settings(), self._buckets
+        settings = self._settings()
         self._warn_of_ignored_options()
-        max_norm, scale = float(self.max_grad_norm or 0), getattr(self, "grad_scale", None)
-        for bucket in buckets:
-            bucket.flat.expect_unchanged()
-            bucket.engine.set_max_norm(max_norm)
-        self._has_state, self._consolidated, self._replicas.received = True, None, 0
-
-        used = [has for bucket in buckets for has in bucket.collect()]
-        self._audit.before_step([g for b in buckets for g in b.flat.gradients], any(used))
-        second = [s for s in self._second if s.join_step(max_norm > 0 or scale is not None)]
-        moves = [
-            (has or (p.listed and p.tensor.requires_grad)) and settings[p.group].lr > 0
-            for p, has in zip((p for bucket in buckets for p in bucket.parameters), used)
-        ]
-        control = self._start_control(used, moves, (max_norm, self._removed_entries), settings)
-        self._follow_densities(control, settings)
-        for bucket in buckets:
-            bucket.set_arguments(settings, scale)
-            bucket.check()
-        buckets[0].comm.wait()  # a rank alone did not
-        self._audit.note_hyperparameters(control.differences())
-
-        squares = [item for s in second for item in s.squares(scale).items()]
-        self._share_skip([square for _, square in squares])
-        sizes = [len(bucket.parameters) for bucket in buckets]
-        for bucket, flags in zip(buckets, control.used.split(sizes)):
-            bucket.reduce(flags)
-        if max_norm > 0:
-            self._share_norm(squares)
-            for s in second:
-                s.scale((max_norm / self.gradient_norm()).clamp(max=1).nan_to_num(1))
-
-        # Only then can a parameter be still on all ranks, and does the host wait for the flags.
-        ask = not all(moves) or any(bucket.withheld for bucket in buckets)
-        for bucket, has, moving in zip(
-            buckets, control.used.split(sizes), control.moves.split(sizes)
-        ):
-            still = [i for i, flag in enumerate(moving.tolist()) if not flag] if ask else []
-            frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
-            bucket.update(frozen, still, wait_for_masks=not self._overlap_masks)
-            bucket.flat.spread_weights(after_step=True)
+        scale = getattr(self, "grad_scale", None)
+        self._has_state, self._consolidated = True, None
+        self._sync.step(settings, float(self.max_grad_norm or 0), scale, self._removed_entries)
+        self._removed_entries = 0
 
     def _settings(self) -> list[Settings]:
         return [settings_of(group, self._options["density"]) for group in self.param_groups]
@@ -329,7 +271,7 @@ class SparseOptimizer(torch.optim.Optimizer):
                     "optimizer with it"
                 )
             self._build()
-        for bucket in self._buckets:
+        for bucket in self._sync.buckets:
             for i, p in enumerate(bucket.parameters):
                 if p.listed and not self.state.get(p.tensor):
                     bucket.forget(i)
@@ -337,94 +279,28 @@ class SparseOptimizer(torch.optim.Optimizer):
                     self._removed_entries += 1
                     self._consolidated = None
 
-    def _mark_state(self) -> None:
-        """The moments are sharded, so the entries are placeholders. Removing one resets them."""
-        self.state.update({p.tensor: {KEY: 0} for p in self._parameters if p.listed})
-
     def _warn_of_ignored_options(self) -> None:
         for g, group in enumerate(self.param_groups):
             for option in unsupported(group):
                 names = listed([p.name for p in self._parameters if p.group == g])
                 self._audit.warn(f"group {g} ({names}) is trained without its {option}")
-        if self.max_grad_norm and self._parts.pipeline is None and self._parts.has_other_stages():
+        parts = self._sync.parts
+        if self.max_grad_norm and parts.pipeline is None and parts.has_other_stages():
             self._audit.warn(
                 "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "
                 "hold other pipeline stages of this model, pass pipeline_group"
             )
 
-    def _warn_of_no_clipping(self) -> None:
-        if 0 < (self.max_grad_norm or 0) < math.inf:
-            self._audit.warn(
-                "max_grad_norm does not clip the second optimizer's gradients; call scape's step first"
-            )
-
-    def _start_control(
-        self,
-        used: list[bool],
-        moves: list[bool],
-        scalars: tuple[float, int],
-        settings: list[Settings],
-    ) -> Control:
-        """Its all-reduce is complete after the next wait() of the first bucket's communicator."""
-        control = Control(used, moves, scalars, settings, self._replicas.memory.device)
-        self._removed_entries = 0
-        comm = self._buckets[0].comm
-        comm.any_rank(control.message)
-        if self._within is not None:
-            comm.wait()  # two groups must not run at once
-            with explain_errors():
-                dist.all_reduce(control.message, dist.ReduceOp.MAX, group=self._within)
-        return control
-
-    def _follow_densities(self, control: Control, settings: list[Settings]) -> None:
-        """Densities decide the sizes of messages, so they change only if all ranks agree."""
-        changed = [b for b in self._buckets if b.spans(settings) != b.engine.spans]
-        if changed:
-            self._buckets[0].comm.wait()
-            if all(option != "density" for option, _ in differing(control.differences())):
-                for bucket in changed:
-                    bucket.engine.set_spans(bucket.spans(settings))
-
-    def _share_skip(self, squares: list[torch.Tensor]) -> None:
-        """Makes all buckets and parts of the model skip if one does, or if a square is not finite."""
-        flags = [bucket.engine.nonfinite for bucket in self._buckets]
-        if len(flags) > 1 or squares or self._parts.groups or self._within is not None:
-            total = sum([*flags[1:], *(~square.isfinite() for square in squares)], flags[0].clone())
-            self._add_within_node(total)
-            self._parts.add(total)
-            for flag in flags:
-                flag.copy_(total)
-
-    def _share_norm(self, squares: list[tuple[Any, torch.Tensor]]) -> None:
-        """Gives every bucket the whole model's squared norm; `squares` are the second optimizers'."""
-        own = [(bucket.split, bucket.engine.squared_norm) for bucket in self._buckets]
-        for _, square in own:
-            self._add_within_node(square)
-        if len(own) > 1 or squares or self._parts.groups:
-            splits, values = zip(*own, *squares)
-            total = self._parts.squared_norm(values, splits)
-            for _, square in own:
-                square.copy_(total)
-
-    def _add_within_node(self, value: torch.Tensor) -> None:
-        if self._within is not None:
-            with explain_errors():
-                dist.all_reduce(value, group=self._within)
-
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
         """For GradScaler: a flag that is set on one rank is set on all then."""
-        comm = self._buckets[0].comm
-        flag = found.setdefault(comm.memory.device, torch.zeros((), device=comm.memory.device))
-        comm.any_rank(flag)
-        comm.wait()
-        self._add_within_node(flag)
-        self._parts.add(flag)
+        device = self._sync.replicas.memory.device
+        self._sync.any_rank(found.setdefault(device, torch.zeros((), device=device)))
 
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
-        comm = self._replicas
-        if self._is_split():
+        comm = self._sync.replicas
+        if self._sync.parts.meshes:
             raise RuntimeError(
                 "scape: these ranks have different parts of the model, which one file cannot hold; "
                 "use torch.distributed.checkpoint"
@@ -445,10 +321,9 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._follow_changes()
         packed = super().state_dict()
         state = {i: {KEY: 0} for i in sorted(i for i in packed["state"] if isinstance(i, int))}
-        own = dict if self._replicas.size == 1 else Part
-        state[min(state)][KEY] = (
-            {**self._consolidated} if self._consolidated else own(self._own_parts())
-        )
+        own = dict if self._sync.replicas.size == 1 else Part
+        parts = {**self._consolidated} if self._consolidated else own(self._own_parts())
+        state[min(state)][KEY] = parts
         return {"state": state, "param_groups": packed["param_groups"]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -473,7 +348,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         except Exception as e:  # the others are to hear of it, whatever it is
             error = e
         self.param_groups, self.state = groups, state
-        expect_agreement([self._replicas.group, *self._parts.groups], facts, error)
+        expect_agreement([self._sync.replicas.group, *self._sync.parts.groups], facts, error)
         saved.restore()
         for group, options in zip(groups, loaded):
             group.update(options)
@@ -484,13 +359,11 @@ class SparseOptimizer(torch.optim.Optimizer):
     def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
         if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
             if (parts := find_parts(state_dict["state"])) is not None:
-                split = self._is_split()
-                return SavedState(parts, self._buckets, self._replicas, self._ranks_per_node, split)
+                return SavedState(parts, self._sync)
             if is_adamw_state(state_dict):
-                return AdamWState(state_dict, self.param_groups, self._buckets)
-            if any(
-                isinstance(entry, dict) and KEY in entry for entry in state_dict["state"].values()
-            ):
+                return AdamWState(state_dict, self.param_groups, self._sync.buckets)
+            entries = state_dict["state"].values()
+            if any(isinstance(entry, dict) and KEY in entry for entry in entries):
                 raise ValueError(
                     f"the state lacks the entry of '{self._parameters[0].name}', which holds it; "
                     "set_state_dict leaves out frozen parameters, so freeze that one after loading"
@@ -502,30 +375,26 @@ class SparseOptimizer(torch.optim.Optimizer):
     ) -> list[dict[str, Any]]:
         """torch.distributed.checkpoint keeps one value per key, so `given` may mix the groups of
         several pipeline stages. Those that this rank saved with its part are `own`."""
-        if own is None or not self._parts.has_other_stages():
+        if own is None or not self._sync.parts.has_other_stages():
             return given
         groups = []
         for g, (current, theirs, ours) in enumerate(zip(self.param_groups, given, own)):
             ours = {k: tuple(v) if k == "betas" else v for k, v in ours.items()}
             groups.append({**theirs, **ours, "params": range(len(current["params"]))})
-            if self._parts.pipeline is None and plain_options(theirs) != plain_options(groups[-1]):
+            replaced = plain_options(theirs) != plain_options(groups[-1])
+            if replaced and self._sync.parts.pipeline is None:
                 self._audit.warn(
                     f"the state's options of group {g} are not those that this rank saved, and are "
                     "taken for another pipeline stage's; to change options, set them after loading"
                 )
         return groups if len(given) == len(own) == len(self.param_groups) else given
 
-    def _is_split(self) -> bool:
-        return bool(self._parts.meshes)
-
     def _own_parts(self) -> dict[str, Any]:
-        return own_parts(
-            self._buckets, self.param_groups, self._replicas.size, self._ranks_per_node
-        )
+        return own_parts(self._sync, self.param_groups)
 
     def gradient_norm(self) -> torch.Tensor:
-        """report()["gradient_norm"] as a new tensor on the weights' device, without waiting for it."""
-        return self._buckets[0].engine.squared_norm[0].sqrt().float()
+        """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
+        return self._sync.gradient_norm()
 
     def report(self) -> dict[str, float]:
         """Of the last step, for any logger: its number from 0, the share of the parameters that was
@@ -535,23 +404,12 @@ class SparseOptimizer(torch.optim.Optimizer):
 
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
         the dense collectives within the node."""
-        reports = [bucket.report() for bucket in self._buckets]
-        report = dict(reports[0])
-        for key in (key for key in report if key.endswith(("_ms", "bytes"))):
-            report[key] = sum(r[key] for r in reports)
-        report["bytes"] += self._replicas.received
-        lengths = [sum(p.length for p in bucket.parameters) for bucket in self._buckets]
-        if len(reports) > 1 and sum(lengths):
-            report["density"] = sum(r["density"] * n for r, n in zip(reports, lengths)) / sum(
-                lengths
-            )
-        return report
+        return self._sync.report()
 
     def memory(self) -> dict[str, int]:
         """Bytes on this rank, besides the model's weights and gradients. With `offload_residual`,
         "residual" is in host memory."""
-        parts = [bucket.memory() for bucket in self._buckets]
-        return {key: sum(part[key] for part in parts) for key in parts[0]}
+        return self._sync.memory()
 
 
 class SparseAdamW(SparseOptimizer):
@@ -564,7 +422,7 @@ class SparseAdamW(SparseOptimizer):
         AdamW has no place for the error-feedback residual and the master weights, which are left
         out. The moments are float32 and on the CPU; those of DTensors are sharded like them."""
         self._follow_changes()
-        entries = export_state(self._buckets, self._replicas)
+        entries = export_state(self._sync.buckets, self._sync.replicas)
         packed = torch.optim.Optimizer.state_dict(self)["param_groups"]
         state = {
             i: entries[p]

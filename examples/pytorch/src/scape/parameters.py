@@ -164,7 +164,7 @@ class FlatParameters:
             if tensor.dtype != view.dtype or tensor.shape != view.shape:
                 raise RuntimeError(
                     f"scape: parameter '{p.name}' has become {tensor.dtype} of shape "
-                    f"{tuple(tensor.shape)}; convert or resize the model before making the optimizer"
+                    f"{tuple(tensor.shape)}; change the model before making the optimizer"
                 )
 
     def _apart(self) -> list[tuple[torch.Tensor, torch.Tensor, bool]]:

@@ -3,8 +3,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 import torch.distributed as dist
 
@@ -15,20 +13,11 @@ from .parameters import local
 
 class SecondOptimizer:
     """Its gradients are averaged just before its step. Clipping and loss scaling need them sooner,
-    so then scape's step averages them, provided that it comes first.
+    so then scape's step averages them, provided that it comes first."""
 
-    Attributes:
-        follows: whether scape's step has always come first.
-    """
-
-    def __init__(
-        self,
-        optimizer: torch.optim.Optimizer,
-        replicas: Communicator,
-        stepped_alone: Callable[[], None],
-    ) -> None:
-        self.optimizer, self._replicas, self._stepped_alone = optimizer, replicas, stepped_alone
-        self.follows = True
+    def __init__(self, optimizer: torch.optim.Optimizer, replicas: Communicator) -> None:
+        self.optimizer, self._replicas = optimizer, replicas
+        self._follows = True  # whether scape's step has always come first
         self._stepped = self._averaged = False
         optimizer.register_step_pre_hook(self._before_its_step)
 
@@ -38,7 +27,7 @@ class SecondOptimizer:
     def join_step(self, needed: bool) -> bool:
         """Called by each of scape's steps. Returns whether it has averaged the gradients."""
         self._stepped = True
-        self._averaged = needed and self.follows
+        self._averaged = needed and self._follows
         if self._averaged:
             self._average()
         return self._averaged
@@ -60,13 +49,12 @@ class SecondOptimizer:
                 local(p.grad).mul_(factor)
 
     def _before_its_step(self, *_: object) -> None:
-        self.follows &= self._stepped
+        self._follows &= self._stepped
         if not self._averaged:
-            self._average()
-            self._stepped_alone()
+            with torch.no_grad():
+                self._average()
         self._stepped = self._averaged = False
 
-    @torch.no_grad()
     def _average(self) -> None:
         comm, parameters = self._replicas, self.parameters()
         if any(p.grad is not None and p.grad.is_sparse for p in parameters):

@@ -26,10 +26,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .bucket import Bucket
 from .communicator import Communicator, explain_errors
 from .engine import Validated
 from .parallel import describe
+from .sync import Sync
 
 KEY = "scape"
 Parts = dict[str, Any]
@@ -70,11 +70,9 @@ def plain_options(group: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def own_parts(
-    buckets: Sequence[Bucket], groups: Sequence[dict[str, Any]], ranks: int, ranks_per_node: int
-) -> Parts:
+def own_parts(sync: Sync, groups: Sequence[dict[str, Any]]) -> Parts:
     notes = {
-        "ranks_per_node": ranks_per_node,
+        "ranks_per_node": sync.ranks_per_node,
         "groups": [plain_options(group) for group in groups],
         "buckets": [
             {
@@ -82,13 +80,13 @@ def own_parts(
                 "steps": bucket.engine.steps.tolist(),
                 "withheld": sorted(bucket.withheld),
             }
-            for bucket in buckets
+            for bucket in sync.buckets
         ],
     }
     rank = dist.get_rank()
     # A tensor: torch.distributed.checkpoint misplaces other values below an integer key.
-    parts: Parts = {"ranks": torch.tensor(ranks, device="cpu")}
-    for b, bucket in enumerate(buckets):
+    parts: Parts = {"ranks": torch.tensor(sync.replicas.size, device="cpu")}
+    for b, bucket in enumerate(sync.buckets):
         parts[_bucket_key(rank, b)] = bucket.engine.core.save(bucket.engine.stream())
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
@@ -127,22 +125,15 @@ class SavedState:
         groups: the options of the groups as this rank saved them, if the state has them.
     """
 
-    def __init__(
-        self,
-        parts: Parts,
-        buckets: Sequence[Bucket],
-        replicas: Communicator,
-        ranks_per_node: int,
-        split: bool,
-    ) -> None:
-        """`split` says that other ranks have other parts of the model."""
+    def __init__(self, parts: Parts, sync: Sync) -> None:
+        buckets, replicas, ranks_per_node = sync.buckets, sync.replicas, sync.ranks_per_node
         self._buckets = buckets
         saved = sorted({rank_of(key) for key in parts if key != "ranks"}, key=int)
         own = str(dist.get_rank())
         ranks = int(parts["ranks"])
         same = ranks == replicas.size
         if not (same and own in saved):
-            if split:
+            if sync.parts.meshes:
                 raise ValueError(
                     f"the state has the parts of ranks {saved}, and a model that is split over "
                     "ranks needs each rank's own; start as many ranks as saved it"

@@ -1,0 +1,186 @@
+# SPDX-License-Identifier: Apache-2.0
+"""One step of all buckets: its collectives, their order, and what the buckets share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from . import topology
+from .audit import Audit
+from .bucket import Bucket, sort_into_buckets
+from .communicator import Communicator, expect_agreement, explain_errors
+from .control import Control, differing
+from .groups import Settings
+from .parallel import ModelParts, Ranks
+from .parameters import Parameter
+from .second_optimizer import SecondOptimizer
+
+Squares = list[tuple[tuple[Ranks, ...], torch.Tensor]]  # squared norms, each with its split
+
+
+class Sync:
+    """Its constructor, start(), step() and any_rank() are collective."""
+
+    def __init__(
+        self,
+        parameters: list[Parameter],
+        replicas: Communicator,
+        parts: ModelParts,
+        audit: Audit,
+        ranks_per_node: int,
+        overlap_masks: bool | None,
+    ) -> None:
+        self.replicas, self.parts, self.audit = replicas, parts, audit
+        self.ranks_per_node = ranks_per_node
+        self.second: list[SecondOptimizer] = []
+        self._within, between = None, replicas.group
+        if ranks_per_node > 1:
+            device = replicas.memory.device
+            self._within, between = topology.subgroups(replicas.group, ranks_per_node, device)
+        one_group = between in (None, dist.group.WORLD) and not parts.groups
+        self._overlap_masks = one_group if overlap_masks is None else overlap_masks
+        self.buckets = [Bucket(b, between, self._within) for b in sort_into_buckets(parameters)]
+        self._comm = self.buckets[0].comm  # also carries the control message
+
+    def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
+        """Makes the engines, and gives all ranks rank 0's weights."""
+        error = None
+        try:
+            for bucket in self.buckets:
+                bucket.start_engine(options, settings)
+        except (RuntimeError, ValueError) as e:
+            if self._within is None:
+                raise
+            error = e
+        if self._within is not None:  # options can be valid for some slices only
+            expect_agreement([self.replicas.group], [], error)
+        for bucket in self.buckets:
+            self.replicas.broadcast(bucket.flat.weights)
+            bucket.flat.spread_weights(after_step=False)
+
+    def add_second(self, optimizer: SecondOptimizer) -> None:
+        self.parts.include(optimizer.parameters())
+        self.second.append(optimizer)
+
+    def step(
+        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None, resets: int
+    ) -> None:
+        """`scale` is GradScaler's. `resets` counts the parameters reset since the last step."""
+        buckets = self.buckets
+        for bucket in buckets:
+            bucket.flat.expect_unchanged()
+            bucket.engine.set_max_norm(max_norm)
+        self.replicas.received = 0
+        used = [has for bucket in buckets for has in bucket.collect()]
+        self.audit.before_step([g for b in buckets for g in b.flat.gradients], any(used))
+        second = [s for s in self.second if s.join_step(max_norm > 0 or scale is not None)]
+        if 0 < max_norm < math.inf and len(second) < len(self.second):
+            self.audit.warn(
+                "max_grad_norm does not clip the second optimizer's gradients, because its step "
+                "comes first; call scape's first"
+            )
+        moves = [
+            (has or (p.listed and p.tensor.requires_grad)) and settings[p.group].lr > 0
+            for p, has in zip((p for bucket in buckets for p in bucket.parameters), used)
+        ]
+        control = Control(used, moves, (max_norm, resets), settings, self._comm.memory.device)
+        self._start_maximum(control.message)
+        self._follow_densities(control, settings)
+        for bucket in buckets:
+            bucket.set_arguments(settings, scale)
+            bucket.check()
+        self._comm.wait()  # a rank alone did not
+        self.audit.note_hyperparameters(control.differences())
+
+        squares = [item for s in second for item in s.squares(scale).items()]
+        self._share_skip(squares)
+        sizes = [len(bucket.parameters) for bucket in buckets]
+        flags = list(zip(buckets, control.used.split(sizes), control.moves.split(sizes)))
+        for bucket, has, _ in flags:
+            bucket.reduce(has)
+        if max_norm > 0:
+            self._share_norm(squares)
+            for s in second:
+                s.scale((max_norm / self.gradient_norm()).clamp(max=1).nan_to_num(1))
+
+        for bucket, has, moving in flags:
+            still: list[int] = []
+            if not all(moves):  # else none is still, and the host need not wait for the flags
+                still = [i for i, flag in enumerate(moving.tolist()) if not flag]
+            frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
+            bucket.update(frozen, still, wait_for_masks=not self._overlap_masks)
+            bucket.flat.spread_weights(after_step=True)
+
+    def any_rank(self, flag: torch.Tensor) -> None:
+        """Makes a flag nonzero on all ranks and in all parts of the model if it is on one."""
+        self._start_maximum(flag)
+        self._comm.wait()
+        self.parts.add(flag)
+
+    def gradient_norm(self) -> torch.Tensor:
+        return self.buckets[0].engine.squared_norm[0].sqrt().float()
+
+    def report(self) -> dict[str, float]:
+        reports = [bucket.report() for bucket in self.buckets]
+        report = dict(reports[0])
+        for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
+            report[key] = sum(r[key] for r in reports)
+        report["bytes"] += self.replicas.received
+        lengths: list[int] = [sum(p.length for p in b.parameters) for b in self.buckets]
+        if len(reports) > 1 and sum(lengths):
+            sent = sum(r["density"] * length for r, length in zip(reports, lengths))
+            report["density"] = sent / sum(lengths)
+        return report
+
+    def memory(self) -> dict[str, int]:
+        parts = [bucket.memory() for bucket in self.buckets]
+        return {key: sum(part[key] for part in parts) for key in parts[0]}
+
+    def _start_maximum(self, values: torch.Tensor) -> None:
+        """Over all replicas, in place. It is complete after the next self._comm.wait()."""
+        self._comm.any_rank(values)
+        if self._within is not None:
+            self._comm.wait()  # two groups must not run at once
+            self._reduce_within_node(values, dist.ReduceOp.MAX)
+
+    def _reduce_within_node(self, values: torch.Tensor, operation: Any) -> None:
+        if self._within is not None:
+            with explain_errors():
+                dist.all_reduce(values, operation, group=self._within)
+
+    def _follow_densities(self, control: Control, settings: Sequence[Settings]) -> None:
+        """Densities decide the sizes of messages, so they change only if all ranks agree."""
+        changed = [b for b in self.buckets if b.has_other_densities(settings)]
+        if changed:
+            self._comm.wait()
+            if all(option != "density" for option, _ in differing(control.differences())):
+                for bucket in changed:
+                    bucket.engine.set_spans(bucket.spans(settings))
+
+    def _share_skip(self, second: Squares) -> None:
+        """Makes all skip if one bucket does, or if a second optimizer's norm is not finite."""
+        flags = [bucket.engine.nonfinite for bucket in self.buckets]
+        if len(flags) > 1 or second or self.parts.groups or self._within is not None:
+            total = flags[0].clone()
+            for other in [*flags[1:], *(~square.isfinite() for _, square in second)]:
+                total += other
+            self._reduce_within_node(total, dist.ReduceOp.SUM)
+            self.parts.add(total)
+            for flag in flags:
+                flag.copy_(total)
+
+    def _share_norm(self, second: Squares) -> None:
+        """Gives every bucket the whole model's squared norm."""
+        own = [(bucket.split, bucket.engine.squared_norm) for bucket in self.buckets]
+        for _, square in own:
+            self._reduce_within_node(square, dist.ReduceOp.SUM)
+        if len(own) > 1 or second or self.parts.groups:
+            splits, squares = zip(*own, *second)
+            total = self.parts.squared_norm(squares, splits)
+            for _, square in own:
+                square.copy_(total)

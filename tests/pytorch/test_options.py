@@ -1,0 +1,245 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Options of groups and of the optimizer are followed, or a warning names them."""
+
+import math
+
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from reference import (
+    ADAM,
+    CLOSE,
+    DENSE,
+    SPARSE,
+    average,
+    equal_on_all_ranks,
+    flat,
+    gap,
+    loss,
+    mlp,
+    no_warning,
+    one_warning,
+    ours,
+    theirs,
+    train,
+)
+
+
+def groups(model, **first):
+    return [{"params": model[0].parameters(), **first}, {"params": model[2].parameters()}]
+
+
+def own_options():
+    for options in {"betas": (0.5, 0.999), "eps": 1e-3}, {"maximize": True, "name": "label"}:
+        a, b = mlp(), mlp()
+        with no_warning():
+            train(a, ours(a, params=groups(a, **options), max_grad_norm=0.1), 10)
+        train(b, theirs(b, groups(b, **options)), 10, clip=0.1)
+        assert gap(a, b) < CLOSE
+
+    a, b, betas = mlp(), mlp(), (0.5, 0.9)
+    train(a, scape.SparseAdamS([{"params": a.parameters(), "betas": betas}], **DENSE), 10)
+    train(b, scape.SparseAdamS(b.parameters(), betas=betas, **DENSE), 10)
+    assert gap(a, b) < CLOSE
+
+
+def test_a_group_has_its_own_betas_eps_and_direction(ranks):
+    ranks(2, own_options)
+
+
+def cycled_momentum():
+    models = mlp(), mlp()
+    for model, make in zip(models, (ours, theirs)):
+        optimizer = make(model)
+        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-2, total_steps=20)
+        for step in range(19):
+            train(model, optimizer, [step])
+            schedule.step()
+    assert gap(*models) < CLOSE
+
+
+def test_a_scheduler_may_change_the_betas(ranks):
+    ranks(2, cycled_momentum)
+
+
+def ignored_options():
+    for option, value in ("amsgrad", True), ("decoupled_weight_decay", False), ("wire", "float8"):
+        model = mlp()
+        with one_warning("group 0 ('0.weight', '0.bias')", option):
+            train(model, ours(model, params=groups(model, **{option: value})), 3)
+    for bad in {"betas": (1, 0.9)}, {"density": 0}, {"eps": math.nan}:
+        with pytest.raises(ValueError, match=f"{[*bad][0]} is"):
+            ours(model, params=groups(model, **bad))
+    for lag in -1, 1.5:
+        with pytest.raises(ValueError, match=f"lag is {lag}"):
+            ours(model, lag=lag)
+
+
+def test_other_options_are_named(ranks):
+    ranks(2, ignored_options)
+
+
+def densities():
+    def density(first, second):
+        return pytest.approx((2048 * (first + second) + 96) / (4096 + 96), abs=2e-3)
+
+    model = mlp()
+    optimizer = ours(model, SPARSE, groups(model, density=0.5))
+    train(model, optimizer, 6)
+    assert optimizer.report()["density"] == density(0.5, 0.1)
+    optimizer.param_groups[1]["density"] = 0.02
+    with no_warning():
+        train(model, optimizer, range(6, 9))
+    assert optimizer.report()["density"] == density(0.5, 0.02)
+    if dist.get_rank() == 1:
+        optimizer.param_groups[0]["density"] = 0.3
+    with one_warning("density of group 0 ('0.weight', '0.bias') differs"):
+        train(model, optimizer, range(9, 12))
+    assert optimizer.report()["density"] == density(0.5, 0.02)
+    assert optimizer.report()["step"] == 11 and equal_on_all_ranks(model)
+
+
+def test_a_group_has_a_density_that_may_change(ranks):
+    ranks(2, densities)
+
+
+def differing_hyperparameters():
+    model = mlp()
+    optimizer = ours(model, SPARSE, groups(model))
+    train(model, optimizer, 5)
+    for option, value in ("lr", 1e-3), ("weight_decay", 0), ("eps", 1e-4):
+        old = optimizer.param_groups[1][option]
+        optimizer.param_groups[1][option] = value if dist.get_rank() else old
+        with one_warning(f"{option} of group 1 ('2.weight', '2.bias') differs"):
+            train(model, optimizer, 2)
+        optimizer.param_groups[1][option] = old
+    optimizer.param_groups[0]["lr"] *= dist.get_rank()
+    with one_warning("lr of group 0"):
+        train(model, optimizer, 2)
+    assert equal_on_all_ranks(model)
+
+
+def test_hyperparameters_that_differ_between_ranks_are_named(ranks):
+    ranks(2, differing_hyperparameters)
+
+
+def cleared_state():
+    models = mlp(), mlp()
+    for model, make in zip(models, (ours, theirs)):
+        optimizer = make(model, eps=1e-4)
+        train(model, optimizer, 5)
+        del optimizer.state[model[0].weight]
+        train(model, optimizer, range(5, 8))
+        optimizer.state.clear()
+        train(model, optimizer, range(8, 11))
+    assert gap(*models) < CLOSE
+
+    for offload in False, True:
+        model = mlp()
+        optimizer = ours(model, SPARSE, weight_decay=0, wire="float32", offload_residual=offload)
+        train(model, optimizer, 20)
+        optimizer.state.clear()
+        before = flat(model)
+        train(model, optimizer, 30, lambda m, step: 0 * loss(m, step))
+        assert gap(model, before) == 0  # neither momentum nor residual is left
+
+
+def test_removing_entries_of_the_state_resets_parameters(ranks):
+    ranks(2, cleared_state)
+
+
+def changing_max_grad_norm():
+    a, b = mlp(), mlp()
+    sparse, dense = ours(a), theirs(b)
+    for step, most in enumerate([None, 0.05, math.inf, 0.1, None]):
+        sparse.max_grad_norm = most
+        train(a, sparse, [step])
+        loss(b, step).backward()
+        average(b.parameters())
+        norm = torch.nn.utils.clip_grad_norm_(b.parameters(), most or math.inf)
+        dense.step()
+        dense.zero_grad()
+        expected = pytest.approx(norm.item() if most else 0, rel=1e-5)
+        assert sparse.gradient_norm().item() == expected
+        assert sparse.report()["gradient_norm"] == expected
+    assert gap(a, b) < CLOSE
+
+
+def test_max_grad_norm_may_change_between_steps(ranks):
+    ranks(2, changing_max_grad_norm)
+
+
+def lag_and_offload():
+    ends = {}
+    for lag, offload in (0, False), (1, False), (1, True), (2, True):
+        model, twin = mlp(), mlp()
+        options = {**SPARSE, "lag": lag, "offload_residual": offload}
+        optimizer, resumed = ours(model, options), ours(twin, options)
+        train(model, optimizer, 20)
+        twin.load_state_dict(model.state_dict())
+        resumed.load_state_dict(optimizer.state_dict())
+        for pair in (model, optimizer), (twin, resumed):
+            train(*pair, range(20, 40))
+        assert gap(model, twin) == 0 and equal_on_all_ranks(model)
+        assert loss(model, 99) < 0.5 * loss(mlp(), 99)
+        ends[lag, offload] = flat(model), sum(optimizer.memory().values())
+    assert gap(ends[1, False][0], ends[1, True][0]) == 0 < gap(ends[0, False][0], ends[1, True][0])
+    assert ends[1, True][1] == pytest.approx(ends[1, False][1], rel=0.01)
+    with pytest.raises(ValueError, match="the lag"):
+        ours(twin, SPARSE).load_state_dict(optimizer.state_dict())
+
+
+def test_lag_and_offload_residual(ranks):
+    ranks(2, lag_and_offload)
+
+
+def master_weights(dtypes):
+    """The reference is AdamW on float32 copies, from the same 16-bit gradients."""
+    torch.manual_seed(0)
+    params = [torch.nn.Parameter(torch.randn(40, 50).to(dtype)) for dtype in dtypes]
+    copies = [p.detach().float().clone().requires_grad_() for p in params]
+    options = {**ADAM, "lr": 1e-4}  # far below the spacing of bfloat16
+    sparse = scape.SparseAdamW(params, **options, **DENSE, max_grad_norm=1.0)
+    dense, start = torch.optim.AdamW(copies, **options), flat(params)
+    torch.manual_seed(dist.get_rank())
+    for _ in range(100):
+        for p, master in zip(params, copies):
+            p.grad = (1 + torch.randn(p.shape)).to(p.dtype)
+            master.grad = p.grad.float().clone()
+        average(copies)
+        norm = torch.nn.utils.clip_grad_norm_(copies, 1.0)
+        sparse.step()
+        dense.step()
+        assert sparse.report()["gradient_norm"] == pytest.approx(norm.item(), rel=1e-5)
+    for p, master in zip(params, copies):
+        rounding = torch.finfo(p.dtype).eps / 2 + 100 * torch.finfo(torch.float32).eps
+        torch.testing.assert_close(p.float(), master, rtol=rounding, atol=1e-6)
+    assert (flat(params) - start).mean() < -0.005
+
+    before = flat(params)
+    params[-1].grad[0, 0] = torch.nan if dist.get_rank() else 0
+    sparse.step()
+    assert sparse.report()["skipped"] and gap(params, before) == 0
+
+
+@pytest.mark.parametrize(
+    "dtypes", [[torch.bfloat16], [torch.float16, torch.float32, torch.bfloat16, torch.float32]]
+)
+def test_16_bit_weights_follow_float32_master_weights(ranks, dtypes):
+    ranks(2, master_weights, dtypes)
+
+
+def scaled_float16():
+    """Unscaled, the gradient is below float16's range."""
+    weight = torch.nn.Parameter(torch.zeros(8, 8, dtype=torch.float16))
+    optimizer = scape.SparseAdamW([weight], 0.25, eps=1e-12, max_grad_norm=math.inf, **DENSE)
+    scaler = scape.GradScaler("cpu", init_scale=2.0**20)
+    scaler.scale(weight.float().sum() * 2.0**-30 * (1 + 2 * dist.get_rank())).backward()
+    scaler.step(optimizer)
+    assert optimizer.report()["gradient_norm"] == pytest.approx(8 * 2.0**-29)
+    assert gap(weight, torch.full((8, 8), -0.25)) < 1e-3
+
+
+def test_float16_gradients_are_unscaled_in_float32(ranks):
+    ranks(2, scaled_float16)

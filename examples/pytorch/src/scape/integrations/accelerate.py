@@ -36,7 +36,7 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
             return
         self.clipping.warn_if_clipped_locally()
         super().step(closure)
-        self.clipping.finish(overflow=self.step_was_skipped)
+        self.clipping.finish()
 
     def state_dict(self) -> Any:
         return super().state_dict() if self.state_to_save is None else self.state_to_save
@@ -113,20 +113,27 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             return super().prepare_optimizer(optimizer, device_placement)
         trained = {p for group in optimizer.param_groups for p in group["params"]}
         models = [m for m in self._models if not trained.isdisjoint(m.parameters())]
+        if not isinstance(optimizer, PreparedOptimizer):
+            optimizer = PreparedOptimizer(self._convert(optimizer, models), self.scaler)
+        self._without_optimizer -= set(models)
+        if optimizer not in self._optimizers:
+            self._optimizers.append(optimizer)
+        return optimizer
+
+    def _convert(
+        self, optimizer: torch.optim.Optimizer, models: list[torch.nn.Module]
+    ) -> SparseOptimizer:
         if not models:
             raise ValueError(
                 "scape: no prepared model has this optimizer's parameters; pass the model to "
                 "prepare with the optimizer or before it"
             )
-        prepared = optimizer
-        if not isinstance(optimizer, PreparedOptimizer):
-            model = models[0] if len(models) == 1 else torch.nn.ModuleList(models)
-            sparse = self._conversion(optimizer, model, lambda: self._run_length(optimizer))
-            prepared = PreparedOptimizer(sparse, self.scaler)
-        self._without_optimizer -= set(models)
-        if prepared not in self._optimizers:
-            self._optimizers.append(prepared)
-        return prepared
+        return self._conversion(
+            optimizer,
+            lambda: self._run_length(optimizer),
+            model=models[0] if len(models) == 1 else torch.nn.ModuleList(models),
+            broadcast_buffers=getattr(self.ddp_handler, "broadcast_buffers", True),
+        )
 
     def _run_length(self, optimizer: torch.optim.Optimizer) -> int:
         if self._total_steps is not None:
@@ -175,8 +182,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def clip_grad_norm_(
         self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2
     ) -> Any:
-        """Makes the next `optimizer.step()` clip the ranks' mean gradient. The returned norm can
-        be read after that step."""
+        """Makes the next `optimizer.step()` clip the ranks' mean gradient. Every rank calls it.
+        Returns that gradient's norm, estimated with a standard error of 3 %."""
         if not (self._uses_scape and self.sync_gradients):  # DDP has not averaged yet either
             return super().clip_grad_norm_(parameters, max_norm, norm_type)
         if float(norm_type) != 2:
@@ -187,7 +194,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             own = set(prepared.clipping.parameters())
             if own <= given and all(p.grad is None for p in given - own):
                 self.unscale_gradients(prepared)
-                return prepared.clipping.request(max_norm)
+                prepared.clipping.request(max_norm)
+                return prepared.clipping.norm()
         raise ValueError(
             "scape: clip_grad_norm_ needs exactly the parameters of one prepared optimizer; freeze "
             "those that it does not train, and clip each optimizer's parameters in one call"

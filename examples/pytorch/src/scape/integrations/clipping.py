@@ -5,25 +5,11 @@ from __future__ import annotations
 
 import math
 import warnings
-from typing import Any, NoReturn
 
 import torch
 
 from ..optimizer import SparseOptimizer
-
-
-class PendingNorm(torch.Tensor):  # type: ignore[misc]
-    """A gradient norm that cannot be read yet. The optimizer's step makes it a plain tensor."""
-
-    @classmethod
-    def __torch_function__(cls, *args: Any, **kwargs: Any) -> NoReturn:
-        raise RuntimeError(
-            "scape: the gradient norm is known only after optimizer.step(); read the result of "
-            "clip_grad_norm_ then. The step skips non-finite gradients by itself"
-        )
-
-    def __repr__(self) -> str:
-        return "PendingNorm()"
+from .sketch import mean_gradient_norm
 
 
 class DeferredClipping:
@@ -32,6 +18,7 @@ class DeferredClipping:
     def __init__(self, optimizer: SparseOptimizer) -> None:
         self._optimizer = optimizer
         self._norm: torch.Tensor | None = None
+        self._requested = False
         self._own_limit: float | None = None
         self._watched: tuple[torch.Tensor, int] | None = None
         self._warned = False
@@ -41,27 +28,33 @@ class DeferredClipping:
         groups = self._optimizer.param_groups
         return [p for group in groups for p in group["params"] if p.requires_grad]
 
-    def request(self, max_norm: float) -> torch.Tensor:
-        """Returns the norm before clipping, which `finish` fills in. The smallest of the requests
-        and the optimizer's own `max_grad_norm` applies, as if each had clipped in turn."""
+    def request(self, max_norm: float) -> None:
+        """The smallest of the requests and the optimizer's own `max_grad_norm` applies, as if each
+        had clipped in turn."""
         if not max_norm > 0:
             raise ValueError(f"scape: the norm to clip to is {max_norm}, expected more than 0")
         limit = self._optimizer.max_grad_norm
-        if self._norm is None:
-            self._own_limit = limit
-            self._norm = torch.empty(()).as_subclass(PendingNorm)
+        if not self._requested:
+            self._requested, self._own_limit = True, limit
         self._optimizer.max_grad_norm = min(limit or math.inf, float(max_norm))
+
+    def norm(self) -> torch.Tensor:
+        """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
+        clips and sends the whole gradient unquantized, `finish` overwrites it with the exact one."""
+        self._norm = mean_gradient_norm(self.parameters(), self._optimizer._process_group)
         return self._norm
 
-    def finish(self, overflow: bool = False) -> None:
-        """Call it after the step, or after GradScaler has left the step out for an `overflow`."""
-        norm, self._norm = self._norm, None
-        if norm is None:
-            return
-        norm.__class__ = torch.Tensor
-        value = torch.tensor(math.inf) if overflow else self._optimizer.gradient_norm()
-        norm.data = value.to(self._optimizer.param_groups[0]["params"][0].device)
-        self._optimizer.max_grad_norm = self._own_limit
+    def finish(self) -> None:
+        """Call it after the step, also if GradScaler has left that out."""
+        optimizer, norm, self._norm = self._optimizer, self._norm, None
+        if norm is not None and optimizer.max_grad_norm and self._is_lossless():
+            norm.copy_(torch.where(norm.isfinite(), optimizer.gradient_norm(), norm))
+        if self._requested:
+            self._requested, optimizer.max_grad_norm = False, self._own_limit
+
+    def _is_lossless(self) -> bool:
+        dense = all(settings.density == 1 for settings in self._optimizer._settings())
+        return dense and self._optimizer._options["wire"] == "float32"
 
     def watch(self) -> None:
         """Call it when the gradients are as the step expects them: after backward or unscaling."""

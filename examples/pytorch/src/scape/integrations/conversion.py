@@ -49,13 +49,10 @@ class Conversion:
                 )
 
     def __call__(
-        self,
-        optimizer: torch.optim.Optimizer,
-        model: torch.nn.Module,
-        total_steps: Callable[[], int],
+        self, optimizer: torch.optim.Optimizer, total_steps: Callable[[], int], **defaults: Any
     ) -> SparseOptimizer:
         """Collective. Returns the optimizer to use. Calls `total_steps` only if the sparsity
-        warm-up depends on it."""
+        warm-up depends on it. The user's options override the framework's `defaults`."""
         if isinstance(optimizer, SparseOptimizer):
             if self._given:
                 raise ValueError(
@@ -69,11 +66,13 @@ class Conversion:
                 "scape.SparseAdamW or scape.SparseAdamS; without DDP nothing would average its "
                 "gradients"
             )
-        options = dict(self._options)
-        densities = [options.get("density"), *(g.get("density", 1) for g in optimizer.param_groups)]
-        if options.get("ramp_steps") is None and any(density != 1 for density in densities):
+        options = {**defaults, **self._options}
+        dense = options.get("density") == 1 and all(
+            group.get("density") in (None, 1) for group in optimizer.param_groups
+        )
+        if options.get("ramp_steps") is None and not dense:
             options["ramp_steps"] = (self._total_steps or total_steps()) // 4
-        sparse: SparseOptimizer = self._class.from_optimizer(optimizer, model=model, **options)
+        sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         _retire(optimizer, sparse)
         return sparse
 

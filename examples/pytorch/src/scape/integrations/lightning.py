@@ -77,7 +77,7 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
         if all(isinstance(optimizer, _MockOptimizer) for optimizer in self.optimizers):
             return
         self.optimizers = [
-            self._conversion(optimizer, self.lightning_module, self._run_length)
+            self._conversion(optimizer, self._run_length, model=self.lightning_module)
             for optimizer in self.optimizers
         ]
         self._clippings = {optimizer: DeferredClipping(optimizer) for optimizer in self.optimizers}
@@ -106,6 +106,11 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
         if clip_val > 0:
             _expect_norm(gradient_clip_algorithm)
             self._clippings[_unwrapped(optimizer)].request(clip_val)
+
+    def gradient_norm(self, optimizer: Any) -> torch.Tensor:
+        """Returns the norm of the ranks' mean gradient before clipping, estimated with a standard
+        error of 3 %. Every rank calls it, in `on_before_optimizer_step`."""
+        return self._clippings[_unwrapped(optimizer)].norm()
 
     def post_backward(self, closure_loss: torch.Tensor) -> None:
         if self._scaler is None:  # unscaling changes the gradients too

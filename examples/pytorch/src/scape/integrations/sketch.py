@@ -1,0 +1,51 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Estimates the norm of the ranks' mean gradient without sending the gradient.
+
+The optimizer only sees the norm of what is sent, after each rank has clipped its own spikes. A
+count sketch is linear, so the mean of the ranks' sketches is the sketch of their mean gradient, and
+its squared norm is an unbiased estimate of that gradient's.
+"""
+
+from __future__ import annotations
+
+import functools
+import random
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+
+from ..communicator import explain_errors
+
+BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
+BLOCK = 509 * BINS  # with a prime factor, so that blocks do not line up with a matrix's rows
+
+
+@functools.cache
+def _signs(device: torch.device) -> torch.Tensor:
+    bits = torch.randint(2, (BLOCK,), generator=torch.Generator().manual_seed(0), device="cpu")
+    return (2 * bits - 1).to(device, torch.float32)
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+def mean_gradient_norm(
+    parameters: Sequence[torch.Tensor], group: dist.ProcessGroup | None
+) -> torch.Tensor:
+    """Collective. Reads every gradient once. The result is the same on all ranks, and is not finite
+    if a gradient is not."""
+    signs, places = _signs(parameters[0].device), random.Random(0)
+    folded = torch.zeros_like(signs)
+    for p in parameters:
+        blocks, rest = divmod(p.numel(), BLOCK)
+        first_sign, offset = places.randrange(BLOCK - blocks), places.randrange(BLOCK - rest)
+        rest_sign = places.choice((-1, 1))
+        if p.grad is None:
+            continue
+        whole, tail = p.grad.to_dense().reshape(-1).split([blocks * BLOCK, rest])
+        if blocks:
+            folded += signs[first_sign : first_sign + blocks].to(whole) @ whole.view(blocks, BLOCK)
+        folded[offset : offset + rest].add_(tail, alpha=rest_sign)
+    sketch = folded.mul_(signs).view(-1, BINS).sum(0)
+    with explain_errors():
+        dist.all_reduce(sketch, group=group)
+    return sketch.norm() / dist.get_world_size(group)

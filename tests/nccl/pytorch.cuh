@@ -79,10 +79,11 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
       {"a", 5000, true}, {"b", 77, false}, {"c", 3000, true}};
   constexpr std::size_t n = 8077;
   std::optional<buffer<context>> memory;
-  auto const opt = scape::pytorch::make_optimizer<context>(
-      "adamw", tensors, {.density = 0.1, .ramp_steps = 5, .max_norm = 1, .chunks = 2},
+  scape::pytorch::optimizer_of<scape::adamw, context> adamw(
+      tensors, {.density = 0.1, .ramp_steps = 5, .max_norm = 1, .chunks = 2},
       group_over(comm, ctx, memory), 1, {.alignment = 128, .balance = 0.1},
       {std::same_as<Element, float> ? element_type::float32 : element_type::bfloat16});
+  scape::pytorch::optimizer* const opt = &adamw;
   buffer<context> const weights(n * sizeof(Element)), gradient(n * sizeof(Element));
   auto const at_device = [](auto const& b) { return reinterpret_cast<address>(b.bytes().data()); };
   std::vector<scape::group_arguments> const arguments = {

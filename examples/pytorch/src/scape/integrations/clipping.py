@@ -40,7 +40,7 @@ class DeferredClipping:
 
     def norm(self) -> torch.Tensor:
         """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
-        clips and sends the whole gradient unquantized, `finish` overwrites it with the exact one."""
+        clips and sends the whole gradient unquantized, `finish` writes the exact norm into it."""
         self._norm = mean_gradient_norm(self.parameters(), self._optimizer._process_group)
         return self._norm
 

@@ -1,0 +1,192 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What is particular to Accelerate."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+import transformers
+from accelerate import (
+    DataLoaderConfiguration,
+    DDPCommunicationHookType,
+    DistributedDataParallelKwargs,
+)
+from scape.integrations import consolidation
+from scape.integrations.accelerate import Accelerator
+from torch.optim import AdamW, lr_scheduler
+
+
+def linear():
+    model = torch.nn.Linear(64, 64)
+    return model, AdamW(model.parameters())
+
+
+def backward(accelerator, model):
+    accelerator.backward(model(torch.full((64,), 1.0 + dist.get_rank())).square().sum())
+
+
+def prepared(**options):
+    accelerator = Accelerator(scape={"total_steps": 8, **options})
+    return accelerator, *accelerator.prepare(*linear())
+
+
+def raises(message):
+    return pytest.raises((RuntimeError, TypeError, ValueError), match=f"^scape: {message}")
+
+
+def run_length(folder):
+    def densities(options, schedule=None, **arguments):
+        accelerator, (model, optimizer) = Accelerator(scape=options, **arguments), linear()
+        scheduler, optimizer, model = accelerator.prepare(
+            schedule and schedule(optimizer), optimizer, model
+        )
+        assert scheduler is None or scheduler.scheduler.optimizer is optimizer.optimizer
+        result = []
+        for _ in range(6):
+            backward(accelerator, model)
+            optimizer.step()
+            result.append(optimizer.optimizer.report()["density"])
+        return result
+
+    def cosine(steps):
+        return lambda optimizer: transformers.get_cosine_schedule_with_warmup(optimizer, 1, steps)
+
+    expected = densities({"ramp_steps": 4})
+    assert expected != densities({"ramp_steps": 8})
+    assert expected == densities({"total_steps": 16}, cosine(1000))
+    assert expected == densities({}, cosine(32))
+    assert expected == densities({}, cosine(16), dataloader_config=DataLoaderConfiguration(True))
+    assert expected == densities({}, lambda opt: lr_scheduler.OneCycleLR(opt, 1e-3, 32))
+    assert expected == densities({}, lambda opt: transformers.get_wsd_schedule(opt, 2, 10, 32))
+    assert densities({"density": 1, "optimizer_class": scape.SparseAdamS}) == [1] * 6
+    for schedule, arguments in (
+        (None, {}),
+        (lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 32), {}),
+        (cosine(32), {"step_scheduler_with_optimizer": False}),
+    ):
+        with raises(".*total_steps"):
+            densities({}, schedule, **arguments)
+
+
+def test_run_length(launch):
+    launch(run_length)
+
+
+def clipping(folder):
+    accelerator, model, optimizer = prepared(density=1, wire="float32")
+    backward(accelerator, model)
+    mean = torch.cat([p.grad.flatten() for p in model.parameters()]) / 2
+    dist.all_reduce(mean)
+    accelerator.clip_grad_norm_(model.parameters(), 0.5)
+    norm = accelerator.clip_grad_norm_(model.parameters(), 2)
+    assert optimizer.optimizer.max_grad_norm == 0.5
+    assert norm.item() == pytest.approx(mean.norm().item(), rel=0.1)
+    optimizer.step()
+    assert norm.item() == pytest.approx(mean.norm().item(), rel=1e-5)
+    assert optimizer.optimizer.max_grad_norm is None
+
+    backward(accelerator, model)
+    with raises("norm_type"):
+        accelerator.clip_grad_norm_(model.parameters(), 1, norm_type=1)
+    with raises("clip_grad_norm_ needs exactly"):
+        accelerator.clip_grad_norm_(model.weight, 1)
+    with raises("the norm to clip to is 0"):
+        accelerator.clip_grad_norm_(model.parameters(), 0)
+    with raises("clipping by value"):
+        accelerator.clip_grad_value_(model.parameters(), 1)
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
+    with pytest.warns(UserWarning, match="^scape: gradients were changed"):
+        optimizer.step()
+
+
+def test_clipping(launch):
+    launch(clipping)
+
+
+def separate_calls_and_two_models(folder):
+    accelerator = Accelerator(scape={"total_steps": 8})
+    torch.manual_seed(dist.get_rank())
+    model = torch.nn.Sequential(linear()[0], linear()[0])
+    original = AdamW(model.parameters())
+    parts = [lr_scheduler.ConstantLR(original, 0.5), lr_scheduler.ExponentialLR(original, 0.5)]
+    scheduler = lr_scheduler.SequentialLR(original, parts, [1])
+    accelerator.prepare(*model)
+    optimizer = accelerator.prepare(original)
+    for _ in range(3):
+        backward(accelerator, model)
+        optimizer.step()
+        scheduler.step()  # not prepared
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.25e-3)
+    with raises("this AdamW was replaced"):
+        original.step()
+    return [p.tolist() for p in model.parameters()]
+
+
+def test_separate_calls_and_two_models(launch):
+    first, second = launch(separate_calls_and_two_models)
+    assert first == second
+
+
+def buffers(folder, broadcast):
+    handler = DistributedDataParallelKwargs(broadcast_buffers=broadcast)
+    accelerator = Accelerator(kwargs_handlers=[handler], scape={"total_steps": 8})
+    model = torch.nn.BatchNorm1d(4)
+    model, optimizer = accelerator.prepare(model, AdamW(model.parameters()))
+    torch.manual_seed(dist.get_rank())
+    accelerator.backward(model(torch.randn(8, 4)).pow(3).sum())
+    optimizer.step()
+    return model.running_mean.tolist()
+
+
+@pytest.mark.parametrize("broadcast", [True, False])
+def test_broadcast_buffers_of_ddp_is_followed(launch, broadcast):
+    first, second = launch(buffers, broadcast)
+    assert (first == second) == broadcast
+
+
+def refusals(folder):
+    with raises(".*fsdp_plugin"):
+        Accelerator(fsdp_plugin=object())
+    with raises("comm_hook"):
+        handler = DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.BF16)
+        Accelerator(kwargs_handlers=[handler])
+    with raises("total_steps is 0"):
+        Accelerator(scape={"total_steps": 0})
+    with raises("'lr' is not one of the options"):
+        Accelerator(scape={"lr": 1e-3})
+
+    accelerator, (model, optimizer) = Accelerator(scape={"total_steps": 8}), linear()
+    with raises("no prepared model"):
+        accelerator.prepare(optimizer)
+    with raises("the optimizer is Adam,"):
+        accelerator.prepare(model, torch.optim.Adam(model.parameters()))
+    with raises("nothing averages the gradients of Linear"):
+        backward(accelerator, model)
+    with raises("the options .* cannot be applied"):
+        accelerator.prepare(scape.SparseAdamW(model.parameters(), density=1))
+    with raises("join_uneven_inputs"):
+        accelerator.join_uneven_inputs([model])
+    accelerator.prepare(*linear())
+    with pytest.warns(UserWarning, match="^scape: nothing averages the gradients of Linear"):
+        backward(accelerator, model)
+
+
+def test_refusals(launch):
+    launch(refusals)
+
+
+def save_on_main_process_alone(folder):
+    accelerator = prepared()[0]
+    if accelerator.is_main_process:
+        consolidation.PATIENCE_SECONDS = 0.05
+        dist.distributed_c10d._get_default_store().set_timeout(timedelta(seconds=0.5))
+        with pytest.warns(UserWarning, match="save on every rank"), raises("other ranks have not"):
+            accelerator.save_state(folder)
+
+
+def test_save_on_main_process_alone(launch):
+    launch(save_on_main_process_alone)

@@ -1,0 +1,140 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What is particular to Lightning."""
+
+from __future__ import annotations
+
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+import workload as w
+from lightning import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from scripts import lightning_trainer
+
+
+class Regression(LightningModule):
+    def __init__(self, optimizer=torch.optim.AdamW):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.second = torch.nn.Linear(64, 64), torch.nn.Linear(64, 64)
+        self.optimizer = optimizer
+
+    def training_step(self, batch):
+        return self.second(self.first(batch)).square().mean()
+
+    def test_step(self, batch):
+        self.log("loss", Regression.training_step(self, batch), batch_size=1, sync_dist=True)
+
+    def configure_optimizers(self):
+        return self.optimizer(self.parameters())
+
+
+class TwoOptimizers(Regression):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch):
+        for optimizer in self.optimizers():
+            with self.toggled_optimizer(optimizer):
+                optimizer.zero_grad()
+                self.manual_backward(super().training_step(batch))
+                self.clip_gradients(optimizer, 0.01)
+                optimizer.step()
+
+    def configure_optimizers(self):
+        parts = (self.first, self.second)
+        return [torch.optim.AdamW(part.parameters(), eps=w.EPS) for part in parts]
+
+
+class Batches:
+    """A stateful loader."""
+
+    def __init__(self):
+        self.position = 0
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        while self.position < len(self):
+            self.position += 1
+            seed = torch.Generator().manual_seed(2 * self.position + dist.get_rank())
+            yield torch.randn(4, 64, generator=seed)
+        self.position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+def fit(folder, options, module, loader=None, ckpt_path=None, **changes):
+    changes = {"max_epochs": 1, "accumulate_grad_batches": 1, **changes}
+    trainer = lightning_trainer(folder, options, **changes)
+    trainer.fit(module, loader or Batches(), ckpt_path=ckpt_path)
+    return trainer, w.flat(module.parameters())
+
+
+def manual_optimization(folder):
+    ddp = {"strategy": "ddp_find_unused_parameters_true"}
+    _, expected = fit(folder, None, TwoOptimizers(), gradient_clip_val=None, **ddp)
+    _, weights = fit(folder, w.DENSE, TwoOptimizers(), gradient_clip_val=None)
+    assert (weights - expected).abs().max() <= 1e-6
+
+
+def test_manual_optimization_with_two_optimizers(launch):
+    launch(manual_optimization)
+
+
+def resume_within_an_epoch(folder):
+    saver = ModelCheckpoint(folder, "saved", every_n_train_steps=5)
+    trainer, expected = fit(folder, {}, Regression(), callbacks=saver)
+    _, weights = fit(folder, {}, Regression(), ckpt_path=folder / "saved.ckpt")
+    assert torch.equal(weights, expected)
+
+    trainer.save_checkpoint(folder / "after.ckpt")
+    assert trainer.test(trainer.lightning_module, Batches(), verbose=False)[0]["loss"] > 0
+    trainer.fit_loop.max_epochs = 2
+    trainer.fit(trainer.lightning_module, Batches(), ckpt_path=folder / "after.ckpt")
+    assert trainer.optimizers[0].report()["step"] == 15
+
+
+def test_stateful_loader_resumes_within_an_epoch(launch):
+    launch(resume_within_an_epoch)
+
+
+def own_optimizer(folder):
+    module = Regression(lambda parameters: scape.SparseAdamS(parameters, ramp_steps=2))
+    trainer, weights = fit(folder, {}, module, precision="bf16-mixed")
+    assert trainer.optimizers[0].gradient_norm() > 0
+    return weights.tolist()
+
+
+def test_own_optimizer(launch):
+    first, second = launch(own_optimizer)
+    assert first == second
+
+
+class ClipsItself(Regression):
+    def configure_gradient_clipping(self, optimizer, **_):
+        torch.nn.utils.clip_grad_norm_(self.parameters(), 0.01)
+
+
+def refusals(folder):
+    with pytest.raises(TypeError, match="^scape: the optimizer is SGD"):
+        fit(folder, {}, Regression(torch.optim.SGD))
+    with pytest.raises(TypeError, match="^scape: 'ddp_comm_hook' is not one of the options"):
+        fit(folder, {"ddp_comm_hook": print}, Regression())
+    with pytest.raises(ValueError, match="^scape: clipping by value"):
+        fit(folder, {}, Regression(), gradient_clip_algorithm="value")
+    with pytest.raises(ValueError, match="^scape: .*max_steps"):
+        fit(folder, {}, Regression(), iter(Batches()))
+    with pytest.warns(UserWarning, match="^scape: gradients were changed"):
+        fit(folder, {}, ClipsItself())
+
+
+def test_refusals(launch):
+    launch(refusals)

@@ -1,0 +1,48 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The estimate of the mean gradient's norm, for gradients with structure."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from scape.integrations.sketch import mean_gradient_norm
+
+
+def gradients():
+    """Yields this rank's gradients for one model at a time."""
+    rank = dist.get_rank()
+    torch.manual_seed(0)
+    shared, column, row = torch.randn(1024, 1024), torch.randn(2048, 1), torch.randn(1, 1024)
+    torch.manual_seed(1 + rank)
+    yield "independent", [torch.randn(1024, 1024), torch.randn(100)]
+    yield "opposite", [shared * (1 - 2 * rank) + 0.01 * torch.randn(1024, 1024)]
+    yield "rank one", [column * row]
+    yield "rank one with positive inputs", [column * row.abs()]
+    yield "equal layers", [row.clone() for _ in range(50)]
+    yield "one spike", [torch.zeros(300_000).index_fill(0, torch.tensor([7]), 1e6)]
+    yield "bfloat16, transposed", [shared.bfloat16().t()]
+    yield "sparse", [row.to_sparse()]
+
+
+def estimate(tensors, missing=()):
+    parameters = [torch.empty(g.shape, dtype=g.dtype) for g in tensors]
+    for i, (p, gradient) in enumerate(zip(parameters, tensors)):
+        p.grad = None if i in missing else gradient
+    return mean_gradient_norm(parameters, None).item()
+
+
+def estimates(folder):
+    for name, tensors in gradients():
+        mean = torch.cat([g.to_dense().double().flatten() for g in tensors]) / 2
+        dist.all_reduce(mean)
+        assert estimate(tensors) == pytest.approx(mean.norm().item(), rel=0.12), name
+
+    first = dist.get_rank() == 0
+    pair = [torch.ones(1), torch.full((1000,), 1.0 if first else -1.0)]
+    assert estimate(pair, missing=[0] if first else []) == pytest.approx(0.5)
+    assert estimate([torch.full((3,), torch.inf if first else 0.0)]) == torch.inf
+
+
+def test_estimates(launch):
+    launch(estimates)

@@ -20,26 +20,18 @@ from __future__ import annotations
 import argparse
 import gc
 import math
-import os
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
-from pathlib import Path
 
+import launcher
 import scape
 import torch
 import torch.distributed as dist
+from launcher import LOOPBACK, RANKS, resident_mib
 
-HOSTS = Path(__file__).resolve().parent / "network" / "hosts.sh"
-LOOPBACK = "loopback"
-RANKS = 2
 MAX_NORM = 1.0
 BUCKET = 1 << 21  # elements per all-reduce of the tuned dense steps
 SHIFT = 61  # elements by which each step's gradient moves through the noise
@@ -124,17 +116,13 @@ class Result:
     peak_mib: float  # resident during the steps, with weights and gradient
 
 
-def resident_mib(field: str) -> float:
-    return int(Path("/proc/self/status").read_text().split(f"{field}:")[1].split()[0]) / 1024
-
-
 def measure(method: Method, noise: torch.Tensor, n: int, warmup: int, steps: int) -> Result:
     gc.collect()
     before = resident_mib("VmRSS")
     weights = torch.nn.Parameter(torch.zeros(n // 1024, 1024))
     weights.grad = torch.zeros_like(weights)
     step = method(weights, weights.grad)
-    Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
+    launcher.reset_peak_memory()
     rows = []
     for t in range(warmup + steps):
         weights.grad.view(-1).copy_(noise.narrow(0, SHIFT * t, n))
@@ -165,12 +153,6 @@ def print_results(results: dict[str, Result]) -> None:
 
 
 def run_rank(args: argparse.Namespace) -> None:
-    cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, [cores[args.rank % len(cores)]])
-    dist.init_process_group(
-        "gloo", args.store, timeout=timedelta(minutes=5), world_size=RANKS, rank=args.rank
-    )
-    torch.set_num_threads(1)
     torch.manual_seed(args.rank)
     torch.optim.AdamW([torch.zeros(1)])  # its lazy imports would count as the first method's memory
     n = args.size << 20
@@ -184,43 +166,6 @@ def run_rank(args: argparse.Namespace) -> None:
     results = {name: sorted(rounds[name], key=lambda r: r.wall_ms)[middle] for name in rounds}
     if args.rank == 0:
         print_results(results)
-    dist.barrier()
-    dist.destroy_process_group()
-
-
-@contextmanager
-def hosts(link: str) -> Iterator[list[list[str]]]:
-    """Yields the command prefix that runs a program on each rank's host."""
-    if link == LOOPBACK:
-        yield [[]] * RANKS
-        return
-    try:
-        if subprocess.call(["sh", HOSTS, "up", str(RANKS), link]) != 0:
-            sys.exit(f"cannot emulate '{link}': this needs root, iproute2 and a rate such as 1gbit")
-        yield [["ip", "netns", "exec", f"scape-{rank}"] for rank in range(RANKS)]
-    finally:
-        subprocess.call(["sh", HOSTS, "down"])
-
-
-def launch(link: str) -> None:
-    interface = "lo" if link == LOOPBACK else "wire"
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": interface, "OMP_NUM_THREADS": "1"}
-    environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch uses huge pages, for all methods
-    with hosts(link) as prefixes, tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, __file__, *sys.argv[1:], f"--store=file://{folder}/store"]
-        ranks = [
-            subprocess.Popen([*prefix, *command, f"--rank={rank}"], env=environment)
-            for rank, prefix in enumerate(prefixes)
-        ]
-        try:
-            while (codes := [rank.poll() for rank in ranks]) != [0] * RANKS:
-                if any(codes):
-                    sys.exit(f"a rank failed; exit codes: {codes}")
-                time.sleep(0.5)
-        finally:
-            for rank in ranks:
-                rank.kill()
-                rank.wait()
 
 
 def main() -> None:
@@ -237,17 +182,17 @@ def main() -> None:
         default=20,
         help="scape's untimed steps (default: 20); the staleness bound acts from 1.5 / density on",
     )
-    parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--store", help=argparse.SUPPRESS)
+    launcher.add_rank_arguments(parser)
     args = parser.parse_args()
     if min(args.size, args.steps, args.rounds, args.warmup) < 1:
         parser.error("--size, --steps, --rounds and --warmup must be at least 1")
     if args.rank is not None:
-        run_rank(args)
+        with launcher.process_group(args):
+            run_rank(args)
         return
     for link in args.links:
         print(f"\n== {link}, {RANKS} ranks, {args.size << 20:,} parameters", flush=True)
-        launch(link)
+        launcher.launch(link)
 
 
 if __name__ == "__main__":

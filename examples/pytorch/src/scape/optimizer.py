@@ -46,7 +46,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         ramp_steps: steps in which the density falls from 1: a quarter of the run, half of it for a
             density of 1 %. Has to be given where the density is below 1.
         max_grad_norm: clips the norm of the ranks' mean gradient, as `clip_grad_norm_` does behind
-            DistributedDataParallel. Below a density of 1 it is the norm of what is sent, about half.
+            DistributedDataParallel. Below a density of 1, or with quantization, it is the norm of
+            what is sent, after each rank has clipped its own gradient to P times the limit.
             `math.inf` only measures it. The attribute of this name may be set between steps.
         wire: "float4", "float8", "bfloat16" or "float32", for every value sent. What rounding
             leaves out is sent later.
@@ -320,10 +321,11 @@ class SparseOptimizer(torch.optim.Optimizer):
         rank; on one that `consolidate_state_dict` chose, the whole state."""
         self._follow_changes()
         packed = super().state_dict()
-        state = {i: {KEY: 0} for i in sorted(i for i in packed["state"] if isinstance(i, int))}
+        indices = sorted(i for i in packed["state"] if isinstance(i, int))
+        state: dict[int, Any] = {i: {KEY: torch.tensor(0, device="cpu")} for i in indices}
         own = dict if self._sync.replicas.size == 1 else Part
         parts = {**self._consolidated} if self._consolidated else own(self._own_parts())
-        state[min(state)][KEY] = parts
+        state[indices[0]][KEY] = parts
         return {"state": state, "param_groups": packed["param_groups"]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -9,8 +9,9 @@ first parameter's entry holds everything and the others a 0:
                "<global rank>-1": the second bucket's, and so on,
                "<global rank>-notes": compressed JSON; see own_parts()}}
 
-Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. In 0.2,
-"state" itself was this dict, with one bucket and no notes.
+Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. All values
+are tensors, because it misplaces others below an integer key. In 0.2, "state" itself was this dict,
+with one bucket and no notes.
 """
 
 from __future__ import annotations
@@ -84,7 +85,6 @@ def own_parts(sync: Sync, groups: Sequence[dict[str, Any]]) -> Parts:
         ],
     }
     rank = dist.get_rank()
-    # A tensor: torch.distributed.checkpoint misplaces other values below an integer key.
     parts: Parts = {"ranks": torch.tensor(sync.replicas.size, device="cpu")}
     for b, bucket in enumerate(sync.buckets):
         parts[_bucket_key(rank, b)] = bucket.engine.core.save(bucket.engine.stream())

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-# Read by ctest. Registers up to three tests for a program, and none that would run no case:
+# Read by ctest. Registers up to four tests for a program, and none that would run no case:
 #   <name>, <name>.more  the first 15 cases and the rest, which can run in parallel
+#   <name>.kernels       the cases of step_kernels.cuh, which need to run for one device count only
 #   <name>.failure       cases with "failure" in their name. They provoke errors of the device or of
 #                        NCCL, so no such error is expected in the other tests.
 
@@ -21,7 +22,9 @@ function(scape_add_device_test name program labels)
 endfunction()
 
 function(scape_add_device_tests name program label)
-  scape_add_device_test(${name} ${program} ${label} --test-case-exclude=*failure* --last=15)
-  scape_add_device_test(${name}.more ${program} ${label} --test-case-exclude=*failure* --first=16)
+  set(rest --test-case-exclude=*failure* --source-file-exclude=*step_kernels*)
+  scape_add_device_test(${name} ${program} ${label} ${rest} --last=15)
+  scape_add_device_test(${name}.more ${program} ${label} ${rest} --first=16)
+  scape_add_device_test(${name}.kernels ${program} "${label};cuda" --source-file=*step_kernels*)
   scape_add_device_test(${name}.failure ${program} "${label};failure" --test-case=*failure*)
 endfunction()

@@ -81,6 +81,27 @@ def test_both_optimizers_skip_an_overflow_of_one_rank(ranks):
     ranks(2, second_optimizer_overflows)
 
 
+def second_optimizer_meets_nan():
+    for clip, order, layer in (None, 1, 0), (None, 1, 2), (None, -1, 0), (0.05, 1, 0):
+        model = mlp()
+        both = with_second_optimizer(model, ours, max_grad_norm=clip)
+        both[0].average_gradients(both[1])
+        train(model, [*both][::order], 2)
+        before = flat(model[0].weight)
+        loss(model, 2).backward()
+        model[layer].weight.grad[0, 0] = torch.nan if dist.get_rank() else 0
+        for optimizer in both[::order]:
+            optimizer.step()
+        assert gap(model[0].weight, before) == 0
+        model.zero_grad()
+        train(model, [*both][::order], [3])
+        assert gap(model[0].weight, before) > 0 and equal_on_all_ranks(model)
+
+
+def test_a_second_optimizer_skips_without_a_scaler_too(ranks):
+    ranks(2, second_optimizer_meets_nan)
+
+
 def muon():
     model = mlp()
     matrices = [p for p in model.parameters() if p.dim() == 2]
@@ -239,9 +260,16 @@ def averaged_already():
         train(nn.parallel.DistributedDataParallel(model), ours(model, SPARSE), 10)
     with one_warning("no parameter has a gradient"):
         ours(mlp(), DENSE).step()
+    model = mlp()
+    optimizer = ours(model)
+    with one_warning("clipped to 0.05", "max_grad_norm"):
+        for step in range(3):
+            loss(model, step).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.05)
+            optimizer.step()
 
 
-def test_gradients_that_are_averaged_already_or_missing_are_one_warning(ranks):
+def test_gradients_that_are_averaged_missing_or_clipped_are_one_warning(ranks):
     ranks(2, averaged_already)
 
 

@@ -124,7 +124,13 @@ def take_over():
         optimizer = theirs(model, lr=3e-3)
         train(model, optimizer, 30)
         before = loss(model, 99)
-        train(model, kind.from_optimizer(optimizer, **SPARSE), range(30, 60))
+        sparse = kind.from_optimizer(optimizer, **SPARSE)
+        with pytest.raises(RuntimeError, match="this AdamW was replaced"):
+            optimizer.step()
+        train(model, sparse, range(30, 60))
+        if kind is scape.SparseAdamW:
+            optimizer.load_state_dict(sparse.adamw_state_dict())
+            train(model, optimizer, [60])
         assert loss(model, 99) < before
 
 

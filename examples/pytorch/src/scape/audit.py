@@ -99,8 +99,8 @@ class Audit:
     def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
         sums = checksums(gradients, self._device)
         if not self._same(self._replicas.group, (sums, has_gradient)):
-            return
-        if not has_gradient:
+            self._check_clipping(gradients)
+        elif not has_gradient:
             self.warn(
                 "no parameter has a gradient on any rank, so this step trains nothing; with FSDP2 "
                 "on a 2-D mesh, do not turn its all-reduce off, but shard over the inner dimension"
@@ -112,6 +112,18 @@ class Audit:
                 "DistributedDataParallel, shard FSDP2 over the inner mesh dimension alone, or use "
                 "scape.integrations under Trainer, Accelerate and Lightning. Otherwise give each "
                 "rank its own data"
+            )
+
+    def _check_clipping(self, gradients: Sequence[torch.Tensor]) -> None:
+        """Different gradients whose norms are all one round number have been clipped to it."""
+        norm = float(torch.stack([g.norm().float() for g in gradients]).norm())
+        limit = float(f"{norm:.2g}")
+        clipped = abs(norm - limit) < 1e-4 * limit
+        if self._same(self._replicas.group, clipped and limit) and clipped:
+            self.warn(
+                f"each rank's own gradient seems to have been clipped to {limit}, where DDP's mean "
+                "gradient would be; remove clip_grad_norm_ and pass max_grad_norm",
+                "clipped",
             )
 
     def _check_parameters(self) -> None:

@@ -24,6 +24,14 @@ from .sync import Sync
 Self = TypeVar("Self", bound="SparseOptimizer")
 
 
+def _refuse_step(replaced: torch.optim.Optimizer, *_: object) -> None:
+    if not replaced.state:  # else the run has switched back
+        raise RuntimeError(
+            "scape: this AdamW was replaced and would use one rank's gradient; step the optimizer "
+            "that from_optimizer or the framework returned"
+        )
+
+
 class SparseOptimizer(torch.optim.Optimizer):
     """In place of DistributedDataParallel and an optimizer: the model is not wrapped, `backward`
     sends nothing, and `step` takes every rank's own gradient and leaves equal weights on all.
@@ -129,7 +137,9 @@ class SparseOptimizer(torch.optim.Optimizer):
             if not isinstance(block_length, Integral) or block_length not in (1, 8, 16):
                 raise ValueError(f"block_length is {block_length!r}, expected 1, 8 or 16")
             if isinstance(model, DistributedDataParallel):
-                raise ValueError("model is a DistributedDataParallel; hand over its module")
+                raise ValueError(
+                    "model is a DistributedDataParallel; hand over its module, and remove DDP"
+                )
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)
         except (TypeError, ValueError) as e:
@@ -142,7 +152,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         """Takes the place of a torch.optim.AdamW, also in the middle of a run. Every rank calls it.
 
         Both then share `param_groups`, so schedulers keep working. The moments move here and leave
-        `optimizer` empty. `options` are the keyword arguments of this class.
+        `optimizer` empty; it refuses to step until it has loaded a state. `options` are the keyword
+        arguments of this class.
         """
         if not isinstance(optimizer, torch.optim.AdamW):
             raise TypeError(f"scape: expected a torch.optim.AdamW, got {type(optimizer).__name__}")
@@ -155,6 +166,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         if optimizer.state:
             self.load_state_dict(optimizer.state_dict())
             optimizer.state.clear()
+        optimizer.register_step_pre_hook(_refuse_step)
+        optimizer._opt_called = True  # or its schedulers warn that it has not stepped
         return self
 
     def _build(self, error: Exception | None = None) -> None:
@@ -178,7 +191,9 @@ class SparseOptimizer(torch.optim.Optimizer):
             others = [] if model is None else [*model.parameters(), *model.buffers()]
             others = [tensor for tensor in others if tensor not in in_flat]
             part = [dist.get_rank(g) for g in split]
-            facts.append(("part of the model, which all of a process_group need to share", part))
+            facts.append(
+                ("part of the model; pass the ranks with the same part as process_group", part)
+            )
             facts += [
                 (f"parameter '{p.name}'", describe(p.tensor), p.tensor.dtype) for p in parameters
             ]
@@ -224,7 +239,9 @@ class SparseOptimizer(torch.optim.Optimizer):
         its gradients are averaged densely before each of its steps. Every rank calls it, once.
 
         With `max_grad_norm` or a GradScaler, call scape's `step` first, after the same backward
-        pass: it then clips the gradients of both by their joint norm.
+        pass: it then clips the gradients of both by their joint norm. When scape skips a step, or
+        the averaged gradients are not finite, they are set to None, so that `optimizer` skips too.
+        On GPUs its step waits for the device to find out.
         """
         known = [second.optimizer for second in self._sync.second]
         if isinstance(optimizer, SparseOptimizer) or optimizer in known:

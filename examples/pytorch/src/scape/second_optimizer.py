@@ -7,16 +7,19 @@ import torch
 import torch.distributed as dist
 
 from .communicator import Communicator, explain_errors
-from .parallel import Ranks, placed_like, split_ranks
+from .parallel import Ranks, mesh_groups, placed_like, split_ranks
 from .parameters import local
 
 
 class SecondOptimizer:
     """Its gradients are averaged just before its step. Clipping and loss scaling need them sooner,
-    so then scape's step averages them, provided that it comes first."""
+    so then scape's step averages them, provided that it comes first.
+
+    It skips a step, by finding no gradients, if one is not finite or if scape has just skipped."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, replicas: Communicator) -> None:
         self.optimizer, self._replicas = optimizer, replicas
+        self._skip = replicas.memory.new_zeros(1, dtype=torch.float64)
         self._follows = True  # whether scape's step has always come first
         self._stepped = self._averaged = False
         optimizer.register_step_pre_hook(self._before_its_step)
@@ -31,6 +34,11 @@ class SecondOptimizer:
         if self._averaged:
             self._average()
         return self._averaged
+
+    def note_step(self, nonfinite: torch.Tensor) -> None:
+        """`nonfinite` is nonzero if scape's step is skipped."""
+        if self._follows:
+            self._skip.copy_(nonfinite)
 
     def squares(self, scale: torch.Tensor | None) -> dict[tuple[Ranks, ...], torch.Tensor]:
         """The squared norm of the gradients, by the way they are split. `scale` is GradScaler's."""
@@ -50,10 +58,22 @@ class SecondOptimizer:
 
     def _before_its_step(self, *_: object) -> None:
         self._follows &= self._stepped
-        if not self._averaged:
-            with torch.no_grad():
+        with torch.no_grad():
+            if not self._averaged:
                 self._average()
+                self._check_finite()
+            if self._skip.item() != 0:
+                self.optimizer.zero_grad(set_to_none=True)
+            self._skip.zero_()
         self._stepped = self._averaged = False
+
+    def _check_finite(self) -> None:
+        for square in self.squares(None).values():
+            self._skip += ~square.isfinite()
+        split = (group for p in self.parameters() for group in mesh_groups(p, replicated=False))
+        with explain_errors():
+            for group in dict.fromkeys(split):
+                dist.all_reduce(self._skip, group=group)
 
     def _average(self) -> None:
         comm, parameters = self._replicas, self.parameters()

@@ -141,7 +141,7 @@ class SavedState:
             if ranks != len(saved):
                 raise ValueError(
                     f"the state has only the parts of ranks {saved} of {ranks}; call "
-                    "consolidate_state_dict before state_dict, or load with scape.LoadPlanner; "
+                    "consolidate_state_dict before state_dict, or give dcp.load scape.LoadPlanner; "
                     "where the others are lost, go on with the weights and a new optimizer"
                 )
             own = saved[replicas.rank if same else 0]  # saved by a group of other ranks

@@ -99,6 +99,8 @@ class Sync:
 
         squares = [item for s in second for item in s.squares(scale).items()]
         self._share_skip(squares)
+        for s in self.second:
+            s.note_step(buckets[0].engine.nonfinite)
         sizes = [len(bucket.parameters) for bucket in buckets]
         flags = list(zip(buckets, control.used.split(sizes), control.moves.split(sizes)))
         for bucket, has, _ in flags:

@@ -8,7 +8,7 @@ import inspect
 import weakref
 from collections.abc import Mapping
 from numbers import Integral
-from typing import Any, Callable, NoReturn
+from typing import Any, Callable
 
 import torch
 
@@ -24,6 +24,8 @@ class Conversion:
     """
 
     def __init__(self, options: Mapping[str, Any] | None) -> None:
+        if not isinstance(options, (Mapping, type(None))):
+            raise TypeError(f"scape: the options are {options!r}, expected a dict")
         self._given = dict(options or {})
         self._options = dict(self._given)
         self._total_steps = self._options.pop("total_steps", None)
@@ -73,31 +75,22 @@ class Conversion:
         if options.get("ramp_steps") is None and not dense:
             options["ramp_steps"] = (self._total_steps or total_steps()) // 4
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
-        _retire(optimizer, sparse)
+        _track_steps(sparse)
         return sparse
 
 
-def _retire(adamw: torch.optim.Optimizer, sparse: SparseOptimizer) -> None:
-    """Makes a step of `adamw` an error, and reports those of `sparse` to torch's schedulers, which
-    warn unless they see the optimizer's first step."""
-
-    def refuse(*_: Any) -> NoReturn:
-        raise RuntimeError(
-            "scape: this AdamW was replaced and would use one rank's gradient; step the optimizer "
-            "that the framework returns"
-        )
-
+def _track_steps(sparse: SparseOptimizer) -> None:
+    """Reports the steps of `sparse` to torch's schedulers, which warn unless they see the first."""
     successor, step = weakref.ref(sparse), type(sparse).step
 
     @functools.wraps(step)
     def tracked_step(*args: Any, **kwargs: Any) -> Any:
         optimizer: Any = successor()
-        adamw._opt_called = optimizer._opt_called = True
+        optimizer._opt_called = True
         return step(optimizer, *args, **kwargs)
 
     tracked_step.__dict__["_wrapped_by_lr_sched"] = True
     sparse.__dict__["step"] = tracked_step
-    adamw.register_step_pre_hook(refuse)
 
 
 def repoint(scheduler: Any, optimizer: torch.optim.Optimizer) -> None:

@@ -33,9 +33,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     """
 
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+        self._conversion = Conversion(scape)
         if "max_grad_norm" in (scape or {}):
             raise ValueError("scape: set max_grad_norm in TrainingArguments")
-        self._conversion = Conversion(scape)
         super().__init__(*args, **kwargs)
 
     def create_accelerator_and_postprocess(self) -> None:

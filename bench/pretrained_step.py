@@ -6,9 +6,9 @@
 
 Two ranks pinned to one core each communicate over gloo, with a rate on emulated hosts of
 bench/network/hosts.sh. Every method runs in fresh processes and sees the same batches of torch.nn's
-sources. DDP uses gradient_as_bucket_view, clip_grad_norm_ and fused AdamW. With bfloat16 weights
-that AdamW has bfloat16 moments and loses small updates, so it also runs on float32 master weights,
-which is what scape does.
+sources. DDP uses clip_grad_norm_, fused AdamW and, except with its defaults,
+gradient_as_bucket_view. With bfloat16 weights that AdamW has bfloat16 moments and loses small
+updates, so it also runs on float32 master weights, which is what scape does.
 
     step s      median of whole steps after the warm-up, on the slower rank
     compute s   one forward and backward pass without communication
@@ -51,7 +51,8 @@ ADAMW: dict[str, Any] = {"lr": 2e-5, "betas": (0.9, 0.95), "weight_decay": 0.01}
 MAX_NORM = 1.0
 MIB = 1 << 20
 DDP, HOOK, MASTERS, SCAPE = "DDP + AdamW", "DDP, bf16 hook", "DDP, fp32 masters", "scape"
-METHODS = {"float32": (DDP, HOOK, SCAPE), "bfloat16": (DDP, MASTERS, SCAPE)}
+DEFAULTS = "DDP, its defaults"
+METHODS = {"float32": (DDP, DEFAULTS, HOOK, SCAPE), "bfloat16": (DDP, MASTERS, SCAPE)}
 
 
 @dataclass
@@ -77,7 +78,7 @@ class Result:
 
 
 def dense(model: torch.nn.Module, method: str) -> Training:
-    ddp = DistributedDataParallel(model, gradient_as_bucket_view=True)
+    ddp = DistributedDataParallel(model, gradient_as_bucket_view=method != DEFAULTS)
     if method == HOOK:
         # Builds of torch without CUDA refuse the hook by its name, though gloo can run it.
         ddp.register_comm_hook(None, lambda _, bucket: bf16_compress_hook(None, bucket))

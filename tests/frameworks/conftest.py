@@ -11,6 +11,7 @@ import warnings
 from pathlib import Path
 
 import pytest
+import torch
 import torch.distributed as dist
 
 os.environ.update(
@@ -27,6 +28,8 @@ def as_launched(function, *args):
     """Gives the rank torchrun's environment. A warning of scape's or a scheduler's is an error."""
     rank, size = str(dist.get_rank()), str(dist.get_world_size())
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size)
+    # After a fork torch rebuilds its thread pool, for which the threads that load weights race.
+    torch.set_num_threads(1)
     warnings.filterwarnings("error", "scape")
     warnings.filterwarnings("error", r".*`optimizer\.step\(\)`")
     return function(*args)

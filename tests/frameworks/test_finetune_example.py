@@ -43,8 +43,6 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def finetune(_: Path, *options: str) -> None:
-    # After a fork torch rebuilds its thread pool, for which the threads that load weights race.
-    torch.set_num_threads(1)
     command = [str(SCRIPT), *OPTIONS, *options]
     with patch("sys.argv", command), patch("torch.distributed.destroy_process_group"):
         runpy.run_path(str(SCRIPT), run_name="__main__")

@@ -133,10 +133,11 @@ class Sync:
         for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
             report[key] = sum(r[key] for r in reports)
         report["bytes"] += self.replicas.received
-        lengths: list[int] = [sum(p.length for p in b.parameters) for b in self.buckets]
-        if len(reports) > 1 and sum(lengths):
+        lengths = [sum(p.length for p in bucket.parameters) for bucket in self.buckets]
+        total = sum(lengths)
+        if len(reports) > 1 and total > 0:
             sent = sum(r["density"] * length for r, length in zip(reports, lengths))
-            report["density"] = sent / sum(lengths)
+            report["density"] = sent / total
         return report
 
     def memory(self) -> dict[str, int]:

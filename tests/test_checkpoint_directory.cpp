@@ -367,6 +367,17 @@ TEST_CASE("two trainings in one folder make no common set, and lose none") {
   CHECK(checkpoint_directory(shared.path).sets().empty());
 }
 
+TEST_CASE("every rank finds the whole set as soon as its save returns") {
+  temporary_folder const place;
+  run_threads(8, [&](thread_communicator& comm) {
+    thread_trainee<adams> r(comm, {800, 8}, place.path);
+    for (int step = 1; step <= 5; ++step) {
+      r.train_and_save(step);
+      CHECK(r.folder.newest().value_or(checkpoint_set{}).step == step);
+    }
+  });
+}
+
 TEST_CASE("a set that others complete after a load is theirs") {
   temporary_folder const place;
   run_threads(2, [&](thread_communicator& comm) {

@@ -68,10 +68,11 @@ class checkpoint_directory {
   }
 
   //! Writes this rank's file of the optimizer's step, then deletes its files of sets that are no
-  //! longer kept. Every rank calls it after the same step, and waits until the others do. Throws
-  //! checkpoint_error, and every set is still there, if the file cannot be written; and before
-  //! that, if the folder cannot be read, or has a complete set of a run that began no earlier than
-  //! this one: then two trainings save there, or a newer one has taken over.
+  //! longer kept. Every rank calls it after the same step, and waits until the others have
+  //! written theirs or failed to. Throws checkpoint_error, and every set is still there, if the
+  //! file cannot be written; and before that, if the folder cannot be read, or has a complete set
+  //! of a run that began no earlier than this one: then two trainings save there, or a newer one
+  //! has taken over.
   template <class Optimizer, real_range Weights>
   void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
             Weights const& weights) {
@@ -101,26 +102,16 @@ class checkpoint_directory {
     }
     run_.saved = now.step;  // on all ranks, also where this fails
     run_of(optimizer) = run_;
-    auto const there = list(who);
-    for (auto const& [set, ranks] : there.sets) {
-      if (detail::is_complete(set, ranks) && set.run >= run_.number) expect_own(who, set);
-    }
-    discard_incomplete(who, there, now);
-    auto const name = path(now, who.rank);
-    bool const first_save = who.size > 1 && there.complete().empty();
+    listing there;
+    std::exception_ptr failure;
     try {
-      std::filesystem::create_directories(folder_);
-      if (first_save) detail::create_if_missing(folder_ / detail::first_save_marker);
-      detail::write_durably(name, [&](std::ostream& out) {
-        own.part.write(who, out);
-        detail::write_weights(who, out, now, own.optimizer.parameters(), own.optimizer.rank(),
-                              own.of(detail::const_span(weights)), runtime_of<Optimizer>::copy);
-        own.optimizer.save(ctx, out);
-      });
-    } catch (std::system_error const& e) {
-      detail::fail_checkpoint(who, "cannot write '" + name.string() + "': " + e.code().message());
+      there = write_file(who, ctx, own, detail::const_span(weights), now);
+    } catch (checkpoint_error const&) {
+      failure = std::current_exception();
     }
-    if (first_save || there.first_save) end_first_save(who);
+    gather_reports(who, ctx, optimizer, {});  // so every rank that returns finds the others' files
+    if (failure) std::rethrow_exception(failure);
+    if (there.first_save) end_first_save(who);
     discard(who, there, now);
   }
   //! For whatever converts to a span, such as {pointer, length}.
@@ -299,7 +290,34 @@ class checkpoint_directory {
           "' has a later step in an older format; move the run-* files away to continue from it";
     }
   }
-  //! The last rank to write its file sees a complete set, and removes the marker.
+  //! Writes this rank's file of `now`. Returns what the folder had before, and whether it has the
+  //! marker of a first save.
+  template <class Context, class Share, class Weight>
+  listing write_file(detail::caller who, Context const& ctx, Share const& own,
+                     std::span<Weight const> weights, checkpoint_set const& now) const {
+    auto there = list(who);
+    for (auto const& [set, ranks] : there.sets) {
+      if (detail::is_complete(set, ranks) && set.run >= run_.number) expect_own(who, set);
+    }
+    discard_incomplete(who, there, now);
+    auto const name = path(now, who.rank);
+    bool const first_save = who.size > 1 && there.complete().empty();
+    try {
+      std::filesystem::create_directories(folder_);
+      if (first_save) detail::create_if_missing(folder_ / detail::first_save_marker);
+      detail::write_durably(name, [&](std::ostream& out) {
+        own.part.write(who, out);
+        detail::write_weights(who, out, now, own.optimizer.parameters(), own.optimizer.rank(),
+                              own.of(weights), detail::runtime<Context>::copy);
+        own.optimizer.save(ctx, out);
+      });
+    } catch (std::system_error const& e) {
+      detail::fail_checkpoint(who, "cannot write '" + name.string() + "': " + e.code().message());
+    }
+    there.first_save = there.first_save || first_save;
+    return there;
+  }
+  //! Removes the marker once there is a complete set.
   void end_first_save(detail::caller who) const {
     if (list(who).complete().empty()) return;
     std::error_code ignored;  // the next save tries again

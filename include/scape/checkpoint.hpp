@@ -106,7 +106,9 @@ class checkpoint_directory {
     std::exception_ptr failure;
     try {
       there = write_file(who, ctx, own, detail::const_span(weights), now);
-    } catch (checkpoint_error const&) {
+    } catch (peer_error const&) {
+      throw;
+    } catch (...) {  // of this rank alone; the others are waiting for it
       failure = std::current_exception();
     }
     gather_reports(who, ctx, optimizer, {});  // so every rank that returns finds the others' files

@@ -9,7 +9,8 @@ function(scape_add_device_test name program labels)
   execute_process(COMMAND ${program} --count ${ARGN} OUTPUT_VARIABLE listing ERROR_QUIET)
   # A program that is missing or cannot start is registered too, and fails.
   if(listing MATCHES "filters: ([0-9]+)")
-    if(CMAKE_MATCH_1 EQUAL 0 OR (CMAKE_MATCH_1 LESS 16 AND name MATCHES "\\.more$"))
+    set(count ${CMAKE_MATCH_1})  # the next MATCHES clears it
+    if(count EQUAL 0 OR (count LESS 16 AND name MATCHES "\\.more$"))
       return()
     endif()
   endif()

@@ -99,7 +99,8 @@ def clipping(folder):
     with raises("clipping by value"):
         accelerator.clip_grad_value_(model.parameters(), 1)
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
-    with pytest.warns(UserWarning, match="^scape: gradients were changed"):
+    audit = pytest.warns(UserWarning, match="seems to have been clipped")
+    with audit, pytest.warns(UserWarning, match="^scape: gradients were changed"):
         optimizer.step()
 
 

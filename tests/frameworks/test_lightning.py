@@ -132,7 +132,8 @@ def refusals(folder):
         fit(folder, {}, Regression(), gradient_clip_algorithm="value")
     with pytest.raises(ValueError, match="^scape: .*max_steps"):
         fit(folder, {}, Regression(), iter(Batches()))
-    with pytest.warns(UserWarning, match="^scape: gradients were changed"):
+    audit = pytest.warns(UserWarning, match="seems to have been clipped")
+    with audit, pytest.warns(UserWarning, match="^scape: gradients were changed"):
         fit(folder, {}, ClipsItself())
 
 

@@ -113,6 +113,8 @@ class FlatParameters:
     def __init__(self, parameters: list[Parameter], multiple: int = 1) -> None:
         """Both vectors are padded with zeros to a `multiple` of elements."""
         self.parameters = parameters
+        # For collectives: unlike their order here, this one is the same on all ranks of a mesh.
+        self._by_name = sorted(range(len(parameters)), key=lambda i: parameters[i].name)
         n, first = sum(p.length for p in parameters), parameters[0].tensor
         self.weights = torch.empty(n + -n % multiple, dtype=first.dtype, device=first.device)
         self.gradient = torch.empty_like(self.weights)
@@ -200,8 +202,7 @@ class FlatParameters:
     def collect_gradient(self) -> list[bool]:
         """Returns which parameters have one."""
         gradients = [p.tensor.grad if p.listed else None for p in self.parameters]
-        # By name: unlike their order here, that is the same on all ranks of a mesh.
-        for i in sorted(range(len(gradients)), key=lambda i: self.parameters[i].name):
+        for i in self._by_name:
             if not self.parameters[i].listed:
                 self._release_gradient(i)
             elif gradients[i] is not None:

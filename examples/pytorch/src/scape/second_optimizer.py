@@ -42,13 +42,13 @@ class SecondOptimizer:
 
     def squares(self, scale: torch.Tensor | None) -> dict[tuple[Ranks, ...], torch.Tensor]:
         """The squared norm of the gradients, by the way they are split. `scale` is GradScaler's."""
-        found = {
-            split_ranks(p): self._replicas.memory.new_zeros(1).double() for p in self.parameters()
-        }
+        found: dict[tuple[Ranks, ...], torch.Tensor] = {}
         for p in self.parameters():
+            if (split := split_ranks(p)) not in found:
+                found[split] = torch.zeros_like(self._skip)
             if p.grad is not None:
                 norm = torch.linalg.vector_norm(local(p.grad), dtype=torch.float32)
-                found[split_ranks(p)] += norm.double().square()
+                found[split] += norm.double().square()
         return found if scale is None else {key: x / scale / scale for key, x in found.items()}
 
     def scale(self, factor: torch.Tensor) -> None:

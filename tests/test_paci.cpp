@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 //! @file
-//! The example paci: its schedule in a simulated pipeline, and pipelines of threads that train.
+//! The example paci: pipelines of threads that train.
 
 #include <doctest/doctest.h>
 
@@ -12,7 +12,6 @@
 #include <deque>
 #include <functional>
 #include <limits>
-#include <random>
 #include <scape/comm/self.hpp>
 #include <scape/comm/threads.hpp>
 #include <span>
@@ -27,140 +26,10 @@ namespace {
 
 using namespace paci;
 
-struct stage_facts {
-  std::int64_t drift = 0, in_flight = 0;  // the largest
-};
-struct simulation {
-  std::vector<stage_facts> stages;
-  std::int64_t makespan = 0;
-};
-
-// Every stage acts as soon as it can; what is sent arrives at once, steps take no time.
-simulation simulate(schedule_options o, std::function<std::int64_t(int, action)> const& time) {
-  auto const n = static_cast<std::size_t>(o.stages);
-  simulation s{std::vector<stage_facts>(n)};
-  std::vector<stage_schedule> schedules;
-  for (o.stage = 0; o.stage < o.stages; ++o.stage) schedules.emplace_back(o);
-  constexpr auto never = std::numeric_limits<std::int64_t>::max();
-  std::vector<std::int64_t> until(n, never);           // the end of what a stage does
-  std::vector<std::int64_t> produced(n), returned(n);  // passes that have ended
-  std::vector<action> doing(n);
-  for (;;) {
-    for (std::size_t i = 0; i < n; ++i) {
-      auto& schedule = schedules[i];
-      while (until[i] == never) {
-        bool const activation = i == 0 || produced[i - 1] > schedule.forwards();
-        bool const gradient = i + 1 == n || returned[i + 1] > schedule.backwards();
-        doing[i] = schedule.next(activation, gradient);
-        if (doing[i] == action::wait) break;
-        if (doing[i] == action::step) {
-          if (o.flush) CHECK(schedule.in_flight() == 0);
-          schedule.step();
-          continue;
-        }
-        auto& facts = s.stages[i];
-        if (doing[i] == action::forward) {
-          schedule.forward();
-          facts.in_flight = std::max(facts.in_flight, schedule.in_flight());
-        } else {
-          facts.drift = std::max(facts.drift, schedule.backward());
-        }
-        until[i] = s.makespan + time(static_cast<int>(i), doing[i]);
-      }
-    }
-    auto const now = std::ranges::min(until);
-    if (now == never) break;
-    s.makespan = now;
-    for (std::size_t i = 0; i < n; ++i) {
-      if (until[i] != now) continue;
-      until[i] = never;
-      ++(doing[i] == action::forward ? produced : returned)[i];
-    }
-  }
-  for (auto const& schedule : schedules) {
-    CHECK(schedule.finished());
-    CHECK(schedule.version() == o.micro_batches / o.window);
-  }
-  return s;
-}
-
 // ceil((N - i) / a) of stage i = stage + 1
 std::int64_t drift_bound(int stages, int stage, std::int64_t window) {
   return (stages - stage - 1 + window - 1) / window;
 }
-
-std::int64_t equal_times(int, action what) { return what == action::forward ? 10 : 20; }
-
-void for_all(std::function<void(schedule_options const&)> const& f) {
-  for (int const stages : {1, 2, 3, 4, 8}) {
-    for (std::int64_t const window : {1, 2, 3, 4, 8}) {
-      CAPTURE(stages);
-      CAPTURE(window);
-      f({.stages = stages, .window = window, .micro_batches = 24 * window});
-    }
-  }
-}
-
-}  // namespace
-
-TEST_CASE("equal stages: the bounds are reached, no bubble but at the ends") {
-  for_all([](schedule_options const& o) {
-    auto const s = simulate(o, equal_times);
-    CHECK(s.makespan == (o.micro_batches + o.stages - 1) * 30);
-    for (int i = 0; i < o.stages; ++i) {
-      auto const& facts = s.stages[static_cast<std::size_t>(i)];
-      CHECK(facts.drift == drift_bound(o.stages, i, o.window));
-      CHECK(facts.in_flight == o.stages - i);
-    }
-  });
-}
-
-TEST_CASE("equal stages with a flush: the bubbles of 1F1B, and no drift") {
-  for_all([](schedule_options o) {
-    o.flush = true;
-    auto const s = simulate(o, equal_times);
-    CHECK(s.makespan == 24 * (o.window + o.stages - 1) * 30);
-    for (int i = 0; i < o.stages; ++i) {
-      auto const& facts = s.stages[static_cast<std::size_t>(i)];
-      CHECK(facts.drift == 0);
-      CHECK(facts.in_flight == std::min<std::int64_t>(o.window, o.stages - i));
-    }
-  });
-}
-
-TEST_CASE("however the stages' times vary, the bounds hold") {
-  std::mt19937_64 random(1);
-  for_all([&](schedule_options const& o) {
-    for (int slow = -1; slow < o.stages; ++slow) {
-      auto const s = simulate(o, [&](int stage, action what) {
-        auto const jitter = static_cast<std::int64_t>(random() % 20);
-        return (stage == slow ? 3 : 1) * equal_times(stage, what) + jitter;
-      });
-      for (int i = 0; i < o.stages; ++i) {
-        auto const& facts = s.stages[static_cast<std::size_t>(i)];
-        CHECK(facts.drift <= drift_bound(o.stages, i, o.window));
-        CHECK(facts.in_flight <= o.stages - i);
-      }
-    }
-  });
-}
-
-TEST_CASE("a skipped step closes its window and leaves the version") {
-  stage_schedule s({.stages = 3, .stage = 0, .window = 2, .micro_batches = 8});
-  for (int i = 0; i < 3; ++i) s.forward();
-  CHECK(s.next(true, false) == action::wait);
-  s.backward();
-  CHECK(s.next(true, true) == action::backward);
-  CHECK(s.next(true, false) == action::forward);
-  s.backward();
-  CHECK(s.next(true, true) == action::step);
-  s.step(false);
-  CHECK(s.version() == 0);
-  CHECK(s.backward() == 0);
-  CHECK(s.next(true, false) == action::forward);
-}
-
-namespace {
 
 training small() {
   return {.shape = {.layers = 2, .width = 16, .heads = 2, .context = 8, .tied = false},

@@ -2,22 +2,8 @@
 #pragma once
 
 //! @file
-//! PACI (arXiv 2606.07881): an asynchronous training pipeline with one copy of the weights, whose
-//! forward and backward passes of a micro-batch use weights that are few steps apart.
-//!
-//! Micro-batches pass every stage in order, forwards and backwards. After every `window` backwards
-//! a stage takes one optimizer step with the mean of their gradients; its weights' version is the
-//! number of its steps. A forward is admitted only while fewer than `stages - stage` micro-batches
-//! are between their forward and their backward here: that bounds the activations kept, and no
-//! stage runs ahead of those behind it. Where both are possible the backward goes first. Nothing
-//! else holds a stage back, so that the pipeline never drains, and at most
-//!
-//!     ceil((stages - stage - 1) / window)      stages counted from 0
-//!
-//! versions lie between the forward and the backward of a micro-batch: its drift. Window 1 is plain
-//! asynchronous 1F1B. With `flush` the forwards of a window wait for the step of the one before,
-//! which is synchronous 1F1B: no drift, but stages are busy for window / (window + stages - 1) of
-//! the time.
+//! PACI (arXiv 2606.07881) on the host: a pipeline stage that follows scape::stage_schedule and
+//! runs each pass as soon as its input has arrived.
 
 #include <algorithm>
 #include <array>
@@ -28,74 +14,16 @@
 #include <optional>
 #include <scape/comm/threads.hpp>
 #include <scape/concepts.hpp>
+#include <scape/pipeline/stage_schedule.hpp>
 #include <span>
 #include <thread>
 #include <vector>
 
 namespace paci {
 
-struct schedule_options {
-  int stages = 1;
-  int stage = 0;                   //!< 0 for the first one
-  std::int64_t window = 1;         //!< backwards per optimizer step
-  std::int64_t micro_batches = 1;  //!< of the whole training: full windows
-  bool flush = false;
-};
-
-enum class action : std::uint8_t { wait, forward, backward, step };
-
-//! What a stage may do next. There is no model, no communicator and no clock in here.
-class stage_schedule {
- public:
-  explicit stage_schedule(schedule_options const& o)
-      : o_(o), versions_(static_cast<std::size_t>(limit())) {}
-
-  //! What to do now, given whether the next forward's activation and the next backward's gradient
-  //! are there (always, on the first and the last stage).
-  [[nodiscard]] action next(bool activation, bool gradient) const noexcept {
-    if (step_is_due()) return action::step;
-    if (gradient && admits_backward()) return action::backward;
-    return activation && admits_forward() ? action::forward : action::wait;
-  }
-  [[nodiscard]] bool admits_backward() const noexcept { return !step_is_due() && in_flight() > 0; }
-  [[nodiscard]] bool admits_forward() const noexcept {
-    bool const held = o_.flush && forwards_ == (windows_ + 1) * o_.window;
-    return !step_is_due() && !held && in_flight() < limit() && forwards_ < o_.micro_batches;
-  }
-  [[nodiscard]] bool finished() const noexcept {
-    return backwards_ == o_.micro_batches && !step_is_due();
-  }
-
-  void forward() { versions_[slot(forwards_++)] = version_; }
-  //! Returns the drift.
-  std::int64_t backward() { return version_ - versions_[slot(backwards_++)]; }
-  //! Closes the window. A step that was skipped (an Inf or a NaN in the window) leaves the version.
-  void step(bool applied = true) {
-    ++windows_;
-    version_ += applied ? 1 : 0;
-  }
-
-  //! The next micro-batches of either kind, counted from 0.
-  [[nodiscard]] std::int64_t forwards() const noexcept { return forwards_; }
-  [[nodiscard]] std::int64_t backwards() const noexcept { return backwards_; }
-  [[nodiscard]] std::int64_t in_flight() const noexcept { return forwards_ - backwards_; }
-  [[nodiscard]] std::int64_t version() const noexcept { return version_; }
-  //! Micro-batches that may be in flight here.
-  [[nodiscard]] std::int64_t limit() const noexcept { return o_.stages - o_.stage; }
-  //! The place of a micro-batch among limit() ones: free when its forward is admitted.
-  [[nodiscard]] std::size_t slot(std::int64_t micro_batch) const noexcept {
-    return static_cast<std::size_t>(micro_batch % limit());
-  }
-
- private:
-  [[nodiscard]] bool step_is_due() const noexcept {
-    return backwards_ == (windows_ + 1) * o_.window;
-  }
-
-  schedule_options o_;
-  std::vector<std::int64_t> versions_;  // of the forwards, by slot
-  std::int64_t forwards_ = 0, backwards_ = 0, windows_ = 0, version_ = 0;
-};
+using action = scape::stage_action;
+using schedule_options = scape::stage_schedule_options;
+using scape::stage_schedule;
 
 //! A pass or a step of a stage.
 struct event {
@@ -169,6 +97,7 @@ class mailbox {
 //!     bool step()                                    with its mean; false: skipped
 template <scape::communicator Comm, class Model>
 std::vector<event> run_stage(stage_links<Comm>& links, schedule_options const& o, Model& model) {
+  stage_schedule schedule(o);
   using clock = std::chrono::steady_clock;
   auto const now = [] { return std::chrono::duration<double>(clock::now().time_since_epoch()); };
   // A message has arrived once the reply to it is there: with so many slots no sender waits.
@@ -183,7 +112,6 @@ std::vector<event> run_stage(stage_links<Comm>& links, schedule_options const& o
     gradients_in.receive(m);
   }
 
-  stage_schedule schedule(o);
   std::vector<event> log;
   int polls = 0;
   while (!schedule.finished()) {
@@ -202,7 +130,7 @@ std::vector<event> run_stage(stage_links<Comm>& links, schedule_options const& o
       case action::backward:
         e.micro_batch = b;
         model.backward(b, schedule.slot(b), gradients_in[b], gradients_out[b]);
-        e.drift = schedule.backward();
+        e.drift = schedule.backward().drift;
         gradients_out.send(b);
         gradients_in.receive(b + gradients_in.slots());
         break;

@@ -33,6 +33,7 @@
 #include <scape/optim/statistics.hpp>
 #include <scape/packed_bitmask.hpp>
 #include <scape/partitioned_topk_mask.hpp>
+#include <scape/pipeline/stage_schedule.hpp>
 #include <scape/single_buffer_moment_rebuild.hpp>
 #include <scape/sparse_all_gather.hpp>
 #include <scape/sparse_all_reduce.hpp>
@@ -40,6 +41,7 @@
 #include <scape/step_memory.hpp>
 #include <scape/step_plan.hpp>
 #include <scape/synchronize.hpp>
+#include <scape/tensor_boundaries.hpp>
 #include <scape/version.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>

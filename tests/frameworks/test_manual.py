@@ -1,0 +1,329 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs every ```python block of the manual, and the new side of every ```diff block.
+
+A block whose first line names a file is a whole script, and is launched as its page says. Any other
+is a fragment. It needs a scenario below, which defines the names that the fragment assumes, runs it
+on forked ranks and checks its effect.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import gc
+import json
+import os
+import re
+import shlex
+import socket
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import lightning
+import pytest
+import scape
+import scripts
+import torch
+import torch.distributed as dist
+import transformers
+import workload
+from conftest import as_launched, forked_ranks
+from torch import nn
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
+from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch.utils.data import DataLoader
+
+ROOT = Path(__file__).parents[2]
+STEPS = 8
+
+
+@dataclasses.dataclass
+class Block:
+    page: Path
+    line: int  # of the opening fence
+    code: str
+
+    def __str__(self):
+        return f"{self.page.name}:{self.line}"
+
+    @property
+    def script(self):
+        """The file name of a whole script, or None."""
+        named = re.match(r"# (\w+\.py)\n", self.code)
+        return named and named[1]
+
+    def __call__(self, **names):
+        """Runs the block with these globals, and returns them. Tracebacks point into the page."""
+        names["__name__"] = "manual"
+        exec(compile("\n" * self.line + self.code, self.page, "exec"), names)
+        return SimpleNamespace(**names)
+
+
+def find_blocks():
+    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]:
+        text = page.read_text(encoding="utf-8")
+        for match in re.finditer(r"^```(python|diff)\n(.*?)^```", text, re.M | re.S):
+            code = match[2]
+            if match[1] == "diff":
+                code = re.sub(r"^(-.*|[+ ])", "", code, flags=re.M)
+            yield Block(page, text.count("\n", 0, match.start()) + 1, code)
+
+
+BLOCKS = list(find_blocks())
+SCENARIOS = []
+
+
+def scenario(pattern, ranks=2):
+    """Registers a function for the fragments in which this regular expression is found."""
+
+    def register(function):
+        SCENARIOS.append(SimpleNamespace(pattern=pattern, ranks=ranks, function=function))
+        return function
+
+    return register
+
+
+def mlp(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64))
+
+
+def batch():
+    x = torch.randn(8, 64, generator=torch.Generator().manual_seed(dist.get_rank()))
+    return x, x.flip(1)
+
+
+def loss_of(model):
+    x, y = batch()
+    return nn.functional.mse_loss(model(x), y)
+
+
+def weights(model):
+    return workload.flat(model.parameters())
+
+
+def train(model, *optimizers):
+    before = loss_of(model).item()
+    for _ in range(STEPS):
+        model.zero_grad()
+        loss_of(model).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+    assert loss_of(model).item() < before
+
+
+def expect_sparse(optimizer):
+    assert isinstance(optimizer, (scape.SparseAdamW, scape.SparseAdamS))
+    assert 0 < optimizer.report()["density"] < 0.5
+
+
+def expect_synchronized(model, optimizer):
+    expect_sparse(optimizer)
+    own = weights(model)
+    first = own.clone()
+    dist.broadcast(first, 0)
+    assert torch.equal(own, first)
+
+
+def training_state(seed):
+    model = mlp(seed)
+    opt = scape.SparseAdamW(model.parameters(), ramp_steps=2, model=model)
+    return {"model": model, "opt": opt, "schedule": CosineAnnealingLR(opt, STEPS)}
+
+
+@scenario(r"\A(import .*\n+)*opt = scape\.SparseAdamW\((?![\s\S]*ranks_per_node)")
+def optimizer_alone(block):
+    model = mlp()
+    opt = block(model=model, steps=STEPS).opt
+    train(model, opt)
+    expect_synchronized(model, opt)
+
+
+@scenario("micro_batches")
+def own_loop(block):
+    after = block(
+        GPT=mlp,
+        config=0,
+        steps=STEPS,
+        micro_batches=[batch(), batch()],
+        loss=nn.functional.mse_loss,
+        CosineAnnealingLR=CosineAnnealingLR,
+    )
+    assert loss_of(after.model) < loss_of(mlp())
+    expect_synchronized(after.model, after.opt)
+
+
+@scenario(r"trainer = Trainer\(")
+def trainer(block):
+    args = scripts.training_arguments("out", max_steps=STEPS)
+    after = block(model=workload.llama(), args=args, data=workload.examples())
+    after.trainer.train()
+    expect_synchronized(after.model, after.trainer.optimizer.optimizer)
+
+
+@scenario("class ScapeSeq2SeqTrainer")
+def trainer_subclass(block):
+    args = scripts.training_arguments("out", transformers.Seq2SeqTrainingArguments, max_steps=STEPS)
+    model = workload.llama()
+    trainer = block().ScapeSeq2SeqTrainer(model, args, train_dataset=workload.examples())
+    trainer.train()
+    expect_synchronized(model, trainer.optimizer.optimizer)
+
+
+@scenario(r"Accelerator\(")
+def accelerator(block):
+    model = mlp()
+    adamw = torch.optim.AdamW(model.parameters())
+    scheduler, loader = CosineAnnealingLR(adamw, STEPS), DataLoader(range(4))
+    after = block(model=model, optimizer=adamw, loader=loader, scheduler=scheduler, steps=STEPS)
+    train(after.model, after.optimizer)
+    expect_synchronized(model, after.optimizer.optimizer)
+
+
+@scenario(r"ScapeStrategy\(")
+def lightning_strategy(block):
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = mlp()
+
+        def training_step(self, _):
+            return loss_of(self.model)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    settings = {"accelerator": "cpu", "devices": 2, "max_steps": STEPS, "barebones": True}
+    short = partial(lightning.Trainer, **settings)
+    trainer, module = block(L=SimpleNamespace(Trainer=short)).trainer, Module()
+    trainer.fit(module, DataLoader(range(2 * STEPS)))
+    expect_synchronized(module, trainer.optimizers[0])
+
+
+@scenario(r"average_gradients\(")
+def second_optimizer(block):
+    model = mlp()
+    matrix, *others = model.parameters()
+    names = {"model": model, "matrices": [matrix], "other_parameters": others, "steps": STEPS}
+    after = block(torch=torch, scape=scape, **names)
+    train(model, after.opt, after.muon)
+    expect_synchronized(model, after.opt)
+
+
+@scenario("ranks_per_node=", ranks=4)
+def hierarchical(block):
+    model = mlp()
+    opt = block(scape=scape, model=model, steps=STEPS, gpus_per_node=2).opt
+    train(model, opt)
+    expect_synchronized(model, opt)
+    assert opt.report()["node_bytes"] > 0
+
+
+@scenario(r"init_device_mesh\(", ranks=4)
+def split_model(block):
+    stage, plan = mlp(), {"0": ColwiseParallel(), "2": RowwiseParallel()}
+    sizes = {"pp_size": 1, "nodes": 2, "fsdp_size": 2, "tp_size": 1}
+    device = torch.device("cpu")
+    opt = block(scape=scape, stage=stage, plan=plan, steps=STEPS, device=device, **sizes).opt
+    train(stage, opt)
+    expect_sparse(opt)
+
+
+@scenario(r"dcp\.save\(")
+def distributed_checkpoint(block):
+    saved, fresh = training_state(0), training_state(1)
+    train(saved["model"], saved["opt"])
+    after = block(scape=scape, **saved)
+    after.dcp.load(dict(zip(after.everything, fresh.values())), checkpoint_id="step-1000")
+    expect_same_continuation(saved, fresh)
+
+
+@scenario(r"consolidate_state_dict\(")
+def single_file(block):
+    saved, fresh = training_state(0), training_state(1)
+    train(saved["model"], saved["opt"])
+    block(torch=torch, opt=saved["opt"], everything=saved, rank=dist.get_rank(), path="state.pt")
+    for name, state in torch.load("state.pt").items():
+        fresh[name].load_state_dict(state)
+    expect_same_continuation(saved, fresh)
+
+
+def expect_same_continuation(*states):
+    for state in states:
+        train(state["model"], state["opt"])
+    assert torch.equal(*(weights(state["model"]) for state in states))
+
+
+@scenario(r"from_optimizer\(")
+def from_adamw(block):
+    model = mlp()
+    adamw = torch.optim.AdamW(model.parameters())
+    train(nn.parallel.DistributedDataParallel(model), adamw)
+    before = copy.deepcopy(adamw.state_dict()["state"])
+    opt = block(scape=scape, model=model, adamw=adamw).opt
+    torch.testing.assert_close(opt.adamw_state_dict()["state"], before)
+
+
+@scenario(r"adamw_state_dict\(")
+def to_adamw(block):
+    state = training_state(0)
+    train(state["model"], state["opt"])
+    adamw = torch.optim.AdamW(state["model"].parameters())
+    block(adamw=adamw, opt=state["opt"])
+    assert [entry["step"] for entry in adamw.state.values()] == [STEPS] * 4
+    train(state["model"], adamw)
+
+
+def scenarios_of(block):
+    return [s for s in SCENARIOS if not block.script and re.search(s.pattern, block.code)]
+
+
+@pytest.mark.parametrize("block", [b for b in BLOCKS if not b.script], ids=str)
+def test_a_fragment_runs(block, tmp_path, monkeypatch):
+    found = scenarios_of(block)
+    assert len(found) == 1, f"{block} needs exactly one @scenario in {__file__}"
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    gc.freeze()  # as the launch fixture does, which has two ranks only
+    forked_ranks.Ranks(tmp_path)(found[0].ranks, as_launched, found[0].function, block)
+
+
+def test_every_scenario_has_a_fragment():
+    used = [s for block in BLOCKS for s in scenarios_of(block)]
+    assert [s.pattern for s in SCENARIOS if s not in used] == []
+
+
+@pytest.mark.parametrize("block", [b for b in BLOCKS if b.script], ids=str)
+def test_a_trainer_script_runs_under_torchrun(block, tmp_path):
+    """In new processes and without conftest's settings, which would hide a missing `use_cpu`."""
+    page = block.page.read_text(encoding="utf-8")
+    command = re.search(rf"^torchrun (.* {block.script})$", page, re.M)
+    assert command, f"{block.page.name} does not say how to launch {block.script}"
+    (tmp_path / block.script).write_text(block.code, encoding="utf-8")
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("ACCELERATE_")}
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--master-port={port}"]
+    with subprocess.Popen(
+        [*torchrun, *shlex.split(command[1])],
+        cwd=tmp_path,
+        env={**environment, "CUDA_VISIBLE_DEVICES": ""},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as process:
+        try:
+            output = process.communicate(timeout=600)[0]
+        finally:
+            process.terminate()  # unlike a kill, this lets torchrun end its ranks
+    print(output)
+    assert process.returncode == 0
+    assert "density 0.10" in output
+    assert "scape:" not in output  # no warning
+    (state,) = tmp_path.glob("*/checkpoint-*/trainer_state.json")
+    losses = [row["loss"] for row in json.loads(state.read_text())["log_history"]]
+    assert losses[-1] < 0.8 * losses[0]

@@ -1,0 +1,26 @@
+# SPDX-License-Identifier: Apache-2.0
+# The target api_docs writes the API reference to api/html in the build folder. A warning fails it.
+find_package(Doxygen 1.9.2 QUIET)  # the first version that knows concepts
+if(NOT DOXYGEN_FOUND)
+  add_custom_target(api_docs
+    COMMAND ${CMAKE_COMMAND} -E echo
+            "api_docs needs Doxygen 1.9.2 or later (Debian: doxygen). Install it and run cmake again."
+    COMMAND ${CMAKE_COMMAND} -E false VERBATIM)
+  return()
+endif()
+
+block()
+  set(root ${PROJECT_SOURCE_DIR}/include/scape)
+  file(GLOB_RECURSE api_headers RELATIVE ${root} CONFIGURE_DEPENDS ${root}/*.hpp ${root}/*.cuh)
+  list(FILTER api_headers EXCLUDE REGEX "^detail/")
+  # These also define public types, such as nccl_options. Namespace detail stays hidden.
+  list(APPEND api_headers detail/host/thread_group.hpp detail/message_set.hpp detail/mpi/engine.hpp
+       detail/mpi/support.hpp detail/nccl/support.hpp detail/nccl/timeouts.hpp detail/topk_key.hpp)
+  list(TRANSFORM api_headers REPLACE "(.+)" "\"${root}/\\1\"")
+  list(JOIN api_headers " \\\n  " api_headers)
+  configure_file(${CMAKE_CURRENT_LIST_DIR}/Doxyfile.in ${PROJECT_BINARY_DIR}/Doxyfile @ONLY)
+endblock()
+add_custom_target(api_docs
+  COMMAND ${CMAKE_COMMAND} -E rm -rf ${PROJECT_BINARY_DIR}/api
+  COMMAND Doxygen::doxygen ${PROJECT_BINARY_DIR}/Doxyfile
+  COMMENT "Writing ${PROJECT_BINARY_DIR}/api/html/index.html" VERBATIM)

@@ -99,6 +99,7 @@ if(TARGET quickstart)
 endif()
 add_test(NAME docs COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/docs.sh ${PROJECT_SOURCE_DIR})
 set_tests_properties(docs PROPERTIES LABELS headers)
+add_subdirectory(docs)
 add_test(NAME docs_commands COMMAND env python3 ${CMAKE_CURRENT_SOURCE_DIR}/docs/commands.py)
 set_tests_properties(docs_commands PROPERTIES LABELS headers SKIP_RETURN_CODE 127)  # no python3
 

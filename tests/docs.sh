@@ -1,8 +1,8 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 # docs.sh <source folder>: every link of the documentation leads somewhere, its tables and commands
-# name the options there are, its text the library's names, its Python has no syntax error, all its C++
-# is in tests that compile it, and the README shows the quickstart as it is.
+# name the options there are, its text the library's names and messages, its Python has no syntax
+# error, all its C++ and CMake is in tests that build it, and it shows the quickstart as it is.
 set -u
 cd "$1" || exit 1
 wrong=0
@@ -31,6 +31,12 @@ for page in *.md docs/*.md; do
     grep -qw "$(basename "$page" .md)_$block.inc" tests/docs/blocks.cpp tests/nccl/readme.cuh \
       tests/test_primitives.cpp tests/test_own_rule.cpp ||
       complain "$page: block $block of C++ is not compiled"
+    block=$((block - 1))
+  done
+  block=$(grep -c '^```cmake' "$page")
+  while [ "$block" -gt 0 ]; do
+    grep -qw "$(basename "$page" .md)_$block.cmake" tests/consumer/manual.sh ||
+      complain "$page: block $block of CMake is not built"
     block=$((block - 1))
   done
 done
@@ -67,6 +73,13 @@ done
 for program in network scaling; do check_options $program bench/$program; done
 for program in train.py compare.py; do check_options $program examples/pytorch; done
 
-sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' README.md | sed '1,2d' | sed '$d' | sed '$d' |
-  cmp - examples/quickstart/quickstart.cpp || complain 'README.md shows another quickstart'
+# Quoted messages: the parts around each ellipsis, in the first column of the tables of messages.
+missing=$(sed -n '/^| message/,/^$/p' docs/troubleshooting.md | cut -d '|' -f 2 | grep -o '`[^`]*`' |
+  tr -d '`' | sed 's/ *… */\n/g' | while read -r part; do
+  grep -rqIF -e "$part" include cmake examples/pytorch/src || printf '"%s" ' "$part"
+done)
+[ -z "$missing" ] || complain "docs/troubleshooting.md quotes what no source has: $missing"
+
+sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/cpp.md | sed '1,2d' | sed '$d' | sed '$d' |
+  cmp - examples/quickstart/quickstart.cpp || complain 'docs/cpp.md shows another quickstart'
 exit $wrong

@@ -2,23 +2,31 @@
 //! A rule made from scratch, and that the optimizer does what it says.
 #include <doctest/doctest.h>
 
+#include <cmath>
 #include <cstddef>
+#include <cstdio>
 #include <string_view>
 #include <vector>
 
 #include <scape/optim/rule.hpp>
+#include <scape/scape.hpp>
 
 #include "support/optimizer_rig.hpp"
 #include "support/thread_backend.hpp"
 
 namespace {
 
-#include "rules_1.inc"
+namespace manual {
+#include "rules_1.inc"  // its headers are included above
+}
+using manual::momentum_sgd;
 static_assert(scape::update_rule<momentum_sgd>);
 
 using namespace scape::testing;
 
 }  // namespace
+
+TEST_CASE("the program of docs/rules.md converges") { CHECK(manual::main() == 0); }
 
 TEST_CASE("an optimizer with a rule made from scratch follows it") {
   constexpr int n = 100;

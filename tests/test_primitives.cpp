@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The optimizer of docs/primitives.md.
+//! Runs the examples of docs/primitives.md, docs/collectives.md and docs/own_optimizer.md.
 #include <doctest/doctest.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <cstdio>
 #include <functional>
 #include <limits>
 #include <span>
@@ -34,12 +36,48 @@ std::vector<float> train(
                 scape::lagged_mask_allgather<scape::thread_communicator>::scratch_bytes(layout),
                 scape::step_memory<scape::host_context>::scratch_bytes(layout)}));
   scape::host_context const ctx{scratch.bytes()};
-#include "primitives_1.inc"
+#include "own_optimizer_3.inc"
   CHECK(std::ranges::count(std::span(residual).subspan(1400), 0.0F) == 100);  // frozen
   return weights;
 }
 
+namespace manual {
+#include "own_optimizer_1.inc"  // its headers are included above
+}
+
 }  // namespace
+
+TEST_CASE("the documentation's optimizer of one's own converges") { CHECK(manual::main() == 0); }
+
+TEST_CASE("the documentation's whole-tensor shards") {
+#include "own_optimizer_2.inc"
+  CHECK(layout.begin(1) == 600);
+}
+
+TEST_CASE("the documentation's step through the five primitives") {
+  scape::run_threads(2, [](scape::thread_communicator& comm) {
+    std::vector<float> weights(1280), gradient(1280, 1);
+    for (std::size_t i = 0; i < gradient.size(); i += 10) gradient[i] = -4;
+#include "primitives_1.inc"
+#include "primitives_2.inc"
+    CHECK(words == std::vector<scape::mask_word>{0b01010});
+    CHECK(packed == std::vector<float>{-3, 2});
+#include "primitives_3.inc"
+#include "primitives_4.inc"
+    std::vector<scape::mask_word> expected(mask.size());
+    scape::pack_global_mask(
+        ctx, layout, [](std::int64_t i) { return i % 10 == 0; }, expected);
+    CHECK(std::ranges::equal(mask, expected));
+#include "primitives_5.inc"
+    CHECK(sums == std::vector<float>(64, -1));  // each rank's -0.4 is quantized to -0.5
+    CHECK(residual[0] == coefficient * -4 + 0.5F);
+    CHECK(residual[1] == coefficient);
+#include "primitives_6.inc"
+    for (double const weight : updated) CHECK(weight * 1000 == doctest::Approx(1));  // one lr
+    CHECK(age[0] == 0);
+    CHECK(age[1] == 1);
+  });
+}
 
 TEST_CASE("the collectives of the documentation") {
   scape::run_threads(2, [](scape::thread_communicator& comm) {
@@ -47,6 +85,12 @@ TEST_CASE("the collectives of the documentation") {
 #include "collectives_1.inc"
     CHECK(std::ranges::count(gradient, 2.0F) == 100);
     CHECK(gradient[990] == 2);
+
+    std::vector<float> weights(1000);
+#include "collectives_2.inc"
+    CHECK(std::ranges::count(weights, -0.3125F) == 100);
+    CHECK(std::ranges::count(weights, 0.0F) == 900);
+    CHECK(error[comm.rank() == 0 ? 0 : 8] == -0.3F + 0.3125F);  // shard 1 starts at 512
 
     struct bucket {
       scape::layout layout;

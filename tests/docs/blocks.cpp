@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
 //! Compiles the documentation's blocks of C++, with what their readers have around them. Those for
-//! GPUs are in tests/nccl/readme.cuh; README_1.inc is the quickstart, which docs.sh compares.
+//! GPUs are in tests/nccl/readme.cuh; cpp_1.inc is the quickstart, which docs.sh compares.
 
 #include <scape/checkpoint.hpp>
 #include <scape/gather.hpp>
@@ -22,9 +22,9 @@ void forward_and_backward(std::span<float const> weights, std::span<float> gradi
 float learning_rate(std::int64_t step);
 
 void from_adamw(scape::thread_communicator& comm, std::int64_t steps) {
-#include "cpp_1.inc"
 #include "cpp_2.inc"
 #include "cpp_3.inc"
+#include "cpp_4.inc"
 }
 
 void choose_layout(scape::thread_communicator& comm, std::int64_t n) {

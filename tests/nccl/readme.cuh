@@ -2,28 +2,79 @@
 #pragma once
 
 //! @file
-//! Compiles the documentation's blocks of CUDA code, with what their readers have around them.
+//! Compiles the documentation's blocks of CUDA code, with what their readers have around them, and
+//! runs those of the README and of docs/nccl_trainer.md.
 
+#include <doctest/doctest.h>
+
+#include <algorithm>
+#include <cstddef>
 #include <cstdint>
+#include <cstdio>
+#include <cstdlib>
 #include <functional>
 #include <span>
+#include <thread>
 #include <vector>
 
 #include <scape/comm/nccl.hpp>
 #include <scape/hierarchy/nccl.hpp>
 #include <scape/scape.cuh>
 
-void readme(ncclUniqueId const& id, int rank, int size, scape::layout const& layout,
-            scape::sparse_optimizer_options const& options, cudaStream_t stream,
-            std::span<float> weights, std::span<float> gradient) {
-#include "README_2.inc"
+#include "support/nccl_backend.cuh"
+
+namespace manual {
+
+#include "nccl_trainer_1.inc"  // its headers are included above
+
+void readme(ncclComm_t nccl, cudaStream_t stream, std::span<std::byte> scratch,
+            scape::layout const& layout, scape::send_plan const& plan,
+            std::span<scape::mask_word> mask, std::span<float> gradient, std::span<float> sums) {
+#include "README_1.inc"
+  scape::synchronize(ctx, comm);
 }
 
-void all_reduce(ncclComm_t trainers_comm, cudaStream_t stream, scape::layout const& layout,
-                scape::send_plan const& plan, std::span<scape::mask_word> mask,
-                std::span<float> gradient, std::span<float> sums) {
-#include "collectives_2.inc"
+void train(ncclComm_t nccl, cudaStream_t stream, std::span<float> weights,
+           std::span<float> gradient, int steps) {
+  // The gradient of |w|^2 / 2.
+  auto const forward_and_backward = [](std::span<float> w, std::span<float> g, cudaStream_t on) {
+    scape::testing::enqueue_copy<float>(g, w, on);
+  };
+#include "nccl_trainer_2.inc"
 }
+
+TEST_CASE("the manual's NCCL program runs on all devices") { CHECK(main() == 0); }
+
+TEST_CASE("the manual's all-reduces and optimizer work over a borrowed communicator") {
+  using scape::testing::device_array;
+  scape::testing::nccl_backend::ranks(2, [](scape::nccl_communicator& owner) {
+    auto const nccl = owner.native_handle();
+    scape::cuda_stream const stream;
+    std::vector<float> const ones(1000, 1);
+    device_array<float> const gradient(ones), weights(ones), sums(100);
+    all_reduce_selected(nccl, stream.get(), gradient.span());
+    auto expected = ones;
+    for (std::size_t i = 0; i < expected.size(); i += 10) expected[i] = 2;
+    CHECK(gradient.read() == expected);
+
+    scape::layout const layout(1000, 2);
+    scape::cuda_context const ctx(stream.get(), {});
+    device_array<scape::mask_word> const mask(layout.mask_words());
+    scape::pack_global_mask(ctx, layout, every_tenth{}, mask.span());
+    auto const plan = scape::plan_from_mask(ctx, layout, mask.span());
+    scape::device_buffer const scratch(
+        scape::sparse_all_reduce_bytes<scape::cuda_context>(layout, plan, scape::wire::float8));
+    readme(nccl, stream.get(), scratch.bytes(), layout, plan, mask.span(), gradient.span(),
+           sums.span());
+    CHECK(sums.read() == std::vector<float>(100, 4));
+
+    train(nccl, stream.get(), weights.span(), gradient.span(), 4);
+    CHECK(std::ranges::max(weights.read()) < 1);
+    CHECK(std::ranges::min(weights.read()) > 0.98F);
+  });
+}
+
+}  // namespace manual
 
 void train_on_nodes(ncclComm_t trainers_comm, scape::layout const& layout,
                     scape::sparse_optimizer_options const& options, cudaStream_t stream,

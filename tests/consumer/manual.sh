@@ -1,0 +1,64 @@
+#!/bin/sh
+# SPDX-License-Identifier: Apache-2.0
+# manual.sh <source folder> <work folder> host|nccl|api_docs
+# Runs the build commands of docs/install.md and docs/nccl_trainer.md as they are written, in a folder
+# like the reader's. The pages' own programs take minutes to compile and run in other
+# tests, so a small one stands in for them. Exits with 77 if a tool is missing.
+set -eu
+source=$1 work=$2
+rm -rf "$work"
+mkdir -p "$work"
+cd "$work"
+ln -s "$source" scape
+trap 'rm scape' EXIT # the build folder may lie within the sources
+awk -f scape/tests/docs/blocks.awk scape/docs/install.md scape/docs/nccl_trainer.md
+
+need() {
+  command -v "$1" >/dev/null && return
+  echo "skipped: $1 is not installed"
+  exit 77
+}
+
+run_and_expect_output() { # <block>
+  sh -eux "$1" | tee output
+  grep -q '^built with scape' output
+}
+
+expect_in_reference() { # <page> <text>
+  grep -q "$2" "scape-build/api/html/$1" && return
+  echo "the API reference's $1 lacks $2"
+  exit 1
+}
+
+case $3 in
+  host)
+    need g++
+    cp scape/tests/consumer/manual_app.cpp app.cpp
+    cp install_1.cmake CMakeLists.txt
+    run_and_expect_output install_1.sh
+    run_and_expect_output install_2.sh
+    ;;
+  nccl) # with the page's changes for a machine without a GPU, and for an emulator
+    need nvcc
+    cp scape/tests/consumer/manual_app.cpp app.cu
+    cp nccl_trainer_1.cmake CMakeLists.txt
+    sed 's/-arch=native/-arch=sm_80 -cudart shared/' nccl_trainer_1.sh >nvcc.sh
+    sed 's/=native/=80 -DCMAKE_CUDA_RUNTIME_LIBRARY=Shared/' nccl_trainer_2.sh >cmake.sh
+    run_and_expect_output nvcc.sh
+    run_and_expect_output cmake.sh
+    ;;
+  api_docs)
+    need doxygen
+    head -n 1 install_2.sh | cat - install_3.sh | sh -eux
+    for name in packed_bitmask partitioned_topk_mask lagged_mask_allgather sparse_reduce_scatter \
+      single_buffer_moment_rebuild; do
+      expect_in_reference index.html ">scape::${name}[()]*</a>"
+    done
+    expect_in_reference annotated.html '>nccl_options</a>'
+    if grep '>detail</a>' scape-build/api/html/namespaces.html; then
+      echo 'the API reference lists namespace detail'
+      exit 1
+    fi
+    ;;
+  *) exit 2 ;;
+esac

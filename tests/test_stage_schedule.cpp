@@ -266,7 +266,7 @@ TEST_CASE("equal stages with a flush: the bubbles of 1F1B") {
 }
 
 TEST_CASE("unequal and jittered stages: the bounds hold, the slowest stage sets the pace") {
-  std::mt19937_64 random(1);
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed): reproducible
   for (int const stages : {2, 4, 8}) {
     for (std::int64_t const window : {1, 2, 4, 8}) {
       for (int slow = 0; slow < stages; ++slow) {
@@ -285,7 +285,7 @@ TEST_CASE("unequal and jittered stages: the bounds hold, the slowest stage sets 
           CAPTURE(flush);
           auto const s = simulate(stages, window, micro_batches, flush, unequal);
           check(s, stages, window, micro_batches, flush);
-          auto const pace = equal_times(slow, stage_action::forward) * 9 + 2 * slow;
+          auto const pace = equal_times(slow, stage_action::forward) * 9 + 2 * std::int64_t{slow};
           CHECK(s.makespan >= micro_batches * pace);
           // Backwards go first, so a slow stage does them in bursts that the others may not bridge.
           if (!flush) CHECK(8 * s.makespan <= 9 * (micro_batches + stages - 1) * pace);
@@ -298,7 +298,7 @@ TEST_CASE("unequal and jittered stages: the bounds hold, the slowest stage sets 
 }
 
 TEST_CASE("a slow stage and jitter together: the bounds hold") {
-  std::mt19937_64 random(1);
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed): reproducible
   for (int const stages : {1, 2, 3, 4, 8}) {
     for (std::int64_t const window : {1, 2, 3, 4, 8}) {
       for (int slow = -1; slow < stages; ++slow) {

@@ -147,7 +147,7 @@ class stage_schedule {
   [[nodiscard]] stage_schedule_options const& options() const noexcept { return o_; }
 
  private:
-  static stage_schedule_options const& checked(stage_schedule_options const& o) {
+  static stage_schedule_options checked(stage_schedule_options const& o) {
     std::string_view const op = "stage_schedule";
     detail::expect(o.stages >= 1, op, [&] {
       return "the number of stages is " + std::to_string(o.stages) + ", expected at least 1";

@@ -15,3 +15,4 @@ if(TARGET compose_nccl)
   set_tests_properties(compose_nccl PROPERTIES
     LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
 endif()
+include(paci.cmake)

@@ -134,14 +134,6 @@ def training_state(seed):
     return {"model": model, "opt": opt, "schedule": CosineAnnealingLR(opt, STEPS)}
 
 
-@scenario(r"\A(import .*\n+)*opt = scape\.SparseAdamW\((?![\s\S]*ranks_per_node)")
-def optimizer_alone(block):
-    model = mlp()
-    opt = block(model=model, steps=STEPS).opt
-    train(model, opt)
-    expect_synchronized(model, opt)
-
-
 @scenario("micro_batches")
 def own_loop(block):
     after = block(

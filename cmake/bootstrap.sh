@@ -91,8 +91,9 @@ run_tests() {
   install_packages $build_tools $example_libraries doctest-dev
   mpi=OFF
   if command -v mpicxx >/dev/null; then mpi=ON; fi
+  # shellcheck disable=SC2086
   configure "$source/build/test" -DSCAPE_BUILD_BENCH=OFF -DSCAPE_MPI=$mpi \
-    -DCMAKE_CXX_FLAGS_RELEASE=-O1
+    -DCMAKE_CXX_FLAGS_RELEASE=-O1 ${SCAPE_CMAKE_OPTIONS:-}
   build "$source/build/test"
   say 'running the tests'
   ctest --test-dir "$source/build/test" --output-on-failure --parallel $((jobs + 1)) ||

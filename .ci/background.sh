@@ -6,28 +6,39 @@
 declare -A background=()
 logs=build/ci_logs
 
+# start_in_background <stage>...
 start_in_background() {
-  local priority=(nice -n 19)
+  local stage priority=(nice -n 19)
   if chrt --idle 0 true 2>/dev/null; then priority=(chrt --idle 0); fi
   mkdir -p "$logs"
-  set -m # a process group of its own, which stop_background can end
-  "${priority[@]}" bash .ci/run "$1" >"$logs/$1.log" 2>&1 </dev/null &
-  background[$1]=$!
-  set +m
-  printf '\n######## %s started in the background\n' "$1"
+  for stage in "$@"; do
+    set -m # a process group of its own, which stop_background can end
+    "${priority[@]}" bash .ci/run "$stage" >"$logs/$stage.log" 2>&1 </dev/null &
+    background[$stage]=$!
+    set +m
+    printf '\n######## %s started in the background\n' "$stage"
+  done
 }
 
-# collect_background finished|all: prints the logs of these stages, and fails at the first failure.
-collect_background() {
+# await_background <stage>...: prints the logs not yet printed, and fails at the first failure.
+await_background() {
   local status
-  for current in "${!background[@]}"; do
-    if [ "$1" = finished ] && kill -0 "${background[$current]}" 2>/dev/null; then continue; fi
+  for current in "$@"; do
+    [ -n "${background[$current]:-}" ] || continue
     status=0
     wait "${background[$current]}" || status=$?
     unset 'background[$current]'
     sed -E '/^######## (skipped stages:.*|[a-z_]+ FAILED)$/d' "$logs/$current.log"
     [ "$status" -eq 0 ] || exit "$status"
     if grep -q '^######## skipped stages:' "$logs/$current.log"; then skipped+=" $current"; fi
+  done
+}
+
+# Does the same for the stages that have finished.
+collect_background() {
+  local stage
+  for stage in "${!background[@]}"; do
+    if ! kill -0 "${background[$stage]}" 2>/dev/null; then await_background "$stage"; fi
   done
 }
 

@@ -5,7 +5,8 @@ file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPEN
      ${PROJECT_SOURCE_DIR}/include/scape/*.hpp)
 list(FILTER headers EXCLUDE REGEX "^scape/detail/")
 list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/mpi.hpp
-     scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp)
+     scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp
+     scape/optim/rotated_adam.hpp)  # needs Eigen; test_rotated_adam.cpp includes it first
 
 set(sources)
 set(all "")

@@ -18,20 +18,23 @@ find_path(SCAPE_EXAMPLES_CORPUS NAMES vector
   PATHS ${CMAKE_CXX_IMPLICIT_INCLUDE_DIRECTORIES} NO_DEFAULT_PATH
   DOC "Default corpus of the examples")
 
-add_library(scape_gpt STATIC support/corpus.cpp support/gpt.cpp)
-target_link_libraries(scape_gpt PUBLIC scape_report Eigen3::Eigen)
+add_library(scape_eigen INTERFACE)
+target_link_libraries(scape_eigen INTERFACE scape_report Eigen3::Eigen)
 # The ranks are what runs in parallel; matrix products keep their packed panels on the stack.
-target_compile_definitions(scape_gpt PUBLIC
-  EIGEN_DONT_PARALLELIZE EIGEN_STACK_ALLOCATION_LIMIT=1048576
-  SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")
+target_compile_definitions(scape_eigen INTERFACE
+  EIGEN_DONT_PARALLELIZE EIGEN_STACK_ALLOCATION_LIMIT=1048576)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 13)
   # False alarms from the compiler's AVX-512 intrinsics, which reach us through Eigen.
-  target_compile_options(scape_gpt PUBLIC -Wno-uninitialized -Wno-maybe-uninitialized)
+  target_compile_options(scape_eigen INTERFACE -Wno-uninitialized -Wno-maybe-uninitialized)
 endif()
 # Compiled a third faster than with -O3, and as fast.
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3")
-  target_compile_options(scape_gpt PUBLIC "$<$<CONFIG:Release>:-O2;-fvect-cost-model=dynamic>")
+  target_compile_options(scape_eigen INTERFACE "$<$<CONFIG:Release>:-O2;-fvect-cost-model=dynamic>")
 endif()
+
+add_library(scape_gpt STATIC support/corpus.cpp support/gpt.cpp)
+target_link_libraries(scape_gpt PUBLIC scape_eigen)
+target_compile_definitions(scape_gpt PUBLIC SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")
 if(SCAPE_MPI)
   target_link_libraries(scape_gpt PUBLIC scape::mpi)
   target_compile_definitions(scape_gpt PUBLIC SCAPE_EXAMPLES_MPI)
@@ -46,8 +49,22 @@ function(add_example name)
 endfunction()
 add_example(train_gpt report.cpp train_gpt.cpp)
 set_source_files_properties(train_gpt/report.cpp PROPERTIES COMPILE_OPTIONS -O0)
+
+add_library(matrix_steps STATIC basis_rotation/methods.cpp)
+target_link_libraries(matrix_steps PUBLIC scape_report PRIVATE scape_eigen)
+add_library(sparse_training STATIC basis_rotation/sparse_training.cpp)
+target_link_libraries(sparse_training PUBLIC matrix_steps scape_gpt)
+target_include_directories(sparse_training PRIVATE ${PROJECT_SOURCE_DIR}/tests)  # counts bytes
+add_example(basis_rotation basis_rotation.cpp sync_experiment.cpp)
+target_link_libraries(basis_rotation PRIVATE sparse_training)
+if(SCAPE_CUDA AND TARGET scape::nccl)
+  add_executable(basis_rotation_nccl basis_rotation/basis_rotation_nccl.cu)
+  target_link_libraries(basis_rotation_nccl PRIVATE matrix_steps scape::nccl)
+  set_target_properties(basis_rotation_nccl PROPERTIES
+    RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/basis_rotation)
+endif()
+
+add_library(stage_optimizer STATIC paci/stage_optimizer.cpp)
+target_link_libraries(stage_optimizer PUBLIC matrix_steps scape_gpt)
 add_example(paci paci.cpp)
-add_library(rotated_adam STATIC basis_rotation/rotated_adam.cpp)
-target_link_libraries(rotated_adam PUBLIC scape_gpt)
-add_example(basis_rotation basis_rotation.cpp)
-target_link_libraries(basis_rotation PRIVATE rotated_adam)
+target_link_libraries(paci PRIVATE stage_optimizer)

@@ -34,7 +34,7 @@ if(doctest_FOUND)
     string(REGEX REPLACE "\\.cpp$" "" name ${source})
     if(TARGET ${name})  # merged
       continue()
-    elseif(name MATCHES "^test_(gpt|paci|basis_rotation)$")
+    elseif(name MATCHES "^test_(gpt|paci|basis_rotation|rotated_adam|sparse_matrix_optimizer)$")
       if(TARGET scape_gpt)
         scape_add_test(${name} LIBRARIES scape_gpt LABELS train_gpt)
         target_compile_options(${name} PRIVATE $<$<CONFIG:Release>:-O1>)
@@ -59,7 +59,12 @@ if(doctest_FOUND)
     endif()
   endforeach()
   if(TARGET test_basis_rotation)
-    target_link_libraries(test_basis_rotation PRIVATE rotated_adam)
+    target_link_libraries(test_basis_rotation PRIVATE matrix_steps)
+    target_link_libraries(test_sparse_matrix_optimizer PRIVATE sparse_training)
+    target_link_libraries(test_paci PRIVATE stage_optimizer)
+    foreach(name test_basis_rotation test_sparse_matrix_optimizer test_paci)
+      target_compile_options(${name} PRIVATE $<$<CONFIG:Release>:-O0>)  # the libraries do the work
+    endforeach()
   endif()
   set_tests_properties(test_threads PROPERTIES COST 1)  # waits for deadlines, so it starts first
   foreach(name test_primitives test_own_rule)  # with blocks of the documentation

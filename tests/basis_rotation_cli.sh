@@ -13,20 +13,32 @@ refuse '--nonsense' $quick --nonsense --out out
 refuse '--stages 33' --stages 1,33 --corpus text --out out
 refuse '--methods' $quick --methods sgd --out out
 refuse '--lr: nan is not in' $quick --lr nan --out out
+refuse 'not a multiple of --ranks 3' $quick --ranks 3 --out out
+refuse 'needs sync among' $quick --parts delay --density 0.5 --out out
 refuse 'absent' --quick --corpus absent --out out
 
 "$program" $quick --out all > stdout 2> stderr || fail "quick: $(cat stderr)"
 grep -q 'Steps to a validation loss' stdout || fail "quick: no table of steps"
 grep -q 'distributed in' stdout || fail "quick: no table of refreshes"
-grep -q '^27/27 ' stderr || fail "quick: no progress"
-# 7 methods with 2 numbers of stages and without stashing, and 6 budgets, with 2 seeds.
-[ "$(wc -l < all/runs.csv)" -eq $((1 + 2 * (21 + 6))) ] || fail "quick: runs.csv"
+grep -q '^30/30 ' stderr || fail "quick: no progress"
+# 8 methods with 2 numbers of stages and without stashing, and 6 budgets, with 2 seeds.
+[ "$(wc -l < all/runs.csv)" -eq $((1 + 2 * (24 + 6))) ] || fail "quick: runs.csv"
 grep -q '</html>' all/report.html || fail "quick: report.html"
 grep -q -E 'nan|(src|href)=' all/report.html && fail "quick: report.html has nan or links"
 
 "$program" $quick --methods adam,nadam --jobs 2 --quiet --out two > stdout 2> stderr || fail "two methods"
 [ -s stderr ] && fail "two methods: not quiet"
-grep -v -E '^(1st|2nd|adam-)' all/runs.csv | cmp -s - two/runs.csv || fail "two methods: other results"
+grep -v -E '^(1st|2nd|adam-|muon)' all/runs.csv | cmp -s - two/runs.csv || fail "two methods: other results"
+
+# 3 methods with 2 seeds: on one rank, dense, and at 2 densities.
+[ "$(wc -l < all/sync.csv)" -eq $((1 + 3 * 2 * 4)) ] || fail "quick: sync.csv"
+"$program" $quick --parts sync --methods 1st-bi --ranks 2 --sync-steps 8 --sync-lr 0.004 \
+  --density 0.5 --wire float8 --out sync > stdout 2> stderr || fail "sync"
+grep -q '^1st-bilateral,2,0.004,2,0.5,float8,' sync/sync.csv || fail "sync: flags"
+grep -q 'for 8 steps' stdout || fail "--sync-steps"
+[ -e sync/runs.csv ] && fail "--parts sync ran the delays"
+"$program" $quick --parts stashing --methods adam --out part > stdout 2> stderr || fail "--parts"
+[ "$(wc -l < part/runs.csv)" -eq 3 ] || fail "--parts stashing"
 
 # Flags and method names of c2d1980.
 "$program" $quick --methods 2nd-bi --interval 4 --budget-interval 10 --seed 7 --warmup 2 \

@@ -28,15 +28,21 @@ grep -q -E 'nan|(src|href)=' all/report.html && fail "compare: report.html has n
 
 # Flags of c2d1980. A flush is deterministic, so each one shows in the weights.
 flush="$quick --schedule flush --flush-window 8 --quiet"
-for flag in '' '--seed 5' '--warmup 0.5' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' '--clip 0.01'; do
+rotated='--optimizer 2nd-bilateral'
+for flag in '' '--seed 5' '--warmup 0.5' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' '--clip 0.01' \
+  '--optimizer muon' "$rotated" "$rotated --interval 3" "$rotated --budget stage-aware" \
+  "$rotated --clip 0.01" "$rotated --weight-decay 0"; do
   "$program" $flush $flag --out flag > stdout 2> stderr || fail "$flag"
   grep -q flush-8 stdout || fail "$flag: no table"
   column weights_hash flag/summary.csv >> hashes
 done
-[ "$(sort -u hashes | wc -l)" -eq 7 ] || fail "a flag has no effect"
+[ "$(sort -u hashes | wc -l)" -eq 13 ] || fail "a flag has no effect"
 "$program" $flush --target 0.001 --slower 2,3 --out flag > stdout 2> stderr || fail "--target"
 [ "$(wc -l < flag/summary.csv)" -eq 2 ] || fail "--schedule"
 [ -z "$(column seconds_to_target flag/summary.csv)" ] || fail "--target was reached"
+"$program" $flush --target 100 --out flag > stdout 2> stderr || fail "--target 100"
+[ "$(column steps_to_target flag/summary.csv)" = 4 ] || fail "steps to the first mean of 4 steps"
+refuse 'needs a rotated Adam' $quick --interval 5 --out out
 refuse 'more factors' $quick --slower 1,1,1,1,1 --out out
 
 finish

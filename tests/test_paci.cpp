@@ -88,8 +88,9 @@ outcome run(
 // The same training without a pipeline: a loop over the whole model.
 support::floats plain_training(training const& t, std::int64_t window) {
   auto const text = scape::testing::example_text();
-  scape::self_communicator self;
-  gpt_stage<scape::self_communicator> model(t, text, 1, 0, window, self);
+  scape::thread_group alone(1);
+  auto self = alone.communicator(0);
+  gpt_stage<scape::thread_communicator> model(t, text, 1, 0, window, self);
   for (std::int64_t m = 0; m < t.steps * window; ++m) {
     model.forward(m, 0, {}, {});
     model.backward(m, 0, {}, {});
@@ -114,8 +115,19 @@ TEST_CASE("one stage, and several with a flush, are plain training, bit for bit"
   }
 }
 
+TEST_CASE("stage-aware refreshes follow the drift") {
+  training t;
+  CHECK(refresh_interval(t, 4, 0, 1) == 10);
+  t.budget = scape::refresh_budget::stage_aware;
+  std::vector<std::int64_t> intervals;
+  for (int stage = 0; stage < 4; ++stage) intervals.push_back(refresh_interval(t, 4, stage, 1));
+  CHECK(intervals == std::vector<std::int64_t>{5, 8, 15, 0});
+}
+
 TEST_CASE("replicas of an asynchronous pipeline with sparse steps learn, and stay equal") {
   auto t = small();
+  SUBCASE("AdamW") {}
+  SUBCASE("rotated Adam") { t.optimizer = "2nd-bilateral"; }
   t.steps = 80;
   t.density = 0.1;
   auto const result = run(t, 4, 2, 4, false);

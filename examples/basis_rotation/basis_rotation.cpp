@@ -1,21 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
 
 //! @file
-//! How many more steps do Adam and rotated Adam need with delayed gradients? The experiments.
+//! How many more steps do Adam and rotated Adam need with delayed gradients? The experiments, and
+//! the command line of these and of sync_experiment.hpp.
 
 #include <fmt/format.h>
 
-#include <atomic>
 #include <filesystem>
-#include <future>
 #include <mutex>
+#include <numeric>
 #include <string>
 #include <vector>
 
 #include "basis_rotation/delayed_training.hpp"
+#include "basis_rotation/sync_experiment.hpp"
 #include "support/chart.hpp"
 #include "support/command_line.hpp"
 #include "support/files.hpp"
+#include "support/jobs.hpp"
 #include "support/progress.hpp"
 #include "support/table.hpp"
 
@@ -39,6 +41,13 @@ struct settings {
   int jobs = 1;
   std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS, out = "basis_rotation_out";
   bool quick = false, quiet = false;
+  std::vector<std::string> parts = {"delay", "stashing", "budget", "sync"};
+  sync_experiment sync;
+  std::string wire = "float4";
+
+  [[nodiscard]] bool wants(std::string_view part) const {
+    return std::ranges::count(parts, part) > 0;
+  }
 };
 
 // A configuration at the learning rate that was the fastest with the first seed.
@@ -86,9 +95,11 @@ std::vector<measurement> make_measurements(settings const& s) {
   for (auto const& how : methods) {
     bool const wanted = s.methods.empty() || std::ranges::count(s.methods, how.name) > 0;
     if (!wanted) continue;
-    for (auto const p : s.stages) all.push_back({{.how = how, .stages = p}});
-    all.push_back({{.how = how, .stages = most, .stashing = false}});
-    if (how.geometry != rotation_geometry::bilateral) continue;
+    if (s.wants("delay")) {
+      for (auto const p : s.stages) all.push_back({{.how = how, .stages = p}});
+    }
+    if (s.wants("stashing")) all.push_back({{.how = how, .stages = most, .stashing = false}});
+    if (how.geometry != rotation_geometry::bilateral || !s.wants("budget")) continue;
     for (auto const budget :
          {refresh_budget::stage_aware, refresh_budget::uniform, refresh_budget::inverse}) {
       all.push_back(
@@ -120,19 +131,22 @@ support::table steps_table(settings const& s, std::vector<measurement> const& al
       fmt::format("Steps to a validation loss of {:g}, by number of stages", s.task.target),
       {"method"},
       {}};
-  for (auto const p : s.stages) t.columns.push_back(fmt::format("P = {}", p));
-  t.columns.insert(t.columns.end(), {"slowdown", "no stashing"});
+  if (s.wants("delay")) {
+    for (auto const p : s.stages) t.columns.push_back(fmt::format("P = {}", p));
+    t.columns.emplace_back("slowdown");
+  }
+  if (s.wants("stashing")) t.columns.emplace_back("no stashing");
   for (auto m = all.begin(); m != all.end(); ++m) {
     if (m->of_budget) continue;
     if (t.rows.empty() || t.rows.back()[0] != m->run.how.name) {
       t.rows.push_back({std::string(m->run.how.name)});
     }
     auto& row = t.rows.back();
-    if (!m->run.stashing) {
-      auto const first = (m - std::ssize(s.stages))->steps(), last = (m - 1)->steps();
+    row.push_back(steps_cell(*m));
+    if (m->run.stashing && row.size() == 1 + s.stages.size()) {
+      auto const first = (m + 1 - std::ssize(s.stages))->steps(), last = m->steps();
       row.push_back(first && last ? fmt::format("{:.1f}x", *last / *first) : "-");
     }
-    row.push_back(steps_cell(*m));
   }
   return t;
 }
@@ -187,28 +201,22 @@ support::chart steps_chart(std::vector<measurement> const& all) {
   return c;
 }
 
-void run_all(settings const& s, std::string const& command) {
-  auto const text = support::read_corpus(s.corpus, s.task.shape.context);
+// Prints the results, and returns them as HTML.
+std::string run_delays(settings const& s, support::corpus const& text) {
   auto all = make_measurements(s);
-  std::atomic<std::size_t> next = 0;
+  if (all.empty()) return {};
   std::mutex mutex;
   std::int64_t done = 0;
   support::progress progress{0, std::ssize(all), s.quiet};
-  std::vector<std::future<void>> workers;
-  for (int i = 0; i < s.jobs; ++i) {
-    workers.push_back(std::async(std::launch::async, [&] {
-      for (auto k = next++; k < all.size(); k = next++) {
-        auto m = all[k];
-        measure(m, s, text);
-        std::lock_guard const lock(mutex);
-        all[k] = std::move(m);
-        support::write_atomically(s.out / "runs.csv", csv(runs_table(all)));
-        progress.update(++done, fmt::format("{}, {} stages: {} at lr {:g}", all[k].run.how.name,
-                                            all[k].run.stages, steps_cell(all[k]), all[k].run.lr));
-      }
-    }));
-  }
-  for (auto& worker : workers) worker.get();
+  support::run_jobs(all.size(), s.jobs, [&](std::size_t k) {
+    auto m = all[k];
+    measure(m, s, text);
+    std::lock_guard const lock(mutex);
+    all[k] = std::move(m);
+    support::write_atomically(s.out / "runs.csv", csv(runs_table(all)));
+    progress.update(++done, fmt::format("{}, {} stages: {} at lr {:g}", all[k].run.how.name,
+                                        all[k].run.stages, steps_cell(all[k]), all[k].run.lr));
+  });
 
   auto const note = fmt::format(
       "Means of {} seeds at the learning rate that was the fastest with the first one. In brackets "
@@ -220,12 +228,56 @@ void run_all(settings const& s, std::string const& command) {
     fmt::print("{}\n", support::text(t));
     body += html(t);
   }
-  support::write_atomically(s.out / "report.html",
-                            html(support::page{.program = "basis_rotation",
-                                               .heading = "Rotated Adam with delayed gradients",
-                                               .body = body + figure_html(steps_chart(all)),
-                                               .command = command}));
-  fmt::print("{}\nReport: {}\n", note, (s.out / "report.html").string());
+  fmt::print("{}\n\n", note);
+  return s.wants("delay") ? body + figure_html(steps_chart(all)) : body;
+}
+
+void run_all(settings const& s, std::string const& command) {
+  auto const text = support::read_corpus(s.corpus, s.task.shape.context);
+  auto body = run_delays(s, text);
+  if (s.wants("sync")) {
+    auto const table = run_experiment(s.sync, text);
+    support::write_atomically(s.out / "sync.csv", csv(table));
+    fmt::print("{}\n", support::text(table));
+    body += html(table);
+  }
+  support::write_atomically(
+      s.out / "report.html",
+      html(support::page{.program = "basis_rotation",
+                         .heading = "Rotated Adam with delayed or sparse gradients",
+                         .body = body,
+                         .command = command}));
+  fmt::print("Report: {}\n", (s.out / "report.html").string());
+}
+
+constexpr std::array wires = {scape::wire::float32, scape::wire::bfloat16, scape::wire::float8,
+                              scape::wire::float4};
+
+// Gives the part sync the settings that all parts share.
+void complete_sync(settings& s, support::command_line const& options) {
+  for (auto const* option : {"--ranks", "--sync-lr", "--sync-steps", "--density", "--wire"}) {
+    if (s.wants("sync") || !options.given(option)) continue;
+    throw support::usage_error(fmt::format("{} needs sync among the --parts", option));
+  }
+  auto& run = s.sync.base;
+  if (!options.given("--ranks")) run.ranks = static_cast<int>(std::gcd(s.task.batch, run.ranks));
+  if (s.task.batch % run.ranks != 0) {
+    throw support::usage_error(
+        fmt::format("--batch {} is not a multiple of --ranks {}", s.task.batch, run.ranks));
+  }
+  run.shape = s.task.shape;
+  run.batch = s.task.batch;
+  run.warmup = s.task.warmup;
+  run.refresh_interval = s.interval;
+  run.seed = s.seed;
+  run.format = *std::ranges::find(wires, s.wire, scape::wire_name);
+  s.sync.seeds = s.seeds;
+  s.sync.jobs = s.jobs;
+  s.sync.quiet = s.quiet;
+  std::vector<std::string> const usual = {"adam", "2nd-bilateral", "muon"};
+  for (auto const& name : s.methods.empty() ? usual : s.methods) {
+    s.sync.methods.push_back(method_named(name));
+  }
 }
 
 }  // namespace
@@ -236,13 +288,16 @@ int main(int argc, char** argv) {
   auto& t = s.task;
   support::command_line options(
       "Trains a small GPT with the delayed gradients of an asynchronous pipeline, with Adam "
-      "and with rotated Adam, and counts the steps to a validation loss.");
+      "and with rotated Adam, and counts the steps to a validation loss. Then trains it "
+      "data-parallel, with sparse gradients and updates.");
   std::vector<std::string> names;
   for (auto const& m : methods) names.emplace_back(m.name);
   for (auto const& alias : method_aliases) names.emplace_back(alias.first);
   options.add("--quick", &s.quick,
               "a tiny model and few steps, whatever other options say: figures of no meaning");
-  options.add("--methods", &s.methods, "to compare [all]", support::one_of(names));
+  options.add("--parts", &s.parts, "experiments to run", support::one_of(s.parts));
+  options.add("--methods", &s.methods, "to compare [all; in sync adam, 2nd-bilateral and muon]",
+              support::one_of(names));
   options.add("--stages", &s.stages, "numbers of pipeline stages, the first one for comparison");
   options.add("--lr", &s.rates, "learning rates to try", positive());
   options.add("--seeds", &s.seeds, "runs at the fastest learning rate", range(1, 1000));
@@ -253,6 +308,14 @@ int main(int argc, char** argv) {
               "the same where refresh budgets are compared", count());
   options.add("--warmup", &t.warmup, "steps with a rising learning rate", count());
   options.add("--validate-every", &t.validate_every, "steps between validations", count());
+  options.add("--ranks", &s.sync.base.ranks, "sync: data-parallel ranks, which share the batch",
+              range(1, 256));
+  options.add("--sync-steps", &s.sync.base.steps, "sync: steps per run", count());
+  options.add("--sync-lr", &s.sync.rates, "sync: peak learning rates to try", positive());
+  options.add("--density", &s.sync.densities, "sync: fractions of gradients and updates to send",
+              range(1e-6, 1));
+  options.add("--wire", &s.wire, "sync: their wire format",
+              support::one_of({"float32", "bfloat16", "float8", "float4"}));
   support::add_seed_option(options, s.seed);
   support::add_shape_options(options, t.shape);
   options.add("--batch", &t.batch, "sequences per step", count());
@@ -275,9 +338,14 @@ int main(int argc, char** argv) {
       s.stages = {1, 8};
       s.rates = {0.01, 0.02};
       s.seeds = 2;
+      s.sync.base.validation_rows = 16;
+      if (!options.given("--sync-steps")) s.sync.base.steps = 20;
     }
     support::check(t.shape);
+    complete_sync(s, options);
+    bool const has_stages = s.wants("delay") || s.wants("stashing") || s.wants("budget");
     for (auto const p : s.stages) {
+      if (!has_stages) break;
       if (p >= 1 && p <= 4 * t.shape.layers) continue;
       throw support::usage_error(fmt::format("--stages {}: {} layers have 1 to {} stages", p,
                                              t.shape.layers, 4 * t.shape.layers));

@@ -6,75 +6,23 @@
 //! P stages, the gradient of stage k = 1 ... P is delayed by P - k steps.
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <scape/comm/self.hpp>
+#include <scape/pipeline/refresh_intervals.hpp>
 #include <span>
-#include <string_view>
 #include <utility>
-#include <variant>
 #include <vector>
 
-#include "basis_rotation/rotated_adam.hpp"
+#include "basis_rotation/methods.hpp"
 #include "support/corpus.hpp"
 #include "support/gpt.hpp"
 
 namespace basis_rotation {
 
-//! Adam with Nesterov's look-ahead and the momentum warm-up of torch.optim.NAdam.
-class nadam {
- public:
-  explicit nadam(std::int64_t size, float beta1 = 0.99F, float beta2 = 0.95F)
-      : beta1_(beta1), beta2_(beta2), m_(Eigen::ArrayXf::Zero(size)), v_(m_) {}
-
-  void step(std::span<float> weights, std::span<float const> gradient, float lr) {
-    auto const momentum = [&](std::int64_t t) {
-      return beta1_ * (1 - 0.5 * std::pow(0.96, 0.004 * static_cast<double>(t)));
-    };
-    Eigen::Map<Eigen::ArrayXf const> const g(gradient.data(), m_.size());
-    Eigen::Map<Eigen::ArrayXf> w(weights.data(), m_.size());
-    double const now = momentum(++steps_), next = momentum(steps_ + 1);
-    product_ *= now;
-    m_ = static_cast<float>(beta1_) * m_ + static_cast<float>(1 - beta1_) * g;
-    v_ = static_cast<float>(beta2_) * v_ + static_cast<float>(1 - beta2_) * g.square();
-    auto const corrected = static_cast<float>(1 - std::pow(beta2_, steps_));
-    w -= lr *
-         (static_cast<float>((1 - now) / (1 - product_)) * g +
-          static_cast<float>(next / (1 - product_ * next)) * m_) /
-         ((v_ / corrected).sqrt() + 1e-8F);
-  }
-
- private:
-  double beta1_, beta2_, product_ = 1;
-  std::int64_t steps_ = 0;
-  Eigen::ArrayXf m_, v_;
-};
-
-struct method {
-  std::string_view name;
-  rotation_geometry geometry = rotation_geometry::none;
-  rotation_source source = rotation_source::second_moment;
-  bool nesterov = false;
-  bool stagewise_lr = false;  //!< a smaller rate on earlier stages at the start (PipeMare)
-};
-
-inline constexpr std::array<method, 7> methods = {{
-    {"adam"},
-    {.name = "adam-stagewise-lr", .stagewise_lr = true},
-    {.name = "nadam", .nesterov = true},
-    {"1st-unilateral", rotation_geometry::unilateral, rotation_source::first_moment},
-    {"1st-bilateral", rotation_geometry::bilateral, rotation_source::first_moment},
-    {"2nd-unilateral", rotation_geometry::unilateral, rotation_source::second_moment},
-    {"2nd-bilateral", rotation_geometry::bilateral, rotation_source::second_moment},
-}};
-
-//! A matrix of a block, or something else, under plain Adam.
-[[nodiscard]] inline bool is_rotated(support::tensor const& t) {
-  return t.rows > 1 && t.name.starts_with("block");
-}
+using scape::refresh_budget;
 
 //! By tensor, the delay of its gradient in steps. The matrices of the blocks are distributed over
 //! the stages in the order of depth, at most one stage for each; the other tensors are where the
@@ -134,19 +82,10 @@ struct delayed_result {
   for (std::size_t i = 0; i < tensors.size(); ++i) {
     if (is_rotated(tensors[i])) matrix_delays.push_back(delays[i]);
   }
-  auto const intervals = refresh_intervals(matrix_delays, run.refresh_interval, run.budget);
-  std::vector<std::variant<rotated_adam, nadam>> optimizers;
+  auto const intervals = scape::refresh_intervals(matrix_delays, run.refresh_interval, run.budget);
+  std::vector<matrix_step_pointer> optimizers;
   for (auto interval = intervals.begin(); auto const& t : tensors) {
-    rotated_adam_options options{.source = run.how.source, .geometry = rotation_geometry::none};
-    if (is_rotated(t)) {
-      options.geometry = run.how.geometry;
-      options.refresh_interval = *interval++;
-    }
-    if (run.how.nesterov) {
-      optimizers.emplace_back(nadam(t.length()));
-    } else {
-      optimizers.emplace_back(rotated_adam(t.rows, t.columns, options));
-    }
+    optimizers.push_back(make_step(run.how, t, {is_rotated(t) ? *interval++ : 0}));
   }
 
   support::gpt<float> model(task.shape, task.batch);
@@ -190,14 +129,11 @@ struct delayed_result {
         return std::span(all).subspan(static_cast<std::size_t>(tensors[i].offset),
                                       static_cast<std::size_t>(tensors[i].length()));
       };
-      std::visit([&](auto& o) { o.step(part(weights), part(gradient), static_cast<float>(lr)); },
-                 optimizers[i]);
+      optimizers[i]->step(part(weights), part(gradient), static_cast<float>(lr));
     }
   }
 
-  for (auto const& o : optimizers) {
-    if (auto const* adam = std::get_if<rotated_adam>(&o)) result.refreshes += adam->refreshes();
-  }
+  for (auto const& o : optimizers) result.refreshes += o->refreshes();
   return result;
 }
 

@@ -2,40 +2,22 @@
 #pragma once
 
 //! @file
-//! A stage of the GPT, with the AdamW of scape that its data-parallel replicas step together.
+//! A stage of the GPT, with the optimizer that its data-parallel replicas step together.
 
 #include <sys/prctl.h>
 
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
-#include <scape/context/host.hpp>
-#include <scape/optim/adamw.hpp>
-#include <scape/optim/sparse_optimizer.hpp>
-#include <scape/workspace.hpp>
 #include <span>
 #include <thread>
 #include <vector>
 
+#include "paci/stage_optimizer.hpp"
 #include "support/corpus.hpp"
 #include "support/gpt.hpp"
 
 namespace paci {
-
-struct training {
-  support::gpt_shape shape{.layers = 6, .width = 32, .heads = 4, .context = 16, .tied = false};
-  std::int64_t batch = 16;  //!< sequences per optimizer step and replica, in every schedule
-  std::int64_t steps = 3000;
-  double lr = 1.5e-3;
-  double density = 1;  //!< 1: dense, in float32
-  double clip = 1;     //!< of the norm of a stage's gradient; 0: none
-  //! Minimum times of a stage's passes per sequence. It sleeps for what is left of them, so that a
-  //! few cores can simulate many stages.
-  double forward_ms = 0.2, backward_ms = 0.4;
-  std::uint64_t seed = 1;
-  double warmup = 0.08;                                  //!< share of the steps
-  double beta1 = 0.9, beta2 = 0.99, weight_decay = 0.1;  //!< of AdamW
-};
 
 //! The model of run_stage(). Replica `replicas.rank()` learns from sequences of its own, which are
 //! the same in every schedule.
@@ -53,11 +35,7 @@ class gpt_stage {
         model_(t.shape, t.batch / window, layers_, stages - stage),
         window_batch_(t.batch, t.shape.context),
         batches_(static_cast<std::size_t>(stages - stage), {t.batch / window, t.shape.context}),
-        layout_(layout_of(t.shape, range_, replicas.size())),
-        storage_(optimizer::storage_bytes(layout_, options())),
-        scratch_(optimizer::scratch_bytes(layout_, options())),
-        context_{scratch_.bytes()},
-        optimizer_(replicas, layout_, options(), storage_.bytes()) {
+        optimizer_(make_stage_optimizer(t, range_, stages, stage, window, replicas)) {
     auto const initial = support::initial_parameters(t.shape, t.seed);
     weights_.assign(initial.begin() + range_.begin, initial.begin() + range_.end);
     gradient_.resize(weights_.size());
@@ -92,32 +70,16 @@ class gpt_stage {
   //! An Inf or a NaN in one replica's window makes all of them skip the step.
   bool step() {
     auto const lr = support::learning_rate(t_.lr, t_.warmup, step_++, t_.steps);
-    return !optimizer_
-                .step(context_, std::span(weights_), std::span(sum_),
-                      {.lr = static_cast<float>(lr),
-                       .weight_decay = static_cast<float>(t_.weight_decay),
-                       .gradient_divisor = static_cast<float>(window_)})
-                .skipped;
+    return optimizer_(weights_, sum_, static_cast<float>(lr));
   }
   [[nodiscard]] support::floats const& weights() const noexcept { return weights_; }
 
  private:
-  using optimizer = scape::sparse_optimizer<scape::adamw, Comm>;
-
   // When a pass that starts now ends, if it takes so long per sequence.
   [[nodiscard]] auto end_of_pass(double ms) const {
     std::chrono::duration<double, std::milli> const length(ms * static_cast<double>(t_.batch) /
                                                            static_cast<double>(window_));
     return std::chrono::steady_clock::now() + length;
-  }
-
-  [[nodiscard]] scape::sparse_optimizer_options options() const {
-    return {.density = t_.density,
-            .ramp_steps = t_.density < 1 ? t_.steps / 4 : 0,
-            .beta1 = static_cast<float>(t_.beta1),
-            .beta2 = static_cast<float>(t_.beta2),
-            .max_norm = static_cast<float>(t_.clip),
-            .format = t_.density < 1 ? scape::wire::float4 : scape::wire::float32};
   }
 
   training t_;
@@ -130,10 +92,7 @@ class gpt_stage {
   support::batch window_batch_;
   std::vector<support::batch> batches_;  // by slot
   support::floats weights_, gradient_, sum_;
-  scape::layout layout_;
-  scape::host_buffer storage_, scratch_;
-  scape::host_context context_;
-  optimizer optimizer_;
+  stage_optimizer optimizer_;
 };
 
 }  // namespace paci

@@ -40,7 +40,7 @@ struct settings {
   std::string comm = support::launched().size > 1 ? "mpi" : "threads";
   int stages = 8, replicas = 1;
   std::vector<std::int64_t> windows = {1, 4, 8}, flush_windows = {8, 16};
-  std::string schedule = "compare";
+  std::string schedule = "compare", budget = "uniform";
   std::vector<double> slower;  // factors of the first stages' times
   std::optional<double> target;
   std::uint64_t seed = 1, seeds = 1;
@@ -142,31 +142,41 @@ std::vector<point> means(run_result const& r) {
   return result;
 }
 
-// When a run is where the worst of the flushes and of PACI ends; none if it does not get there.
-std::optional<double> seconds_to_target(settings const& s, run_result const& r,
-                                        std::vector<run_result> const& all) {
+struct arrival {
+  double seconds = HUGE_VAL, steps = HUGE_VAL;
+};
+
+// When a run is where the worst of the flushes and of PACI ends; infinite if it does not get there.
+arrival at_target(settings const& s, run_result const& r, std::vector<run_result> const& all) {
   double target = 0;
   for (auto const& other : all) {
     bool const counts = other.run.flush || other.run.window > 1;
     if (counts && other.run.seed == r.run.seed) target = std::max(target, means(other).back().y);
   }
-  for (auto const& p : means(r)) {
-    if (p.y <= s.target.value_or(target)) return p.x;
+  auto const curve = means(r);
+  for (auto step = r.losses.size() - curve.size() + 1; auto const& p : curve) {
+    if (p.y <= s.target.value_or(target)) return {p.x, static_cast<double>(step)};
+    ++step;
   }
-  return std::nullopt;
+  return {};
+}
+
+std::string finite_or(double value, int decimals, char const* otherwise) {
+  return std::isfinite(value) ? fmt::format("{:.{}f}", value, decimals) : otherwise;
 }
 
 // A row per schedule: means over the seeds, of drift and micro-batches in flight the largest.
 support::table make_table(settings const& s, std::vector<run_result> const& all) {
-  support::table t{fmt::format("{} stages, {} replicas, {} steps of {} sequences", s.stages,
-                               s.replicas, s.training.steps, s.training.batch * s.replicas),
-                   {"run", "utilisation", "drift", "in flight", "skipped", "loss", "vs. flush",
-                    "time, s", "to target, s"},
-                   {}};
+  support::table t{
+      fmt::format("{} stages, {} replicas, {} steps of {} sequences, {}", s.stages, s.replicas,
+                  s.training.steps, s.training.batch * s.replicas, s.training.optimizer),
+      {"run", "utilisation", "drift", "in flight", "skipped", "loss", "vs. flush", "time, s",
+       "to target, s", "to target, steps"},
+      {}};
   double flush_loss = 0;
   for (auto const& first : all) {
     if (first.run.seed != s.seed) continue;
-    double busy = 0, loss = 0, end = 0, to_target = 0;
+    double busy = 0, loss = 0, end = 0, to_target = 0, steps = 0;
     stage_report most;
     for (auto const& r : all) {
       if (r.run.name() != first.run.name()) continue;
@@ -182,32 +192,34 @@ support::table make_table(settings const& s, std::vector<run_result> const& all)
       busy += share * longest / last;
       end += share * last;
       loss += share * means(r).back().y;
-      to_target += share * seconds_to_target(s, r, all).value_or(HUGE_VAL);
+      auto const arrived = at_target(s, r, all);
+      to_target += share * arrived.seconds;
+      steps += share * arrived.steps;
     }
     if (flush_loss == 0) flush_loss = loss;
-    t.rows.push_back({first.run.name(), fmt::format("{:.3f}", busy), std::to_string(most.drift),
-                      std::to_string(most.in_flight), std::to_string(most.skipped),
-                      fmt::format("{:.4f}", loss),
-                      s.flush_windows.empty() ? "-" : fmt::format("{:+.4f}", loss - flush_loss),
-                      fmt::format("{:.1f}", end),
-                      std::isfinite(to_target) ? fmt::format("{:.1f}", to_target) : "-"});
+    t.rows.push_back(
+        {first.run.name(), fmt::format("{:.3f}", busy), std::to_string(most.drift),
+         std::to_string(most.in_flight), std::to_string(most.skipped), fmt::format("{:.4f}", loss),
+         s.flush_windows.empty() ? "-" : fmt::format("{:+.4f}", loss - flush_loss),
+         fmt::format("{:.1f}", end), finite_or(to_target, 1, "-"), finite_or(steps, 0, "-")});
   }
   return t;
 }
 
 support::table make_csv(settings const& s, std::vector<run_result> const& all) {
-  support::table t{
-      "", {"run", "seed", "loss", "seconds", "seconds_to_target", "drift", "weights_hash"}, {}};
+  support::table t{"",
+                   {"run", "seed", "loss", "seconds", "seconds_to_target", "drift", "weights_hash",
+                    "steps_to_target"},
+                   {}};
   for (auto const& r : all) {
     auto const drift = std::ranges::max_element(r.stages, {}, &stage_report::drift)->drift;
     std::uint64_t hash = 0;
     for (auto const& stage : r.stages) hash = support::mix(hash ^ stage.weights_hash);
-    auto const to_target = seconds_to_target(s, r, all);
-    t.rows.push_back({r.run.name(), std::to_string(r.run.seed),
-                      fmt::format("{}", means(r).back().y),
-                      fmt::format("{:.3f}", r.losses.back().x),
-                      to_target ? fmt::format("{:.3f}", *to_target) : "", std::to_string(drift),
-                      fmt::format("{:016x}", hash)});
+    auto const arrived = at_target(s, r, all);
+    t.rows.push_back(
+        {r.run.name(), std::to_string(r.run.seed), fmt::format("{}", means(r).back().y),
+         fmt::format("{:.3f}", r.losses.back().x), finite_or(arrived.seconds, 3, ""),
+         std::to_string(drift), fmt::format("{:016x}", hash), finite_or(arrived.steps, 0, "")});
   }
   return t;
 }
@@ -323,6 +335,15 @@ void select_schedule(settings& s, bool windows_given) {
   if (s.schedule == "paci" && !windows_given) std::erase(s.windows, 1);
 }
 
+void select_refreshes(settings& s, support::command_line const& options) {
+  bool const rotates = s.training.optimizer.ends_with("lateral");
+  for (auto const* option : {"--interval", "--budget"}) {
+    if (rotates || !options.given(option)) continue;
+    throw support::usage_error(fmt::format("{} needs a rotated Adam as the --optimizer", option));
+  }
+  if (s.budget == "stage-aware") s.training.budget = scape::refresh_budget::stage_aware;
+}
+
 void check(settings const& s) {
   if (std::ssize(s.slower) > s.stages) {
     throw support::usage_error("--slower has more factors than there are stages");
@@ -377,6 +398,14 @@ int main(int argc, char** argv) {
   options.add("--density", &t.density, "share of the parameters that replicas send per step",
               range(1e-6, 1));
   options.add("--lr", &t.lr, "peak learning rate", positive());
+  options.add("--optimizer", &t.optimizer,
+              "of every stage: AdamW, a variant of rotated Adam, or Muon",
+              one_of({"adamw", "1st-unilateral", "1st-bilateral", "2nd-unilateral", "2nd-bilateral",
+                      "muon"}));
+  options.add("--interval", &t.refresh_interval, "steps between rotated Adam's refreshes", count());
+  options.add("--budget", &s.budget,
+              "of these refreshes: equal, or in proportion to a stage's drift",
+              one_of({"uniform", "stage-aware"}));
   options.add("--schedule", &s.schedule,
               "flush (1F1B), async (a step per micro-batch), paci, or all of them",
               one_of({"flush", "async", "paci", "compare"}));
@@ -403,6 +432,7 @@ int main(int argc, char** argv) {
       s.stages = 4;
     }
     select_schedule(s, options.given("--window"));
+    select_refreshes(s, options);
     check(s);
     auto const text = support::read_corpus(s.corpus, t.shape.context);
     auto const command = support::command_of(argc, argv);

@@ -15,4 +15,12 @@ if(TARGET compose_nccl)
   set_tests_properties(compose_nccl PROPERTIES
     LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
 endif()
+if(TARGET basis_rotation_nccl)
+  add_dependencies(cuda_tests basis_rotation_nccl)
+  add_test(NAME basis_rotation_nccl
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/basis_rotation_nccl.sh
+                   $<TARGET_FILE:basis_rotation_nccl>)
+  set_tests_properties(basis_rotation_nccl PROPERTIES
+    LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77)
+endif()
 include(paci.cmake)

@@ -1,0 +1,103 @@
+// SPDX-License-Identifier: Apache-2.0
+#include "basis_rotation/sync_experiment.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <cstddef>
+#include <mutex>
+#include <string>
+#include <utility>
+
+#include "support/jobs.hpp"
+#include "support/progress.hpp"
+
+namespace basis_rotation {
+namespace {
+
+using rows = std::vector<std::vector<std::string>>;
+
+std::vector<std::string> row_of(sync_run const& run, int ranks, sync_result const& result,
+                                sync_result const& reference) {
+  float distance = 0;
+  for (std::size_t i = 0; i < result.weights.size(); ++i) {
+    float const apart = std::abs(result.weights[i] - reference.weights[i]);
+    if (!(apart <= distance)) distance = apart;
+  }
+  auto const dense = static_cast<double>(std::max<std::int64_t>(dense_bytes(run), 1));
+  return {std::string(run.how.name),
+          std::to_string(run.seed),
+          fmt::format("{:g}", run.lr),
+          std::to_string(ranks),
+          fmt::format("{:g}", run.density),
+          std::string(wire_name(run.format)),
+          fmt::format("{:.1f}", 100 * static_cast<double>(result.bytes) / dense),
+          fmt::format("{:.4f}", result.loss),
+          fmt::format("{:+.4f}", result.loss - reference.loss),
+          fmt::format("{:.2g}", distance)};
+}
+
+//! Sets run.lr to the best of the rates, and returns its result.
+sync_result tune(sync_run& run, std::vector<double> const& rates, support::corpus const& text) {
+  sync_result best{.loss = NAN};
+  auto trial = run;
+  for (double const rate : rates) {
+    trial.lr = rate;
+    auto result = train_on_one_rank(trial, text);
+    if (!(result.loss < best.loss) && !std::isnan(best.loss)) continue;
+    best = std::move(result);
+    run.lr = rate;
+  }
+  return best;
+}
+
+template <class Done>
+rows measure(sync_experiment const& e, method const& how, support::corpus const& text,
+             Done const& done) {
+  auto dense = e.base;
+  dense.how = how;
+  dense.density = 1;
+  dense.format = scape::wire::float32;
+  rows result;
+  for (std::uint64_t i = 0; i < e.seeds; ++i, ++dense.seed) {
+    auto const reference = i == 0 ? tune(dense, e.rates, text) : train_on_one_rank(dense, text);
+    result.push_back(row_of(dense, 1, reference, reference));
+    result.push_back(row_of(dense, dense.ranks, train_data_parallel(dense, text), reference));
+    auto sparse = dense;
+    sparse.format = e.base.format;
+    for (double const density : e.densities) {
+      sparse.density = density;
+      result.push_back(row_of(sparse, sparse.ranks, train_data_parallel(sparse, text), reference));
+    }
+    done(dense);
+  }
+  return result;
+}
+
+}  // namespace
+
+support::table run_experiment(sync_experiment const& e, support::corpus const& text) {
+  std::vector<rows> by_method(e.methods.size());
+  support::progress progress{0, std::ssize(e.methods) * static_cast<std::int64_t>(e.seeds),
+                             e.quiet};
+  std::mutex mutex;
+  std::int64_t finished = 0;
+  support::run_jobs(e.methods.size(), e.jobs, [&](std::size_t i) {
+    by_method[i] = measure(e, e.methods[i], text, [&](sync_run const& run) {
+      std::lock_guard const lock(mutex);
+      progress.update(++finished, fmt::format("sync: {}, seed {}", run.how.name, run.seed));
+    });
+  });
+  support::table table{
+      fmt::format("Data-parallel training for {} steps: bytes in % of a dense all-reduce, "
+                  "validation loss, and loss and largest weight difference against one rank",
+                  e.base.steps),
+      {"method", "seed", "lr", "ranks", "density", "wire", "bytes", "loss", "loss_difference",
+       "weight_difference"},
+      {}};
+  for (auto const& part : by_method) table.rows.insert(table.rows.end(), part.begin(), part.end());
+  return table;
+}
+
+}  // namespace basis_rotation

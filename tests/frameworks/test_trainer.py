@@ -127,3 +127,15 @@ def test_one_process_keeps_adamw(launch, tmp_path):
     process.start()
     process.join()
     assert process.exitcode == 0
+
+
+def cpu_ranks_without_use_cpu(folder):
+    del os.environ["ACCELERATE_USE_CPU"]
+    arguments = transformers.TrainingArguments(str(folder), report_to="none")
+    with pytest.raises(ValueError, match=r"2 ranks but .*use_cpu=True"):
+        Trainer(torch.nn.Linear(1, 1), arguments, scape={})
+
+
+@pytest.mark.skipif(torch.cuda.device_count() > 0, reason="needs a machine without GPUs")
+def test_cpu_ranks_without_use_cpu(launch):
+    launch(cpu_ranks_without_use_cpu)

@@ -72,6 +72,12 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             refuse_parallelism("a parallelism_config that splits the model or the sequence")
         if self.ddp_handler is not None and self.ddp_handler.comm_hook.value != "no":
             raise ValueError("scape: comm_hook needs DDP, which scape replaces; remove it")
+        if dist.is_initialized() and self.num_processes == 1 < dist.get_world_size():
+            raise ValueError(
+                f"scape: torch.distributed has {dist.get_world_size()} ranks but Accelerate sees "
+                "one process, so all would read the same batches; on CPUs pass "
+                "TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
+            )
         self._conversion = conversion
         self._uses_scape = dist.is_initialized()
         self._total_steps: int | None = None  # where a Trainer knows them

@@ -58,10 +58,7 @@ target_include_directories(sparse_training PRIVATE ${PROJECT_SOURCE_DIR}/tests) 
 add_example(basis_rotation basis_rotation.cpp sync_experiment.cpp)
 target_link_libraries(basis_rotation PRIVATE sparse_training)
 if(SCAPE_CUDA AND TARGET scape::nccl)
-  add_executable(basis_rotation_nccl basis_rotation/basis_rotation_nccl.cu)
-  target_link_libraries(basis_rotation_nccl PRIVATE matrix_steps scape::nccl)
-  set_target_properties(basis_rotation_nccl PROPERTIES
-    RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/basis_rotation)
+  add_subdirectory(basis_rotation)
 endif()
 
 add_library(stage_optimizer STATIC paci/stage_optimizer.cpp)

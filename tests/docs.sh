@@ -29,7 +29,7 @@ for page in *.md docs/*.md; do
   block=$(grep -c '^```cpp' "$page")
   while [ "$block" -gt 0 ]; do
     grep -qw "$(basename "$page" .md)_$block.inc" tests/docs/blocks.cpp tests/nccl/readme.cuh \
-      tests/test_primitives.cpp tests/test_own_rule.cpp ||
+      tests/test_primitives.cpp tests/test_own_rule.cpp tests/test_sparse_matrix_optimizer.cpp ||
       complain "$page: block $block of C++ is not compiled"
     block=$((block - 1))
   done
@@ -70,6 +70,7 @@ check_options() { # <program> <folder with its sources>
 for program in train_gpt paci basis_rotation nccl_multi_gpu; do
   check_options $program examples/$program
 done
+for program in paci basis_rotation; do check_options ${program}_nccl examples/$program; done
 for program in network scaling; do check_options $program bench/$program; done
 for program in train.py compare.py; do check_options $program examples/pytorch; done
 

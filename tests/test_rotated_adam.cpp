@@ -34,7 +34,7 @@ using enum rotation_source;
 using enum rotation_geometry;
 using enum epsilon_place;
 
-using matrix = Eigen::Matrix<double, Eigen::Dynamic, Eigen::Dynamic, Eigen::RowMajor>;
+using matrix = Eigen::MatrixXd;
 using float_matrix = Eigen::Matrix<float, Eigen::Dynamic, Eigen::Dynamic, Eigen::RowMajor>;
 
 std::span<float> span_of(float_matrix& a) { return {a.data(), static_cast<std::size_t>(a.size())}; }
@@ -458,7 +458,7 @@ TEST_CASE("on a diagonal quadratic the trajectory is Adam's") {
     float_matrix w = random.normal(rows, columns).cast<float>(), x = w;
     auto const gradient = [&](float_matrix const& at, std::int64_t i) {
       float_matrix g = float_matrix::Zero(rows, columns);
-      g.data()[i] = static_cast<float>(curvature.data()[i]) * at.data()[i];
+      g.data()[i] = static_cast<float>(curvature.reshaped<Eigen::RowMajor>()(i)) * at.data()[i];
       return g;
     };
     auto first = gradient(w, 0);
@@ -709,8 +709,8 @@ class reference_rotated {
   [[nodiscard]] double b2() const { return double{o_.beta2}; }
 
   static std::vector<Eigen::Index> refresh(matrix const& s, matrix& basis) {
-    std::vector<Eigen::Index> order;
-    for (Eigen::Index i = 0; i < basis.cols(); ++i) order.push_back(i);
+    std::vector<Eigen::Index> order(static_cast<std::size_t>(basis.cols()));
+    std::iota(order.begin(), order.end(), 0);
     auto const quotient = [&](Eigen::Index i) { return basis.col(i).dot(s * basis.col(i)); };
     std::ranges::sort(order, std::greater(), quotient);
     matrix q(s.rows(), s.cols());

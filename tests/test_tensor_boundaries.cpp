@@ -54,7 +54,7 @@ TEST_CASE("boundaries by hand") {
 }
 
 TEST_CASE("no tensor is cut, no other cut is better, and a layout takes the result") {
-  std::mt19937 random(1);
+  std::mt19937 random(1);  // NOLINT(bugprone-random-generator-seed): reproducible
   auto const draw = [&](std::size_t count, unsigned least) {
     numbers values(count);
     for (auto& value : values) value = static_cast<std::int64_t>(least + random() % 40);

@@ -13,11 +13,15 @@ corpus > text
 small="--corpus text --layers 2 --width 16 --heads 2 --steps 20 --density 0.1 --quiet"
 small="$small --forward-ms 0 --backward-ms 0 --flush-window 4 --window 4"
 
-for grid in '--stages 4 --replicas 1' '--stages 2 --replicas 2'; do
+for grid in '--stages 4 --replicas 1' '--stages 2 --replicas 2' \
+  '--stages 2 --replicas 2 --optimizer 2nd-bilateral'; do
   "$program" $small $grid --out threads > stdout 2> stderr || fail "$grid: threads"
   $launch "$program" $small $grid --out mpi > stdout 2> stderr || fail "$grid: mpi"
-  [ "$(grep ^flush threads/summary.csv | sed 's/.*,//')" = \
-    "$(grep ^flush mpi/summary.csv | sed 's/.*,//')" ] || fail "$grid: other weights"
+  for comm in threads mpi; do
+    grep -v ^paci $comm/summary.csv > flush.csv
+    column weights_hash flush.csv > $comm.hash
+  done
+  grep -qx '[0-9a-f]\{16\}' mpi.hash && cmp threads.hash mpi.hash || fail "$grid: other weights"
   [ "$(column drift mpi/summary.csv)" -le 1 ] || fail "$grid: drift"
 done
 

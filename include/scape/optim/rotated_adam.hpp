@@ -8,6 +8,8 @@
 //!
 //! Host only. The caller's build must provide Eigen 3.4, so scape.hpp does not include this header.
 
+#include <scape/config.hpp>  // first, to report an old language standard
+
 #include <Eigen/Core>
 #include <algorithm>
 #include <array>

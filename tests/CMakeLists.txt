@@ -62,7 +62,7 @@ if(doctest_FOUND)
     target_link_libraries(test_basis_rotation PRIVATE matrix_steps)
     target_link_libraries(test_sparse_matrix_optimizer PRIVATE sparse_training)
     target_include_directories(test_sparse_matrix_optimizer PRIVATE ${CMAKE_CURRENT_BINARY_DIR})
-    # Halves its compile time. The examples' tests run the vectorized code.
+    # Compiles faster. The examples' tests run the vectorized code.
     target_compile_definitions(test_rotated_adam PRIVATE EIGEN_DONT_VECTORIZE)
     target_link_libraries(test_paci PRIVATE stage_optimizer)
     foreach(name test_basis_rotation test_sparse_matrix_optimizer test_paci)

@@ -154,8 +154,6 @@ class sparse_matrix_optimizer {
     scape::synchronize(ctx_, comm_);
   }
 
-  [[nodiscard]] scape::layout const& layout() const noexcept { return layout_; }
-
  private:
   static scape::layout layout_of(std::span<scape::parameter_span const> tensors, int ranks) {
     auto const boundaries = scape::tensor_boundaries(tensors, ranks);

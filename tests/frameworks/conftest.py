@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import gc
-import importlib.util
 import os
 import sys
 import warnings
@@ -14,20 +13,27 @@ import pytest
 import torch
 import torch.distributed as dist
 
-os.environ.update(
-    ACCELERATE_USE_CPU="true", GLOO_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1"
+os.environ.update(GLOO_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1")
+sys.path.append(str(Path(__file__).parents[1] / "pytorch"))
+
+import machine  # noqa: E402
+from accelerate.utils import check_cuda_p2p_ib_support  # noqa: E402
+from forking import (  # noqa: E402, F401
+    Ranks,
+    pytest_configure,
+    pytest_generate_tests,
+    pytest_terminal_summary,
+    ranks,
 )
-_spec = importlib.util.spec_from_file_location(
-    "forked_ranks", Path(__file__).parents[1] / "pytorch/conftest.py"
-)
-forked_ranks = sys.modules[_spec.name] = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(forked_ranks)
 
 
 def as_launched(function, *args):
     """Gives the rank torchrun's environment. A warning of scape's or a scheduler's is an error."""
     rank, size = str(dist.get_rank()), str(dist.get_world_size())
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size)
+    os.environ["ACCELERATE_USE_CPU"] = str(not machine.on_gpu()).lower()
+    if machine.on_gpu() and not check_cuda_p2p_ib_support():  # as `accelerate launch` does
+        os.environ.update(NCCL_P2P_DISABLE="1", NCCL_IB_DISABLE="1")
     # After a fork torch rebuilds its thread pool, for which the threads that load weights race.
     torch.set_num_threads(1)
     warnings.filterwarnings("error", "scape")
@@ -36,15 +42,8 @@ def as_launched(function, *args):
 
 
 @pytest.fixture
-def launch(tmp_path):
+def launch(tmp_path, device_type):
     """Returns what `function(tmp_path, *args)` returns on each of two ranks."""
     gc.freeze()  # or every collection on a rank would visit and copy the frameworks' objects
-    ranks = forked_ranks.Ranks(tmp_path)
-    return lambda function, *args: ranks(2, as_launched, function, tmp_path, *args)
-
-
-def pytest_terminal_summary(terminalreporter):
-    reports = terminalreporter.getreports("passed") + terminalreporter.getreports("failed")
-    for report in reports:
-        for name, value in report.user_properties:
-            terminalreporter.write_line(f"{name}: {value}")
+    run = Ranks(tmp_path, device_type)
+    return lambda function, *args: run(2, as_launched, function, tmp_path, *args)

@@ -7,6 +7,7 @@ import logging
 
 import accelerate
 import lightning
+import machine
 import torch
 import transformers
 import workload as w
@@ -23,9 +24,11 @@ transformers.logging.disable_progress_bar()
 
 
 def add_scaler(accelerator, run):
-    """Accelerate makes a GradScaler for GPUs only."""
+    """Accelerate would make a GradScaler for GPUs only."""
     if run.variant == "fp16-scaler":
-        accelerator.scaler = run.scaler = torch.amp.GradScaler("cpu", init_scale=1024)
+        accelerator.scaler = run.scaler = torch.amp.GradScaler(
+            machine.device().type, init_scale=1024
+        )
         accelerator.native_amp, accelerator.state._mixed_precision = True, "fp16"
 
 
@@ -35,7 +38,7 @@ def unwrapped(optimizer):
 
 def training_arguments(folder, arguments_class=transformers.TrainingArguments, **changes):
     arguments = {
-        "use_cpu": True,
+        "use_cpu": not machine.on_gpu(),
         "num_train_epochs": w.STEPS // w.STEPS_PER_EPOCH,
         "per_device_train_batch_size": w.BATCH,
         "gradient_accumulation_steps": w.ACCUMULATION,
@@ -143,7 +146,7 @@ class Module(lightning.LightningModule):
 def lightning_trainer(folder, scape, **changes):
     arguments = {
         "strategy": "ddp" if scape is None else ScapeStrategy(**scape),
-        "accelerator": "cpu",
+        "accelerator": machine.device().type,
         "devices": 2,
         "max_epochs": w.STEPS // w.STEPS_PER_EPOCH,
         "accumulate_grad_batches": w.ACCUMULATION,
@@ -160,8 +163,8 @@ def lightning_trainer(folder, scape, **changes):
 
 def with_lightning(run, module=Module, loader=None, **changes):
     if run.variant == "fp16-scaler":
-        run.scaler = torch.amp.GradScaler("cpu", init_scale=1024)
-        changes["plugins"] = MixedPrecision("16-mixed", "cpu", run.scaler)
+        run.scaler = torch.amp.GradScaler(machine.device().type, init_scale=1024)
+        changes["plugins"] = MixedPrecision("16-mixed", machine.device().type, run.scaler)
     elif run.variant.startswith("bf16"):
         changes["precision"] = "bf16-mixed" if run.variant == "bf16-autocast" else "bf16-true"
     run.trainer = lightning_trainer(run.folder, run.scape, **changes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import machine
 import pytest
 import scape
 import torch
@@ -26,7 +27,8 @@ def linear():
 
 
 def backward(accelerator, model):
-    accelerator.backward(model(torch.full((64,), 1.0 + dist.get_rank())).square().sum())
+    x = torch.full((64,), 1.0 + dist.get_rank(), device=machine.device())
+    accelerator.backward(model(x).square().sum())
 
 
 def prepared(**options):
@@ -138,7 +140,7 @@ def buffers(folder, broadcast):
     model = torch.nn.BatchNorm1d(4)
     model, optimizer = accelerator.prepare(model, AdamW(model.parameters()))
     torch.manual_seed(dist.get_rank())
-    accelerator.backward(model(torch.randn(8, 4)).pow(3).sum())
+    accelerator.backward(model(torch.randn(8, 4).to(machine.device())).pow(3).sum())
     optimizer.step()
     return model.running_mean.tolist()
 

@@ -28,7 +28,6 @@ Launch = Callable[..., object]
 def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Changes to a folder with `model` and `text`."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     vocabulary = {word: i for i, word in enumerate(["<end>", *WORDS])}
     tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="<end>"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
@@ -52,7 +51,7 @@ def expect_learned(checkpoint: str, *, uses_scape: bool) -> None:
     log = json.loads(Path(checkpoint, "trainer_state.json").read_text())["log_history"]
     losses = [row["loss"] for row in log if "loss" in row]
     assert losses[-1] < 0.95 * losses[0]
-    state = torch.load(Path(checkpoint, "optimizer.pt"), weights_only=True)["state"]
+    state = torch.load(Path(checkpoint, "optimizer.pt"), "cpu", weights_only=True)["state"]
     assert ("exp_avg" not in state.get(0, {})) == uses_scape
 
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import lightning
+import machine
 import pytest
 import scape
 import scripts
@@ -30,7 +31,8 @@ import torch
 import torch.distributed as dist
 import transformers
 import workload
-from conftest import as_launched, forked_ranks
+from conftest import as_launched
+from forking import need_gpus
 from torch import nn
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 from torch.optim.lr_scheduler import CosineAnnealingLR
@@ -88,11 +90,13 @@ def scenario(pattern, ranks=2):
 
 def mlp(seed=0):
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64))
+    return nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64)).to(machine.device())
 
 
 def batch():
-    x = torch.randn(8, 64, generator=torch.Generator().manual_seed(dist.get_rank()))
+    x = torch.randn(8, 64, generator=torch.Generator().manual_seed(dist.get_rank())).to(
+        machine.device()
+    )
     return x, x.flip(1)
 
 
@@ -188,7 +192,12 @@ def lightning_strategy(block):
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
 
-    settings = {"accelerator": "cpu", "devices": 2, "max_steps": STEPS, "barebones": True}
+    settings = {
+        "accelerator": machine.device().type,
+        "devices": 2,
+        "max_steps": STEPS,
+        "barebones": True,
+    }
     short = partial(lightning.Trainer, **settings)
     trainer, module = block(L=SimpleNamespace(Trainer=short)).trainer, Module()
     trainer.fit(module, DataLoader(range(2 * STEPS)))
@@ -218,7 +227,7 @@ def hierarchical(block):
 def split_model(block):
     stage, plan = mlp(), {"0": ColwiseParallel(), "2": RowwiseParallel()}
     sizes = {"pp_size": 1, "nodes": 2, "fsdp_size": 2, "tp_size": 1}
-    device = torch.device("cpu")
+    device = machine.device()
     opt = block(scape=scape, stage=stage, plan=plan, steps=STEPS, device=device, **sizes).opt
     train(stage, opt)
     expect_sparse(opt)
@@ -238,7 +247,7 @@ def single_file(block):
     saved, fresh = training_state(0), training_state(1)
     train(saved["model"], saved["opt"])
     block(torch=torch, opt=saved["opt"], everything=saved, rank=dist.get_rank(), path="state.pt")
-    for name, state in torch.load("state.pt").items():
+    for name, state in torch.load("state.pt", "cpu").items():
         fresh[name].load_state_dict(state)
     expect_same_continuation(saved, fresh)
 
@@ -274,13 +283,12 @@ def scenarios_of(block):
 
 
 @pytest.mark.parametrize("block", [b for b in BLOCKS if not b.script], ids=str)
-def test_a_fragment_runs(block, tmp_path, monkeypatch):
+def test_a_fragment_runs(block, ranks, tmp_path, monkeypatch):
     found = scenarios_of(block)
     assert len(found) == 1, f"{block} needs exactly one @scenario in {__file__}"
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     gc.freeze()  # as the launch fixture does, which has two ranks only
-    forked_ranks.Ranks(tmp_path)(found[0].ranks, as_launched, found[0].function, block)
+    ranks(found[0].ranks, as_launched, found[0].function, block)
 
 
 def test_every_scenario_has_a_fragment():
@@ -289,11 +297,13 @@ def test_every_scenario_has_a_fragment():
 
 
 @pytest.mark.parametrize("block", [b for b in BLOCKS if b.script], ids=str)
-def test_a_trainer_script_runs_under_torchrun(block, tmp_path):
+def test_a_trainer_script_runs_under_torchrun(block, tmp_path, device_type):
     """In new processes and without conftest's settings, which would hide a missing `use_cpu`."""
     page = block.page.read_text(encoding="utf-8")
     command = re.search(rf"^torchrun (.* {block.script})$", page, re.M)
     assert command, f"{block.page.name} does not say how to launch {block.script}"
+    if device_type == "cuda":
+        need_gpus(int(re.search(r"--nproc.per.node.(\d+)", command[1])[1]))
     (tmp_path / block.script).write_text(block.code, encoding="utf-8")
     environment = {k: v for k, v in os.environ.items() if not k.startswith("ACCELERATE_")}
     with socket.socket() as probe:
@@ -303,7 +313,7 @@ def test_a_trainer_script_runs_under_torchrun(block, tmp_path):
     with subprocess.Popen(
         [*torchrun, *shlex.split(command[1])],
         cwd=tmp_path,
-        env={**environment, "CUDA_VISIBLE_DEVICES": ""},
+        env={**environment, **machine.environment(device_type)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -26,15 +27,17 @@ def gradients():
 
 
 def estimate(tensors, missing=()):
-    parameters = [torch.empty(g.shape, dtype=g.dtype) for g in tensors]
+    parameters = [torch.empty(g.shape, dtype=g.dtype, device=machine.device()) for g in tensors]
     for i, (p, gradient) in enumerate(zip(parameters, tensors)):
-        p.grad = None if i in missing else gradient
+        p.grad = None if i in missing else gradient.to(machine.device())
     return mean_gradient_norm(parameters, None).item()
 
 
 def estimates(folder):
     for name, tensors in gradients():
-        mean = torch.cat([g.to_dense().double().flatten() for g in tensors]) / 2
+        mean = (
+            torch.cat([g.to_dense().double().flatten() for g in tensors]).to(machine.device()) / 2
+        )
         dist.all_reduce(mean)
         assert estimate(tensors) == pytest.approx(mean.norm().item(), rel=0.12), name
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 
+import machine
 import pytest
 import scape
 import torch
@@ -56,6 +57,7 @@ def own_optimizer_saved_on_each_node(folder):
     assert torch.equal(runs[0].weights(), runs[1].weights())
 
 
+@pytest.mark.gloo_only("both ranks act as local rank 0, and would share its GPU")
 def test_own_optimizer_saved_on_each_node(launch):
     launch(own_optimizer_saved_on_each_node)
 
@@ -110,7 +112,10 @@ def save_on_two_ranks(folder):
     with_trainer(w.Run(folder, {}), max_steps=1)
 
 
-def one_process(folder):
+def one_process(folder, device_type):
+    first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
+    os.environ["CUDA_VISIBLE_DEVICES"] = first_gpu  # Trainer would use all
+    machine.use(device_type, 0)
     args = training_arguments(folder / "alone", max_steps=2)
     trainer = Trainer(w.llama(), args, train_dataset=w.examples(), scape={"density": 0.1})
     with pytest.warns(UserWarning, match="^scape: torch.distributed is not initialized"):
@@ -121,9 +126,11 @@ def one_process(folder):
         trainer.train(str(folder / "checkpoint-1"))
 
 
-def test_one_process_keeps_adamw(launch, tmp_path):
+def test_one_process_keeps_adamw(launch, tmp_path, device_type):
     launch(save_on_two_ranks)
-    process = multiprocessing.get_context("fork").Process(target=one_process, args=[tmp_path])
+    process = multiprocessing.get_context("fork").Process(
+        target=one_process, args=[tmp_path, device_type]
+    )
     process.start()
     process.join()
     assert process.exitcode == 0
@@ -136,6 +143,6 @@ def cpu_ranks_without_use_cpu(folder):
         Trainer(torch.nn.Linear(1, 1), arguments, scape={})
 
 
-@pytest.mark.skipif(torch.cuda.device_count() > 0, reason="needs a machine without GPUs")
+@pytest.mark.gloo_only("it is about ranks without a GPU")
 def test_cpu_ranks_without_use_cpu(launch):
     launch(cpu_ranks_without_use_cpu)

@@ -7,6 +7,7 @@ import dataclasses
 import re
 from pathlib import Path
 
+import machine
 import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
@@ -65,7 +66,8 @@ class Run:
 
 
 def flat(tensors):
-    return torch.cat([tensor.detach().float().flatten() for tensor in tensors])
+    """On the rank's device. A model is on the CPU before a run, and after one of Lightning."""
+    return torch.cat([tensor.detach().float().flatten() for tensor in tensors]).to(machine.device())
 
 
 def llama(variant="float32"):
@@ -110,7 +112,7 @@ class Shadow:
 
     def __init__(self, run):
         self.run, self.gradients, self.norms = run, {}, []
-        self.masters = [p.detach().float().clone().requires_grad_() for p in run.trained]
+        self.masters = [flat([p]).view(p.shape).requires_grad_() for p in run.trained]
         self.optimizer = adamw(self.masters)
         self.scheduler = schedule(self.optimizer)
         for p in run.trained:
@@ -131,7 +133,7 @@ class Shadow:
 
     def distance(self):
         """Returns how far a master copy has to move at most to round to the run's weight."""
-        weights = torch.cat([p.detach().flatten() for p in self.run.trained])
+        weights = torch.cat([p.detach().flatten() for p in self.run.trained]).to(machine.device())
         masters = flat(self.masters)
         nearest_error = (masters.to(weights.dtype).float() - masters).abs()
         excess = (weights.float() - masters).abs() - nearest_error

@@ -43,6 +43,8 @@ class Call:
         if self.name == "broadcast" and self.arguments["src"] == dist.get_rank():
             return 0
         output = next(iter(self.arguments.values()))
+        if self.name == "all_gather_into_tensor":
+            return int(output.nbytes) // len(self.ranks) * (len(self.ranks) - 1)
         factors = {"all_reduce": 2, "reduce_scatter_tensor": len(self.ranks)}
         return int(output.nbytes) * factors.get(self.name, 1)
 

@@ -4,6 +4,7 @@
 import warnings
 from contextlib import contextmanager
 
+import machine
 import scape
 import torch
 import torch.distributed as dist
@@ -17,12 +18,13 @@ CLOSE = 2e-6
 
 def mlp():
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 32))
+    return nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 32)).to(machine.device())
 
 
 def batch(step, rank=None):
     rank = dist.get_rank() if rank is None else rank
-    return torch.randn(16, 32, generator=torch.Generator().manual_seed(100 * step + rank))
+    random = torch.Generator().manual_seed(100 * step + rank)
+    return torch.randn(16, 32, generator=random).to(machine.device())
 
 
 def loss(model, step, rank=None):
@@ -43,7 +45,7 @@ def theirs(model, params=None, **more):
 def average(parameters):
     """What DistributedDataParallel does with find_unused_parameters."""
     for p in parameters:
-        used = torch.tensor(float(p.grad is not None))
+        used = torch.tensor(float(p.grad is not None), device=p.device)
         dist.all_reduce(used)
         if used:
             p.grad = torch.zeros_like(p) if p.grad is None else p.grad / dist.get_world_size()
@@ -77,7 +79,7 @@ def gap(a, b):
 def equal_on_all_ranks(x):
     first = flat(x)
     dist.broadcast(first, 0)
-    same = torch.tensor(int(torch.equal(first, flat(x))))
+    same = torch.tensor(int(torch.equal(first, flat(x))), device=first.device)
     dist.all_reduce(same, dist.ReduceOp.MIN)
     return bool(same)
 

@@ -24,7 +24,7 @@ class Run:
         self._both = {"model": self.model, "optimizer": self.optimizer}
 
     def weights(self) -> bytes:
-        return b"".join(p.detach().numpy().tobytes() for p in self.model.parameters())
+        return b"".join(p.detach().cpu().numpy().tobytes() for p in self.model.parameters())
 
     def train(self, first: int, last: int) -> bytes:
         for step in range(first, last):
@@ -50,7 +50,7 @@ class Run:
             dcp.load(self._both, checkpoint_id=folder / "dcp", planner=planner)
             return
         path = folder / (f"own{dist.get_rank()}" if way == "own" else way)
-        for name, state in torch.load(path, weights_only=True).items():
+        for name, state in torch.load(path, "cpu", weights_only=True).items():
             self._both[name].load_state_dict(state)
 
     def _write(self, path: Path) -> None:

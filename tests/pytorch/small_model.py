@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import machine
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -20,6 +21,7 @@ class Model(nn.Module):
         self.unused = nn.Linear(3, 5)
         self.register_buffer("scale", 1 + torch.rand(()))
         nn.init.normal_(self.tokens.weight, std=0.05)
+        self.to(machine.device())
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         x = self.tokens(tokens)
@@ -38,6 +40,7 @@ def loss(model: nn.Module, step: int) -> torch.Tensor:
     random = torch.Generator().manual_seed(1000 * step + dist.get_rank())
     tokens = torch.randint(50, (8, 16), generator=random)
     wrong = torch.rand(tokens.shape, generator=random) < 0.1
+    tokens, wrong = tokens.to(machine.device()), wrong.to(machine.device())
     return nn.functional.cross_entropy(
         model(tokens).flatten(0, 1), ((tokens + 1 + wrong) % 50).flatten()
     )

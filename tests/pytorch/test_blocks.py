@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import machine
 import pytest
 import scape
 import torch
@@ -10,7 +11,7 @@ from conftest import Ranks
 
 
 def select_blocks() -> None:
-    weight = torch.nn.Parameter(torch.zeros(64, 160))
+    weight = torch.nn.Parameter(torch.zeros(64, 160, device=machine.device()))
     with pytest.raises(ValueError, match="block_length is 4, expected 1, 8 or 16"):
         scape.SparseAdamW([weight], ramp_steps=0, block_length=4)
     for kind, length in (scape.SparseAdamW, 8), (scape.SparseAdamS, 16):

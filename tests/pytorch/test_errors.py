@@ -10,6 +10,7 @@ import signal
 import time
 from typing import Callable
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -39,8 +40,7 @@ def two_devices() -> None:
 
 
 def no_device() -> None:
-    with torch.device("meta"):
-        make(Model())
+    make(Model().to("meta"))
 
 
 def another_type_later() -> None:
@@ -60,7 +60,7 @@ def two_densities() -> None:
 
 def two_buffers() -> None:
     model = Model()
-    model.scale = torch.ones(2 + dist.get_rank())
+    model.scale = torch.ones(2 + dist.get_rank(), device=machine.device())
     make(model)
 
 
@@ -87,7 +87,7 @@ def backward_too_late() -> None:
 
 
 def another_memory_format() -> None:
-    model = nn.Conv2d(2, 3, 3)
+    model = nn.Conv2d(2, 3, 3).to(machine.device())
     state = make(model).state_dict()
     make(model.to(memory_format=torch.channels_last)).load_state_dict(state)
 
@@ -117,7 +117,7 @@ def errors(functions: list[Callable[[], object]]) -> list[str]:
 def test_wrong_input_is_one_error_on_every_rank(ranks):
     expected = [
         (half_a_model, "rank 1: parameter 'hidden.weight' is torch.float64"),
-        (two_devices, "'hidden.weight' is on meta and 'tokens.weight' on cpu"),
+        (two_devices, "'hidden.weight' is on meta and 'tokens.weight' on (cpu|cuda)"),
         (no_device, "is on meta, expected a CPU or a GPU"),
         (another_type_later, "has become torch.bfloat16"),
         (two_models, r"rank 1: .*'tokens.weight'.*\(50, 32\).* differs from .*\(50, 64\)"),
@@ -191,6 +191,7 @@ def train_until_one_is_killed() -> None:
         optimizer.zero_grad()
 
 
+@pytest.mark.gloo_only("NCCL waits for its timeout, and then torch ends the process")
 def test_when_a_rank_is_killed_the_others_raise(ranks):
     start = time.monotonic()
     first, killed, last = ranks(3, train_until_one_is_killed, may_fail=True)
@@ -203,7 +204,7 @@ def test_when_a_rank_is_killed_the_others_raise(ranks):
 def overflow(scaler_type: type, unscale: bool) -> list[tuple[bool, float, bool]]:
     model = Model()
     optimizer = make(model, max_grad_norm=1.0)
-    scaler = scaler_type(device="cpu", init_scale=1024.0)
+    scaler = scaler_type(device=machine.device().type, init_scale=1024.0)
     result = []
     for step in range(4):
         before = model.hidden.weight.clone()

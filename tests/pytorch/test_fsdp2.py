@@ -6,6 +6,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -26,7 +27,7 @@ except ImportError:
 
 
 def against_hybrid_sharding() -> float:
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     torch.manual_seed(1)
     ours, theirs = Model(), Model()
     theirs.load_state_dict(ours.state_dict())
@@ -60,7 +61,7 @@ def test_at_density_1_it_is_hybrid_sharding(ranks):
 
 
 def train_sparse(folder: Path) -> tuple[list[float], list[bool], list[float], list[float]]:
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     losses, skipped = [], []
 
     def make() -> dict[str, Any]:
@@ -105,15 +106,15 @@ def test_it_trains_at_10_percent_skips_together_and_resumes(ranks, tmp_path):
 
 def train_an_empty_part() -> list[float]:
     """The second rank has no element of a matrix with one row."""
-    mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("between", "within"))
-    model = nn.Linear(100, 1, bias=False)
+    mesh = init_device_mesh(machine.device().type, (1, 2), mesh_dim_names=("between", "within"))
+    model = nn.Linear(100, 1, bias=False, device=machine.device())
     nn.init.ones_(model.weight)
     fully_shard(model, mesh=mesh["within"])
     group = mesh["between"].get_group()
     optimizer = scape.SparseAdamW(model.parameters(), 0.1, ramp_steps=0, process_group=group)
     losses = []
     for _ in range(5):
-        value = model(torch.ones(1, 100)).square().sum()
+        value = model(torch.ones(1, 100, device=machine.device())).square().sum()
         value.backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -138,7 +139,7 @@ def test_ranks_with_different_parts_are_an_error(ranks):
 
 
 def split_twice() -> bool:
-    mesh = init_device_mesh("cpu", (2, 2))
+    mesh = init_device_mesh(machine.device().type, (2, 2))
     tensor = distribute_tensor(torch.zeros(4, 4), mesh, [Shard(0), Shard(1)])
     return Parameter("", tensor, 0).split_over() == [mesh.get_group(0), mesh.get_group(1)]
 
@@ -148,7 +149,7 @@ def test_groups_have_the_same_order_on_all_ranks(ranks):
 
 
 def step_beside_fsdp2() -> None:
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     model = Model()
     fully_shard(model, mesh=mesh["within"])
     with pytest.raises(ValueError, match="with FSDP2 within the nodes, leave it out"):

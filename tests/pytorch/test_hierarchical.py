@@ -9,6 +9,7 @@ import signal
 from datetime import timedelta
 from pathlib import Path
 
+import machine
 import pytest
 import scape
 import torch
@@ -44,7 +45,9 @@ def test_at_density_1_it_is_adamw_with_clipping(ranks: Ranks) -> None:
 
 def with_one_gradient() -> None:
     """Only rank 3 has a gradient, and its slice is empty."""
-    used, unused = nn.Parameter(torch.ones(5, 7)), nn.Parameter(torch.ones(3))
+    used, unused = (
+        nn.Parameter(torch.ones(shape, device=machine.device())) for shape in [(5, 7), 3]
+    )
     with pytest.raises(ValueError, match="ramp_steps is not set"):
         scape.SparseAdamW([used, unused], ranks_per_node=2)
     optimizer = scape.SparseAdamW([used, unused], 0.1, density=1, wire="float32", ranks_per_node=2)
@@ -64,7 +67,10 @@ def test_gradients_may_be_missing_and_slices_empty(ranks: Ranks) -> None:
 def overflow() -> None:
     expected = Run(ranks_per_node=2).train(0, 3)
     for unscale in False, True:
-        run, scaler = Run(ranks_per_node=2), scape.GradScaler(device="cpu", init_scale=1024.0)
+        run, scaler = (
+            Run(ranks_per_node=2),
+            scape.GradScaler(machine.device().type, init_scale=1024.0),
+        )
         for step in range(4):
             scaler.scale(loss(run.model, step)).backward()
             if step == 3 and dist.get_rank() == 3:
@@ -85,13 +91,13 @@ def test_an_inf_in_one_slice_makes_all_skip(ranks: Ranks) -> None:
 
 def traffic() -> float:
     """Returns the bytes from the other node, over those of a dense bf16 all-reduce of two nodes."""
-    model = nn.Linear(1024, 512)
+    model = nn.Linear(1024, 512).to(machine.device())
     n = sum(p.numel() for p in model.parameters())
     optimizer = scape.SparseAdamW(
         model.parameters(), ramp_steps=0, max_grad_norm=1.0, ranks_per_node=2
     )
     for _ in range(3):
-        model(torch.randn(4, 1024)).square().sum().backward()
+        model(torch.randn(4, 1024).to(machine.device())).square().sum().backward()
         with logged() as calls:
             optimizer.step()
     received = sum(call.received() for call in calls if call.ranks not in ([0, 1], [2, 3]))
@@ -112,12 +118,12 @@ def test_a_link_carries_at_most_5_percent_of_dense_bf16(ranks: Ranks) -> None:
     assert all(0.025 < link <= 0.05 for link in links)
 
 
-def save_and_die(folder: Path) -> None:
+def save_and_go_on(folder: Path, kill: bool) -> None:
     run = Run(ranks_per_node=2)
     run.train(0, 4)
     run.save(folder)
     run.train(4, 5)
-    if dist.get_rank() == 3:
+    if kill and dist.get_rank() == 3:
         os.kill(os.getpid(), signal.SIGKILL)
     run.train(5, 8)
 
@@ -134,8 +140,15 @@ def resume(folder: Path) -> bytes:
     return expected
 
 
+@pytest.mark.gpu_only
+def test_it_resumes_exactly(ranks: Ranks, tmp_path: Path) -> None:
+    ranks(4, save_and_go_on, tmp_path, False)
+    assert len(set(ranks(4, resume, tmp_path))) == 1
+
+
+@pytest.mark.gloo_only("NCCL waits for its timeout, and then torch ends the process")
 def test_it_resumes_exactly_after_a_kill(ranks: Ranks, tmp_path: Path) -> None:
-    *others, killed = ranks(4, save_and_die, tmp_path, may_fail=True)
+    *others, killed = ranks(4, save_and_go_on, tmp_path, True, may_fail=True)
     assert killed == "ended with exit code -9"
     assert all("another rank is gone" in answer for answer in others)
     assert len(set(ranks(4, resume, tmp_path))) == 1
@@ -185,7 +198,7 @@ def find_nodes() -> None:
         run.train(3, 4)
     assert {tuple(call.ranks) for call in calls} == {(rank & 2, rank | 1), (rank & 1, rank | 2)}
     for call in calls:
-        assert call.arguments["group"]._get_backend(torch.device("cpu")).options._timeout == timeout
+        assert call.arguments["group"]._get_backend(machine.device()).options._timeout == timeout
 
 
 def test_nodes_are_found_or_refused_on_all_ranks(ranks: Ranks) -> None:

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tensor, sequence and pipeline parallelism and FSDP2 within each of two replicas."""
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -40,7 +41,7 @@ CLIP = 0.05
 def network():
     torch.manual_seed(0)
     layers = nn.Linear(32, 32), nn.LayerNorm(32), nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 32)
-    return nn.Sequential(*layers)
+    return nn.Sequential(*layers).to(machine.device())
 
 
 def split(mesh):
@@ -72,7 +73,9 @@ def reference(steps, data_ranks):
 
 
 def tensor_parallel(folder, fsdp):
-    mesh = init_device_mesh("cpu", (2, fsdp, 2), mesh_dim_names=("replicas", "fsdp", "tensor"))
+    mesh = init_device_mesh(
+        machine.device().type, (2, fsdp, 2), mesh_dim_names=("replicas", "fsdp", "tensor")
+    )
 
     def make(**options):
         model = split(mesh["tensor"])
@@ -121,7 +124,7 @@ def test_tensor_and_sequence_parallelism_have_one_norm_and_skip(ranks, tmp_path,
 
 
 def pipeline(folder):
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicas", "stages"))
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "stages"))
     replica, index = mesh.get_coordinate()
     stages, replicas = mesh["stages"].get_group(), mesh["replicas"].get_group()
 
@@ -133,7 +136,7 @@ def pipeline(folder):
         return model, ours(model, process_group=replicas, max_grad_norm=CLIP, **options)
 
     model, optimizer = make(pipeline_group=stages)
-    stage = PipelineStage(model, index, 2, torch.device("cpu"), group=stages)
+    stage = PipelineStage(model, index, 2, machine.device(), group=stages)
     schedule = ScheduleGPipe(stage, 2, nn.functional.mse_loss)
     reports = []
     with no_warning():
@@ -170,7 +173,7 @@ def test_pipeline_stages_share_norm_and_skip_and_keep_their_groups(ranks, tmp_pa
 
 
 def fsdp2_misuse(folder):
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicas", "fsdp"))
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "fsdp"))
     group = mesh["replicas"].get_group()
     model = fully_shard(mlp(), mesh=mesh)
     with one_warning("shard FSDP2 over the inner mesh dimension"):

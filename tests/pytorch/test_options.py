@@ -3,6 +3,7 @@
 
 import math
 
+import machine
 import pytest
 import scape
 import torch
@@ -24,6 +25,12 @@ from reference import (
     theirs,
     train,
 )
+
+
+def warn_at_once():
+    """On a GPU, differing options are reported by the next audit; test_gpu.py covers that."""
+    if machine.on_gpu():
+        scape.audit.PERIOD = 1
 
 
 def groups(model, **first):
@@ -81,6 +88,8 @@ def test_other_options_are_named(ranks):
 
 
 def densities():
+    warn_at_once()
+
     def density(first, second):
         return pytest.approx((2048 * (first + second) + 96) / (4096 + 96), abs=2e-3)
 
@@ -105,6 +114,7 @@ def test_a_group_has_a_density_that_may_change(ranks):
 
 
 def differing_hyperparameters():
+    warn_at_once()
     model = mlp()
     optimizer = ours(model, SPARSE, groups(model))
     train(model, optimizer, 5)
@@ -197,7 +207,9 @@ def test_lag_and_offload_residual(ranks):
 def master_weights(dtypes):
     """The reference is AdamW on float32 copies, from the same 16-bit gradients."""
     torch.manual_seed(0)
-    params = [torch.nn.Parameter(torch.randn(40, 50).to(dtype)) for dtype in dtypes]
+    params = [
+        torch.nn.Parameter(torch.randn(40, 50).to(machine.device(), dtype)) for dtype in dtypes
+    ]
     copies = [p.detach().float().clone().requires_grad_() for p in params]
     options = {**ADAM, "lr": 1e-4}  # far below the spacing of bfloat16
     sparse = scape.SparseAdamW(params, **options, **DENSE, max_grad_norm=1.0)
@@ -205,7 +217,7 @@ def master_weights(dtypes):
     torch.manual_seed(dist.get_rank())
     for _ in range(100):
         for p, master in zip(params, copies):
-            p.grad = (1 + torch.randn(p.shape)).to(p.dtype)
+            p.grad = (1 + torch.randn(p.shape)).to(p)
             master.grad = p.grad.float().clone()
         average(copies)
         norm = torch.nn.utils.clip_grad_norm_(copies, 1.0)
@@ -232,13 +244,13 @@ def test_16_bit_weights_follow_float32_master_weights(ranks, dtypes):
 
 def scaled_float16():
     """Unscaled, the gradient is below float16's range."""
-    weight = torch.nn.Parameter(torch.zeros(8, 8, dtype=torch.float16))
+    weight = torch.nn.Parameter(torch.zeros(8, 8, dtype=torch.float16, device=machine.device()))
     optimizer = scape.SparseAdamW([weight], 0.25, eps=1e-12, max_grad_norm=math.inf, **DENSE)
-    scaler = scape.GradScaler("cpu", init_scale=2.0**20)
+    scaler = scape.GradScaler(machine.device().type, init_scale=2.0**20)
     scaler.scale(weight.float().sum() * 2.0**-30 * (1 + 2 * dist.get_rank())).backward()
     scaler.step(optimizer)
     assert optimizer.report()["gradient_norm"] == pytest.approx(8 * 2.0**-29)
-    assert gap(weight, torch.full((8, 8), -0.25)) < 1e-3
+    assert gap(weight, torch.full_like(weight, -0.25)) < 1e-3
 
 
 def test_float16_gradients_are_unscaled_in_float32(ranks):

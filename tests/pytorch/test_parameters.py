@@ -4,6 +4,7 @@
 import copy
 from functools import partial
 
+import machine
 import pytest
 import scape
 import torch
@@ -60,7 +61,7 @@ def test_a_second_optimizer_is_averaged_and_clipped_or_named(ranks):
 
 
 def second_optimizer_overflows():
-    model, scaler = mlp(), scape.GradScaler("cpu", init_scale=64.0)
+    model, scaler = mlp(), scape.GradScaler(machine.device().type, init_scale=64.0)
     both = with_second_optimizer(model, ours, max_grad_norm=0.05)
     both[0].average_gradients(both[1])
     for step in range(4):
@@ -123,6 +124,7 @@ def shared_memory():
     def make():
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 32), nn.Linear(32, 32))
+        model.to(machine.device())
         model[2].weight.data = model[0].weight.data.T
         model[2].bias.data = model[0].weight.data[3]
         model.register_buffer("alias", model[3].bias.data[:4])
@@ -150,7 +152,7 @@ def replaced():
         params = optimizer.param_groups[0]["params"]
         with no_warning():
             torch.manual_seed(1)
-            model.append(nn.Linear(32, 32))  # before the first step, anything may change
+            model.append(nn.Linear(32, 32).to(machine.device()))  # allowed before the first step
             params += model[3].parameters()
             train(model, optimizer, 3)
             params[0] = model[0].weight = nn.Parameter(model[0].weight.detach() / 2)
@@ -163,10 +165,10 @@ def replaced():
     model = mlp()
     optimizer = ours(model)
     train(model, optimizer, 2)
-    model[2].bias = nn.Parameter(torch.zeros(32))
+    model[2].bias = nn.Parameter(torch.zeros(32, device=machine.device()))
     with one_warning("no longer has the '2.bias'"):
         train(model, optimizer, range(2, 6))
-    optimizer.param_groups[0]["params"][3] = nn.Parameter(torch.zeros(33))
+    optimizer.param_groups[0]["params"][3] = nn.Parameter(torch.zeros(33, device=machine.device()))
     with pytest.raises(RuntimeError, match="replacement of parameter '2.bias'"):
         optimizer.step()
 
@@ -177,7 +179,7 @@ def test_replaced_parameters_are_followed_or_named(ranks):
 
 def now_and_then(model, step):
     """The first layer has a gradient in every third step, and then on one rank only."""
-    hidden = model[:2](torch.ones(1, 32) * (step % 5 - 2))
+    hidden = model[:2](torch.ones(1, 32, device=machine.device()) * (step % 5 - 2))
     if step % 3 or dist.get_rank() != step % 2:
         hidden = hidden.detach()
     return (model[2](hidden) - dist.get_rank()).square().mean()
@@ -279,11 +281,11 @@ def buffers():
         model.register_buffer("constant", torch.ones(100_000))
         model.register_buffer("cache", torch.zeros(1), persistent=False)
         model.register_buffer("flags", torch.zeros(3, dtype=torch.bool))
-        return model
+        return model.to(machine.device())
 
     def counting(model, step):
-        model.cache = torch.zeros(1 + dist.get_rank())
-        model.flags = torch.arange(3) == dist.get_rank()
+        model.cache = torch.zeros(1 + dist.get_rank(), device=machine.device())
+        model.flags = torch.arange(3, device=machine.device()) == dist.get_rank()
         return loss(model, step)
 
     a, b, own = make(), make(), make()

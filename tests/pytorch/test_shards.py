@@ -6,6 +6,7 @@ from __future__ import annotations
 from pathlib import Path
 from unittest import mock
 
+import machine
 import pytest
 import scape
 import torch
@@ -18,7 +19,8 @@ from torch import nn
 
 
 def message_length() -> int:
-    model = nn.Linear(512, 512)  # with equal shards the last message would be 1.4 times the others
+    # With equal shards the last message would be 1.4 times the others.
+    model = nn.Linear(512, 512).to(machine.device())
     optimizer = scape.SparseAdamW(model.parameters(), density=0.01, ramp_steps=0)
     optimizer.step()
     with logged() as calls:
@@ -95,7 +97,7 @@ def gather_as_on_nccl() -> None:
     assert weights == Run(density=0.01).train(0, 5)
     assert run.optimizer._sync.buckets[0].comm.staging.numel() > 0  # some counts were unequal
     assert {c.name for c in calls} == {"all_reduce", "all_to_all_single", "all_gather_into_tensor"}
-    blocks = [c.received() // 3 for c in calls if c.name == "all_gather_into_tensor"]
+    blocks = [c.received() // 2 for c in calls if c.name == "all_gather_into_tensor"]
     assert all(block % 16 == 0 for block in blocks[1:] if block > 8)  # not the start check or sums
 
 
@@ -105,9 +107,9 @@ def test_the_nccl_path_gathers_equal_blocks_without_broadcasts(ranks: Ranks) -> 
 
 def exchange_in_rounds() -> int:
     """With a large eps, the first step shows the size of each element of the mean gradient."""
-    weight = nn.Parameter(torch.zeros(2048, 2048))
+    weight = nn.Parameter(torch.zeros(2048, 2048, device=machine.device()))
     optimizer = scape.SparseAdamW([weight], 1.0, eps=1.0, density=1, wire="float32")
-    values = torch.rand(weight.shape, generator=torch.Generator().manual_seed(1))
+    values = torch.rand(weight.shape, generator=torch.Generator().manual_seed(1)).to(weight.device)
     weight.grad = values * (dist.get_rank() + 1)
     with logged() as calls:
         optimizer.step()

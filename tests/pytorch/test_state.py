@@ -26,7 +26,7 @@ def run(folder: Path, how: str, first: int, last: int, planner: bool) -> tuple[l
     if first > 0 and how == "checkpoint":
         dcp.load(both, checkpoint_id=folder, planner=scape.LoadPlanner() if planner else None)
     elif first > 0:
-        for name, state in torch.load(folder / "state.pt").items():
+        for name, state in torch.load(folder / "state.pt", "cpu").items():
             both[name].load_state_dict(state)
     losses = []
     for step in range(first, last):

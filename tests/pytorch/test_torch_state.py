@@ -4,6 +4,7 @@
 import copy
 import io
 
+import machine
 import pytest
 import scape
 import torch
@@ -35,7 +36,8 @@ def through_get_state_dict(folder, flatten, save, **options):
     optimizer = ours(model, SPARSE, **options)
     if save:
         train(model, optimizer, 8)
-        dcp.async_save(both(), checkpoint_id=folder).result()
+        group = dist.new_group(backend="gloo") if machine.on_gpu() else None  # as torch asks
+        dcp.async_save(both(), checkpoint_id=folder, process_group=group).result()
     else:
         state = both()
         planner = scape.LoadPlanner() if dist.get_world_size() != 2 else None
@@ -79,7 +81,7 @@ def there_and_back(options):
     def make():
         torch.manual_seed(0)
         model = nn.Sequential(*mlp(), nn.Unflatten(1, (2, 4, 4)), nn.Conv2d(2, 2, 3, padding=1))
-        return model.append(nn.Flatten()).to(memory_format=torch.channels_last)
+        return model.append(nn.Flatten()).to(machine.device(), memory_format=torch.channels_last)
 
     def late_layer(model, step):
         model[2].requires_grad_(step >= 2)

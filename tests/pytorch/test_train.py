@@ -2,13 +2,16 @@
 from __future__ import annotations
 
 import csv
+import os
 import runpy
 import subprocess
 import sys
 from pathlib import Path
 
+import machine
 import pytest
 import torch.distributed as dist
+from forking import need_gpus
 
 script = str(Path(__file__).parents[2] / "examples" / "pytorch" / "train.py")
 small = "--steps 60 --evaluate-every 30 --layers 1 --width 64 --context 64 --lr 3e-3".split()
@@ -20,15 +23,19 @@ def expect_learned(log: Path) -> None:
     assert float(end["bytes"]) > 0
 
 
-def test_the_trainer_learns(tmp_path):
+def test_the_trainer_learns(tmp_path, device_type):
+    if device_type == "cuda":
+        need_gpus(2)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc_per_node=2"]
     log = tmp_path / "log.csv"
-    subprocess.run([*torchrun, script, *small, "--out", log], check=True, timeout=300)
+    env = {**os.environ, **machine.environment(device_type)}
+    subprocess.run([*torchrun, script, *small, "--out", log], env=env, check=True, timeout=300)
     expect_learned(log)
 
 
 def run_script(*options: str) -> None:
     dist.init_process_group = dist.destroy_process_group = lambda *_: None  # there is one
+    os.environ.update(LOCAL_RANK=str(dist.get_rank()), LOCAL_WORLD_SIZE=str(dist.get_world_size()))
     sys.argv = [script, *small, *options]
     runpy.run_path(script, run_name="__main__")
 

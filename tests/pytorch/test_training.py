@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -113,10 +114,11 @@ def train_embedding() -> bool:
     weights = []
     for sparse in (False, True):
         torch.manual_seed(1)
-        model = nn.Embedding(50, 8, sparse=sparse)
+        model = nn.Embedding(50, 8, sparse=sparse).to(machine.device())
         optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0)
         for token in range(5):
-            model(torch.tensor([token, dist.get_rank()])).square().sum().backward()
+            tokens = torch.tensor([token, dist.get_rank()], device=machine.device())
+            model(tokens).square().sum().backward()
             optimizer.step()
             optimizer.zero_grad()
         weights.append(model.weight.detach().clone())
@@ -128,7 +130,7 @@ def test_sparse_gradients_do_the_same(ranks):
 
 
 def memory() -> tuple[dict[str, int], int]:
-    model = nn.Linear(500, 1000)
+    model = nn.Linear(500, 1000).to(machine.device())
     optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0)
     return optimizer.memory(), sum(p.numel() for p in model.parameters())
 
@@ -155,7 +157,7 @@ def test_savers_find_no_shared_memory(ranks):
 
 def train_compiled(what: str) -> list[float]:
     torch.manual_seed(0)
-    model = nn.Linear(8, 8)
+    model = nn.Linear(8, 8).to(machine.device())
     optimizer = scape.SparseAdamW(model.parameters(), 1e-2, ramp_steps=0)
     take = torch.compile(optimizer.step, backend="eager") if what == "step" else optimizer.step
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1 / 3, 0.0, 19)
@@ -168,7 +170,7 @@ def train_compiled(what: str) -> list[float]:
     if what == "all":
         train = torch.compile(train, backend="eager")
     for _ in range(21):
-        train(torch.randn(4, 8))
+        train(torch.randn(4, 8).to(machine.device()))
         schedule.step()
     assert -1e-12 < optimizer.param_groups[0]["lr"] < 0  # by rounding: torch goes on too
     return model.weight.flatten().tolist()

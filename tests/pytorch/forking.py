@@ -1,0 +1,169 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs tests on real processes, forked so that they need not import torch again.
+
+A test that uses the fixture `ranks` or `device_type` has a case `cpu`, over gloo, and a case
+`cuda`, over NCCL with one GPU per rank. The marks `gloo_only` and `gpu_only` leave one out.
+Both suites' conftest.py import the fixtures and hooks from here.
+"""
+
+from __future__ import annotations
+
+import datetime
+import io
+import multiprocessing
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable
+from multiprocessing.connection import wait
+from pathlib import Path
+from typing import Any
+
+import machine
+import pytest
+import torch
+import torch._dynamo  # optimizers do, which takes seconds on each rank
+import torch.distributed as dist
+
+EXAMPLES = Path(__file__).parents[2] / "examples" / "pytorch"
+TIMEOUT = datetime.timedelta(minutes=5)
+GRACE_SECONDS = 20  # for NCCL's ranks to answer after one has failed, and to end after all have
+
+sys.path.append(str(EXAMPLES))
+torch.set_num_threads(1)  # no threads yet, so that forking is safe
+
+
+class Failure(str):
+    """What a rank raised, or how it ended."""
+
+
+def need_gpus(count: int) -> None:
+    if machine.gpu_count() < count:
+        pytest.skip(f"needs {count} GPUs")
+
+
+class Ranks:
+    """Calls `function(*args)` on ranks 0, 1, ... and returns what they return, with tensors on the
+    CPU. A rank that fails fails the test, or, with `may_fail`, returns a Failure."""
+
+    def __init__(self, folder: Path, device_type: str = "cpu") -> None:
+        self.folder, self.device_type = folder, device_type
+
+    def __call__(
+        self, count: int, function: Callable[..., Any], *args: Any, may_fail: bool = False
+    ) -> list[Any]:
+        nccl = self.device_type == "cuda"
+        if nccl:
+            need_gpus(count)
+        context = multiprocessing.get_context("fork")
+        store = tempfile.mktemp(dir=self.folder)  # made and removed by torch
+        processes = {}
+        try:
+            for rank in range(count):
+                receiver, sender = context.Pipe(duplex=False)
+                work = (store, rank, count, sender, function, args)
+                process = context.Process(target=self._work, args=work)
+                process.start()
+                sender.close()
+                processes[receiver] = process
+            answers = self._answers(processes, GRACE_SECONDS if nccl else None)
+            failed = any(isinstance(answer, Failure) for answer in answers)
+            if not failed:
+                for process in processes.values():
+                    process.join(GRACE_SECONDS)
+        finally:
+            for process in processes.values():  # the next test needs their GPUs
+                process.kill()
+                process.join()
+        assert may_fail or not failed, answers
+        return answers
+
+    @staticmethod
+    def _answers(processes: dict[Any, Any], grace: float | None) -> list[Any]:
+        """Unlike gloo, NCCL does not tell the others that a rank has ended."""
+        answers, timeout = {}, None
+        while waiting := [receiver for receiver in processes if receiver not in answers]:
+            if not (ready := wait(waiting, timeout)):
+                break
+            for receiver in ready:
+                try:
+                    data = io.BytesIO(receiver.recv_bytes())
+                    answers[receiver] = torch.load(data, "cpu", weights_only=False)
+                except EOFError:
+                    process = processes[receiver]
+                    process.join()
+                    answers[receiver] = Failure(f"ended with exit code {process.exitcode}")
+                if isinstance(answers[receiver], Failure):
+                    timeout = grace
+        late = Failure("still waiting after another rank has failed")
+        return [answers.get(receiver, late) for receiver in processes]
+
+    def _work(
+        self, store: str, rank: int, count: int, sender: Any, function: Any, args: Any
+    ) -> None:
+        def send(answer: Any) -> None:
+            """By value: send() would share a tensor's memory, which ends with this process."""
+            data = io.BytesIO()
+            torch.save(answer, data)
+            sys.stdout.flush()
+            sender.send_bytes(data.getvalue())
+
+        try:
+            machine.use(self.device_type, rank)
+            backend = machine.BACKENDS[self.device_type]
+            dist.init_process_group(backend, f"file://{store}", TIMEOUT, count, rank)
+            answer = function(*args)
+            if machine.on_gpu():
+                torch.cuda.synchronize()  # a kernel's fault fails this test
+            send(answer)
+        except (Exception, pytest.fail.Exception) as error:
+            traceback.print_exc()
+            send(Failure(f"{type(error).__name__}: {error}"))
+            if machine.on_gpu():  # the others may still be reading this GPU's memory
+                time.sleep(2 * GRACE_SECONDS)
+            return  # the others have to notice by themselves
+        dist.barrier()  # torch 2.4 may wait forever where a message is still on its way
+        dist.destroy_process_group()
+
+
+@pytest.fixture
+def ranks(tmp_path: Path, device_type: str) -> Ranks:
+    return Ranks(tmp_path, device_type)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for mark in (
+        "gloo_only(reason): the test has no case on GPUs",
+        "gpu_only: the test has no case on CPUs",
+        "gpu: is set on every case on GPUs, for -m",
+    ):
+        config.addinivalue_line("markers", mark)
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "device_type" not in metafunc.fixturenames:
+        return
+    marked = metafunc.definition.get_closest_marker
+    absent = pytest.mark.skipif(machine.gpu_count() == 0, reason="no usable GPU")
+    cases = [] if marked("gpu_only") else ["cpu"]
+    if not marked("gloo_only"):
+        cases.append(pytest.param("cuda", marks=[pytest.mark.gpu, absent]))
+    metafunc.parametrize("device_type", cases)
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    def on_gpus(outcome: str) -> list[Any]:
+        return [r for r in terminalreporter.getreports(outcome) if "gpu" in r.keywords]
+
+    for report in terminalreporter.getreports("passed") + terminalreporter.getreports("failed"):
+        for name, value in report.user_properties:
+            terminalreporter.write_line(f"{name}: {value}")
+    passed, failed, skipped = map(on_gpus, ("passed", "failed", "skipped"))
+    reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
+    why = "".join(f"; {count}: {reason}" for reason, count in sorted(reasons.items()))
+    terminalreporter.write_line(
+        f"GPU cases: {len(passed)} passed, {len(failed)} failed, {len(skipped)} skipped"
+        + (f" ({why[2:]})" if why else "")
+    )

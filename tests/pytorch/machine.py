@@ -1,0 +1,66 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The machine's GPUs, and the device of the calling rank.
+
+Ranks are forked, and CUDA does not work in the child of a process that has initialized it. So
+pytest's own process must not touch a GPU; only ranks do.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+
+import torch
+
+# Makes torch.cuda.is_available(), which frameworks call on import, leave CUDA uninitialized.
+os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+
+BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
+_device = torch.device("cpu")
+
+
+def device() -> torch.device:
+    """The CPU, or the calling rank's own GPU. Outside of ranks it is the CPU."""
+    return _device
+
+
+def on_gpu() -> bool:
+    return _device.type == "cuda"
+
+
+@functools.cache
+def gpu_count() -> int:
+    """Asks CUDA in a child process, because NVML also lists GPUs that torch cannot use."""
+    if not torch.distributed.is_nccl_available():
+        return 0
+    if (child := os.fork()) == 0:
+        count = 0
+        try:
+            count = torch._C._cuda_getDeviceCount()
+        finally:
+            os._exit(count)
+    return max(0, os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+
+def environment(device_type: str) -> dict[str, str]:
+    """The variables of a rank: on CPUs it sees no GPU, and on GPUs it computes reproducibly."""
+    if device_type == "cpu":
+        return {"CUDA_VISIBLE_DEVICES": ""}
+    return {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NVIDIA_TF32_OVERRIDE": "0"}
+
+
+def use(device_type: str, rank: int) -> None:
+    """Gives a newly forked rank its device."""
+    global _device
+    os.environ.update(environment(device_type))
+    if device_type == "cpu":
+        return
+    if torch.cuda._is_in_bad_fork():
+        raise RuntimeError("a test or an import has initialized CUDA in pytest's own process")
+    _device = torch.device("cuda", rank)
+    torch.cuda.set_device(_device)
+    # Tests compare runs bitwise. Only the plain attention has a deterministic backward pass.
+    torch.use_deterministic_algorithms(True, warn_only=True)
+    torch.backends.cuda.enable_flash_sdp(False)
+    torch.backends.cuda.enable_mem_efficient_sdp(False)
+    torch.backends.cuda.enable_cudnn_sdp(False)

@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-# Read by ctest. Registers up to four tests for a program, and none that would run no case:
+# Read by ctest. Registers up to five tests for a program, and none that would run no case:
 #   <name>, <name>.more  the first 15 cases and the rest, which can run in parallel
 #   <name>.kernels       the cases of step_kernels.cuh, which need to run for one device count only
 #   <name>.failure       cases with "failure" in their name. They provoke errors of the device or of
 #                        NCCL, so no such error is expected in the other tests.
+#   <name>.old_driver    cases with "old driver" in their name. An emulator imitates the driver of
+#                        CUDA 12.2 for them; on a newer real driver they are skipped.
 
 function(scape_add_device_test name program labels)
   execute_process(COMMAND ${program} --count ${ARGN} OUTPUT_VARIABLE listing ERROR_QUIET)
@@ -17,15 +19,20 @@ function(scape_add_device_test name program labels)
   add_test(${name} ${program} ${ARGN})
   set_tests_properties(${name} PROPERTIES
     LABELS "${labels}" TIMEOUT 900 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
+  if(name MATCHES "\\.old_driver$")
+    set_tests_properties(${name} PROPERTIES
+      ENVIRONMENT "CUDA_MODULE_LOADING=EAGER;GPULESS_DRIVER=12020")
+  endif()
   if(name MATCHES "^nccl_sparse_")  # the longest tests start first
     set_tests_properties(${name} PROPERTIES COST 1)
   endif()
 endfunction()
 
 function(scape_add_device_tests name program label)
-  set(rest --test-case-exclude=*failure* --source-file-exclude=*step_kernels*)
+  set(rest "--test-case-exclude=*failure*,old driver*" --source-file-exclude=*step_kernels*)
   scape_add_device_test(${name} ${program} ${label} ${rest} --last=15)
   scape_add_device_test(${name}.more ${program} ${label} ${rest} --first=16)
   scape_add_device_test(${name}.kernels ${program} "${label};cuda" --source-file=*step_kernels*)
   scape_add_device_test(${name}.failure ${program} "${label};failure" --test-case=*failure*)
+  scape_add_device_test(${name}.old_driver ${program} ${label} "--test-case=old driver*")
 endfunction()

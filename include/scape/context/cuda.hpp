@@ -57,13 +57,24 @@ concept cuda_communicator = communicator<C> && std::same_as<typename C::context_
 
 namespace detail {
 
+//! Whether there is cudaStreamGetDevice. It needs CUDA 12.8 of the toolkit and of the driver, and a
+//! program runs on drivers that are older than its toolkit.
+inline bool knows_stream_device() noexcept {
+  static bool const known = [] {
+    int driver = 0;
+    return CUDART_VERSION >= 12080 && cudaDriverGetVersion(&driver) == cudaSuccess &&
+           driver >= 12080;
+  }();
+  return known;
+}
+
 //! Throws unless the context's stream belongs to the current device. A capturing stream is not
 //! checked: CUDA refuses cudaStreamGetDevice then, and invalidates the capture. Nor is any stream
-//! before CUDA 12.8, which lacks that function; there a launch on the wrong device fails.
+//! without that function; there a launch on the wrong device fails.
 inline void expect_current_device(caller who, cuda_context const& ctx) {
   auto capture = cudaStreamCaptureStatusNone;
   check_cuda(cudaStreamIsCapturing(ctx.stream, &capture), who, "cudaStreamIsCapturing");
-  if (capture != cudaStreamCaptureStatusNone) return;
+  if (capture != cudaStreamCaptureStatusNone || !knows_stream_device()) return;
 #if CUDART_VERSION >= 12080
   int current = 0, own = 0;
   check_cuda(cudaGetDevice(&current), who, "cudaGetDevice");

@@ -15,7 +15,7 @@ block()
   list(FILTER api_headers EXCLUDE REGEX "^detail/")
   # These also define public types, such as nccl_options. Namespace detail stays hidden.
   list(APPEND api_headers detail/host/thread_group.hpp detail/message_set.hpp detail/mpi/engine.hpp
-       detail/mpi/support.hpp detail/nccl/support.hpp detail/nccl/timeouts.hpp detail/topk_key.hpp)
+       detail/mpi/support.hpp detail/nccl/options.hpp detail/nccl/support.hpp detail/topk_key.hpp)
   list(TRANSFORM api_headers REPLACE "(.+)" "\"${root}/\\1\"")
   list(JOIN api_headers " \\\n  " api_headers)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/Doxyfile.in ${PROJECT_BINARY_DIR}/Doxyfile @ONLY)

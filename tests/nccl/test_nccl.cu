@@ -25,6 +25,7 @@
 #include <scape/concepts.hpp>
 #include <scape/error.hpp>
 
+#include "nccl/creation.hpp"
 #include "nccl/nccl_probe.hpp"
 #include "nccl/rank_processes.hpp"
 #include "nccl/rank_threads.hpp"
@@ -179,7 +180,7 @@ TEST_CASE("operations move the right bytes for every number of ranks") {
 TEST_CASE("an all-gather is one ncclAllGather or messages, never a broadcast") {
   if (!has_devices(2)) return;
   nccl_probe probe;
-  on_ranks(2, relaxed, [](comm_t& comm, scape::cuda_context const& ctx) {
+  on_ranks(2, {.preconnect = false}, [](comm_t& comm, scape::cuda_context const& ctx) {
     check_all_gather(comm, ctx, {48, 48});
     check_all_gather(comm, ctx, {48, 7});
   });
@@ -219,9 +220,11 @@ TEST_CASE("arguments are checked before anything is enqueued") {
       rank_stream const far;
       CHECK(rejects([&] { gather(far.ctx, x.view()); }, {"the communicator's device"}));
       cudaSetDevice(comm.device());
-#if CUDART_VERSION >= 12080
-      CHECK(rejects([&] { gather(far.ctx, x.view()); }, {"the device of the context's stream"}));
-#endif
+      if (scape::detail::knows_stream_device()) {
+        CHECK(rejects([&] { gather(far.ctx, x.view()); }, {"the device of the context's stream"}));
+      } else {
+        skip_reasons::get().add("checking a stream's device needs toolkit and driver 12.8");
+      }
     }
     meet(comm, ctx);  // all ranks are still at the same operation
 
@@ -525,7 +528,7 @@ TEST_CASE("failure: a rank comes too late to a split") {
         return;  // its parent is unusable, and leaks
       }
       while (!over) std::this_thread::sleep_for(1ms);
-      comm_t::split(native, 0, 0).abort("the peer has given up");
+      comm_t::split(native, 0, 0, {.preconnect = false}).abort("the peer has given up");
       CHECK(ncclCommAbort(native) == ncclSuccess);
     });
   }
@@ -739,6 +742,12 @@ TEST_CASE("failure: a kernel faults") {
   for (int const status : run_processes("fault", 2, scape::nccl_unique_id())) CHECK(status == 0);
 }
 
+TEST_CASE("failure: a device fault is not reported as a lost or late peer") {
+  for (auto const* const task : {"fault_and_lost_peer", "fault_and_timeout"}) {
+    CHECK(run_processes(task, 1, scape::nccl_unique_id()).front() == 0);
+  }
+}
+
 namespace {
 
 __global__ void write(int* out) { *out = 1; }
@@ -756,6 +765,14 @@ TEST_CASE("process rank" * doctest::skip()) {
   if (self.task == "work") {
     check_exchange(comm, s.ctx, [](int from, int to) { return 20 * from + to; });
     comm.close();
+  } else if (self.task.starts_with("fault_and")) {
+    write<<<1, 1, 0, s.ctx.stream>>>(nullptr);
+    CHECK(cudaStreamSynchronize(s.ctx.stream) == cudaErrorIllegalAddress);
+    nccl_probe probe;
+    probe.async_error = self.task == "fault_and_timeout" ? ncclInProgress : ncclRemoteError;
+    CHECK(raises<scape::cuda_error>([&] { comm.close(); },
+                                    {"this rank's device has failed", "cudaErrorIllegalAddress"}));
+    CHECK(raises<scape::cuda_error>([&] { comm.check(); }, {"cudaErrorIllegalAddress"}));
   } else if (self.rank != 1) {
     check_fails<scape::peer_error>(comm, s.ctx, [&] { meet(comm, s.ctx); });
   } else if (self.task == "die") {

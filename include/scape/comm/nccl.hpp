@@ -20,13 +20,15 @@
 //! Failures show in `check`, `synchronize` and the next operation: peer_error if a peer is gone or
 //! late, nccl_error if NCCL failed. They end the communicator: collectives that run give up, and
 //! every later call throws the same error. Work on the stream behind them runs with whatever is in
-//! the buffers. A cuda_error of `synchronize` comes from the device, which is lost.
+//! the buffers. If this rank's device is lost, the error is a cuda_error, whatever the peers did.
 
 #include <nccl.h>
 
 #include <algorithm>
+#include <concepts>
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <functional>
 #include <memory>
 #include <span>
@@ -39,8 +41,12 @@
 #include <scape/detail/collective_arguments.hpp>
 #include <scape/detail/handle.hpp>
 #include <scape/detail/nccl/engine.hpp>
+#include <scape/detail/nccl/options.hpp>
+#include <scape/detail/nccl/preconnect.hpp>
 #include <scape/detail/nccl/reductions.hpp>
+#include <scape/detail/nccl/registered_buffer.hpp>
 #include <scape/detail/nccl/support.hpp>
+#include <scape/detail/registration.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -90,12 +96,14 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   using context_type = cuda_context;
   using handle_type = nccl_handle;
 
-  //! On the current device. Returns when all `size` ranks have come, each with a device of its own;
-  //! throws peer_error if one does not within the start-up timeout, and nccl_error if NCCL is
-  //! older than 2.27.
+  //! On the current device. Returns when all `size` ranks have come, each with a device of its own,
+  //! and are connected. Throws peer_error if one does not come within the start-up timeout,
+  //! argument_error for invalid options, and nccl_error if NCCL is older than 2.27 or has no memory
+  //! for the connections.
   nccl_communicator(ncclUniqueId const& id, int rank, int size, nccl_options const& options = {})
       : nccl_communicator(std::make_unique<detail::nccl_engine>(id, rank, size, options)) {
     engine_->await_peers();
+    if (options.preconnect.value_or(true)) preconnect("nccl_communicator", {this, 1});
   }
 
   //! All ranks of a communicator that lives in this process: rank r on devices[r], each its own.
@@ -113,6 +121,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
           nccl_communicator(std::make_unique<detail::nccl_engine>(id, r, size, options, siblings)));
     }
     for (auto& rank : ranks) rank.engine_->await_peers();
+    if (options.preconnect.value_or(true)) preconnect("nccl_communicator", ranks);
     return ranks;
   }
 
@@ -120,13 +129,19 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   //! ordered by `key` and then by their rank in `parent`. Every rank of `parent` calls it on its
   //! own thread, with its device current, outside any group, and with no operation of `parent` in
   //! flight. `parent` may be blocking or non-blocking and stays the caller's. Before NCCL 2.27 the
-  //! result is blocking, so no timeout covers its lazy connections.
+  //! result is blocking, so no timeout covers its connections.
+  //!
+  //! Without options.config, the result inherits the settings of a non-blocking parent from NCCL
+  //! 2.27 on, and otherwise has NCCL's defaults. If `parent` was created with `splitShare`, NCCL
+  //! aborts it together with the result.
   //!
   //! Throws argument_error or nccl_error, or peer_error if a rank does not come within the start-up
   //! timeout. NCCL cannot cancel a split, so `parent` is unusable after a timeout.
   static nccl_communicator split(ncclComm_t parent, int color, int key,
                                  nccl_options const& options = {}) {
-    return nccl_communicator(std::make_unique<detail::nccl_engine>(parent, color, key, options));
+    nccl_communicator child(std::make_unique<detail::nccl_engine>(parent, color, key, options));
+    if (options.preconnect.value_or(true)) preconnect("nccl_communicator::split", {&child, 1});
+    return child;
   }
 
   [[nodiscard]] int rank() const noexcept { return rank_; }
@@ -134,8 +149,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   [[nodiscard]] int device() const { return engine().device(); }
   //! Null once an owned communicator is closed or has failed.
   [[nodiscard]] ncclComm_t native_handle() const { return engine().native_handle(); }
-  //! An int in device memory for the caller's kernels: 0, and 1 once the host has seen the
-  //! communicator fail. The first call allocates it.
+  //! An int for the caller's kernels: 0, and 1 once the host has seen the communicator fail. It is
+  //! in mapped host memory, so read it once per block. The first call allocates it.
   [[nodiscard]] int const* failure_flag() const { return engine().failure_flag(); }
 
   using typed_operations::all_gather;
@@ -193,8 +208,30 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   explicit nccl_communicator(std::unique_ptr<detail::nccl_engine> engine) noexcept
       : engine_(std::move(engine)), rank_(engine_->rank()), size_(engine_->size()) {}
 
+  //! Opens the connections of this thread's ranks of one communicator, and waits.
+  static void preconnect(char const* operation, std::span<nccl_communicator> ranks) {
+    if (ranks.empty() || ranks.front().size() == 1) return;
+    detail::expect(!detail::open_nccl_groups::any(), ranks.front().engine_->name(operation),
+                   "preconnect cannot wait while an nccl_group is open; end it first");
+    std::deque<detail::nccl_preconnect> messages;
+    auto const for_each_rank = [&](auto const& call) {
+      for (std::size_t r = 0; r < ranks.size(); ++r) {
+        auto& engine = *ranks[r].engine_;
+        detail::device_scope const device(engine.name(operation), engine.device());
+        call(r, engine);
+      }
+    };
+    for_each_rank([&](auto, auto& rank) { messages.emplace_back(rank.name(operation), rank); });
+    nccl_group group;
+    for_each_rank([&](auto r, auto&) { messages[r].start(); });
+    group.end();
+    for_each_rank([&](auto r, auto&) { messages[r].finish(); });
+  }
+
  private:
   friend typed_operations;
+  template <class>
+  friend struct detail::registration;
 
   [[nodiscard]] detail::nccl_engine& engine() const {
     detail::expect(engine_ != nullptr, "nccl_communicator", "it has been moved from");
@@ -309,10 +346,31 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
 //! made with ncclConfig_t::blocking = 0; else NCCL itself may wait for a peer that never comes.
 class nccl_communicator_ref : public nccl_communicator {
  public:
-  //! The communicator's device is the current one.
+  //! The communicator's device is the current one. Does not communicate, unless options.preconnect
+  //! is set: then every rank calls it on a thread of its own, outside any group, and it throws as
+  //! an operation does. Throws argument_error if options.config is set.
   explicit nccl_communicator_ref(ncclComm_t comm, nccl_options const& options = {})
-      : nccl_communicator(std::make_unique<detail::nccl_engine>(comm, options)) {}
+      : nccl_communicator(std::make_unique<detail::nccl_engine>(comm, options)) {
+    nccl_communicator* const self = this;
+    if (options.preconnect.value_or(false)) preconnect("nccl_communicator_ref", {self, 1});
+  }
 };
+
+namespace detail {
+
+template <std::derived_from<nccl_communicator> C>
+struct registration<C> {
+  [[nodiscard]] static registered_memory allocate(caller who, nccl_communicator& comm,
+                                                  std::size_t bytes) {
+    auto const buffer = std::make_shared<nccl_registered_buffer>(who, comm.engine(), bytes);
+    return {buffer->bytes(), buffer};
+  }
+  [[nodiscard]] static bool contains(nccl_communicator const& comm, void const* address) {
+    return comm.engine().is_registered(address);
+  }
+};
+
+}  // namespace detail
 
 using nccl_operations SCAPE_DEPRECATED("use scape::nccl_communicator") = nccl_communicator;
 

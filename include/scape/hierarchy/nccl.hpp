@@ -74,12 +74,14 @@ inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job,
 
 //! Collective, from one thread per rank with its device current: splits `job` into nodes of
 //! `ranks_per_node` consecutive ranks, or by default of the ranks of one machine. `job` stays the
-//! caller's and must be idle. Throws argument_error on all ranks if the nodes are unequal, and
-//! otherwise what nccl_communicator::split throws.
+//! caller's and must be idle. `options` apply to both new communicators, which are connected one
+//! after the other. Throws argument_error on all ranks if the nodes are unequal, and otherwise what
+//! nccl_communicator::split throws.
 [[nodiscard]] inline hierarchy<nccl_communicator> make_hierarchy(ncclComm_t job,
                                                                  int ranks_per_node = detect_nodes,
                                                                  nccl_options const& options = {}) {
-  nccl_communicator_ref all(job, options);
+  nccl_communicator_ref all(
+      job, {.deadline = options.deadline, .startup_deadline = options.startup_deadline});
   detail::caller const who{"make_hierarchy", all.rank(), all.size()};
   auto place = detail::place_ranks(
       who, detail::gather_claims(who, all, {detail::nccl_machine(), ranks_per_node}));

@@ -17,16 +17,21 @@
 #include <chrono>
 #include <cstddef>
 #include <exception>
+#include <functional>
 #include <future>
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <span>
 #include <string>
 #include <string_view>
 #include <utility>
+#include <vector>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/nccl/config.hpp>
 #include <scape/detail/nccl/failure_flag.hpp>
+#include <scape/detail/nccl/options.hpp>
 #include <scape/detail/nccl/shutdown.hpp>
 #include <scape/detail/nccl/split.hpp>
 #include <scape/detail/nccl/support.hpp>
@@ -50,16 +55,18 @@ class nccl_engine {
                            std::to_string(version / 100 % 100) +
                            "; create it with NCCL and adopt it with nccl_communicator_ref");
     }
+    auto config = checked_config(who, options);
     if (siblings_) last_operation_.emplace(who);
     check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
     fault_flags::instance().forget_undelivered(device_);
-    ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-    config.blocking = 0;
     check_nccl(ncclCommInitRankConfig(&comm_, size, id, rank, &config), who);
   }
 
   //! Uses somebody else's communicator of the current device.
   nccl_engine(ncclComm_t comm, nccl_options const& options) : owner_(false), timeouts_(options) {
+    expect(!options.config, "nccl_communicator_ref",
+           "nccl_options::config cannot change an existing communicator; pass it to "
+           "ncclCommInitRankConfig, or use nccl_communicator::split");
     attach("nccl_communicator_ref", comm);
     fault_flags::instance().forget_undelivered(device_);
   }
@@ -72,8 +79,8 @@ class nccl_engine {
     expect(color >= 0, operation, "the color is negative; every rank must join a group");
     poll_for(timeouts_.startup, [&] { return async_state(parent) != ncclInProgress; });
     attach(operation, parent);
-    attach(operation,
-           nccl_split::run(name(operation), parent, device_, color, key, timeouts_.startup));
+    attach(operation, nccl_split::run(name(operation), parent, device_, color, key, options,
+                                      timeouts_.startup));
     fault_flags::instance().forget_undelivered(device_);
   }
 
@@ -104,13 +111,14 @@ class nccl_engine {
     return comm_;
   }
 
-  //! Allocated on first use: freeing device memory waits for the device, which others are spared.
+  //! Allocated on first use: freeing page-locked memory waits for the device, which others are
+  //! spared.
   [[nodiscard]] int const* failure_flag() {
     std::lock_guard const lock(mutex_);
     if (!flag_) {
       device_scope const scope(name("failure_flag"), device_);
       flag_.emplace(name("failure_flag"));
-      if (failure_) raise_flag();
+      if (failure_) flag_->raise();
     }
     return flag_->get();
   }
@@ -166,7 +174,9 @@ class nccl_engine {
   void check() { taken_up(name("check")); }
 
   void synchronize(cudaStream_t stream) {
-    caller const who = name("synchronize");
+    synchronize(name("synchronize"), "the work on the stream was not done", stream);
+  }
+  void synchronize(caller who, std::string_view late, cudaStream_t stream) {
     expect_no_capture(who, stream);
     auto work = cudaErrorNotReady;
     auto const done = [&] {
@@ -175,8 +185,7 @@ class nccl_engine {
     try {
       await_taken_up(who);
       // A collective that fails may end as well: hence the second look at the communicator.
-      await(who, "the work on the stream was not done", device_timeout(),
-            [&] { return taken_up(who) && done() && taken_up(who); });
+      await(who, late, device_timeout(), [&] { return taken_up(who) && done() && taken_up(who); });
     } catch (error const&) {
       // Aborted collectives end soon, and the buffers are free.
       if (owner_) poll_for(timeouts_.steady, done);
@@ -184,6 +193,46 @@ class nccl_engine {
     }
     check_cuda(work, who, "the work on the stream");
     startup_ends_ = 0;
+  }
+
+  //! The next operation of each kind gets the start-up timeout again.
+  void forget_used_kinds() noexcept { used_kinds_ = 0; }
+
+  //! Local. A refusal does not end the communicator.
+  void register_memory(caller who, std::span<std::byte> memory) {
+    await_taken_up(who);
+    std::lock_guard const lock(mutex_);
+    registered_.reserve(registered_.size() + 1);
+    void* handle = nullptr;
+    check_nccl(ncclCommRegister(usable(), memory.data(), memory.size(), &handle), who, comm_);
+    if (handle == nullptr) {
+      throw nccl_error(who, ncclInvalidUsage,
+                       "NCCL skipped the registration; unset NCCL_LOCAL_REGISTER and "
+                       "NCCL_P2P_USE_CUDA_MEMCPY, or register_memory");
+    }
+    registered_.push_back({memory, handle});
+  }
+  [[nodiscard]] bool is_registered(void const* address) {
+    std::lock_guard const lock(mutex_);
+    std::less<void const*> const less;
+    return std::ranges::any_of(registered_, [&](registered_range const& r) {
+      return !less(address, r.memory.data()) && less(address, r.memory.data() + r.memory.size());
+    });
+  }
+  //! Returns when NCCL's threads have enqueued what was started, or the communicator has ended.
+  void await_launches() noexcept try {
+    await_taken_up(name("nccl_communicator"));
+  } catch (...) {  // the next operation reports it
+    if (ended_.valid()) ended_.wait_for(timeouts_.steady);
+  }
+  //! No operation may use the memory any more. After a failure NCCL is not called: the owner may
+  //! have aborted the communicator, which releases all registrations.
+  void deregister_memory(std::span<std::byte> memory) noexcept {
+    std::lock_guard const lock(mutex_);
+    auto const found = std::ranges::find(registered_, memory.data(),
+                                         [](registered_range const& r) { return r.memory.data(); });
+    if (!failure_ && comm_ != nullptr) ncclCommDeregister(comm_, found->handle);
+    registered_.erase(found);
   }
 
   void abort(std::string const& why) {
@@ -289,7 +338,8 @@ class nccl_engine {
     auto const progress = [&] { return std::ranges::count_if(recent_, reached); };
     if (poll_while_progressing(timeout, done, progress)) return;
     auto const text = std::string(late) + " within " + std::to_string(timeout.count()) + " ms";
-    fail(std::make_exception_ptr(peer_error(std::string(who.operation), text, -1, rank_, size_)));
+    fail(who,
+         std::make_exception_ptr(peer_error(std::string(who.operation), text, -1, rank_, size_)));
   }
 
   //! NCCL may open connections in any call, for example for a new message size.
@@ -325,11 +375,18 @@ class nccl_engine {
     try {
       check_nccl(code, who, comm_);
     } catch (error const&) {
-      fail(std::current_exception());
+      fail(who, std::current_exception());
     }
   }
 
-  [[noreturn]] void fail(std::exception_ptr const& failure) {
+  //! A fault of this rank's device stalls or ends its peers too, so it is the error to report.
+  [[noreturn]] void fail(caller who, std::exception_ptr failure) {
+    try {
+      auto const device = state_of(cudaEventQuery, recent_.front().get());
+      if (device != cudaErrorNotReady) check_cuda(device, who, "this rank's device has failed");
+    } catch (cuda_error const&) {
+      failure = std::current_exception();
+    }
     end(failure);
     std::rethrow_exception(failure_ ? failure_ : failure);
   }
@@ -339,22 +396,22 @@ class nccl_engine {
     std::lock_guard const lock(mutex_);
     if (failure_ || comm_ == nullptr) return;
     failure_ = failure;
-    if (flag_) raise_flag();  // first, so that kernels after an aborted collective see it
+    if (flag_) flag_->raise();  // first, so that kernels after an aborted collective see it
     if (owner_) give_up(ncclCommAbort);
   }
 
-  void raise_flag() noexcept try {
-    device_scope const scope(name("failure_flag"), device_);
-    flag_->raise();
-    poll_for(timeouts_.steady, [&] { return flag_->written(); });
-  } catch (error const&) {  // the device is lost, and its kernels with it
-  }
+  struct registered_range {
+    std::span<std::byte> memory;
+    void* handle;
+  };
 
-  std::recursive_mutex mutex_;  // of comm_, event_, failure_, flag_, ended_ and last_stream_
+  // Of comm_, event_, failure_, flag_, ended_, registered_ and last_stream_.
+  std::recursive_mutex mutex_;
   ncclComm_t comm_ = nullptr;
   std::exception_ptr failure_;
   std::optional<device_failure_flag> flag_;
   std::future<void> ended_;
+  std::vector<registered_range> registered_;
   bool owner_;
   int rank_ = 0;
   int size_ = 0;

@@ -2,10 +2,11 @@
 #pragma once
 
 //! @file
-//! An int in device memory through which kernels learn that their communicator has failed.
+//! An int through which kernels learn that their communicator has failed.
 
 #include <cuda_runtime_api.h>
 
+#include <atomic>
 #include <memory>
 
 #include <scape/context/cuda.hpp>
@@ -13,39 +14,29 @@
 
 namespace scape::detail {
 
-//! It is written on a stream of its own, because the caller's streams may be stuck in a collective.
+//! It is in mapped host memory, so raising it takes no work on the device. Such work could queue
+//! behind a stuck collective even on another stream, because streams share hardware queues.
 class device_failure_flag {
  public:
-  //! 0, on the current device. Does not disturb a graph capture on another stream.
+  //! 0, for the current device. Does not disturb a graph capture on another stream.
   explicit device_failure_flag(caller who) {
-    auto mode = cudaStreamCaptureModeRelaxed;
-    cudaThreadExchangeStreamCaptureMode(&mode);
+    relaxed_capture const relaxed;
     void* memory = nullptr;
-    auto code = cudaMalloc(&memory, sizeof(int));
+    check_cuda(cudaHostAlloc(&memory, sizeof(int), cudaHostAllocMapped), who, "cudaHostAlloc");
     flag_.reset(static_cast<int*>(memory));
-    if (code == cudaSuccess) code = cudaMemsetAsync(memory, 0, sizeof(int), stream_.get());
-    if (code == cudaSuccess) code = cudaStreamSynchronize(stream_.get());
-    cudaThreadExchangeStreamCaptureMode(&mode);
-    check_cuda(code, who, "allocating the flag");
+    *flag_ = 0;
+    check_cuda(cudaHostGetDevicePointer(&mapped_, memory, 0), who, "cudaHostGetDevicePointer");
   }
 
-  [[nodiscard]] int const* get() const noexcept { return flag_.get(); }
-
-  //! Enqueues writing 1 to the lowest byte of the little-endian int.
-  void raise() {
-    check_cuda(cudaMemsetAsync(flag_.get(), 1, 1, stream_.get()), "failure_flag",
-               "cudaMemsetAsync");
-  }
-  [[nodiscard]] bool written() const noexcept {
-    return state_of(cudaStreamQuery, stream_.get()) != cudaErrorNotReady;
-  }
+  [[nodiscard]] int const* get() const noexcept { return static_cast<int const*>(mapped_); }
+  void raise() noexcept { std::atomic_ref(*flag_).store(1); }
 
  private:
   struct release {
-    void operator()(int* flag) const noexcept { cudaFree(flag); }
+    void operator()(int* flag) const noexcept { cudaFreeHost(flag); }
   };
-  cuda_stream stream_;
   std::unique_ptr<int, release> flag_;
+  void* mapped_ = nullptr;
 };
 
 }  // namespace scape::detail

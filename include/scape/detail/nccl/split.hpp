@@ -2,8 +2,10 @@
 #pragma once
 
 //! @file
-//! ncclCommSplit with a timeout. It blocks if the parent does, which NCCL offers no way to find
-//! out, so it runs on a thread of its own.
+//! ncclCommSplit with a timeout. It blocks if the parent does, so it runs on a thread of its own.
+//!
+//! A child gets either all of its parent's settings or none, and NCCL cannot be asked for them. So
+//! it inherits them only if they include non-blocking mode, on which the timeouts depend.
 
 #include <cuda_runtime_api.h>
 #include <nccl.h>
@@ -17,6 +19,8 @@
 #include <utility>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/nccl/config.hpp>
+#include <scape/detail/nccl/options.hpp>
 #include <scape/detail/nccl/support.hpp>
 #include <scape/error.hpp>
 
@@ -26,11 +30,13 @@ class nccl_split {
  public:
   //! Returns the new communicator, ready for use. `device` is the parent's.
   static ncclComm_t run(caller who, ncclComm_t parent, int device, int color, int key,
-                        std::chrono::milliseconds timeout) {
+                        nccl_options const& options, std::chrono::milliseconds timeout) {
     auto const job = std::make_shared<nccl_split>();
+    job->config_ = checked_config(who, options);
+    bool const may_inherit = !options.config && job->config_.blocking == 0;
     std::packaged_task<ncclComm_t()> task([=] {
       check_cuda(cudaSetDevice(device), who, "cudaSetDevice");
-      return job->split(who, parent, color, key);
+      return job->split(who, parent, color, key, may_inherit);
     });
     auto result = task.get_future();
     std::thread worker(std::move(task));
@@ -48,13 +54,26 @@ class nccl_split {
   }
 
  private:
-  ncclComm_t split(caller who, ncclComm_t parent, int color, int key) {
-    ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-    config.blocking = nccl_version() < nccl_nonblocking_version ? 1 : 0;
-    check_nccl(ncclCommSplit(parent, color, key, &child_, &config), who);
+  ncclComm_t split(caller who, ncclComm_t parent, int color, int key, bool may_inherit) {
+    bool const inherits = may_inherit && is_nonblocking(who, parent);
+    check_nccl(ncclCommSplit(parent, color, key, &child_, inherits ? nullptr : &config_), who);
     await_ready(who, parent);  // NCCL has stored the child by then
     await_ready(who, child_);
     return child_;
+  }
+
+  //! Local: an empty message from this rank to itself. Only the end of a group tells if it blocked.
+  bool is_nonblocking(caller who, ncclComm_t parent) {
+    relaxed_capture const relaxed;
+    cuda_stream const stream;
+    ncclGroupStart();
+    ncclSend(nullptr, 0, ncclInt8, who.rank, parent, stream.get());
+    ncclRecv(nullptr, 0, ncclInt8, who.rank, parent, stream.get());
+    auto const ended = ncclGroupEnd();
+    check_nccl(ended, who);
+    await_ready(who, parent);
+    check_cuda(cudaStreamSynchronize(stream.get()), who, "cudaStreamSynchronize");
+    return ended == ncclInProgress;
   }
 
   void await_ready(caller who, ncclComm_t comm) {
@@ -75,6 +94,7 @@ class nccl_split {
 
   std::mutex mutex_;
   bool abandoned_ = false;
+  ncclConfig_t config_ = NCCL_CONFIG_INITIALIZER;
   ncclComm_t child_ = nullptr;
 };
 

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! NCCL's errors and versions, and two small tools for devices and streams.
+//! NCCL's errors and versions, and small tools for devices and streams.
 
 #include <cuda_runtime_api.h>
 #include <nccl.h>
@@ -40,6 +40,19 @@ inline int nccl_version() {
   return version;
 }
 
+//! Throws nccl_error "<what> needs NCCL 2.x or later, found 2.y" if the library is older.
+inline void expect_nccl_version(caller who, int least, std::string const& what) {
+  auto const found = nccl_version();
+  if (found >= least) return;
+  bool const same_minor = found / 100 == least / 100;
+  auto const text = [&](int version) {
+    return "2." + std::to_string(version / 100 % 100) +
+           (same_minor ? "." + std::to_string(version % 100) : "");
+  };
+  throw nccl_error(who, ncclInvalidUsage,
+                   what + " needs NCCL " + text(least) + " or later, found " + text(found));
+}
+
 //! ncclSuccess, ncclInProgress, or the communicator's error.
 inline ncclResult_t async_state(ncclComm_t comm) noexcept {
   auto state = ncclInternalError;
@@ -62,14 +75,24 @@ class device_scope {
   int previous_ = 0;
 };
 
+//! While it exists, this thread's calls spoil no graph capture of streams that they do not use.
+class relaxed_capture {
+ public:
+  relaxed_capture() noexcept { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  relaxed_capture(relaxed_capture const&) = delete;
+  relaxed_capture& operator=(relaxed_capture const&) = delete;
+  ~relaxed_capture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+
+ private:
+  cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
+};
+
 //! cudaStreamQuery or cudaEventQuery that spoils no capture of another stream and leaves no "not
 //! ready" behind for cudaGetLastError.
 template <class Work>
 cudaError_t state_of(cudaError_t (*query)(Work), Work work) noexcept {
-  auto mode = cudaStreamCaptureModeRelaxed;
-  cudaThreadExchangeStreamCaptureMode(&mode);
+  relaxed_capture const relaxed;
   auto const code = query(work);
-  cudaThreadExchangeStreamCaptureMode(&mode);
   if (code == cudaErrorNotReady) static_cast<void>(cudaGetLastError());
   return code;
 }

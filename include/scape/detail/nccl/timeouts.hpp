@@ -6,25 +6,12 @@
 
 #include <algorithm>
 #include <chrono>
-#include <optional>
 #include <thread>
 
+#include <scape/detail/nccl/options.hpp>
 #include <scape/error.hpp>
 
-namespace scape {
-
-struct nccl_options {
-  //! How long a rank waits without progress. The clock restarts whenever the device reaches another
-  //! operation of the communicator, so this must exceed the longest gap between two operations.
-  //! Operations replayed from a CUDA graph do not restart it.
-  std::chrono::milliseconds deadline = std::chrono::seconds(60);
-  //! The timeout for creating the communicator, for NCCL's lazy connections, and for the first
-  //! operation of each kind. By default it is 10 minutes, or `deadline` if that is under 60 seconds
-  //! or over 10 minutes.
-  std::optional<std::chrono::milliseconds> startup_deadline = std::nullopt;
-};
-
-namespace detail {
+namespace scape::detail {
 
 //! Validated nccl_options with the defaults filled in.
 struct nccl_timeouts {
@@ -83,5 +70,4 @@ bool poll_while_progressing(std::chrono::milliseconds timeout, Done const& done,
   return true;
 }
 
-}  // namespace detail
-}  // namespace scape
+}  // namespace scape::detail

@@ -19,6 +19,7 @@ using nccl_usage = std::shared_ptr<std::atomic<bool>>;
 //! The nested nccl_groups of the calling thread.
 class open_nccl_groups {
  public:
+  [[nodiscard]] static bool any() noexcept { return depth() > 0; }
   static void enter() noexcept { ++depth(); }
   static void leave() noexcept {
     if (--depth() > 0) return;

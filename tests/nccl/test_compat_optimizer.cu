@@ -10,6 +10,7 @@
 
 #include "cases/compat_optimizer.hpp"
 #include "nccl/hierarchical.cuh"  // shares this program's kernels, which compile slowly
+#include "nccl/owned_memory.cuh"  // likewise
 #include "support/nccl_backend.cuh"
 #include "support/raises.hpp"
 

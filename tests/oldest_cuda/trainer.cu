@@ -19,8 +19,11 @@ static_assert(CUDART_VERSION == 12040 && NCCL_MINOR == 19, "the build found newe
 
 void train(ncclComm_t native, cudaStream_t stream, scape::layout const& layout,
            std::span<__nv_bfloat16> weights, std::span<__nv_bfloat16> gradient) {
-  auto ranks = scape::make_hierarchy(native);
-  auto optimizer = scape::make_optimizer<scape::adamw>(ranks, layout, {}, stream);
+  ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
+  config.maxCTAs = 8;
+  auto ranks = scape::make_hierarchy(native, scape::detect_nodes, {.config = config});
+  auto optimizer =
+      scape::make_optimizer<scape::adamw>(ranks, layout, {.register_memory = true}, stream);
   optimizer.step(weights, gradient, {.lr = 1e-3F});
   std::stringstream state;
   optimizer.save(optimizer.context(), state);

@@ -22,7 +22,8 @@
 namespace scape::detail {
 
 struct start_record {
-  std::array<double, 12> numbers;
+  std::array<double, 8> numbers;
+  std::array<std::int32_t, 8> settings;
   std::array<std::uint64_t, 6> hashes;
 };
 
@@ -47,8 +48,9 @@ template <class Context>
                                                   std::int64_t call, std::uint64_t masks_hash,
                                                   std::uint64_t weights_hash) {
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
-  return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm,
-                  message_shape(o.format, 0, 0).bits, o.lag, o.skip_nonfinite, o.chunks),
+  return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm),
+          {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
+           o.chunks, o.register_memory},
           {hash_of<host_context>(who, std::as_bytes(std::span(rule))), l.fingerprint(),
            hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
            legacy_options_hash(o)}};
@@ -73,8 +75,10 @@ inline void expect_same_records(caller who, start_record const& own,
     }
   };
   compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
-                     "epsilon", "max_norm", "bits of format", "lag", "skip_nonfinite", "chunks"},
+                     "epsilon", "max_norm"},
           &start_record::numbers, true);
+  compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory"},
+          &start_record::settings, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},
           &start_record::hashes, false);

@@ -8,12 +8,14 @@
 //!     opt.step(weights, gradient, {.lr = lr});
 
 #include <concepts>
+#include <cstddef>
 #include <exception>
 #include <istream>
 #include <ostream>
 #include <span>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/registration.hpp>
 #include <scape/float16.hpp>
 #include <scape/hierarchy.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
@@ -22,26 +24,53 @@ namespace scape {
 
 namespace detail {
 
+//! Zero-filled memory of the communicator's backend, registered with it on request.
+template <class C>
+class optimizer_buffer {
+ public:
+  optimizer_buffer(C& comm, bool registered, std::size_t bytes) : plain_(registered ? 0 : bytes) {
+    caller const who{"make_optimizer", comm.rank(), comm.size()};
+    if (registered) registered_ = registration<C>::allocate(who, comm, bytes);
+  }
+  [[nodiscard]] std::span<std::byte> bytes() noexcept {
+    return registered_.owner ? registered_.bytes : plain_.bytes();
+  }
+
+ private:
+  typename runtime<typename C::context_type>::buffer plain_;
+  registered_memory registered_;
+};
+//! A hierarchy's is registered between the nodes only: within one, a step sends the caller's
+//! memory.
+template <communicator C>
+class optimizer_buffer<hierarchy<C>> : public optimizer_buffer<C> {
+ public:
+  optimizer_buffer(hierarchy<C>& ranks, bool registered, std::size_t bytes)
+      : optimizer_buffer<C>(ranks.between_nodes(), registered, bytes) {}
+};
+
 //! A base class, so that the memory is made before the optimizer and freed after it.
-template <class Optimizer>
+template <class Optimizer, class Ranks>
 struct optimizer_memory {
-  using backend = runtime<typename Optimizer::context_type>;
-  typename backend::buffer owned_storage, owned_scratch;
-  typename backend::host_side_buffer owned_residual;
+  optimizer_buffer<Ranks> owned_storage, owned_scratch;
+  typename runtime<typename Optimizer::context_type>::host_side_buffer owned_residual;
 
   template <communicator C>
-  optimizer_memory(C const&, layout const& layout, sparse_optimizer_options const& options)
-      : optimizer_memory(layout, options) {}
+  optimizer_memory(C& comm, layout const& layout, sparse_optimizer_options const& options)
+      : optimizer_memory(options, comm, layout) {}
   template <communicator C>
-  optimizer_memory(hierarchy<C> const& ranks, layout const& layout,
+  optimizer_memory(hierarchy<C>& ranks, layout const& layout,
                    sparse_optimizer_options const& options)
-      : optimizer_memory(for_job(ranks, layout), options, ranks.ranks_per_node()) {}
+      : optimizer_memory(options, ranks, for_job(ranks, layout), ranks.ranks_per_node()) {}
 
  private:
   template <class... Shape>
-  optimizer_memory(layout const& layout, sparse_optimizer_options const& options, Shape... shape)
-      : owned_storage(Optimizer::storage_bytes(layout, options, shape...)),
-        owned_scratch(Optimizer::scratch_bytes(layout, options, shape...)),
+  optimizer_memory(sparse_optimizer_options const& options, Ranks& ranks, layout const& layout,
+                   Shape... shape)
+      : owned_storage(ranks, options.register_memory,
+                      Optimizer::storage_bytes(layout, options, shape...)),
+        owned_scratch(ranks, options.register_memory,
+                      Optimizer::scratch_bytes(layout, options, shape...)),
         owned_residual(options.offload_residual ? Optimizer::residual_bytes(layout, shape...) : 0) {
   }
 };
@@ -52,7 +81,7 @@ struct optimizer_memory {
 //! checkpoint_directory, pass context(). Not movable: initialize a member from make_optimizer(), or
 //! pass the constructor's arguments to std::make_unique.
 template <update_rule Rule, class C, class Optimizer = sparse_optimizer<Rule, C>>
-class owning_optimizer : private detail::optimizer_memory<Optimizer>, public Optimizer {
+class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public Optimizer {
   using base = Optimizer;
 
  public:
@@ -61,7 +90,7 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer>, public Opt
   //! Runs on the pool or stream of `where`, whose scratch memory is not used.
   owning_optimizer(C& comm, layout const& layout, sparse_optimizer_options const& options,
                    context_type const& where)
-      : detail::optimizer_memory<base>(comm, layout, options),
+      : detail::optimizer_memory<base, C>(comm, layout, options),
         base(comm, layout, options, this->owned_storage.bytes(), this->owned_residual.bytes()),
         context_(where) {
     context_.scratch = this->owned_scratch.bytes();

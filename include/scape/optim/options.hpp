@@ -73,6 +73,15 @@ struct sparse_optimizer_options {
   //! Most elements of an offloaded residual that may be staged on the device. None are staged.
   std::int64_t offload_chunk = std::int64_t{1} << 22;
 
+  // Later additions, which come last so that positional initializers keep their meaning.
+
+  //! make_optimizer takes its device memory from ncclMemAlloc and registers it with the
+  //! communicator, or in a hierarchy with that between the nodes, so that NCCL can skip its staging
+  //! copies. Equal on all ranks. Needs NCCL 2.23; other communicators, and optimizers on the
+  //! caller's memory, refuse it. Call abort() of an nccl_communicator_ref before you abort or
+  //! destroy its ncclComm_t while the optimizer exists.
+  bool register_memory = false;
+
   //! c2d1980's default: its update formula, float32 on the wire, no sparsity warm-up.
   SCAPE_DEPRECATED("use {.density = ..., .ramp_steps = ...}")
   [[nodiscard]] static sparse_optimizer_options staleness_aware(double density) {

@@ -28,6 +28,7 @@
 #include <scape/detail/messages.hpp>
 #include <scape/detail/optimizer_state.hpp>
 #include <scape/detail/phase.hpp>
+#include <scape/detail/registration.hpp>
 #include <scape/detail/same_start.hpp>
 #include <scape/detail/scaled_groups.hpp>
 #include <scape/detail/score_choice.hpp>
@@ -417,6 +418,9 @@ class sparse_optimizer : public detail::legacy_members<sparse_optimizer<Rule, C,
         plan_(layout_.plan(1)),
         next_plan_(plan_) {
     auto const op = who("sparse_optimizer");
+    detail::expect(!options_.register_memory || detail::registration<C>::contains(comm, state_), op,
+                   "register_memory needs make_optimizer; register memory of your own with "
+                   "ncclCommRegister");
     masks_.assume_exact_counts();
     for (auto const& section : parts()) runtime::clear(op, section.bytes);
     runtime::clear(op, std::as_writable_bytes(mask_storage_));  // this rank's own masks too

@@ -82,18 +82,22 @@ void train_on_nodes(ncclComm_t trainers_comm, scape::layout const& layout,
 #include "two_levels_2.inc"
 }
 
+void nccl_settings(ncclComm_t nccl) {
+#include "cuda_1.inc"
+}
+
 using nccl_adams = scape::sparse_optimizer<scape::adams, scape::nccl_communicator>;
 
 void cuda_graphs(
     nccl_adams& opt, scape::cuda_context const& ctx, cudaStream_t stream, float lr,
     std::vector<cudaGraphExec_t>& graphs, std::span<float> weights, std::span<float> gradient,
     std::function<cudaGraphExec_t(cudaStream_t, std::function<void()>)> const& capture) {
-#include "cuda_1.inc"
+#include "cuda_2.inc"
 }
 
 void offload_residual(scape::nccl_communicator& comm, scape::layout const& layout,
                       scape::sparse_optimizer_options options,
                       scape::device_buffer const& storage) {
   using optimizer = nccl_adams;
-#include "cuda_2.inc"
+#include "cuda_3.inc"
 }

@@ -45,7 +45,7 @@ layout model(int ranks) {
            {.name = "b", .offset = 700, .length = 33, .policy = span_policy::always, .group = 1},
            {.name = "f", .offset = 733, .length = 50, .policy = span_policy::frozen},
            {.name = "o", .offset = 783, .length = 400, .density = 0.3}},
-          layout_options{.alignment = 1}};
+          layout_options{.alignment = 1, .balance = 0.1}};
 }
 
 sparse_optimizer_options options_of(int lag, wire format = wire::float4) {
@@ -160,7 +160,7 @@ TEST_CASE("captured steps replay with the bits of enqueued ones") {
 
 TEST_CASE("the primitives compose on streams") {
   if (!nccl_backend::has_ranks(2)) return;
-  layout const l(n, 2);
+  layout const l(n, 2, {.balance = 1});
   auto const plan = l.plan(1);
   auto const words = detail::trained_mask(l);
   nccl_backend::ranks(2, [&](auto& comm) {

@@ -15,6 +15,7 @@
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
 
+#include "cases/maximum.hpp"
 #include "support/optimizer_rig.hpp"
 #include "support/thread_backend.hpp"
 
@@ -110,4 +111,13 @@ TEST_CASE("an optimizer over a communicator made from scratch has the bits of th
   CHECK(own == threads);
   CHECK(same_bits(own[0].weights, own[1].weights));
   CHECK_FALSE(own[0].residual == own[1].residual);
+}
+
+// This program is built with -Ofast.
+TEST_CASE("maximum finds NaN and the sign of zero by their bits") {
+  thread_backend::ranks(3, [](auto& comm) {
+    check_maximum<thread_backend>(comm);
+    check_maximum<thread_backend, long double>(comm);
+  });
+  static_assert(scape::maximum()(1, 2) == 2 && scape::maximum()(-1.0, -2.0) == -1.0);
 }

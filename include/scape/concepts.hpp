@@ -38,6 +38,8 @@
 #include <type_traits>
 
 #include <scape/config.hpp>
+#include <scape/detail/maximum.hpp>
+#include <scape/float16.hpp>
 
 namespace scape {
 
@@ -73,11 +75,17 @@ concept communicator = rank_of_group<C> &&
   { comm.exchange(context, send, counts, recv, counts) } -> std::same_as<typename C::handle_type>;
 };
 
-//! Larger of two; a reduction operator beside std::plus<>.
+//! Larger of two; a reduction operator beside std::plus<>. For floating-point types it is IEEE
+//! 754's maximumNumber, like ncclMax: the result is NaN only if both are, and +0 is above -0. So
+//! the order of the ranks does not matter.
 struct maximum {
   template <class T>
   constexpr T operator()(T a, T b) const noexcept {
-    return a < b ? b : a;
+    if constexpr (std::floating_point<T> || detail::is_16_bit_float<T>) {
+      return detail::maximum_number(a, b);
+    } else {
+      return a < b ? b : a;
+    }
   }
 };
 

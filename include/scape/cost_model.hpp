@@ -19,6 +19,7 @@
 #include <scape/layout.hpp>
 #include <scape/network_cost.hpp>
 #include <scape/optim/options.hpp>
+#include <scape/wire.hpp>
 
 namespace scape {
 
@@ -170,7 +171,7 @@ inline step_counts counts_of(std::int64_t n, int ranks, double density,
 
 inline cost_model_options checked(cost_model_options const& o) {
   caller const op = "cost_model";
-  expect(o.compute >= 0 && std::isfinite(o.compute), op,
+  expect(o.compute >= 0 && detail::is_finite(o.compute), op,
          "compute is not a finite number of seconds, 0 or more");
   expect(o.memory_bandwidth > 0, op, "memory_bandwidth is not a positive number");
   expect(o.offload_bandwidth > 0, op, "offload_bandwidth is not a positive number");
@@ -298,13 +299,13 @@ class density_target {
   //! Nothing to gain from fewer values: a step at most 1 + slack times as long as at the least
   //! density. It can always be met.
   [[nodiscard]] static density_target automatic(double slack = 0.1) {
-    detail::expect(slack >= 0 && std::isfinite(slack), "density_target",
+    detail::expect(slack >= 0 && detail::is_finite(slack), "density_target",
                    "the slack is not a finite number, 0 or more");
     return {kind::automatic, 1 + slack};
   }
   //! A step at least `factor` times faster than the dense one.
   [[nodiscard]] static density_target speedup(double factor) {
-    detail::expect(factor > 0 && std::isfinite(factor), "density_target",
+    detail::expect(factor > 0 && detail::is_finite(factor), "density_target",
                    "the speedup is not a positive number");
     return {kind::speedup, factor};
   }

@@ -20,6 +20,7 @@
 #include <scape/detail/stopwatch.hpp>
 #include <scape/error.hpp>
 #include <scape/gather.hpp>
+#include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape {
@@ -53,9 +54,9 @@ enum class exchange_algorithm : std::uint8_t {
 namespace detail {
 
 inline void expect_valid(caller op, link_cost const& link) {
-  expect(link.latency >= 0 && std::isfinite(link.latency), op,
+  expect(link.latency >= 0 && detail::is_finite(link.latency), op,
          "a latency is not a finite number of seconds, 0 or more");
-  expect(link.inverse_bandwidth >= 0 && std::isfinite(link.inverse_bandwidth), op,
+  expect(link.inverse_bandwidth >= 0 && detail::is_finite(link.inverse_bandwidth), op,
          "an inverse bandwidth is not a finite number of seconds per byte, 0 or more");
 }
 
@@ -136,9 +137,9 @@ struct exchange_sample {
   };
   for (auto const& s : samples) {
     detail::expect(s.ranks >= 2, op, "a sample of fewer than two ranks says nothing of a link");
-    detail::expect(s.seconds > 0 && std::isfinite(s.seconds), op,
+    detail::expect(s.seconds > 0 && detail::is_finite(s.seconds), op,
                    "a sample's time is not a positive number of seconds");
-    detail::expect(s.bytes >= 0 && std::isfinite(s.bytes), op,
+    detail::expect(s.bytes >= 0 && detail::is_finite(s.bytes), op,
                    "a sample's bytes are not a finite number, 0 or more");
   }
   for_each_row([&](double a, double b) {

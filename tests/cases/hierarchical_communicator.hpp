@@ -13,6 +13,7 @@
 
 #include <scape/comm/hierarchical.hpp>
 
+#include "cases/maximum.hpp"
 #include "support/backends.hpp"
 #include "support/hierarchical_rig.hpp"
 #include "support/optimizer_rig.hpp"
@@ -58,6 +59,7 @@ TEST_CASE_TEMPLATE("hierarchical_communicator: dense collectives in flight", B, 
       CHECK(same_bits(copied, values(3)));
       CHECK(same_bits(block, std::span(sums).subspan(at(first), at(rank))));
       CHECK(same_bits(gathered, sums));
+      check_maximum<B, float>(comm);
     });
   }
 }

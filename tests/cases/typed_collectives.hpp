@@ -16,6 +16,7 @@
 #include <scape/concepts.hpp>
 #include <scape/float16.hpp>
 
+#include "cases/maximum.hpp"
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
 
@@ -77,6 +78,7 @@ void check_typed_collectives(Comm& comm) {
     check_typed_collectives<Backend, bfloat16>(comm, counts, std::plus<>());
     check_typed_collectives<Backend, float>(comm, counts, maximum());
   }
+  check_maximum<Backend>(comm);
 }
 
 template <class Backend, class Comm>

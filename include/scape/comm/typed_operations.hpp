@@ -37,6 +37,7 @@ concept receivable = transportable<T> && !std::is_const_v<T>;
 //! Host reductions take any stateless operator that does not throw. They combine in rank order and
 //! accumulate 16-bit floats in float, so threads and MPI give bitwise identical results. NCCL takes
 //! std::plus and scape::maximum on its own types, and chooses the order and rounding itself.
+//! scape::maximum ignores NaN on every backend, unless all ranks have one.
 template <class Communicator, class Context, class Handle, class Reductions>
 class typed_operations {
  public:

@@ -36,6 +36,7 @@ constexpr ncclDataType_t nccl_type() noexcept {
   return ncclNumTypes;
 }
 
+//! ncclMax is fmaxf, fmax or __hmax. Like scape::maximum, they ignore NaN and put +0 above -0.
 struct nccl_reductions {
   template <class T, class Op>
   static constexpr bool supports = nccl_type<T>() != ncclNumTypes &&

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs a benchmark script as two gloo ranks, over loopback or on two emulated hosts."""
+"""Runs a benchmark script as gloo ranks, over loopback or on emulated hosts, or as NCCL ranks."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ HOSTS = Path(__file__).resolve().parent / "network" / "hosts.sh"
 LOOPBACK = "loopback"
 RANKS = 2
 
+sys.path.append(str(HOSTS.parents[2] / "examples" / "pytorch"))  # for traffic.py
+
 
 def add_rank_arguments(parser: argparse.ArgumentParser) -> None:
     """Adds the options that `launch` passes to the ranks. `rank` is None in the parent."""
@@ -29,32 +31,32 @@ def add_rank_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 @contextmanager
-def hosts(link: str) -> Iterator[list[list[str]]]:
+def hosts(link: str, count: int) -> Iterator[list[list[str]]]:
     """Yields the command prefix that runs a program on each rank's host."""
     if link == LOOPBACK:
-        yield [[]] * RANKS
+        yield [[]] * count
         return
     try:
-        if subprocess.call(["sh", HOSTS, "up", str(RANKS), link]) != 0:
+        if subprocess.call(["sh", HOSTS, "up", str(count), link]) != 0:
             sys.exit(f"cannot emulate '{link}': this needs root, iproute2 and a rate such as 1gbit")
-        yield [["ip", "netns", "exec", f"scape-{rank}"] for rank in range(RANKS)]
+        yield [["ip", "netns", "exec", f"scape-{rank}"] for rank in range(count)]
     finally:
         subprocess.call(["sh", HOSTS, "down"])
 
 
-def launch(link: str, *options: str) -> None:
+def launch(link: str, *options: str, count: int = RANKS) -> None:
     """Runs the calling script once per rank, with its own arguments followed by `options`."""
     interface = "lo" if link == LOOPBACK else "wire"
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": interface, "OMP_NUM_THREADS": "1"}
     environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch uses huge pages, for all methods
-    with hosts(link) as prefixes, tempfile.TemporaryDirectory() as folder:
+    with hosts(link, count) as prefixes, tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, *sys.argv, *options, f"--store=file://{folder}/store"]
         ranks = [
             subprocess.Popen([*prefix, *command, f"--rank={rank}"], env=environment)
             for rank, prefix in enumerate(prefixes)
         ]
         try:
-            while (codes := [rank.poll() for rank in ranks]) != [0] * RANKS:
+            while (codes := [rank.poll() for rank in ranks]) != [0] * count:
                 if any(codes):
                     sys.exit(f"a rank failed; exit codes: {codes}")
                 time.sleep(0.5)
@@ -65,12 +67,18 @@ def launch(link: str, *options: str) -> None:
 
 
 @contextmanager
-def process_group(args: argparse.Namespace) -> Iterator[None]:
-    """In a rank that `launch` started: pins it to one core and connects it to its peer."""
-    cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, [cores[args.rank % len(cores)]])
+def process_group(
+    args: argparse.Namespace, count: int = RANKS, gpu: bool = False
+) -> Iterator[None]:
+    """In a rank that `launch` started: gives it a GPU or a core, and connects it to the others."""
+    if gpu:
+        torch.cuda.set_device(args.rank)
+    else:
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, [cores[args.rank % len(cores)]])
+    backend = "nccl" if gpu else "gloo"
     dist.init_process_group(
-        "gloo", args.store, timeout=timedelta(minutes=5), world_size=RANKS, rank=args.rank
+        backend, args.store, timeout=timedelta(minutes=5), world_size=count, rank=args.rank
     )
     torch.set_num_threads(1)
     yield

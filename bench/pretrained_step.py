@@ -12,7 +12,7 @@ updates, so it also runs on float32 master weights, which is what scape does.
 
     step s      median of whole steps after the warm-up, on the slower rank
     compute s   one forward and backward pass without communication
-    MB          received per timed step, as the kernel counts; over loopback, by both ranks
+    MB          payload received per timed step, on the rank that receives more
     loss        on a held-out batch after the last step
     peak MiB    resident, from making the optimizer to the last step, on the larger rank
     B/param     that peak, less the process's memory before it loaded the model, per parameter
@@ -42,9 +42,10 @@ import scape
 import torch
 import torch.distributed as dist
 import transformers
-from launcher import LOOPBACK, RANKS, resident_mib
+from launcher import RANKS, resident_mib
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
+from traffic import Traffic
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 ADAMW: dict[str, Any] = {"lr": 2e-5, "betas": (0.9, 0.95), "weight_decay": 0.01}
@@ -124,11 +125,6 @@ def live_mib() -> float:
     return float(resident_mib("VmRSS"))
 
 
-def received_mb(link: str) -> float:
-    interface = "lo" if link == LOOPBACK else "wire"
-    return int(Path("/proc/net/dev").read_text().split(f" {interface}:")[1].split()[0]) / 1e6
-
-
 def measure(args: argparse.Namespace) -> Result:
     *batches, held_out = torch.load(args.folder / "tokens.pt")[:, args.rank]
     torch.optim.AdamW([torch.zeros(1)])  # its lazy imports would count as the optimizer's memory
@@ -156,14 +152,15 @@ def measure(args: argparse.Namespace) -> Result:
     is_sparse = args.method == SCAPE
     training = sparse(model, args.density, args.warmup) if is_sparse else dense(model, args.method)
     marks = []
-    for tokens in batches:
-        dist.barrier()
-        marks.append((time.perf_counter(), received_mb(args.link)))
-        model.zero_grad()
-        loss(training.module, tokens).backward()
-        training.update()
+    with Traffic() as traffic:
+        for tokens in batches:
+            dist.barrier()
+            marks.append((time.perf_counter(), traffic.received / 1e6))
+            model.zero_grad()
+            loss(training.module, tokens).backward()
+            training.update()
     dist.barrier()
-    marks.append((time.perf_counter(), received_mb(args.link)))
+    marks.append((time.perf_counter(), traffic.received / 1e6))
     times, received = zip(*marks[args.warmup :])
     peak, grown = resident_mib("VmHWM"), live_mib() - with_gradients
     reported = training.optimizer.memory() if is_sparse else {}

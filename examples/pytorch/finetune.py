@@ -16,6 +16,7 @@ from pathlib import Path
 import torch
 import transformers
 from scape.integrations.trainer import Trainer
+from traffic import Traffic
 from transformers import AutoModelForCausalLM, AutoTokenizer, TrainingArguments
 
 HELD_OUT = 16  # sequences for evaluation, at most
@@ -106,11 +107,13 @@ def main() -> None:
         trainer = Trainer(**setup, scape={"density": args.density})
 
     before = trainer.evaluate()["eval_loss"]
-    trainer.train(resume_from_checkpoint=args.resume)
+    with Traffic() as traffic:
+        trainer.train(resume_from_checkpoint=args.resume)
     after = trainer.evaluate()["eval_loss"]
     trainer.save_model()
     if trainer.is_world_process_zero():
         print(f"held-out loss {before:.4f} -> {after:.4f}; the model is in {args.out}")
+        print(f"rank 0 received {traffic.received / 1e6:.1f} MB, start-up and checkpoints included")
     trainer.accelerator.end_training()
 
 

@@ -2,6 +2,8 @@
 """Trains a small GPT on the bytes of any text, one process per rank:
 
 torchrun --nproc_per_node=4 train.py --optimizer scape-adamw --density 0.1 book.txt
+
+The log has the bytes that a rank received in its steps, in the mean over ranks; see traffic.py.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
+from traffic import Traffic
 
 import scape
 
@@ -147,21 +150,14 @@ def make_optimizer(
     return ddp, adamw
 
 
-def received_bytes() -> float:
-    """By this rank, whoever asked for them; as the kernel counts, all ranks of a host together."""
-    interfaces = Path("/proc/net/dev").read_text().splitlines()[2:]
-    total = sum(int(line.split(":")[1].split()[0]) for line in interfaces)
-    return total / int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-
-
 def main() -> None:
     args = parse()
     on_gpu = torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    dist.init_process_group("nccl" if on_gpu else "gloo")
     device = torch.device("cpu")
     if on_gpu:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
         torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if on_gpu else "gloo")
     torch.manual_seed(args.seed)
     network = GPT(args.context, args.layers, args.width, args.heads).to(device)
     text = Text(args.text, args.context, 1000 * args.seed + dist.get_rank(), device)
@@ -186,23 +182,26 @@ def main() -> None:
         optimizer.zero_grad()
 
     log = []
-    seconds = received = 0.0
+    seconds, traffic = 0.0, Traffic()
     for t in [*range(0, args.steps, args.evaluate_every), args.steps]:
         with torch.no_grad():
             loss = torch.stack([loss_of(network, batch) for batch in held_out]).mean()
-        mean = torch.stack([loss, torch.tensor(seconds, device=device)])
+        own = [loss.item(), seconds, traffic.received]
+        mean = torch.tensor(own, dtype=torch.float64, device=device)
         dist.all_reduce(mean)
-        loss_value, elapsed = (mean / dist.get_world_size()).tolist()
+        loss_value, elapsed, received = (mean / dist.get_world_size()).tolist()
         log.append({"step": t, "seconds": elapsed, "bytes": received, "loss": loss_value})
         if dist.get_rank() == 0:
             print(f"step {t:5}  {elapsed:7.1f} s  {received / 1e6:9.1f} MB  loss {loss_value:.4f}")
         if elapsed > args.seconds:
             break
-        start, before = time.perf_counter(), received_bytes()
-        for _ in range(min(args.evaluate_every, args.steps - t)):
-            step()
-        seconds += time.perf_counter() - start
-        received += received_bytes() - before
+        with traffic:
+            start = time.perf_counter()
+            for _ in range(min(args.evaluate_every, args.steps - t)):
+                step()
+            if on_gpu:
+                torch.cuda.synchronize()
+            seconds += time.perf_counter() - start
 
     if args.out and dist.get_rank() == 0:
         with args.out.open("w", newline="") as file:

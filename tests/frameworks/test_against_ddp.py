@@ -27,8 +27,13 @@ def same_on_all_ranks(tensor):
     return torch.equal(first, tensor)
 
 
+def counted(script, run):
+    with run.traffic:
+        return script(run)
+
+
 def compare(folder, script, variant):
-    ddp = script(w.Run(folder / "ddp", None, variant))
+    ddp = counted(script, w.Run(folder / "ddp", None, variant))
     dense = w.Run(folder / "dense", w.DENSE, variant)
     shadow = w.Shadow(dense)
     script(dense)
@@ -37,7 +42,8 @@ def compare(folder, script, variant):
     assert dense.norms == pytest.approx(shadow.norms, rel=1e-5)
 
     # Without overlap, a mask's bytes always count for the step that made it.
-    sparse = script(w.Run(folder / "sparse", {"density": 0.1, "overlap_masks": False}, variant))
+    options = {"density": 0.1, "overlap_masks": False}
+    sparse = counted(script, w.Run(folder / "sparse", options, variant))
     assert sparse.densities[w.STEPS // 4 - 2] > 0.15 > sparse.densities[w.STEPS // 4]
     assert same_on_all_ranks(sparse.weights())
     resumed = w.Run(folder / "resumed", {"density": 0.1}, variant, resume=sparse.folder)
@@ -47,7 +53,7 @@ def compare(folder, script, variant):
     assert resumed.lrs == sparse.lrs[w.SAVED_STEP :]
     switched = script(w.Run(folder / "switched", w.DENSE, variant, resume=ddp.folder))
     return {
-        "bytes": sparse.bytes_per_step() / ddp.bytes_per_step(),
+        "bytes": max(a / b for a, b in zip(sparse.bytes_per_step(), ddp.bytes_per_step())),
         "ddp": distance(dense, ddp),
         "switched": distance(switched, ddp),
         "relative": max(relative_distance(run, ddp) for run in (dense, switched)),

@@ -11,6 +11,7 @@ import machine
 import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
+from traffic import Traffic
 from transformers import LlamaConfig, LlamaForCausalLM, get_linear_schedule_with_warmup
 
 STEPS = 12
@@ -41,6 +42,7 @@ class Run:
         self.trained = [p for p in self.model.parameters() if p.requires_grad]
         self.initial = self.weights()
         self.written, self.lrs, self.norms, self.densities = [], [], [], []
+        self.traffic, self.received = Traffic(), []  # counts while a test has entered it
         self.on_step = lambda: None
         if self.overflow_at is not None and dist.get_rank() == 1:
             self.trained[0].register_hook(self._overflow)
@@ -51,15 +53,18 @@ class Run:
     def record_step(self, optimizer):
         """The scripts call it after the optimizer's step and before the scheduler's."""
         self.written.append(int(re.search(r"wchar: (\d+)", Path("/proc/self/io").read_text())[1]))
+        self.received.append(self.traffic.received)
         self.lrs.append(optimizer.param_groups[0]["lr"])
         if self.scape is not None:
             self.densities.append(optimizer.report()["density"])
         self.on_step()
 
     def bytes_per_step(self):
-        """What the process wrote to sockets and files between the warm-up and the checkpoint."""
+        """Between the warm-up and the checkpoint: the payload that the rank received, and, over
+        gloo, what it wrote to sockets and files."""
         first, last = STEPS // 4, SAVED_STEP - 1
-        return (self.written[last] - self.written[first]) / (last - first)
+        counts = [self.received] if machine.on_gpu() else [self.received, self.written]
+        return [(count[last] - count[first]) / (last - first) for count in counts]
 
     def weights(self):
         return flat(self.trained)

@@ -101,7 +101,8 @@ TEST_CASE("a split inherits the settings of a non-blocking parent, and never blo
   ncclComm_t blocking = nullptr;
   REQUIRE(ncclCommInitRank(&blocking, 1, nccl_unique_id(), 0) == ncclSuccess);
   nccl_communicator::split(blocking, 0, 0).close();
-  CHECK((probe.created.back() && probe.created.back()->blocking == 0));
+  auto const own = probe.created.back();
+  CHECK((own && own->blocking == 0));
   CHECK(ncclCommDestroy(blocking) == ncclSuccess);
 }
 

@@ -160,7 +160,7 @@ TEST_CASE("captured steps replay with the bits of enqueued ones") {
 
 TEST_CASE("the primitives compose on streams") {
   if (!nccl_backend::has_ranks(2)) return;
-  layout const l(n, 2, {.balance = 1});
+  layout const l(n, 2, layout_options{.balance = 1});
   auto const plan = l.plan(1);
   auto const words = detail::trained_mask(l);
   nccl_backend::ranks(2, [&](auto& comm) {

@@ -3,7 +3,7 @@
 #
 #   sh cmake/bootstrap.sh demo    build the example train_gpt, train, write scape-demo/report.html
 #   sh cmake/bootstrap.sh test    build everything, with MPI where it is installed, and run the tests
-#   sh cmake/bootstrap.sh gpu-test     run the CUDA and NCCL tests, write scape-gpu/gpu-test.txt
+#   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
 #   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
 #
@@ -104,7 +104,7 @@ run_tests() {
     folder=$source/build/pytorch
     python3 -m pip install --no-deps --upgrade --target "$folder" "$source/examples/pytorch" ||
       fail 'the package for PyTorch could not be built'
-    PYTHONPATH=$folder python3 -m pytest "$source/tests/pytorch" ||
+    CUDA_VISIBLE_DEVICES='' PYTHONPATH=$folder python3 -m pytest "$source/tests/pytorch" ||
       fail 'tests of the package for PyTorch failed'
   fi
 }

@@ -5,6 +5,9 @@
 : "${source:?}" "${jobs:?}" "${build_tools:?}" "${example_libraries:?}"
 gpu_build=$source/build/gpu
 gpu_tools=$source/build/gpu-tools
+# "pytorch" stands for the PyTorch package; all other targets are CMake's.
+# shellcheck disable=SC2086 # a list of targets
+programs=$(printf '%s\n' ${SCAPE_GPU_TARGETS:-} | sed '/^pytorch$/d' | paste -s -d ' ' -)
 
 # install_wheels <folder> <requirement>...: for tools that distributions have only in old versions.
 install_wheels() {
@@ -90,7 +93,7 @@ list_devices() {
   fi
 }
 
-prepare_gpu_build() {
+find_gpu_tools() {
   say "$(date -u '+%Y-%m-%d %H:%M UTC'), $(uname -sm)," \
     "commit $(git -C "$source" describe --always --dirty 2>/dev/null || echo unknown)"
   # shellcheck disable=SC2086 # lists of packages
@@ -98,6 +101,9 @@ prepare_gpu_build() {
   find_nvcc
   list_devices
   find_cmake
+}
+
+configure_programs() {
   find_nccl
   say "nvcc $("$nvcc" --version | sed -n 's/.*, V//p'), NCCL $nccl"
   # Under an emulator the host code's speed does not matter, and -O0 compiles sooner.
@@ -124,9 +130,9 @@ summarize_cases() {
   done
 }
 
-gpu_test() {
+programs_test() {
   # shellcheck disable=SC2086 # a list of targets
-  build "$gpu_build" --target ${SCAPE_GPU_TARGETS:-cuda_tests}
+  build "$gpu_build" --target ${programs:-cuda_tests}
   parallel=$jobs
   if ! $emulated; then
     # NCCL jobs that share devices can block each other, and NCCL takes seconds to connect.
@@ -139,15 +145,15 @@ gpu_test() {
   # shellcheck disable=SC2086 # a list of options
   ctest --test-dir "$gpu_build" --output-on-failure --no-tests=error --parallel "$parallel" \
     --label-regex '^(cuda|nccl)$' \
-    --tests-regex "^($(echo "${SCAPE_GPU_TARGETS:-.}" | tr -s ' ' '|'))" \
+    --tests-regex "^($(echo "${programs:-.}" | tr -s ' ' '|'))" \
     ${SCAPE_CTEST_OPTIONS:-} || status=$?
   if grep -qs '^\[case ' "$log"; then summarize_cases "$log"; fi
   [ "$status" -eq 0 ] || fail 'tests failed'
 }
 
-gpu_bench() {
+programs_bench() {
   # shellcheck disable=SC2086 # a list of targets
-  build "$gpu_build" --target ${SCAPE_GPU_TARGETS:-cuda_benchmarks}
+  build "$gpu_build" --target ${programs:-cuda_benchmarks}
   set -- --benchmark_counters_tabular=true
   if $emulated; then
     say 'the devices are emulated: sizes are small by default, and the times mean nothing'
@@ -156,11 +162,112 @@ gpu_bench() {
     set -- "$@" --benchmark_min_time=0.0001
   fi
   failed=
-  for name in ${SCAPE_GPU_TARGETS:-$(cat "$gpu_build/bench/cuda/programs.txt")}; do
+  for name in ${programs:-$(cat "$gpu_build/bench/cuda/programs.txt")}; do
     say "running $name"
     CUDA_MODULE_LOADING=EAGER "$gpu_build/bench/cuda/$name" "$@" || failed="$failed $name"
   done
   [ -z "$failed" ] || fail "benchmarks failed:$failed"
+}
+
+# install_python <pip argument>...: sets $python to that of a virtual environment with torch. If
+# python3 has torch for CUDA, the environment sees python3's packages, and pip adds what they lack.
+install_python() {
+  environment=$gpu_tools/python
+  python=$environment/bin/python
+  install_packages python3-venv python3-dev
+  origin=$(python3 -c 'import sys; print(sys.executable, sys.version)') || fail 'no python3'
+  if [ "$(cat "$environment/origin" 2>/dev/null)" != "$origin" ]; then
+    python3 -m venv --clear "$environment" || fail "python3 cannot create $environment"
+    echo "$origin" >"$environment/origin"
+  fi
+  python3 -c 'import sys, torch
+if torch.version.cuda: print(*(p for p in sys.path if p.endswith("-packages")), sep="\n")' 2>/dev/null \
+    >"$("$python" -c 'import site; print(site.getsitepackages()[0])')/python3.pth" || :
+  say "installing what is missing of torch numpy $* into $environment"
+  "$python" -m pip install --quiet --disable-pip-version-check 'torch>=2.4' numpy "$@" ||
+    fail "pip could not install torch numpy $*"
+}
+
+# Sets $gpus.
+count_torch_gpus() {
+  "$python" -c 'import torch; print("== torch", torch.__version__, "for CUDA", torch.version.cuda)'
+  gpus=$("$python" -c 'import torch; torch.cuda.init(); print(torch.cuda.device_count())') ||
+    fail 'this torch cannot use the GPUs: install one that suits the driver for python3, and' \
+      "remove $environment"
+}
+
+# prepare_pytorch <pip argument>...
+prepare_pytorch() {
+  install_python 'scikit-build-core>=0.10' 'nanobind>=2.0' "$@"
+  count_torch_gpus
+  say "building the PyTorch package for $architectures, the first time for minutes"
+  # Without isolation and with a folder for each toolkit, the next command reuses this build.
+  folder=$environment/build-$(echo "$toolkit $cuda_version" | cksum | cut -d ' ' -f 1)
+  CUDACXX=$toolkit/bin/nvcc CMAKE_BUILD_PARALLEL_LEVEL=$jobs "$python" -m pip install --verbose \
+    --disable-pip-version-check --no-deps --force-reinstall "$source/examples/pytorch" \
+    --no-build-isolation "--config-settings=build-dir=$folder" \
+    --config-settings=cmake.define.SCAPE_CUDA=ON \
+    "--config-settings=cmake.define.nanobind_DIR=$("$python" -m nanobind --cmake_dir)" \
+    "--config-settings=cmake.define.CUDAToolkit_ROOT=$toolkit" \
+    "--config-settings=cmake.define.CMAKE_CUDA_ARCHITECTURES=$architectures" \
+    >"$gpu_build/pytorch.log" 2>&1 || {
+    tail -n 60 "$gpu_build/pytorch.log"
+    fail "the PyTorch package could not be built; see $gpu_build/pytorch.log"
+  }
+}
+
+pytorch_test() {
+  prepare_pytorch -r "$source/tests/frameworks/requirements.txt"
+  failed=
+  for suite in pytorch frameworks; do
+    say "running tests/$suite"
+    status=0
+    # shellcheck disable=SC2086 # a list of options
+    "$python" -m pytest -m gpu -rfEs "$source/tests/$suite" ${SCAPE_PYTEST_OPTIONS:-} || status=$?
+    # With 5, the options have selected nothing in this suite.
+    case $status:${SCAPE_PYTEST_OPTIONS:-} in 0:* | 5:?*) ;; *) failed="$failed tests/$suite" ;; esac
+  done
+  [ -z "$failed" ] || fail "tests failed in$failed"
+}
+
+pytorch_bench() {
+  prepare_pytorch
+  say 'running bench/step_time.py'
+  size=$(((${SCAPE_BENCH_ELEMENTS:-268435456} + 1048575) / 1048576))
+  # shellcheck disable=SC2086 # a list of options
+  "$python" "$source/bench/step_time.py" --device cuda --ranks "${SCAPE_BENCH_RANKS:-$gpus}" \
+    --size "$size" ${SCAPE_STEP_OPTIONS:-} || fail 'bench/step_time.py failed'
+}
+
+# attempt <command>...: in a subshell, so that a failure does not keep the next part from running,
+# and torch does not load the NCCL that find_nccl has put on the library path.
+attempt() {
+  set +e # within `||`, the subshell could not turn it on again
+  (
+    set -e
+    "$@"
+  )
+  failures=$((failures + $?))
+  set -e
+}
+
+run_programs() {
+  configure_programs
+  "programs_$1"
+}
+
+# run_parts test|bench
+run_parts() {
+  failures=0
+  if [ -z "${SCAPE_GPU_TARGETS:-}" ] || [ -n "$programs" ]; then attempt run_programs "$1"; fi
+  if ! echo "${SCAPE_GPU_TARGETS:-pytorch}" | tr ' ' '\n' | grep -qx pytorch; then
+    say 'the PyTorch package is skipped: SCAPE_GPU_TARGETS does not name pytorch'
+  elif $emulated; then
+    say 'the PyTorch package is skipped: torch does not run on emulated devices'
+  else
+    attempt "pytorch_$1"
+  fi
+  [ "$failures" -eq 0 ] || exit 1
 }
 
 # gpu_command gpu-test|gpu-bench: all output goes to the report too, whatever step fails.
@@ -170,8 +277,8 @@ gpu_command() {
   report=$(CDPATH='' cd -- "$out" && pwd)/$1.txt
   success="== $1 succeeded"
   {
-    prepare_gpu_build
-    "gpu_${1#gpu-}"
+    find_gpu_tools
+    run_parts "${1#gpu-}"
     echo "$success"
   } 2>&1 | tee "$report"
   # POSIX sh has no pipefail.

@@ -103,6 +103,36 @@ TEST_CASE("infinities and NaN are seen; the smallest and largest numbers lose no
   check_extremes<float4_code>();
 }
 
+//! What arrives of `values` in one window, from the vector code and from the portable one.
+template <class Code>
+std::vector<float> quantized(std::vector<float> values) {
+  auto const count = std::ssize(values);
+  values.resize(at(padded_lanes(count)));
+  auto sent = values, portably_sent = values;
+  window_values<std::uint8_t> codes;
+  simd::quantize<Code>(values.data(), count, codes, sent.data());
+  portable::quantize<Code>(values.data(), count, codes, portably_sent.data());
+  CHECK(same_bits(sent, portably_sent));
+  sent.resize(at(count));
+  return sent;
+}
+
+TEST_CASE("what would round to 2^103 or more is rounded toward zero") {
+  using v = std::vector<float>;
+  constexpr auto largest = std::numeric_limits<float>::max();
+  CHECK(quantized<float4_code>({0x1.8p101F, -0x1.7p102F}) == v{0x1p102F, -0x1p102F});
+  CHECK(quantized<float4_code>({0x1.8p101F, -0x1.8p102F}) == v{0x1p101F, -0x1p102F});
+  CHECK(quantized<float4_code>({largest, -0x1.fp121F, 0x1.fp120F}) == v{0x1p127F, -0x1p121F, 0});
+  CHECK(quantized<float8_code>({0x1.ap102F, -0x1.2p90F}) == v{0x1.cp102F, -0x1.4p90F});
+  CHECK(quantized<float8_code>({0x1.ep102F, -0x1.2p90F}) == v{0x1.cp102F, -0x1p90F});
+  CHECK(quantized<float8_code>({-largest, 1}) == v{-0x1.cp127F, 0});
+  auto const narrow = [](float x) { return bfloat16_code::decode(bfloat16_code::encode(x, 0), 0); };
+  CHECK(narrow(0x1.fdfp102F) == 0x1.fep102F);
+  CHECK(narrow(-0x1.ffp102F) == -0x1.fep102F);
+  CHECK(narrow(0x1.01fp103F) == 0x1p103F);
+  CHECK(std::isnan(narrow(std::bit_cast<float>(infinity_bits + 1))));
+}
+
 //! Writes and reads the windows of a shard of n elements with a pool of threads.
 template <class Code>
 void check_message(wire format, std::int64_t n, double density, host_pool* pool) {

@@ -115,8 +115,8 @@ void sparse_reduce_scatter(typename C::context_type const& ctx, C& comm, layout 
   detail::typed_transfer<C, T>(call).reduce_scatter(dense.data(), values.data());
 }
 
-//! With error feedback; Wire is float or a 16-bit float. In float16 a rank sends at most the
-//! largest power of two up to 65504 / ranks per call, so that sums stay finite.
+//! With error feedback; Wire is float or a 16-bit float. So that 16-bit sums stay finite, a rank
+//! sends at most the largest power of two up to Wire's largest value / ranks per call.
 template <communicator C, class Wire, class Gradient>
 void sparse_reduce_scatter(typename C::context_type const& ctx, C& comm, layout const& layout,
                            send_plan const& plan, std::span<mask_word const> mask,

@@ -48,9 +48,15 @@ inline constexpr std::uint32_t infinity_bits = 0x7f800000U;
   return (bit_cast<std::uint64_t>(x) & 0x7fffffffffffffffU) < 0x7ff0000000000000U;
 }
 
+//! The exponent field of 2^103, half the last place of the largest float. Adding less than that
+//! makes no float overflow. Values that would round to it or more are rounded toward zero instead,
+//! so that rounding does not make a sum overflow either.
+inline constexpr std::uint32_t truncated_exponent = 127 + 103;
+
 struct float32_code {
   using type = float;
   static constexpr int bits = 32;
+  static constexpr int shift = 0;  //!< fraction bits of a float that are not sent
   static constexpr bool scaled = false;
   SCAPE_HOST_DEVICE static constexpr std::uint32_t scale_of(std::uint32_t) noexcept { return 0; }
   SCAPE_HOST_DEVICE static float encode(float x, std::uint32_t) noexcept { return x; }
@@ -60,13 +66,15 @@ struct float32_code {
 struct bfloat16_code {
   using type = std::uint16_t;
   static constexpr int bits = 16;
+  static constexpr int shift = 16;
   static constexpr bool scaled = false;
   SCAPE_HOST_DEVICE static constexpr std::uint32_t scale_of(std::uint32_t) noexcept { return 0; }
-  //! What would round to infinity is cut off instead; the rest waits.
   SCAPE_HOST_DEVICE static std::uint16_t encode(float x, std::uint32_t) noexcept {
-    auto const cut = bit_cast<std::uint32_t>(x) & 0xffff0000U;
-    bool const beyond = magnitude_bits(x) - 0x7f7f8000U < 0x8000U;
-    return bfloat16(beyond ? bit_cast<float>(cut) : x).bits;
+    constexpr std::uint32_t first = (truncated_exponent << 23) - 0x8000U;
+    auto const u = bit_cast<std::uint32_t>(x);
+    auto const nearest = u + 0x7fffU + (u >> 16 & 1U);
+    auto const cut = magnitude_bits(x) > infinity_bits ? u | 0x400000U : u;  // NaN stays one
+    return static_cast<std::uint16_t>((magnitude_bits(x) < first ? nearest : cut) >> 16);
   }
   SCAPE_HOST_DEVICE static float decode(std::uint16_t code, std::uint32_t) noexcept {
     return bit_cast<float>(std::uint32_t{code} << 16);
@@ -75,7 +83,8 @@ struct bfloat16_code {
 
 //! A sign and `Magnitude` bits: 0 is 0, and the others are the floats with `Fraction` fraction bits
 //! that end at the largest exponent of the window, which is its scale (as a float's exponent field;
-//! 255 where a value is infinite or NaN). Values below the smallest one are sent as 0 and wait.
+//! 255 where a value is infinite or NaN). Values below the smallest one are sent as 0 and wait, as
+//! do all finite values at scale 255.
 template <int Fraction, int Magnitude>
 struct scaled_code {
   using type = std::uint8_t;
@@ -89,9 +98,10 @@ struct scaled_code {
     auto const finite = exponent < least ? least : exponent > 254 ? 254 : exponent;
     return largest >= infinity_bits ? nonfinite_scale : finite;
   }
+  //! `scale` is that of a value at least as large as x.
   SCAPE_HOST_DEVICE static std::uint8_t encode(float x, std::uint32_t scale) noexcept {
-    auto const code = static_cast<std::int32_t>(rounded(magnitude_bits(x)) - zero(scale));
-    auto const magnitude = code < 0 ? 0 : code > largest_code ? largest_code : code;
+    auto const code = static_cast<std::int32_t>(magnitude_bits(x) + offset(scale)) >> shift;
+    auto const magnitude = code < 0 ? 0 : code;
     auto const sign = bit_cast<std::uint32_t>(x) >> 31 << Magnitude;
     return static_cast<std::uint8_t>(magnitude == 0 ? 0U
                                                     : static_cast<std::uint32_t>(magnitude) | sign);
@@ -110,6 +120,11 @@ struct scaled_code {
   //! To the nearest float with `Fraction` fraction bits, its upper bits alone.
   SCAPE_HOST_DEVICE static std::uint32_t rounded(std::uint32_t magnitude) noexcept {
     return (magnitude + (1U << (shift - 1))) >> shift;
+  }
+  //! Added to magnitude_bits, it leaves the code in the bits from `shift` on.
+  SCAPE_HOST_DEVICE static std::uint32_t offset(std::uint32_t scale) noexcept {
+    auto const half = scale < truncated_exponent ? 1U << (shift - 1) : 0U;
+    return scale == nonfinite_scale ? (1U << shift) - infinity_bits : half - (zero(scale) << shift);
   }
   //! What code 0 would stand for.
   SCAPE_HOST_DEVICE static std::uint32_t zero(std::uint32_t scale) noexcept {
@@ -143,6 +158,10 @@ decltype(auto) with_code(wire format, F&& f) {
       return f(float4_code{});
   }
   throw std::invalid_argument("scape: there is no such wire");
+}
+
+[[nodiscard]] inline int shift_of(wire format) {
+  return with_code(format, [](auto code) { return code.shift; });
 }
 
 //! The message with the values of a shard of `elements` elements of which `values` are sent: codes,

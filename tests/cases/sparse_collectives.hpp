@@ -208,6 +208,102 @@ TEST_CASE_TEMPLATE("float16 sums stay finite, and the residual keeps the excess"
   });
 }
 
+TEST_CASE_TEMPLATE("bfloat16 sums stay finite too", Backend, COMMUNICATORS) {
+  with_rigs<Backend>(2, {{2, 1}, 1}, [](auto& r) {
+    auto const gradient = r.upload(floats{0x1.ffp126F, 1});
+    auto residual = r.filled(2);
+    auto sums = r.upload(std::vector<bfloat16>(2));
+    sparse_all_reduce(r.template with_typed_scratch<bfloat16>(), r.comm, r.p.l, r.p.plan, r.mask,
+                      std::span<float const>(gradient), residual, 1, std::span(sums));
+    r.synchronize();
+    CHECK(same_bits(sums, converted<bfloat16>({0x1p127F, 2})));
+    CHECK(same_bits(residual, floats{0x1.fep125F, 0}));
+  });
+}
+
+//! x on `ranks` ranks has a finite sum, but x rounded to nearest has not.
+struct large_value {
+  wire format;
+  int ranks;
+  float x, sent, gathered;  //!< what a rank sends, and what arrives of the sum
+};
+inline constexpr large_value large_values[] = {
+    {wire::float4, 2, 1.6e38F, 0x1p126F, 0x1p127F},
+    {wire::float8, 2, 1.6e38F, 0x1.cp126F, 0x1.cp127F},
+    {wire::bfloat16, 2, 0x1.ffp126F, 0x1.fep126F, 0x1.fep127F},
+    {wire::float8, 3, 0x1.5p126F, 0x1.4p126F, 0x1.cp127F},
+    {wire::float4, 4, 0x1.8p125F, 0x1p125F, 0x1p127F},
+    {wire::float8, 8, 0x1.ep124F, 0x1.cp124F, 0x1.cp127F}};
+
+TEST_CASE_TEMPLATE("rounding makes no finite sum overflow", Backend, COMMUNICATORS) {
+  for (auto const& c : large_values) {
+    with_rigs<Backend>(c.ranks, {{3, c.ranks}, 1}, [&](auto& r) {  // rank 0 owns all
+      INFO(wire_name(c.format), " on ", c.ranks, " ranks");
+      auto const ctx = r.with_scratch(1 << 16);
+      auto const gradient = r.upload(floats{c.x, -c.x, r.rank == 1 ? 0x1p122F : 0});
+      auto residual = r.filled(3), sums = residual, plain = sums, own = r.filled(r.own_count());
+      sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, own, c.format);
+      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, plain, c.format);
+      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual, 1, sums,
+                        c.format);
+      r.synchronize();
+      auto const sum = static_cast<float>(c.ranks) * c.sent;
+      auto const kept = c.x - c.sent + (r.rank == 0 ? sum - c.gathered : 0);
+      CHECK(same_bits(own, r.p.packed_part(floats{sum, -sum, 0x1p122F}, r.rank)));
+      CHECK(same_bits(sums, floats{c.gathered, -c.gathered, 0x1p122F}));
+      CHECK(same_bits(plain, sums));
+      CHECK(same_bits(residual, floats{kept, -kept, 0}));
+    });
+  }
+}
+
+TEST_CASE_TEMPLATE("the large neighbours of a sum that overflows stay in the residual", Backend,
+                   COMMUNICATORS) {
+  with_rigs<Backend>(2, {{2, 2}, 1}, [](auto& r) {
+    auto const ctx = r.with_scratch(1 << 16);
+    auto const gradient = r.upload(floats{0x1p127F, 0x1p125F});
+    for (auto const format : {wire::float8, wire::float4}) {
+      auto residual = r.filled(2), sums = residual;
+      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual, 1, sums, format);
+      r.synchronize();
+      CHECK((std::isnan(sums[0]) && sums[1] == 0));
+      CHECK(same_bits(residual, floats{0, r.rank == 0 ? 0x1p126F : 0}));
+    }
+  });
+}
+
+//! One sparse_all_gather into `old`, which rank 0 owns.
+template <class T, class Backend>
+void check_gathered(collective_rig<Backend>& r, wire format, gather_mode mode, floats const& old,
+                    floats const& values, floats const& expected) {
+  INFO(wire_name(format), ", mode ", static_cast<int>(mode));
+  auto vector = r.upload(converted<T>(old));
+  auto const own = r.upload(r.p.packed_part(values, r.rank));
+  sparse_all_gather(r.with_scratch(1 << 16), r.comm, r.p.l, r.p.plan, r.mask, own, vector, format,
+                    mode);
+  r.synchronize();
+  CHECK(same_bits(vector, converted<T>(expected)));
+}
+
+TEST_CASE_TEMPLATE("rounding makes no gathered value overflow", Backend, COMMUNICATORS) {
+  with_rigs<Backend>(2, {{3, 2}, 1}, [](auto& r) {
+    constexpr auto assign = gather_mode::assign, add = gather_mode::add, delta = gather_mode::delta;
+    floats const zeros(3), high = {65504, -65504, 0x1.ffp14F};
+    check_gathered<float16>(r, wire::float32, assign, zeros, high, high);
+    check_gathered<float16>(r, wire::bfloat16, assign, zeros, high, {65280, -65280, 32768});
+    check_gathered<float16>(r, wire::float8, assign, zeros, high, {57344, -57344, 32768});
+    check_gathered<float16>(r, wire::float4, assign, zeros, high, {32768, -32768, 32768});
+    check_gathered<float16>(r, wire::float4, add, {61440, -61440, 61440}, {3072, -3072, 4096},
+                            {63488, -63488, INFINITY});
+    check_gathered<float16>(r, wire::float4, delta, {61440, -65504, 0}, {64512, 32832, 3072},
+                            {63488, 32, 4096});
+    check_gathered<float>(r, wire::float4, add, {0x1p127F, 0, 0}, {1.6e38F, 0x1p122F, 0},
+                          {0x1.8p127F, 0x1p122F, 0});
+    check_gathered<float>(r, wire::float8, delta, {-0x1p127F, 0, 0}, {0x1p127F, 0x1p122F, 0},
+                          {0x1.8p126F, 0x1p122F, 0});
+  });
+}
+
 TEST_CASE_TEMPLATE("Inf and NaN reach the sums and do not stay in the residual", Backend,
                    COMMUNICATORS) {
   with_rigs<Backend>(2, {{3, 2}, 1}, [](auto& r) {

@@ -370,6 +370,16 @@ void check_16_bits() {
       wrong += static_cast<float>(weights[i]) != static_cast<float>(Weight(plain.weights[i]));
     }
     CHECK(wrong == 0);
+    if constexpr (detail::has_half_range<Weight>) {
+      // The first step adds lr. Rounded to nearest, that would be 4096, and the weights infinite.
+      optimizer_rig<Backend, adams> high(comm, {300, 2}, {.density = 1, .format = wire::float4});
+      std::ranges::fill(weights, Weight(61440.0F));
+      std::ranges::fill(gradient, Gradient(-1.0F));
+      high.optimizer.step(high.ctx, std::span(weights), std::span<Gradient const>(gradient),
+                          {.lr = 3500});
+      high.optimizer.synchronize(high.ctx);
+      CHECK(std::ranges::all_of(weights, [](Weight w) { return static_cast<float>(w) == 63488; }));
+    }
   });
 }
 

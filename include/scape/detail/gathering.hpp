@@ -22,12 +22,14 @@ struct gathering {
   float* residual = nullptr;      //!< of this rank's shard; may be null
   bool adds = false;              //!< the values are increments
   bool whole = true;              //!< what travels replaces the element
+  int shift = 0;                  //!< of the wire's code
   std::int64_t own_begin = 0;
   index_range own_values = {};
 
   template <class C>
   collective_handle<C, gathering> start(collective_call<C> const& call, wire format) {
     transfer<C> started(call, collective::all_gather, format, (adds ? 2 : 0) + (whole ? 1 : 0));
+    shift = shift_of(format);
     own_begin = call.shards.begin(call.who.rank);
     own_values = started.own_values();
     auto source = *this;
@@ -46,6 +48,19 @@ struct gathering {
     if (values == nullptr) return static_cast<float>(dense[i]);
     if (adds) return residual == nullptr ? values[r] : values[r] + residual[i];
     return whole ? values[r] : change(false, dense[i], values[r]);
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE std::uint32_t risky() const noexcept {
+    return least_risky<T>(whole);
+  }
+  //! What to send in place of x, so that a result that T can hold stays finite.
+  [[nodiscard]] SCAPE_HOST_DEVICE float corrected(std::int64_t i, std::int64_t r,
+                                                  float x) const noexcept {
+    if (has_half_range<T>)
+      return without_overflow(whole ? 0 : static_cast<float>(dense[i]), x, shift);
+    // The difference of two finite values may overflow; the largest float is next to infinity.
+    bool const too_far = !whole && !adds && magnitude_bits(x) == infinity_bits &&
+                         magnitude_bits(values[r]) < infinity_bits;
+    return too_far ? bit_cast<float>(bit_cast<std::uint32_t>(x) - 1) : x;
   }
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE void operator()(std::int64_t element, std::int64_t packed,
                                                         float sent) const noexcept {

@@ -7,6 +7,8 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/float16.hpp>
+#include <scape/wire.hpp>
 
 namespace scape::detail {
 
@@ -21,6 +23,32 @@ template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T followed(bool whole, T old, float sent) noexcept {
   return static_cast<T>(whole ? sent : static_cast<float>(old) + sent);
 }
+
+//! The magnitude_bits of a power of two below which without_overflow() changes no value. A float16
+//! overflows from 65520 on, which is 16 above its largest value.
+template <class T>
+SCAPE_HOST_DEVICE constexpr std::uint32_t least_risky(bool whole) noexcept {
+  return has_half_range<T> ? bit_cast<std::uint32_t>(whole ? 32768.0F : 8.0F) : infinity_bits;
+}
+
+//! The value to quantize for a replica that shall move from `base` by x, on a wire that drops
+//! `shift` bits: x, rounded toward zero if only rounding it to nearest would overflow a float16.
+//! Types with the range of a float need no such care: see truncated_exponent.
+SCAPE_HOST_DEVICE inline float without_overflow(float base, float x, int shift) noexcept {
+  constexpr auto overflow = bit_cast<std::uint32_t>(65520.0F);
+  auto const bits = bit_cast<std::uint32_t>(x);
+  auto const nearest = bit_cast<float>((bits + (1U << shift >> 1)) >> shift << shift);
+  bool const cuts =
+      magnitude_bits(base + x) < overflow && magnitude_bits(base + nearest) >= overflow;
+  return cuts ? bit_cast<float>(bits >> shift << shift) : x;
+}
+
+//! A source of pack() whose values from risky() on must pass through corrected().
+template <class Source>
+concept corrects_values = requires(Source const& source, std::int64_t i, float x) {
+  source.risky();
+  source.corrected(i, i, x);
+};
 
 //! A sink of unpack() that assigns (`whole`) or adds the values to a dense vector.
 template <class T>

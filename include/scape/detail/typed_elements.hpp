@@ -18,15 +18,12 @@ namespace scape::detail {
 template <class T>
 using sum_type = std::conditional_t<is_16_bit_float<T>, float, T>;
 
-//! The largest magnitude that a rank sends as a 16-bit float. For float16 it is the power of two
-//! that keeps the sum over the ranks finite.
+//! The largest magnitude that a rank sends as a 16-bit float: the power of two that keeps the sum
+//! over the ranks finite.
 template <class Wire>
 [[nodiscard]] float largest_sent(int ranks) noexcept {
-  if constexpr (has_half_range<Wire>) {
-    return std::exp2(std::floor(std::log2(65504.0F / static_cast<float>(ranks))));
-  } else {
-    return 0x1.fep127F;
-  }
+  constexpr double largest = has_half_range<Wire> ? 65504 : 0x1.fep127;
+  return std::ldexp(1.0F, std::ilogb(largest / ranks));
 }
 
 template <class T>

@@ -12,6 +12,7 @@
 #include <scape/detail/cuda/vector.cuh>
 #include <scape/detail/error_feedback.hpp>
 #include <scape/detail/message_set.hpp>
+#include <scape/detail/replica.hpp>
 
 namespace scape::detail {
 
@@ -165,8 +166,17 @@ __global__ void __launch_bounds__(window_threads)
     w.for_each_value<4>([&](int r) {
       values[r] = source(shard.begin + w.begin + at[r], shard.packed + w.packed + r);
     });
-    encode_window<Code>(
-        w, shard, [&](int r) { return values[r]; }, ignore_element());
+    auto const value = [&](int r) { return values[r]; };
+    [[maybe_unused]] auto const scale = encode_window<Code>(w, shard, value, ignore_element());
+    if constexpr (corrects_values<Source> && Code::shift > 0) {
+      auto const largest = Code::scaled ? scale << 23 : largest_magnitude(w, value);
+      if (largest < source.risky()) return;
+      w.for_each_value([&](int r) {
+        values[r] =
+            source.corrected(shard.begin + w.begin + at[r], shard.packed + w.packed + r, values[r]);
+      });
+      encode_window<Code>(w, shard, value, ignore_element());
+    }
   });
 }
 

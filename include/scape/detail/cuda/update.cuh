@@ -100,7 +100,16 @@ __global__ void __launch_bounds__(window_threads, 3)
     w.for_each_value([&](int r) { now[r] = lane.step(w.begin + at[r], sums[r]); });
     auto const* const old = job.weights + w.begin;
     encode_window<Code>(
-        w, shard, [&](int r) { return change(whole, old[at[r]], now[r]); },
+        w, shard,
+        [&](int r) {
+          auto const x = change(whole, old[at[r]], now[r]);
+          if constexpr (has_half_range<Weight> && !whole) {
+            if (magnitude_bits(x) >= least_risky<Weight>(whole)) {
+              return without_overflow(static_cast<float>(old[at[r]]), x, Code::shift);
+            }
+          }
+          return x;
+        },
         [&](int r, float sent) {
           lane.store(w.begin + at[r], followed(whole, old[at[r]], sent), now[r]);
         });

@@ -27,16 +27,23 @@ struct larger {
 #endif
 }
 
+//! The largest magnitude_bits of value(r) over the window's selected values, on all lanes.
+template <class Value>
+[[nodiscard]] __device__ std::uint32_t largest_magnitude(warp_window const& w, Value const& value) {
+  std::uint32_t largest = 0;
+  w.for_each_value([&](int r) { largest = max(largest, magnitude_bits(value(r))); });
+  return warp_max(largest);
+}
+
 //! Quantizes value(r) for the window's selected values into the shard's message, and calls
-//! sent(r, what the receiver decodes). Both run on lane r mod 32. Needs w.count > 0.
+//! sent(r, what the receiver decodes). Both run on lane r mod 32. Needs w.count > 0. Returns the
+//! scale.
 template <class Code, class Value, class Sent>
-__device__ void encode_window(warp_window const& w, shard_entry const& shard, Value const& value,
-                              Sent const& sent) {
+__device__ std::uint32_t encode_window(warp_window const& w, shard_entry const& shard,
+                                       Value const& value, Sent const& sent) {
   std::uint32_t scale = 0;
   if constexpr (Code::scaled) {
-    std::uint32_t largest = 0;
-    w.for_each_value([&](int r) { largest = max(largest, magnitude_bits(value(r))); });
-    scale = Code::scale_of(warp_max(largest));
+    scale = Code::scale_of(largest_magnitude(w, value));
     if (w.lane == 0) shard.message[shard.scales + w.index] = static_cast<std::byte>(scale);
   }
   auto* const codes =
@@ -54,6 +61,7 @@ __device__ void encode_window(warp_window const& w, shard_entry const& shard, Va
       if (r < w.count && (r & 1) == 0) codes[r >> 1] = static_cast<std::uint8_t>(pair);
     }
   }
+  return scale;
 }
 
 //! The codes at places 2 pair and 2 pair + 1 of a message, which are always of one window.

@@ -12,6 +12,7 @@
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
 #include <scape/detail/message_set.hpp>
+#include <scape/detail/replica.hpp>
 
 namespace scape::detail {
 
@@ -94,6 +95,15 @@ void pack(caller, host_context const& ctx, masked_shards const& shards, message_
           [&](std::int64_t i, std::int64_t r) { values[r] = source(begin + i, packed + r); });
       w.pad(values);
       encode(w, values, sent, m.shape, m.data);
+      if constexpr (corrects_values<Source>) {
+        if (m.shape.format == wire::float32 ||
+            !may_reach(source.risky(), w, values, m.shape, m.data))
+          return;
+        w.for_each_set([&](std::int64_t i, std::int64_t r) {
+          values[r] = source.corrected(begin + i, packed + r, values[r]);
+        });
+        encode(w, values, sent, m.shape, m.data);
+      }
     });
   });
 }

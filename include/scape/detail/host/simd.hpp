@@ -146,11 +146,11 @@ SCAPE_ALWAYS_INLINE __m256i store_decoded(__m256i magnitude, __m256i sign, __m25
 
 //! Returns the codes of eight floats in 16-bit lanes, and stores their dequantized values.
 template <class Code>
-SCAPE_ALWAYS_INLINE __m128i quantize_eight(__m256i bits, __m256i zero, float* sent) noexcept {
+SCAPE_ALWAYS_INLINE __m128i quantize_eight(__m256i bits, __m256i offset, __m256i zero,
+                                           float* sent) noexcept {
   auto code = _mm256_and_si256(bits, broadcast(0x7fffffff));
-  code = _mm256_srli_epi32(_mm256_add_epi32(code, broadcast(1 << (Code::shift - 1))), Code::shift);
-  code = _mm256_max_epi32(_mm256_sub_epi32(code, zero), _mm256_setzero_si256());
-  code = _mm256_min_epi32(code, broadcast(Code::largest_code));
+  code = _mm256_srai_epi32(_mm256_add_epi32(code, offset), Code::shift);
+  code = _mm256_max_epi32(code, _mm256_setzero_si256());
   auto const sign = _mm256_srli_epi32(store_decoded<Code>(code, bits, zero, sent), 31);
   code = _mm256_or_si256(code, _mm256_slli_epi32(sign, Code::bits - 1));
   return _mm_packs_epi32(_mm256_castsi256_si128(code), _mm256_extracti128_si256(code, 1));
@@ -161,10 +161,11 @@ std::uint32_t quantize(float const* values, std::int64_t count, std::uint8_t* co
                        float* sent) noexcept {
   auto const scale = Code::scale_of(largest_magnitude(values, count));
   if (scale == Code::nonfinite_scale) return portable::quantize<Code>(values, count, codes, sent);
-  auto const zero = broadcast(Code::zero(scale));
+  auto const offset = broadcast(Code::offset(scale)), zero = broadcast(Code::zero(scale));
   for (std::int64_t i = 0; i < count; i += vector_lanes) {
-    auto const low = quantize_eight<Code>(load_bits(values, i, count), zero, sent + i);
-    auto const high = quantize_eight<Code>(load_bits(values, i + 8, count), zero, sent + i + 8);
+    auto const low = quantize_eight<Code>(load_bits(values, i, count), offset, zero, sent + i);
+    auto const high =
+        quantize_eight<Code>(load_bits(values, i + 8, count), offset, zero, sent + i + 8);
     auto bytes = _mm_packus_epi16(low, high);
     if constexpr (Code::bits == 4) {
       auto const pairs = _mm_maddubs_epi16(bytes, _mm_set1_epi16(0x1001));  // even + 16 * odd
@@ -203,6 +204,7 @@ void dequantize(std::uint8_t const* codes, std::int64_t n, std::uint32_t scale,
 
 #else
 using portable::dequantize;
+using portable::largest_magnitude;
 using portable::list_bits;
 using portable::quantize;
 using portable::sum_octets;

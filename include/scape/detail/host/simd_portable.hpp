@@ -61,14 +61,19 @@ inline void sum_octets(float const* SCAPE_RESTRICT terms, float* SCAPE_RESTRICT 
   add_neighbours(fours, 8, sums);
 }
 
+//! The largest magnitude_bits of `count` values, in an array of padded_lanes(count).
+inline std::uint32_t largest_magnitude(float const* values, std::int64_t count) noexcept {
+  std::uint32_t largest = 0;
+  for (std::int64_t i = 0; i < count; ++i) largest = std::max(largest, magnitude_bits(values[i]));
+  return largest;
+}
+
 //! Quantizes up to a window of values with a scaled_code and returns their scale. sent[i] becomes
 //! the dequantized values[i]. All arrays hold padded_lanes(count) values; padding is encoded as 0.
 template <class Code>
 std::uint32_t quantize(float const* SCAPE_RESTRICT values, std::int64_t count,
                        std::uint8_t* SCAPE_RESTRICT codes, float* SCAPE_RESTRICT sent) noexcept {
-  std::uint32_t largest = 0;
-  for (std::int64_t i = 0; i < count; ++i) largest = std::max(largest, magnitude_bits(values[i]));
-  auto const scale = Code::scale_of(largest);
+  auto const scale = Code::scale_of(largest_magnitude(values, count));
   auto const n = padded_lanes(count);
   std::uint8_t unpaired[window_length] = {};
   auto* const bytes = Code::bits == 4 ? unpaired : codes;

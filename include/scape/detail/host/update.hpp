@@ -119,6 +119,14 @@ struct window_io<encoded_values> {
     for (std::int64_t i = 0; !whole && i < w.lanes(); ++i)
       delta[i] = change(false, replica[i], now[i]);
     encode(w, whole ? now : delta, sent, shape, values.message);
+    if (has_half_range<Weight> && !whole &&
+        may_reach(least_risky<Weight>(false), w, delta, shape, values.message)) {
+      for (std::int64_t i = 0; i < w.count; ++i) {
+        delta[i] =
+            without_overflow(static_cast<float>(replica[i]), delta[i], shift_of(shape.format));
+      }
+      encode(w, delta, sent, shape, values.message);
+    }
     store_weights(w, whole, sent, now, replica, weights, rest);
   }
 };

@@ -41,6 +41,13 @@ inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* S
   });
 }
 
+//! After encode(): false if no value has reached the power of two with these magnitude_bits.
+[[nodiscard]] inline bool may_reach(std::uint32_t power, window const& w, float const* values,
+                                    message_shape const& shape, std::byte const* message) noexcept {
+  if (!shape.scaled) return simd::largest_magnitude(values, w.count) >= power;
+  return std::to_integer<std::uint32_t>(message[shape.code_bytes() + w.index]) >= power >> 23;
+}
+
 //! The way back: returns the values, which are in `room` or where the message has them.
 inline float const* decode(window const& w, message_shape const& shape, std::byte const* message,
                            float* SCAPE_RESTRICT room) noexcept {

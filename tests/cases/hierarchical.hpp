@@ -103,6 +103,51 @@ TEST_CASE_TEMPLATE("at 10 % a node's link carries at most 5 % of dense bf16", B,
   }
 }
 
+//! The node's mean of a gradient that starts `offset` elements after an aligned address.
+template <class B, class T>
+void check_node_mean(typename B::communicator& job, std::int64_t n, int offset) {
+  using collectives = detail::node_collectives<level_of<B>>;
+  detail::node_parts const parts{n, job.size()};
+  // The order of the sum shows in its bits.
+  auto const value = [](int rank, std::int64_t i) {
+    return static_cast<T>(
+        std::ldexp(small_integer(5, rank, 0, i, 100), 11 * ((rank + int(i)) % 3)));
+  };
+  typename B::template vector<T> gradient(at(n + offset));
+  for (std::int64_t i = 0; i < n; ++i) gradient[at(i + offset)] = value(job.rank(), i);
+  auto const own = parts[job.rank()];
+  typename B::template vector<float> mean(at(own.size()));
+  typename B::buffer const storage(collectives::storage_bytes(parts));
+  arena memory(storage.bytes(), "test");
+  counted_level comm(job);
+  collectives node(comm, n, memory);
+  B::run(collectives::scratch_bytes(parts), [&](auto const& ctx) {
+    node.reduce_scatter("test", ctx, std::span<T const>(gradient).subspan(at(offset)), mean);
+  });
+  CHECK(same_bits(mean, make_vector(own.size(), [&](std::int64_t i) {
+                    float sum = 0;
+                    for (int r = 0; r < job.size(); ++r)
+                      sum += static_cast<float>(value(r, own.begin + i));
+                    return sum * (1 / static_cast<float>(job.size()));
+                  })));
+  // One exchange per chunk on a stream; on the host one per peer, all in flight together.
+  int const together = B::cuda ? 1 : job.size() - 1;
+  CHECK(comm.exchanges.calls == together * collectives::template chunks<T>(parts));
+  CHECK(comm.most_pending == together);
+}
+
+TEST_CASE_TEMPLATE("a node's mean has the bits of a serial sum, from all peers at once", B,
+                   COMMUNICATORS) {
+  for (int const width : {2, 3, 4, 8}) {
+    B::ranks(width, [](auto& job) {
+      check_node_mean<B, float>(job, 11, 0);
+      check_node_mean<B, float>(job, 3001, 0);
+      check_node_mean<B, float>(job, 2309, 1);
+      check_node_mean<B, bfloat16>(job, 5003, 0);
+    });
+  }
+}
+
 //! For 64 ranks, with the 1-D tensors of a 7 B Llama at the end.
 inline layout seven_billion() {
   constexpr std::int64_t n = 7'000'000'000, norms = std::int64_t{65} * 4096;

@@ -50,6 +50,30 @@ TEST_CASE("steps replay from a graph, and run without a host wait in between") {
   CHECK(probe.broadcasts == 0);
 }
 
+TEST_CASE("a step has at most 16 operations within a node, also for billions of parameters") {
+  using collectives = detail::node_collectives<nccl_communicator>;
+  constexpr int all_gathers = 4;
+  detail::node_parts const gpt{1'820'000'000, 8};
+  CHECK(collectives::chunks<float>(gpt) == 8);
+  CHECK(collectives::scratch_bytes(gpt) < at(gpt.size));
+  for (int const width : {2, 4, 8}) {
+    CHECK(collectives::chunks<float>({gpt.size, width}) + all_gathers <= 16);
+    for (std::int64_t const billions : {7, 70}) {
+      detail::node_parts const parts{billions * 1'000'000'000, width};
+      CHECK(collectives::chunks<bfloat16>(parts) + all_gathers <= 16);
+    }
+  }
+  on_nodes<nccl_backend>(1, 4, [&](auto& ranks) {
+    hierarchical_rig<nccl_backend> r(ranks, rig_layout(1403, 4), rig_options(0.1));
+    r.train_until(1);
+    auto& node = ranks.within_node();
+    node.gathers = node.exchanges = {};
+    r.train_until(2);
+    CHECK(node.gathers.calls == all_gathers);
+    CHECK(node.exchanges.calls == collectives::chunks<float>({1403, 4}));
+  });
+}
+
 TEST_CASE("a flat optimizer saves and loads 16-bit weights in device memory") {
   temporary_folder const folder;
   on_nodes<nccl_backend>(2, 1, [&](auto& ranks) {

@@ -53,13 +53,13 @@ struct counted_level : counting_communicator<C> {
 
   handle_type started(typename C::handle_type operation) {
     if (other != nullptr && other->pending > 0) FAIL_CHECK("both levels have operations in flight");
-    ++pending;
+    most_pending = std::max(most_pending, ++pending);
     return {std::move(operation), std::unique_ptr<int, decrement>(&pending)};
   }
 
   C* counted;
   counted_level const* other = nullptr;
-  int pending = 0;
+  int pending = 0, most_pending = 0;
 };
 template <class Backend>
 using level_of = counted_level<typename Backend::communicator>;

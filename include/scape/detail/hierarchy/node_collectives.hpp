@@ -34,7 +34,11 @@ class node_collectives {
   }
   //! Of reduce_scatter().
   [[nodiscard]] static std::size_t scratch_bytes(node_parts const& parts) noexcept {
-    return workspace_size().add<std::byte>((parts.count - 1) * chunk_bytes(parts)).bytes();
+    auto const inbox = (parts.count - 1) * chunk_bytes(parts);
+    return workspace_size()
+        .add<std::byte>(inbox)
+        .template add<std::byte>(stages(parts) ? inbox : 0)
+        .bytes();
   }
 
   node_collectives(C& comm, std::int64_t n, arena& storage)
@@ -50,29 +54,32 @@ class node_collectives {
     return slice(whole, parts_[comm_->rank()]);
   }
 
-  //! Writes the node's mean of this rank's part. The chunks for different peers are not adjacent,
-  //! so each travels in an exchange of its own, which saves a copy of the whole gradient.
+  //! The number of chunks in which reduce_scatter() moves a gradient of T.
+  template <class T>
+  [[nodiscard]] static std::int64_t chunks(node_parts const& parts) noexcept {
+    auto const length = chunk_bytes(parts) / std::int64_t{sizeof(T)};
+    return (parts.longest() + length - 1) / length;
+  }
+
+  //! Writes the node's mean of this rank's part, a chunk of every part at a time. Each chunk
+  //! travels to and from all peers at once.
   template <class T>
   void reduce_scatter(caller who, context_type const& ctx, std::span<T const> gradient,
                       std::span<float> mean) {
-    int const rank = comm_->rank(), ranks = parts_.count;
     auto const length = chunk_bytes(parts_) / std::int64_t{sizeof(T)};
+    auto const room = (parts_.count - 1) * length;
     arena scratch(ctx.scratch, who);
-    auto const inbox = scratch.take<T>((ranks - 1) * length);
-    for (std::int64_t first = 0; first < parts_.longest(); first += length) {
-      auto const chunk_of = [&](int part) {
-        auto const [begin, end] = parts_[part];
-        return slice(gradient,
-                     {std::min(begin + first, end), std::min(begin + first + length, end)});
-      };
-      auto const own = chunk_of(rank);
-      for (int shift = 1; shift < ranks; ++shift) {
-        int const to = (rank + shift) % ranks, from = (rank + ranks - shift) % ranks;
-        auto const slot = inbox.subspan(at((from < rank ? from : from - 1) * length), own.size());
-        send_and_receive(with_scratch(ctx, scratch), std::as_bytes(chunk_of(to)), to,
-                         std::as_writable_bytes(slot), from);
+    auto const inbox = scratch.take<T>(room), outbox = scratch.take<T>(stages(parts_) ? room : 0);
+    for (std::int64_t c = 0; c < chunks<T>(parts_); ++c) {
+      chunk<T> const now{gradient, parts_, c * length, length};
+      if (stages(parts_)) {
+        exchange_staged(who, with_scratch(ctx, scratch), now, outbox, inbox);
+      } else {
+        exchange_in_place(ctx, now, inbox, 1);
       }
-      if (!own.empty()) average(who, ctx, own, inbox.data(), length, mean.data() + first);
+      auto const own = now.of(comm_->rank());
+      if (own.empty()) continue;
+      average(who, ctx, own, inbox.data(), padded(std::ssize(own)), mean.data() + now.first);
     }
   }
 
@@ -99,6 +106,7 @@ class node_collectives {
 
  private:
   using backend = runtime<context_type>;
+  static constexpr bool on_stream = !std::same_as<context_type, host_context>;
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
@@ -106,19 +114,73 @@ class node_collectives {
   static std::span<T> slice(std::span<T> whole, index_range range) noexcept {
     return whole.subspan(at(range.begin), at(range.size()));
   }
-  //! From each peer. Together they take at most a byte per parameter, and on the host fit a cache.
+
+  //! Up to `length` elements of every part, from its element `first` on.
+  template <class T>
+  struct chunk {
+    std::span<T const> gradient;
+    node_parts parts;
+    std::int64_t first, length;
+
+    [[nodiscard]] std::span<T const> of(int part) const noexcept {
+      auto const [begin, end] = parts[part];
+      return slice(gradient, {std::min(begin + first, end), std::min(begin + first + length, end)});
+    }
+  };
+
+  //! An exchange takes adjacent blocks, and a stream runs one exchange after the other. So there
+  //! the chunks for several peers are copied side by side first.
+  static bool stages(node_parts const& parts) noexcept { return on_stream && parts.count > 2; }
+  //! For each peer. Inbox and outbox take at most a byte per parameter, and on the host fit a
+  //! cache. On a stream a 16-bit gradient has at most 12 chunks: with the step's 4 all-gathers,
+  //! that is as many operations as nccl_communicator lets the host run ahead.
   static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
-    constexpr std::int64_t most = std::same_as<context_type, host_context> ? 1 << 23 : 1 << 30;
-    return padded(std::max<std::int64_t>(std::min(parts.longest(), most / parts.count), 1024));
+    auto const most = parts.longest() / (stages(parts) ? 2 : 1);
+    auto const wanted =
+        on_stream ? std::max<std::int64_t>((1 << 30) / parts.count, parts.longest() / 6 + 1)
+                  : (1 << 23) / parts.count;
+    auto const bytes = std::max<std::int64_t>(std::min(most, wanted), 1024);
+    return padded((bytes + 3) / 4) * 4;  // holds a padded() number of floats
   }
 
-  void send_and_receive(context_type const& ctx, std::span<std::byte const> send, int to,
-                        std::span<std::byte> recv, int from) {
+  //! One exchange. The blocks are padded, so that all are aligned.
+  template <class T>
+  void exchange_staged(caller who, context_type const& ctx, chunk<T> const& now,
+                       std::span<T> outbox, std::span<T> inbox) {
+    int const rank = comm_->rank();
+    auto const stride = padded(std::ssize(now.of(rank)));
+    std::int64_t filled = 0;
+    for (int peer = 0; peer < parts_.count; ++peer) {
+      auto const block = peer == rank ? std::span<T const>() : now.of(peer);
+      backend::enqueue_copy(who, ctx, outbox.data() + filled, block.data(), block.size_bytes());
+      filled += padded(std::ssize(block));
+      send_[at(peer)] = padded(std::ssize(block)) * std::int64_t{sizeof(T)};
+      recv_[at(peer)] = peer == rank ? 0 : stride * std::int64_t{sizeof(T)};
+    }
+    auto const send = std::as_bytes(outbox.first(at(filled)));
+    auto const recv = std::as_writable_bytes(inbox.first(at((parts_.count - 1) * stride)));
+    comm_->exchange(ctx, send, send_, recv, recv_).wait(ctx);
+  }
+
+  //! Straight from the gradient: starts an exchange for each peer from the `shift`-th on, and only
+  //! then waits. The recursion holds the handles.
+  template <class T>
+  void exchange_in_place(context_type ctx, chunk<T> const& now, std::span<T> inbox, int shift) {
+    int const rank = comm_->rank(), ranks = parts_.count;
+    if (shift == ranks) return;
+    int const to = (rank + shift) % ranks, from = (rank + ranks - shift) % ranks;
+    auto const count = std::ssize(now.of(rank));
+    auto const slot = inbox.subspan(at((from < rank ? from : from - 1) * padded(count)), at(count));
+    auto const send = std::as_bytes(now.of(to));
+    auto const recv = std::as_writable_bytes(slot);
     std::ranges::fill(send_, 0);
     std::ranges::fill(recv_, 0);
     send_[at(to)] = std::ssize(send);
     recv_[at(from)] = std::ssize(recv);
-    comm_->exchange(ctx, send, send_, recv, recv_).wait(ctx);
+    ctx.scratch = {};
+    auto started = comm_->exchange(ctx, send, send_, recv, recv_);
+    exchange_in_place(ctx, now, inbox, shift + 1);
+    started.wait(ctx);
   }
   void gather_blocks(context_type ctx, std::span<std::byte> all) {
     if (all.empty() || parts_.count == 1) return;

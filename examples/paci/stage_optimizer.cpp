@@ -31,7 +31,7 @@ std::int64_t refresh_interval(training const& t, int stages, int stage, std::int
 template <class Comm>
 stage_optimizer make_stage_optimizer(training const& t, support::parameter_range const& range,
                                      int stages, int stage, std::int64_t window, Comm& replicas) {
-  auto const layout = layout_of(t.shape, range, replicas.size());
+  auto const layout = layout_of(t.shape, range, replicas.size(), t.density);
   auto const decay = static_cast<float>(t.weight_decay), divisor = static_cast<float>(window);
   scape::sparse_optimizer_options const options{
       .density = t.density,

@@ -52,7 +52,7 @@ parameter_range parameters_of(gpt_shape const& s, layer_range const& layers) {
 }
 
 scape::layout layout_of(gpt_shape const& shape, parameter_range const& range, int ranks,
-                        scape::topk_scope scope, int block_length) {
+                        double density, scape::topk_scope scope, int block_length) {
   std::vector<scape::parameter_span> spans;
   for (auto const& t : parameter_tensors(shape)) {
     if (t.offset < range.begin || t.offset >= range.end) continue;
@@ -60,8 +60,9 @@ scape::layout layout_of(gpt_shape const& shape, parameter_range const& range, in
     spans.push_back(
         {.name = t.name, .offset = t.offset - range.begin, .length = t.length(), .policy = policy});
   }
-  return scape::layout(range.end - range.begin, ranks, std::move(spans),
-                       {.scope = scope, .block_length = block_length});
+  scape::layout_options options{.scope = scope, .block_length = block_length};
+  if (density < 1) options.balance = density;  // dense messages are equally long anyway
+  return scape::layout(range.end - range.begin, ranks, std::move(spans), options);
 }
 
 double learning_rate(double peak, double warmup, std::int64_t step, std::int64_t steps) {

@@ -76,9 +76,10 @@ struct parameter_range {
 [[nodiscard]] parameter_range parameters_of(gpt_shape const& shape, layer_range const& layers);
 
 //! The layout of these parameters for scape. Norms and biases are few and sent in every step; the
-//! matrices compete for a place in the mask.
+//! matrices compete for a place in the mask. At `density`, the shards' messages are equally long.
 [[nodiscard]] scape::layout layout_of(gpt_shape const& shape, parameter_range const& range,
-                                      int ranks, scape::topk_scope scope = scape::topk_scope::shard,
+                                      int ranks, double density = 1,
+                                      scape::topk_scope scope = scape::topk_scope::shard,
                                       int block_length = 1);
 
 //! Linear warm-up over a share of the steps, then a cosine down to a tenth; `step` counts from 0.

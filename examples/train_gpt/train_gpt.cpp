@@ -106,7 +106,7 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
   using optimizer = scape::sparse_optimizer<Rule, Comm>;
   bool const published = std::same_as<Rule, scape::published_adams>;
   auto const layout = support::layout_of(
-      s.shape, {0, parameter_count(s.shape)}, comm.size(),
+      s.shape, {0, parameter_count(s.shape)}, comm.size(), r.sync.density,
       published ? scape::topk_scope::tensor : scape::topk_scope::shard, s.block_length);
   scape::host_buffer const storage(optimizer::storage_bytes(layout, r.sync));
   scape::host_buffer const scratch(optimizer::scratch_bytes(layout, r.sync));

@@ -204,6 +204,18 @@ def lightning_strategy(block):
     expect_synchronized(module, trainer.optimizers[0])
 
 
+@scenario("rank_local=")
+def rank_local(block):
+    model, rank = mlp(), dist.get_rank()
+    holder = nn.ModuleDict({"layers": nn.ModuleList([nn.ModuleDict({"experts": mlp(rank)})])})
+    holder.register_buffer("queue", torch.tensor(rank, device=machine.device()))
+    holder["shared"], experts = model, holder["layers"][0]["experts"]
+    optimizer = block(scape=scape, model=holder, steps=STEPS).opt
+    assert holder.queue == rank and torch.equal(weights(experts), weights(mlp(rank)))
+    train(nn.Sequential(model, experts), optimizer)
+    expect_synchronized(model, optimizer)
+
+
 @scenario(r"average_gradients\(")
 def second_optimizer(block):
     model = mlp()

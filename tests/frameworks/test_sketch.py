@@ -5,9 +5,11 @@ from __future__ import annotations
 
 import machine
 import pytest
+import scape
 import torch
 import torch.distributed as dist
-from scape.integrations.sketch import mean_gradient_norm
+from scape.integrations.clipping import DeferredClipping
+from torch.utils._python_dispatch import TorchDispatchMode
 
 
 def gradients():
@@ -21,16 +23,18 @@ def gradients():
     yield "rank one", [column * row]
     yield "rank one with positive inputs", [column * row.abs()]
     yield "equal layers", [row.clone() for _ in range(50)]
+    yield "many equal layers", [shared[:256].clone() for _ in range(12)]
     yield "one spike", [torch.zeros(300_000).index_fill(0, torch.tensor([7]), 1e6)]
     yield "bfloat16, transposed", [shared.bfloat16().t()]
     yield "sparse", [row.to_sparse()]
 
 
 def estimate(tensors, missing=()):
-    parameters = [torch.empty(g.shape, dtype=g.dtype, device=machine.device()) for g in tensors]
+    parameters = [torch.empty_like(g.to_dense(), device=machine.device()) for g in tensors]
+    optimizer = scape.SparseAdamW([p.requires_grad_() for p in parameters], density=1)
     for i, (p, gradient) in enumerate(zip(parameters, tensors)):
         p.grad = None if i in missing else gradient.to(machine.device())
-    return mean_gradient_norm(parameters, None).item()
+    return DeferredClipping(optimizer).norm().item()
 
 
 def estimates(folder):
@@ -49,3 +53,27 @@ def estimates(folder):
 
 def test_estimates(launch):
     launch(estimates)
+
+
+def operations(folder):
+    def count(tensors):
+        model = torch.nn.ParameterList([torch.ones(600, 500) for _ in range(tensors)])
+        optimizer = scape.SparseAdamW(model.to(machine.device()).parameters(), density=1)
+        sum(p.sum() for p in model).backward()
+        calls = []
+
+        class Counter(TorchDispatchMode):
+            def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+                calls.append(function)
+                return function(*args, **kwargs or {})
+
+        with Counter():
+            DeferredClipping(optimizer).norm()
+        return len(calls)
+
+    count(1)  # makes the signs
+    assert count(6) == count(1)
+
+
+def test_operations_do_not_grow_with_the_tensors(launch):
+    launch(operations)

@@ -17,6 +17,8 @@ using namespace scape::pytorch;
 #if SCAPE_CUDA
 #include <scape/context/cuda.hpp>
 
+#include "device_problem.hpp"
+
 extern template std::unique_ptr<optimizer> scape::pytorch::make_optimizer<scape::cuda_context>(
     std::string_view, std::vector<tensor> const&, scape::sparse_optimizer_options const&,
     process_group, int, scape::layout_options const&, vectors);
@@ -43,8 +45,37 @@ nb::tuple addresses(auto const*... pointers) {
   return nb::make_tuple(reinterpret_cast<address>(pointers)...);
 }
 
+constexpr char const* without_cuda =
+    "scape was installed without CUDA, which needs nvcc 12.4 or later on the PATH";
+
+//! For what waits for the device or takes long, so that Python's other threads go on meanwhile.
+auto unlocked(auto const& call) {
+  nb::gil_scoped_release const release;
+  return call();
+}
+
+using owned_bytes = nb::ndarray<nb::pytorch, std::uint8_t, nb::ndim<1>>;
+
+//! A tensor over `size` bytes at `data`, which `owner` holds.
+template <class Owner>
+owned_bytes tensor_of(std::unique_ptr<Owner> owner, void* data, std::size_t size) {
+  nb::capsule const capsule(owner.release(),
+                            [](void* p) noexcept { delete static_cast<Owner*>(p); });
+  return {data, {size}, capsule};
+}
+
+owned_bytes pinned_bytes([[maybe_unused]] std::size_t size) {
+#if SCAPE_CUDA
+  auto buffer = unlocked([&] { return std::make_unique<scape::pinned_buffer>(size); });
+  auto* const data = buffer->bytes().data();
+  return tensor_of(std::move(buffer), data, size);
+#else
+  throw std::invalid_argument(without_cuda);
+#endif
+}
+
 nb::dict report(optimizer& self, address stream) {
-  auto const r = self.report(stream);
+  auto const r = unlocked([&] { return self.report(stream); });
   nb::dict result;
   result["step"] = r.step;
   result["density"] = r.density;
@@ -113,17 +144,15 @@ NB_MODULE(_core, m) {
       .def(
           "save",
           [](optimizer& self, address stream) {
-            auto* const state = new std::string(self.save(stream));
-            nb::capsule const owner(state,
-                                    [](void* p) noexcept { delete static_cast<std::string*>(p); });
-            return nb::ndarray<nb::pytorch, std::uint8_t, nb::ndim<1>>(state->data(),
-                                                                       {state->size()}, owner);
+            auto state = unlocked([&] { return std::make_unique<std::string>(self.save(stream)); });
+            auto& text = *state;
+            return tensor_of(std::move(state), text.data(), text.size());
           },
           "stream"_a)
       .def(
           "read",
           [](optimizer& self, bytes const& state, address stream) {
-            return self.read(view(state), stream);
+            return unlocked([&] { return self.read(view(state), stream); });
           },
           "state"_a, "stream"_a, nb::keep_alive<0, 1>())
       .def(
@@ -131,13 +160,23 @@ NB_MODULE(_core, m) {
           [](optimizer& self, std::vector<bytes> const& states, address stream) {
             std::vector<std::string_view> views;
             for (auto const& state : states) views.push_back(view(state));
-            return self.read(views, stream);
+            return unlocked([&] { return self.read(views, stream); });
           },
           "states"_a, "stream"_a, nb::keep_alive<0, 1>());
 
   nb::class_<loaded_state>(m, "LoadedState")
       .def_ro("calls", &loaded_state::calls)
-      .def("restore", [](loaded_state const& self) { self.restore(); });
+      .def(
+          "restore", [](loaded_state const& self) { self.restore(); }, without_gil);
+
+  m.def("pinned_bytes", pinned_bytes, "size"_a);
+  m.def("device_problem", []() -> std::string {
+#if SCAPE_CUDA
+    return device_problem(probe_kernel());
+#else
+    return without_cuda;
+#endif
+  });
 
   m.def(
       "make_optimizer",
@@ -165,9 +204,7 @@ NB_MODULE(_core, m) {
           return make_optimizer<scape::cuda_context>(rule, tensors, options, std::move(group), 1,
                                                      shards, {type, residual});
 #else
-          throw std::invalid_argument(
-              "scape was installed without CUDA; install it again where nvcc 12.4 or later is on "
-              "the PATH");
+          throw std::invalid_argument(without_cuda);
 #endif
         }
         return make_optimizer<scape::host_context>(rule, tensors, options, std::move(group),

@@ -13,6 +13,7 @@ from .bucket import Bucket
 from .communicator import Communicator, explain_errors
 from .parallel import describe, is_distributed, placed_like
 from .parameters import Parameter, local
+from .sync import Sync
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 Entries = dict[torch.Tensor, dict[str, Any]]  # by parameter, like an optimizer's `state`
@@ -30,34 +31,43 @@ def _shaped(elements: torch.Tensor, p: Parameter) -> torch.Tensor:
     return elements.as_strided(like.shape, like.stride())
 
 
-def export_state(buckets: Sequence[Bucket], replicas: Communicator) -> Entries:
+def export_state(sync: Sync) -> Entries:
     """Collective. Plain tensors' moments are on the CPU; those of DTensors are DTensors."""
-    entries: Entries = {}
-    for bucket in buckets:
-        engine = bucket.engine
-        for i, (p, step) in enumerate(zip(bucket.parameters, engine.steps.tolist())):
-            if not p.listed:
-                continue
-            entry = entries[p.tensor] = {"step": torch.tensor(float(step), device="cpu")}
-            state, own = bucket.owned_elements(i)
-            for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
-                whole = shard.new_zeros(p.length)
-                whole[own] = shard[state]
-                with explain_errors():
-                    dist.all_reduce(whole, group=replicas.group)
-                if is_distributed(p.tensor):
-                    entry[name] = torch.empty_like(p.tensor, dtype=torch.float32)
-                    local(entry[name]).copy_(_shaped(whole, p))
-                else:
-                    entry[name] = _shaped(whole.cpu(), p)
+    entries = {
+        p.tensor: gather_entry(bucket, i, step, sync.replicas)
+        for bucket in sync.buckets
+        for i, (p, step) in enumerate(zip(bucket.parameters, bucket.engine.steps.tolist()))
+        if p.listed
+    }
+    for p, state in sync.local.state.items():
+        entries[p.tensor] = {name: state[name].to("cpu", copy=True) for name in ("step", *MOMENTS)}
     return entries
+
+
+def gather_entry(bucket: Bucket, i: int, step: int, replicas: Communicator) -> dict[str, Any]:
+    """Collective. AdamW's entry for one parameter; AdamS gives a second moment of zeros."""
+    p, engine = bucket.parameters[i], bucket.engine
+    entry = {"step": torch.tensor(float(step), device="cpu")}
+    state, own = bucket.owned_elements(i)
+    for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
+        whole = shard.new_zeros(p.length)
+        if shard.numel():
+            whole[own] = shard[state]
+        with explain_errors():
+            dist.all_reduce(whole, group=replicas.group)
+        if is_distributed(p.tensor):
+            entry[name] = torch.empty_like(p.tensor, dtype=torch.float32)
+            local(entry[name]).copy_(_shaped(whole, p))
+        else:
+            entry[name] = _shaped(whole.cpu(), p)
+    return entry
 
 
 class AdamWState:
     """Validates an AdamW state, and changes nothing until restore().
 
     Attributes:
-        step: the parameters' largest count of steps.
+        step: the synced parameters' largest count of steps.
     """
 
     groups = None
@@ -66,9 +76,9 @@ class AdamWState:
         self,
         state_dict: dict[str, Any],
         groups: Sequence[dict[str, Any]],
-        buckets: Sequence[Bucket],
+        sync: Sync,
     ) -> None:
-        self._buckets = buckets
+        self._sync = sync
         saved = state_dict["state"]
         self._entries: Entries = {
             p: saved[key]
@@ -76,8 +86,10 @@ class AdamWState:
             for p, key in zip(group["params"], theirs["params"])
             if key in saved
         }
-        self.step = max((int(entry["step"]) for entry in self._entries.values()), default=0)
-        for p in (p for bucket in buckets for p in bucket.parameters):
+        own = {p.tensor for p in sync.local.parameters}  # whose counts may differ between ranks
+        steps = (int(entry["step"]) for p, entry in self._entries.items() if p not in own)
+        self.step = max(steps, default=0)
+        for p in [*(p for b in sync.buckets for p in b.parameters), *sync.local.parameters]:
             for name in MOMENTS if p.tensor in self._entries else ():
                 moment = self._entries[p.tensor][name]
                 if moment.shape != p.tensor.shape or _mesh(moment) != _mesh(p.tensor):
@@ -89,7 +101,10 @@ class AdamWState:
                     )
 
     def restore(self) -> None:
-        for bucket in self._buckets:
+        for p in self._sync.local.parameters:
+            self._sync.local.load(p, self._entries.get(p.tensor, {}))
+        self._sync.audit.check_rank_local(self._sync.local.parameters)
+        for bucket in self._sync.buckets:
             engine = bucket.engine
             engine.restart()
             bucket.withheld = set()

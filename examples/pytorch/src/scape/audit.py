@@ -15,6 +15,7 @@ from .communicator import Communicator, as_bytes, explain_errors
 from .control import differing
 from .parallel import ModelParts, is_distributed, mesh_groups, ranks_of
 from .parameters import Parameter, local, plain_name
+from .rank_local import RankLocal
 
 PERIOD = 128  # steps between audits, once the first ones have passed
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
@@ -37,6 +38,11 @@ def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
     return list(torch.stack(sums)[1:].tolist())
 
 
+def fingerprint(tensor: torch.Tensor) -> int:
+    """Unlike a sum, it tells counts with one total apart. Copies the tensor to the host."""
+    return zlib.crc32(as_bytes(local(tensor).to_dense()).cpu().numpy())
+
+
 class Audit:
     """Compares the ranks in steps 0, 1, 2, 4, ... and then every PERIOD, and warns once of each
     finding. Buffers that differ are broadcast from then on, in every step."""
@@ -46,13 +52,12 @@ class Audit:
         replicas: Communicator,
         parts: ModelParts,
         parameters: Sequence[Parameter],
-        model: torch.nn.Module | None,
-        broadcast_buffers: bool,
+        rank_local: RankLocal,
     ) -> None:
         self._replicas, self._parts, self._parameters = replicas, parts, parameters
-        self._model, self._broadcast_buffers = model, broadcast_buffers
+        self._model, self._rank_local = rank_local.model, rank_local
         self._device = replicas.memory.device
-        in_model = set(() if model is None else model.parameters())
+        in_model = set(() if self._model is None else self._model.parameters())
         self._of_model = [p for p in parameters if p.tensor in in_model]
         self._changing: list[tuple[torch.nn.Module, str]] = []  # buffers
         self._differences: torch.Tensor | None = None
@@ -75,8 +80,9 @@ class Audit:
         self._due = step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
         if self._due:
             self._check_gradients(gradients, has_gradient)
-            self._check_parameters()
-            self._find_changing_buffers()
+            own = self._rank_local.tensors()
+            self._check_parameters(own)
+            self._find_changing_buffers(own)
         if self._changing:
             self._replicas.broadcast_together([getattr(*place) for place in self._changing])
 
@@ -94,6 +100,15 @@ class Audit:
             self.warn(
                 f"{option}{where} differs between ranks; set it alike on all of them, and give a "
                 "scheduler that follows the loss the mean over the ranks"
+            )
+
+    def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
+        """Collective. For after loading a state that does not have their values."""
+        sums = checksums([p.tensor for p in parameters], self._device)
+        if sums and self._replicas.size > 1 and self._same(self._replicas.group, sums):
+            self.warn(
+                f"the rank-local {listed([p.name for p in parameters])} are the same on all ranks, "
+                "and the loaded state does not have each rank's own; restore those yourself"
             )
 
     def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
@@ -126,14 +141,13 @@ class Audit:
                 "clipped",
             )
 
-    def _check_parameters(self) -> None:
+    def _check_parameters(self, own: set[torch.Tensor]) -> None:
         held = {p.tensor: p.name for p in self._parameters if p.listed}
         names = dict(held)
         if self._model is not None:
             named = {p: plain_name(name) for name, p in self._model.named_parameters()}
-            names.update(
-                {p: name for p, name in named.items() if p.requires_grad and p not in held}
-            )
+            foreign = (p for p in named if p.requires_grad and p not in held and p not in own)
+            names.update({p: named[p] for p in foreign})
             if gone := [p.name for p in self._of_model if p.listed and p.tensor not in named]:
                 self.warn(
                     f"the model no longer has the {listed(gone)} that the optimizer trains; make "
@@ -146,7 +160,8 @@ class Audit:
         if others := [name for name in apart if name not in ours]:
             self.warn(
                 f"ranks have different {listed(others)}, which this optimizer does not train; for "
-                "a second optimizer, call average_gradients(that optimizer)"
+                "a second optimizer, call average_gradients(that optimizer), and name in "
+                "rank_local what is meant to differ"
             )
         if changed := [name for name in apart if name in ours]:
             self.warn(
@@ -166,14 +181,16 @@ class Audit:
                     ("copies", ranks),
                 )
 
-    def _find_changing_buffers(self) -> None:
-        if self._model is None or not self._broadcast_buffers:
+    def _find_changing_buffers(self, own: set[torch.Tensor]) -> None:
+        if self._model is None or self._rank_local.all_buffers:
+            self._changing = []
             return
         places = {
             f"{prefix}.{name}": (module, name)
             for prefix, module in self._model.named_modules()
             for name, buffer in module.named_buffers(recurse=False)
             if name not in module._non_persistent_buffers_set
+            and buffer not in own
             and buffer.layout == torch.strided
             and not is_distributed(buffer)
         }
@@ -184,9 +201,7 @@ class Audit:
             self.warn(
                 f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
             )
-        # Not by sums, which are equal for counts with one total.
-        hashes = [zlib.crc32(as_bytes(b).cpu().numpy()) for b in buffers]
-        apart = self._differing(group, dict(zip(places, hashes)))
+        apart = self._differing(group, dict(zip(places, map(fingerprint, buffers))))
         self._changing = [
             place
             for name, place in places.items()

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any
@@ -82,8 +83,9 @@ class Bucket:
             engine.divisor[:] = 1 if scale is None else scale
         elif scale is not None:
             flat.gradient.div_(scale)
-        rows = [groups[p.group][:5] for p in self.parameters]
-        values = torch.tensor(rows, dtype=torch.float32, device="cpu")
+        rows = [array("f", group[:5]).tobytes() for group in groups]
+        data = bytearray().join([rows[p.group] for p in self.parameters])
+        values = torch.frombuffer(data, dtype=torch.float32).view(-1, 5)
         values = values.to(flat.gradient.device, non_blocking=True)
         engine.arguments.copy_(values[:, :2])
         engine.settings[:, :3] = values[:, 2:]

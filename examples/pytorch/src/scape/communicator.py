@@ -3,15 +3,32 @@
 
 from __future__ import annotations
 
-import itertools
+import re
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Callable, Iterable, Iterator, Sequence
+from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
+
+# torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
+_CAUSES = {
+    r"(?i)cuda.*out of memory|failed to cuda (calloc|malloc)": (
+        "this rank's GPU has no memory left for NCCL or CUDA, which cannot use what torch has "
+        "cached; lower the batch size, or NCCL's buffers with NCCL_MAX_P2P_NCHANNELS"
+    ),
+    r"(?i)cuda (driver |runtime )?(error|failure)|unhandled ?cuda ?error": (
+        "CUDA has failed on this rank, in this call or in an earlier kernel; run with "
+        "CUDA_LAUNCH_BLOCKING=1 to see where"
+    ),
+    r"(?i)time[d ]* ?out|connection (closed|reset|refused)|broken pipe|socket|remote ?(error|process)"
+    r"|was aborted|gloo/transport": (
+        "another rank is gone or late, or does not make this call, which all have to; start all "
+        "again from a saved state"
+    ),
+}
 
 
 @contextmanager
@@ -23,10 +40,11 @@ def explain_errors() -> Iterator[None]:
     except torch.cuda.OutOfMemoryError:
         raise
     except RuntimeError as error:
-        raise RuntimeError(
-            f"scape, rank {rank}: another rank is gone or late, or does not make this call, which "
-            f"all have to; start all again from a saved state ({error})"
-        ) from error
+        if str(error).startswith("scape"):
+            raise
+        causes = (cause for pattern, cause in _CAUSES.items() if re.search(pattern, str(error)))
+        cause = next(causes, "a collective has failed on this rank")
+        raise RuntimeError(f"scape, rank {rank}: {cause} ({error})") from error
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
@@ -49,6 +67,23 @@ class Communicator:
 
     def global_rank(self, rank: int) -> int:
         return dist.get_global_rank(self.group or dist.group.WORLD, rank)
+
+    def connect(self, pairwise: bool) -> None:
+        """Collective. NCCL allocates buffers when a kind of collective first runs, gigabytes for
+        `pairwise` messages. In the first step, torch's cache would already hold that memory."""
+        if self.size == 1:
+            return
+        if self.nccl:
+            torch.cuda.empty_cache()
+        sent = self.memory.new_zeros(self.size, 4, dtype=torch.float32).flatten()
+        arrived = torch.empty_like(sent)
+        with explain_errors():
+            if pairwise:
+                dist.all_to_all_single(arrived, sent, group=self.group)
+            else:
+                dist.reduce_scatter_tensor(arrived[:4], sent, group=self.group)
+            dist.all_gather_into_tensor(arrived, sent[:4], group=self.group)
+            dist.all_reduce(sent, group=self.group)
 
     def allocate(self, size: int) -> int:
         self.memory = self.memory.new_empty(0)  # frees an earlier allocation first
@@ -170,20 +205,36 @@ def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> Non
         )
 
 
+def _difference(own: Mapping[str, Any], theirs: Mapping[str, Any], rank: int) -> str | None:
+    for what in own:
+        if what not in theirs:
+            return f"{what} exists here and not on rank {rank}"
+    for what in theirs:
+        if what not in own:
+            return f"{what} exists on rank {rank} and not here"
+    for what, value in own.items():
+        if repr(value) != repr(theirs[what]):  # a NaN differs from itself
+            return f"{what} is {value}, which differs from {theirs[what]} on rank {rank}"
+    return None
+
+
 @explain_errors()
 def expect_agreement(
-    groups: Iterable[dist.ProcessGroup | None], own: Sequence[Any], error: Exception | None = None
+    groups: Iterable[dist.ProcessGroup | None],
+    own: Mapping[str, Any],
+    error: Exception | None = None,
 ) -> None:
     """Raises the same error on all ranks of the groups if one has an error, or something else than
-    the first of a group. Ranks that are in several groups pass on what they heard."""
+    the first of a group. Ranks that are in several groups pass on what they heard. The keys of `own`
+    name its values in the message."""
     text = None if error is None else f"rank {dist.get_rank()}: {error}"
     for group in groups:
         first = dist.get_global_rank(group or dist.group.WORLD, 0)
-        facts: list[Any] = [own]
+        facts: list[Any] = [own if error is None else None]
         dist.broadcast_object_list(facts, first, group)
-        for mine, theirs in itertools.zip_longest(own, facts[0]):
-            if text is None and repr(mine) != repr(theirs):  # a NaN differs from itself
-                text = f"rank {dist.get_rank()}: {mine} differs from {theirs} on rank {first}"
+        if text is None and facts[0] is not None:
+            difference = _difference(own, facts[0], first)
+            text = difference and f"rank {dist.get_rank()}: {difference}"
         texts: list[str | None] = [None] * dist.get_world_size(group)
         dist.all_gather_object(texts, text, group)
         text = next((found for found in texts if found is not None), None)

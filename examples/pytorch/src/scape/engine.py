@@ -9,7 +9,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ._core import ElementType, Optimizer, ProcessGroup, Tensor, make_optimizer
+from ._core import (
+    ElementType,
+    Optimizer,
+    ProcessGroup,
+    Tensor,
+    device_problem,
+    make_optimizer,
+    pinned_bytes,
+)
 from .communicator import Communicator
 
 # The step of a state that has been validated, and the function that restores it.
@@ -20,6 +28,17 @@ _VIEWS = (
     *("nonfinite", "squared_norm", "arguments", "settings", "steps", "divisor"),
     *("first_moment", "second_moment", "weight_residual", "ages", "_residual"),
 )
+
+
+def expect_kernels() -> None:
+    """Raises ValueError if the package's kernels cannot run on the current GPU. The package has the
+    CUDA runtime of the nvcc that built it, which need not be torch's."""
+    if problem := device_problem():
+        raise ValueError(
+            f"{problem}. Install scape again on this machine, with an nvcc that its driver "
+            f"supports (torch uses CUDA {torch.version.cuda}) and "
+            "--config-settings=cmake.define.CMAKE_CUDA_ARCHITECTURES=native"
+        )
 
 
 class Span(NamedTuple):
@@ -46,9 +65,10 @@ class Engine:
         self._comm, self.spans, self._dtype, self._options = comm, spans, dtype, dict(options)
         self._length = sum(span.length for span in spans)
         size = 4 * self._length + RESIDUAL_SLACK if self._options.pop("offload_residual") else 0
-        self._offloaded = torch.empty(
-            size, dtype=torch.uint8, device="cpu", pin_memory=comm.memory.is_cuda and size > 0
-        )
+        if comm.memory.is_cuda and size > 0:  # torch would pin the next power of two
+            self._offloaded = pinned_bytes(size)
+        else:
+            self._offloaded = torch.empty(size, dtype=torch.uint8, device="cpu")
         self.weight_residual_kept = self._options["wire"] != "float32" or dtype != torch.float32
         self.has_moved = False
         self._start(boundaries=[])
@@ -65,9 +85,13 @@ class Engine:
 
     def set_spans(self, spans: list[Span]) -> None:
         """Changes densities. The state passes through host memory; all ranks call it."""
-        state, steps = self.core.save(self.stream()), self.steps.clone()
         self.spans = spans
-        self._options["ramp_steps"] = max(self._options["ramp_steps"], 0)
+        self.set_ramp_steps(max(self._options["ramp_steps"], 0))
+
+    def set_ramp_steps(self, ramp_steps: int) -> None:
+        """The state passes through host memory; all ranks call it."""
+        state, steps = self.core.save(self.stream()), self.steps.clone()
+        self._options["ramp_steps"] = ramp_steps
         self._adopt(self._boundaries, state)
         self.steps.copy_(steps)
 

@@ -17,6 +17,7 @@ OPTIMIZER_ONLY = (
     "pipeline_group",
     "process_group",
     "ramp_steps",
+    "rank_local",
     "ranks_per_node",
     "wire",
 )

@@ -10,6 +10,7 @@ import torch
 
 from .bucket import Bucket
 from .parallel import describe, split_ranks
+from .parameters import Parameter
 
 Groups = Sequence[dict[str, Any]]
 
@@ -21,8 +22,12 @@ def _kind(tensor: torch.Tensor) -> tuple[object, ...]:
 class Listing:
     """What the groups listed when they were last looked at."""
 
-    def __init__(self, groups: Groups, buckets: Sequence[Bucket]) -> None:
+    def __init__(
+        self, groups: Groups, buckets: Sequence[Bucket], local: Sequence[Parameter]
+    ) -> None:
+        """`local` are the rank-local parameters."""
         self._buckets = buckets
+        self._parameters = [*(p for bucket in buckets for p in bucket.parameters), *local]
         self._remember(groups)
 
     def expect_frozen(self) -> None:
@@ -40,7 +45,7 @@ class Listing:
             return None
         places = {p.tensor: (b, i) for b in self._buckets for i, p in enumerate(b.parameters)}
         group_of = {p: g for g, group in enumerate(groups) for p in group["params"]}
-        known, replacements = {*places, *self._untrained}, []
+        known, replacements = {*(p.tensor for p in self._parameters), *self._untrained}, []
         for g, group in enumerate(groups):
             before = self._lists[g] if g < len(self._lists) else []
             for i, new in enumerate(group["params"]):
@@ -53,9 +58,10 @@ class Listing:
                 if _kind(old) != _kind(new):
                     return f"the replacement of parameter '{bucket.parameters[index].name}'"
                 replacements.append((bucket, index, new))
+                known.add(new)
         for bucket, index, new in replacements:
             bucket.flat.replace(index, new)
-        for p in (p for bucket in self._buckets for p in bucket.parameters):
+        for p in self._parameters:
             p.listed = p.tensor in group_of
             p.group = group_of.get(p.tensor, min(p.group, len(groups) - 1))
         self._remember(groups)
@@ -64,5 +70,5 @@ class Listing:
     def _remember(self, groups: Groups) -> None:
         self._lists = [list(group["params"]) for group in groups]
         self._ids = [[*map(id, tensors)] for tensors in self._lists]
-        trained = {p.tensor for bucket in self._buckets for p in bucket.parameters}
+        trained = {p.tensor for p in self._parameters}
         self._untrained = [p for tensors in self._lists for p in tensors if p not in trained]

@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
+from contextlib import nullcontext
+from functools import wraps
 from numbers import Integral
-from typing import Any, Callable, Iterable, TypeVar
+from typing import Any, Callable, Iterable, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -12,16 +14,43 @@ from . import topology
 from .adamw_state import AdamWState, export_state, is_adamw_state
 from .audit import Audit, listed
 from .communicator import Communicator, expect_agreement, expect_backend
+from .engine import expect_kernels
 from .groups import Settings, check_density, settings_of, unsupported
 from .listing import Listing
-from .parallel import ModelParts, describe
-from .parameters import local, mark_shared, trained
+from .local_optimizer import LocalOptimizer
+from .local_state import OverwriteWarning
+from .parallel import ModelParts
+from .parameters import local, with_placeholders
 from .planner import extend_default_planner
+from .rank_local import Entry, RankLocal, entries_of
 from .second_optimizer import SecondOptimizer
-from .state import KEY, Part, SavedState, find_parts, gather_parts, own_parts, plain_options
+from .state import (
+    KEY,
+    Part,
+    SavedState,
+    find_parts,
+    gather_parts,
+    has_placeholders,
+    own_parts,
+    plain_options,
+)
+from .survey import Survey
 from .sync import Sync
 
 Self = TypeVar("Self", bound="SparseOptimizer")
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def _on_own_device(method: Method) -> Method:
+    """Kernels and NCCL use the current GPU, which a script may have changed."""
+
+    @wraps(method)
+    def guarded(self: SparseOptimizer, *args: Any, **kwargs: Any) -> Any:
+        device = self._survey.device
+        with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
+            return method(self, *args, **kwargs)
+
+    return cast(Method, guarded)
 
 
 def _refuse_step(replaced: torch.optim.Optimizer, *_: object) -> None:
@@ -37,13 +66,14 @@ class SparseOptimizer(torch.optim.Optimizer):
     sends nothing, and `step` takes every rank's own gradient and leaves equal weights on all.
 
     Every rank makes one with the same arguments, after `init_process_group`. All then have the
-    weights of rank 0.
+    weights of rank 0, except for rank-local ones.
 
     Args:
         params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups
             may have their own `lr`, `weight_decay`, `betas`, `eps`, `maximize` and `density`, and
             schedulers may change them, alike on all ranks: one that follows the loss needs the mean
-            over the ranks. What needs no gradient by now is left alone.
+            over the ranks. What needs no gradient by now is left alone, and what is listed twice
+            is stepped once.
         lr: learning rate; that of the dense optimizer is right.
         betas: decay of the running means of gradient and squared gradient. torch.optim has 0.999 for
             the second by default.
@@ -81,9 +111,15 @@ class SparseOptimizer(torch.optim.Optimizer):
             memory, which a step on a GPU then reads and writes over the bus.
         broadcast_buffers: as DistributedDataParallel's: each step gives all ranks rank 0's values
             of the persistent buffers of `model` that differ, such as BatchNorm's statistics.
+            False makes all buffers rank-local, from the start.
+        rank_local: the parameters and buffers of which each rank has its own, such as experts:
+            tensors, modules, or their names in `model`, where `*` matches any text. What
+            DistributedDataParallel is told to ignore counts too. They are never sent, parameters
+            are updated with this rank's gradient, and the optimizer's state holds their values.
     """
 
     _rule: str
+    _rank_local: RankLocal
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
 
     def __init__(
@@ -107,6 +143,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         lag: int = 1,
         offload_residual: bool = False,
         broadcast_buffers: bool = True,
+        rank_local: Entry | Iterable[Entry] | None = None,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -123,7 +160,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             "lag": lag,
             "offload_residual": bool(offload_residual),
         }
-        self._model, self._broadcast_buffers = model, broadcast_buffers
+        self._broadcast_buffers = broadcast_buffers
+        self._overwrite_warning: OverwriteWarning | None = None
         self._process_group, self._pipeline_group = process_group, pipeline_group
         self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
         error = None
@@ -140,6 +178,7 @@ class SparseOptimizer(torch.optim.Optimizer):
                 raise ValueError(
                     "model is a DistributedDataParallel; hand over its module, and remove DDP"
                 )
+            self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)
         except (TypeError, ValueError) as e:
@@ -172,59 +211,56 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     def _build(self, error: Exception | None = None) -> None:
         """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
-        group, model, ranks_per_node = self._process_group, self._model, self._ranks_per_node
-        options = {**self._options, "max_norm": self.max_grad_norm or 0.0}
-        facts = [*options.items(), ("ranks_per_node", ranks_per_node)]
-        facts.append(("broadcast_buffers", self._broadcast_buffers))
+        group, ranks_per_node = self._process_group, self._ranks_per_node
+        facts = {**self._options, "max_grad_norm": self.max_grad_norm or 0.0}
+        facts.update(ranks_per_node=ranks_per_node, broadcast_buffers=self._broadcast_buffers)
         try:
             if error is not None:
                 raise error
-            settings = self._settings()
-            for g, values in enumerate(settings):
-                facts += [(f"{name} of group {g}", x) for name, x in values._asdict().items()]
-            parameters = trained(self.param_groups, model)
-            device = parameters[0].tensor.device
-            expect_backend(group, device)
-            split = dict.fromkeys(g for p in parameters for g in p.split_over())
-            topology.check_request(ranks_per_node, group, bool(split))
-            in_flat = {p.tensor for p in parameters}
-            others = [] if model is None else [*model.parameters(), *model.buffers()]
-            others = [tensor for tensor in others if tensor not in in_flat]
-            part = [dist.get_rank(g) for g in split]
-            facts.append(
-                ("part of the model; pass the ranks with the same part as process_group", part)
-            )
-            facts += [
-                (f"parameter '{p.name}'", describe(p.tensor), p.tensor.dtype) for p in parameters
-            ]
-            facts += [("buffer or other parameter", tuple(tensor.shape)) for tensor in others]
+            for g, values in enumerate(self._settings()):
+                facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
+            survey = Survey(self.param_groups, self._rank_local, group)
+            expect_backend(group, survey.device)
+            if survey.device.type == "cuda":
+                expect_kernels()
+            topology.check_request(ranks_per_node, group, bool(survey.split))
+            facts.update(survey.facts())
             parts = ModelParts(group, self._pipeline_group)
-            parts.include(p.tensor for p in parameters)
+            parts.include(p.tensor for p in survey.synced)
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)
         if parts.pipeline is not None:
-            expect_agreement([parts.pipeline], [("max_grad_norm", self.max_grad_norm)])
+            expect_agreement([parts.pipeline], {"max_grad_norm": self.max_grad_norm})
 
-        replicas = Communicator(group, device)
-        node_size = topology.node_size(ranks_per_node, group)
-        mark_shared(parameters, others)
-        self._parameters = parameters
-        self._audit = Audit(replicas, parts, parameters, model, self._broadcast_buffers)
-        sync = Sync(parameters, replicas, parts, self._audit, node_size, self._overlap_masks)
-        sync.start(options, settings)
-        for second in self._sync.second if hasattr(self, "_sync") else ():
-            sync.add_second(second)
-        self._sync: Sync = sync
-        for tensor in others:
+        replicas = Communicator(group, survey.device)
+        self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
+        own = LocalOptimizer(survey.local, self._rank_local, self._rule, replicas)
+        self._start(replicas, parts, own, placeholders=False)
+        for tensor in survey.others.values():
             replicas.broadcast(local(tensor))
-        self._listing = Listing(self.param_groups, sync.buckets)
         self._warn_of_ignored_options()
         self._has_state, self._removed_entries = False, 0
         self._consolidated: dict[str, Any] | None = None
         self.state.clear()
         # The moments are sharded, so these are placeholders. Removing one resets a parameter.
-        self.state.update({p.tensor: {KEY: 0} for p in parameters})
+        self.state.update({p.tensor: {KEY: 0} for p in self._parameters})
+
+    def _start(
+        self, replicas: Communicator, parts: ModelParts, own: LocalOptimizer, placeholders: bool
+    ) -> None:
+        """Collective. Makes the buckets, with a state before the first step."""
+        survey = self._survey
+        synced = with_placeholders(survey.entries, survey.synced) if placeholders else survey.synced
+        audit = Audit(replicas, parts, synced, self._rank_local)
+        sync = Sync(synced, own, replicas, parts, audit, self._node_size, self._overlap_masks)
+        sync.start({**self._options, "max_norm": self.max_grad_norm or 0.0}, self._settings())
+        for second in self._sync.second if hasattr(self, "_sync") else ():
+            sync.add_second(second)
+        self._sync: Sync = sync
+        self._audit, self._placeholders = audit, placeholders
+        self._parameters = [p for p in (*synced, *own.parameters) if not p.placeholder]
+        self._listing = Listing(self.param_groups, sync.buckets, own.parameters)
 
     def __getstate__(self) -> dict[str, Any]:
         raise TypeError("scape: an optimizer cannot be copied or pickled; use state_dict()")
@@ -234,9 +270,11 @@ class SparseOptimizer(torch.optim.Optimizer):
             raise RuntimeError("scape: parameters cannot be added; make a new optimizer with them")
         super().add_param_group(param_group)
 
+    @_on_own_device
     def average_gradients(self, optimizer: torch.optim.Optimizer) -> None:
         """Does for a second optimizer, such as Muon, what DistributedDataParallel did: from now on
         its gradients are averaged densely before each of its steps. Every rank calls it, once.
+        Rank-local parameters keep their own values and gradients.
 
         With `max_grad_norm` or a GradScaler, call scape's `step` first, after the same backward
         pass: it then clips the gradients of both by their joint norm. When scape skips a step, or
@@ -250,9 +288,11 @@ class SparseOptimizer(torch.optim.Optimizer):
         in_both = set(theirs)
         if both := [p.name for p in self._parameters if p.listed and p.tensor in in_both]:
             raise ValueError(f"scape: both optimizers have {listed(both)}")
+        own = self._rank_local.tensors(theirs)
         for p in theirs:
-            self._sync.replicas.broadcast(local(p))
-        self._sync.add_second(SecondOptimizer(optimizer, self._sync.replicas))
+            if p not in own:
+                self._sync.replicas.broadcast(local(p))
+        self._sync.add_second(SecondOptimizer(optimizer, self._sync.replicas, own))
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
@@ -267,7 +307,9 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     @torch.compiler.disable  # compiled, it would lose the self of _core's methods
     @torch.no_grad()
+    @_on_own_device
     def _take_step(self) -> None:
+        self._replace_overwrite_warning(None)
         self._follow_changes()
         self._listing.expect_frozen()
         settings = self._settings()
@@ -277,11 +319,22 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._sync.step(settings, float(self.max_grad_norm or 0), scale, self._removed_entries)
         self._removed_entries = 0
 
+    def _replace_overwrite_warning(self, warning: OverwriteWarning | None) -> None:
+        if self._overwrite_warning is not None:
+            self._overwrite_warning.remove()
+        self._overwrite_warning = warning
+
+    @_on_own_device
+    def _set_ramp_steps(self, steps: int) -> None:
+        """Collective. Keeps the state, and with it the count of steps."""
+        if steps != self._options["ramp_steps"]:
+            self._sync.set_ramp_steps(steps)
+            self._options["ramp_steps"] = steps
+
     def _settings(self) -> list[Settings]:
         return [settings_of(group, self._options["density"]) for group in self.param_groups]
 
-    def _follow_changes(self) -> None:
-        """Of the groups' lists of parameters, and of `state`."""
+    def _follow_listing(self) -> None:
         if (unknown := self._listing.follow(self.param_groups)) is not None:
             if self._has_state:
                 raise RuntimeError(
@@ -289,6 +342,10 @@ class SparseOptimizer(torch.optim.Optimizer):
                     "optimizer with it"
                 )
             self._build()
+
+    def _follow_changes(self) -> None:
+        """Of the groups' lists of parameters, and of `state`."""
+        self._follow_listing()
         for bucket in self._sync.buckets:
             for i, p in enumerate(bucket.parameters):
                 if p.listed and not self.state.get(p.tensor):
@@ -296,6 +353,11 @@ class SparseOptimizer(torch.optim.Optimizer):
                     self.state[p.tensor] = {KEY: 0}
                     self._removed_entries += 1
                     self._consolidated = None
+        for p in self._sync.local.parameters:
+            if p.listed and not self.state.get(p.tensor):
+                self._sync.local.load(p, {})
+                self.state[p.tensor] = {KEY: 0}
+                self._consolidated = None
 
     def _warn_of_ignored_options(self) -> None:
         for g, group in enumerate(self.param_groups):
@@ -309,11 +371,13 @@ class SparseOptimizer(torch.optim.Optimizer):
                 "hold other pipeline stages of this model, pass pipeline_group"
             )
 
+    @_on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
         """For GradScaler: a flag that is set on one rank is set on all then."""
         device = self._sync.replicas.memory.device
         self._sync.any_rank(found.setdefault(device, torch.zeros((), device=device)))
 
+    @_on_own_device
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
@@ -333,6 +397,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
         self._consolidated = None
 
+    @_on_own_device
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
         rank; on one that `consolidate_state_dict` chose, the whole state."""
@@ -345,16 +410,31 @@ class SparseOptimizer(torch.optim.Optimizer):
         state[indices[0]][KEY] = parts
         return {"state": state, "param_groups": packed["param_groups"]}
 
+    @_on_own_device
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores what `state_dict` gave: this rank's part, or the whole state, which may be of
         another number of ranks with the same `ranks_per_node`. Also takes the state of a
         torch.optim.AdamW, after which the sparsity warm-up begins anew.
 
-        Every rank calls it; load the model's weights too. Where one rank cannot load its part, all
-        raise ValueError and go on as they were."""
+        Every rank calls it, after loading the model's weights, since it restores this rank's own
+        values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
+        go on as they were."""
         self._follow_changes()
+        before, sync = dict(vars(self)), self._sync
+        if self._survey.has_unsynced_entries():
+            placeholders = has_placeholders(state_dict, len(self._survey.entries))
+            expect_agreement([sync.replicas.group], {"the state's layout": int(placeholders)})
+            if placeholders != self._placeholders:
+                self._start(sync.replicas, sync.parts, sync.local, placeholders)
+        try:
+            self._load(state_dict)
+        except ValueError:
+            vars(self).update(before)
+            raise
+
+    def _load(self, state_dict: dict[str, Any]) -> None:
         groups, state = self.param_groups, self.state
-        self._consolidated, facts, error = None, [], None
+        self._consolidated, facts, error = None, {}, None
         try:
             saved = self._read(state_dict or {})
             packed = self._own_groups(state_dict["param_groups"], saved.groups)
@@ -362,16 +442,16 @@ class SparseOptimizer(torch.optim.Optimizer):
             loaded = [{**old, **new} for old, new in zip(groups, self.param_groups)]
             for group in loaded:
                 settings_of(group, self._options["density"])
-            facts = [("the kind of the state", type(saved).__name__)]
-            facts.append(("the step of the state", saved.step))
+            facts["the state"] = "AdamW's" if isinstance(saved, AdamWState) else "scape's"
+            facts["the step of the state"] = saved.step
         except Exception as e:  # the others are to hear of it, whatever it is
             error = e
         self.param_groups, self.state = groups, state
         expect_agreement([self._sync.replicas.group, *self._sync.parts.groups], facts, error)
-        saved.restore()
+        self._replace_overwrite_warning(saved.restore())
         for group, options in zip(groups, loaded):
             group.update(options)
-        self._has_state = self._has_state or saved.step > 0
+        self._has_state = self._has_state or saved.step > 0 or bool(self._survey.local)
         self._removed_entries = 0
         self._audit.restart()
 
@@ -380,7 +460,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             if (parts := find_parts(state_dict["state"])) is not None:
                 return SavedState(parts, self._sync)
             if is_adamw_state(state_dict):
-                return AdamWState(state_dict, self.param_groups, self._sync.buckets)
+                return AdamWState(state_dict, self.param_groups, self._sync)
             entries = state_dict["state"].values()
             if any(isinstance(entry, dict) and KEY in entry for entry in entries):
                 raise ValueError(
@@ -409,12 +489,13 @@ class SparseOptimizer(torch.optim.Optimizer):
         return groups if len(given) == len(own) == len(self.param_groups) else given
 
     def _own_parts(self) -> dict[str, Any]:
-        return own_parts(self._sync, self.param_groups)
+        return own_parts(self._sync, self.param_groups, self._placeholders)
 
     def gradient_norm(self) -> torch.Tensor:
         """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
         return self._sync.gradient_norm()
 
+    @_on_own_device
     def report(self) -> dict[str, float]:
         """Of the last step, for any logger: its number from 0, the share of the parameters that was
         sent, the bytes that this rank received, whether it was skipped and how many were so far, the
@@ -435,13 +516,15 @@ class SparseAdamW(SparseOptimizer):
     __doc__ = f"AdamW (arXiv 1711.05101). {SparseOptimizer.__doc__}"
     _rule = "adamw"
 
+    @_on_own_device
     def adamw_state_dict(self) -> dict[str, Any]:
         """The whole state, as torch.optim.AdamW loads it. Every rank calls it and gets it.
 
         AdamW has no place for the error-feedback residual and the master weights, which are left
-        out. The moments are float32 and on the CPU; those of DTensors are sharded like them."""
+        out. The moments are float32 and on the CPU; those of DTensors are sharded like them.
+        Those of rank-local parameters are this rank's."""
         self._follow_changes()
-        entries = export_state(self._sync.buckets, self._sync.replicas)
+        entries = export_state(self._sync)
         packed = torch.optim.Optimizer.state_dict(self)["param_groups"]
         state = {
             i: entries[p]

@@ -33,6 +33,8 @@ class Parameter:
     group: int  # in param_groups
     listed: bool = True  # until it is removed from there
     shared: bool = False  # another tensor has the same memory
+    # A placeholder only fills a place in the flat vectors: `tensor` is no one's, and never listed.
+    placeholder: bool = False
 
     @property
     def length(self) -> int:
@@ -65,7 +67,9 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
             name = group["param_names"][i] if "param_names" in group else names.get(p, f"{g}.{i}")
             name = plain_name(name)
             if p.dtype not in DTYPES:
-                raise ValueError(f"parameter '{name}' is {p.dtype}, expected one of {DTYPES}")
+                raise ValueError(
+                    f"parameter '{name}' is {p.dtype}, expected float32, bfloat16 or float16"
+                )
             first = found[0] if found else Parameter(name, p, g)
             if p.device != first.tensor.device:
                 raise ValueError(
@@ -86,6 +90,37 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
     if not found:
         raise ValueError("no parameter needs a gradient")
     return found
+
+
+def separate(
+    entries: list[Parameter], rank_local: set[torch.Tensor]
+) -> tuple[list[Parameter], list[Parameter]]:
+    """Returns the synced and the rank-local ones of trained()'s `entries`, each tensor once."""
+    first: dict[torch.Tensor, Parameter] = {}
+    for p in entries:
+        first.setdefault(p.tensor, p)
+    own = [p for p in first.values() if p.tensor in rank_local]
+    for p in own:
+        if is_distributed(p.tensor):
+            raise ValueError(
+                f"parameter '{p.name}' is rank-local and a DTensor; give it an optimizer whose "
+                "process_group is its replicas, or this rank alone"
+            )
+    synced = [p for p in first.values() if p.tensor not in rank_local]
+    # Without a bucket nothing would carry the step's norm and skip flag.
+    return synced or [_placeholder("placeholder", own[0].tensor.new_zeros(1))], own
+
+
+def with_placeholders(entries: list[Parameter], synced: list[Parameter]) -> list[Parameter]:
+    """The layout of releases that synced every entry, also repeated and rank-local ones."""
+    kept = set(synced)
+    return [
+        p if p in kept else _placeholder(p.name, torch.zeros_like(p.tensor)) for p in entries
+    ]
+
+
+def _placeholder(name: str, zeros: torch.Tensor) -> Parameter:
+    return Parameter(name, zeros.requires_grad_(), 0, listed=False, placeholder=True)
 
 
 def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> None:
@@ -121,6 +156,11 @@ class FlatParameters:
         self.weights[n:] = self.gradient[n:] = 0
         self._weights = self._views(self.weights)
         self.gradients = self._views(self.gradient)
+        # Every step compares these for every tensor, while a GPU may be waiting for the host.
+        self._kinds = [(view.dtype, view.shape) for view in self._weights]
+        self._weight_addresses = [view.data_ptr() for view in self._weights]
+        self._gradient_addresses = [view.data_ptr() for view in self.gradients]
+        self._has_dtensors = any(is_distributed(p.tensor) for p in parameters)
         self.collect_weights()
         for i in range(len(parameters)):
             self._bind(i)
@@ -160,10 +200,13 @@ class FlatParameters:
             offset += like.numel()
         return views
 
+    def _local_tensors(self) -> list[torch.Tensor]:
+        tensors = [p.tensor for p in self.parameters]
+        return [*map(local, tensors)] if self._has_dtensors else tensors
+
     def expect_unchanged(self) -> None:
-        for p, view in zip(self.parameters, self._weights):
-            tensor = local(p.tensor)
-            if tensor.dtype != view.dtype or tensor.shape != view.shape:
+        for p, tensor, kind in zip(self.parameters, self._local_tensors(), self._kinds):
+            if (tensor.dtype, tensor.shape) != kind:
                 raise RuntimeError(
                     f"scape: parameter '{p.name}' has become {tensor.dtype} of shape "
                     f"{tuple(tensor.shape)}; change the model before making the optimizer"
@@ -171,10 +214,11 @@ class FlatParameters:
 
     def _apart(self) -> list[tuple[torch.Tensor, torch.Tensor, bool]]:
         """Weights that lie elsewhere, their places here, and whether their memory is shared."""
-        each = [
-            (local(p.tensor), view, p.shared) for p, view in zip(self.parameters, self._weights)
+        return [
+            (tensor, self._weights[i], self.parameters[i].shared)
+            for i, tensor in enumerate(self._local_tensors())
+            if tensor.data_ptr() != self._weight_addresses[i]
         ]
-        return [(p, view, shared) for p, view, shared in each if p.data_ptr() != view.data_ptr()]
 
     def copied_bytes(self) -> int:
         """Of weights and gradients that the model has too."""
@@ -205,15 +249,15 @@ class FlatParameters:
         for i in self._by_name:
             if not self.parameters[i].listed:
                 self._release_gradient(i)
-            elif gradients[i] is not None:
-                gradients[i] = placed_like(gradients[i], self.parameters[i].tensor)
-        for gradient, view in zip(gradients, self.gradients):
+            elif self._has_dtensors and gradients[i] is not None:
+                gradients[i] = local(placed_like(gradients[i], self.parameters[i].tensor))
+        for gradient, view, address in zip(gradients, self.gradients, self._gradient_addresses):
             if gradient is None:
                 view.zero_()
             elif gradient.is_sparse:
                 view.copy_(gradient.to_dense())
-            elif local(gradient).data_ptr() != view.data_ptr():
-                view.copy_(local(gradient))
+            elif gradient.data_ptr() != address:
+                view.copy_(gradient)
         return [gradient is not None for gradient in gradients]
 
 

@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 
 from .communicator import Communicator, explain_errors
+from .gradient_watch import GradientWatch
 from .parallel import Ranks, mesh_groups, placed_like, split_ranks
 from .parameters import local
 
@@ -17,15 +18,19 @@ class SecondOptimizer:
 
     It skips a step, by finding no gradients, if one is not finite or if scape has just skipped."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, replicas: Communicator) -> None:
-        self.optimizer, self._replicas = optimizer, replicas
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, replicas: Communicator, own: set[torch.Tensor]
+    ) -> None:
+        """The gradients of its `own`, rank-local parameters are not averaged."""
+        self.optimizer, self._replicas, self._own = optimizer, replicas, own
+        self._watch = GradientWatch(optimizer)
         self._skip = replicas.memory.new_zeros(1, dtype=torch.float64)
         self._follows = True  # whether scape's step has always come first
         self._stepped = self._averaged = False
         optimizer.register_step_pre_hook(self._before_its_step)
 
     def parameters(self) -> list[torch.Tensor]:
-        return [p for group in self.optimizer.param_groups for p in group["params"]]
+        return [*dict.fromkeys(p for group in self.optimizer.param_groups for p in group["params"])]
 
     def join_step(self, needed: bool) -> bool:
         """Called by each of scape's steps. Returns whether it has averaged the gradients."""
@@ -39,17 +44,33 @@ class SecondOptimizer:
         """`nonfinite` is nonzero if scape's step is skipped."""
         if self._follows:
             self._skip.copy_(nonfinite)
+        self._watch.mark(self._forget_step)
+
+    def _forget_step(self, _: bool) -> None:
+        """Its gradients are no longer those that scape's last step saw."""
+        self._stepped = self._averaged = False
+        self._skip.zero_()
 
     def squares(self, scale: torch.Tensor | None) -> dict[tuple[Ranks, ...], torch.Tensor]:
-        """The squared norm of the gradients, by the way they are split. `scale` is GradScaler's."""
+        """The squared norm of the gradients, by the way they are split. `scale` is GradScaler's.
+        Collective where some are rank-local: those of all ranks count."""
+        found = self._squares([p for p in self.parameters() if p not in self._own])
+        own = self._squares([p for p in self.parameters() if p in self._own])
+        for split, square in own.items():
+            with explain_errors():
+                dist.all_reduce(square, group=self._replicas.group)
+            found[split] = square + found.get(split, 0)
+        return found if scale is None else {key: x / scale / scale for key, x in found.items()}
+
+    def _squares(self, parameters: list[torch.Tensor]) -> dict[tuple[Ranks, ...], torch.Tensor]:
         found: dict[tuple[Ranks, ...], torch.Tensor] = {}
-        for p in self.parameters():
+        for p in parameters:
             if (split := split_ranks(p)) not in found:
                 found[split] = torch.zeros_like(self._skip)
             if p.grad is not None:
-                norm = torch.linalg.vector_norm(local(p.grad), dtype=torch.float32)
+                norm = torch.linalg.vector_norm(local(p.grad).to_dense(), dtype=torch.float32)
                 found[split] += norm.double().square()
-        return found if scale is None else {key: x / scale / scale for key, x in found.items()}
+        return found
 
     def scale(self, factor: torch.Tensor) -> None:
         for p in self.parameters():
@@ -57,6 +78,8 @@ class SecondOptimizer:
                 local(p.grad).mul_(factor)
 
     def _before_its_step(self, *_: object) -> None:
+        self._watch.check()
+        self._watch.release()
         self._follows &= self._stepped
         with torch.no_grad():
             if not self._averaged:
@@ -76,7 +99,9 @@ class SecondOptimizer:
                 dist.all_reduce(self._skip, group=group)
 
     def _average(self) -> None:
-        comm, parameters = self._replicas, self.parameters()
+        comm, parameters = self._replicas, [p for p in self.parameters() if p not in self._own]
+        if not parameters:
+            return
         if any(p.grad is not None and p.grad.is_sparse for p in parameters):
             raise RuntimeError("scape: average_gradients cannot average sparse gradients")
         used = comm.memory.new_tensor([p.grad is not None for p in parameters])

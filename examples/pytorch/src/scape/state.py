@@ -7,7 +7,8 @@ first parameter's entry holds everything and the others a 0:
     {"scape": {"ranks": number of replicas,
                "<global rank>": the first bucket's state as bytes, in the C++ checkpoint format,
                "<global rank>-1": the second bucket's, and so on,
-               "<global rank>-notes": compressed JSON; see own_parts()}}
+               "<global rank>-notes": compressed JSON; see own_parts(),
+               "<global rank>-local": its rank-local tensors, if any; see local_state}}
 
 Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. All values
 are tensors, because it misplaces others below an integer key. In 0.2, "state" itself was this dict,
@@ -27,8 +28,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .adamw_state import gather_entry
 from .communicator import Communicator, explain_errors
 from .engine import Validated
+from .local_state import LocalState, OverwriteWarning, pack
 from .parallel import describe
 from .sync import Sync
 
@@ -71,9 +74,11 @@ def plain_options(group: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def own_parts(sync: Sync, groups: Sequence[dict[str, Any]]) -> Parts:
+def own_parts(sync: Sync, groups: Sequence[dict[str, Any]], placeholders: bool) -> Parts:
+    """`placeholders` says whether the buckets are those of parameters.with_placeholders()."""
     notes = {
         "ranks_per_node": sync.ranks_per_node,
+        "placeholders": placeholders,
         "groups": [plain_options(group) for group in groups],
         "buckets": [
             {
@@ -90,22 +95,25 @@ def own_parts(sync: Sync, groups: Sequence[dict[str, Any]]) -> Parts:
         parts[_bucket_key(rank, b)] = bucket.engine.core.save(bucket.engine.stream())
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
+    if (own := pack(sync.local)) is not None:
+        parts[f"{rank}-local"] = own
     return parts
 
 
 def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
     """Collective. Returns the parts of all ranks on rank `to`."""
     keys = [key for key in own if key != "ranks"]
+    every = [keys] * comm.size
     with explain_errors():
+        dist.all_gather_object(every, keys, comm.group)
         if comm.rank != to:
             for key in keys:
                 comm.send_state(own[key], to)
             return None
         parts = {"ranks": own["ranks"]}
         for rank in range(comm.size):
-            for key in keys:
-                theirs = str(comm.global_rank(rank)) + key.removeprefix(rank_of(key))
-                parts[theirs] = own[key] if rank == to else comm.receive_state(rank)
+            for key in every[rank]:
+                parts[key] = own[key] if rank == to else comm.receive_state(rank)
     return parts
 
 
@@ -115,6 +123,38 @@ def find_parts(state: dict[Any, Any]) -> Parts | None:
         return state
     entries = (entry.get(KEY) for entry in state.values() if isinstance(entry, dict))
     return next((parts for parts in entries if isinstance(parts, dict) and "ranks" in parts), None)
+
+
+def has_placeholders(state_dict: Any, entries: int) -> bool:
+    """Whether a state has a place for each of the groups' `entries`, even repeated and rank-local
+    ones. Releases before the note did. False for what is no valid state."""
+    try:
+        parts = find_parts(state_dict["state"]) or {}
+        notes = _read_notes(next((parts[key] for key in parts if key.endswith("-notes")), None))
+        places = sum(len(bucket["steps"]) for bucket in notes["buckets"]) if notes else entries
+        return bool(parts) and bool(notes.get("placeholders", places == entries))
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return False
+
+
+def restore_rank_local(model: torch.nn.Module, state_dict: dict[str, Any]) -> bool:
+    """Gives `model` this rank's own tensors from a whole state of as many ranks, without an
+    optimizer. Returns whether the state has them."""
+    parts = find_parts(state_dict.get("state", {})) or {}
+    packed = parts.get(f"{dist.get_rank()}-local")
+    if packed is None or int(parts["ranks"]) != dist.get_world_size():
+        return False
+    LocalState(packed).restore_model(model)
+    return True
+
+
+def _read_notes(packed: torch.Tensor | None) -> dict[str, Any]:
+    if packed is None:
+        return {}
+    try:
+        return dict(json.loads(zlib.decompress(packed.cpu().numpy().tobytes())))
+    except zlib.error as error:
+        raise ValueError(f"the state is corrupt ({error})") from error
 
 
 class SavedState:
@@ -127,7 +167,7 @@ class SavedState:
 
     def __init__(self, parts: Parts, sync: Sync) -> None:
         buckets, replicas, ranks_per_node = sync.buckets, sync.replicas, sync.ranks_per_node
-        self._buckets = buckets
+        self._sync, self._buckets = sync, buckets
         saved = sorted({rank_of(key) for key in parts if key != "ranks"}, key=int)
         own = str(dist.get_rank())
         ranks = int(parts["ranks"])
@@ -146,7 +186,8 @@ class SavedState:
                 )
             own = saved[replicas.rank if same else 0]  # saved by a group of other ranks
 
-        self._notes = self._read_notes(parts.get(f"{own}-notes"))
+        self._notes = _read_notes(parts.get(f"{own}-notes"))
+        self._read_local(parts, own, same)
         self._check_notes(ranks_per_node)
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
         self._read: list[Validated] = []
@@ -159,7 +200,8 @@ class SavedState:
                 self._read.append(bucket.engine.read_all(states))
         self.step = self._read[0][0]
 
-    def restore(self) -> None:
+    def restore(self) -> OverwriteWarning | None:
+        """Collective."""
         for b, (bucket, (step, restore)) in enumerate(zip(self._buckets, self._read)):
             restore()
             engine = bucket.engine
@@ -171,15 +213,44 @@ class SavedState:
             else:
                 engine.steps.fill_(step - engine.core.report(engine.stream())["skipped_steps"])
                 bucket.withheld = set()
+        return self._restore_local()
 
-    @staticmethod
-    def _read_notes(packed: torch.Tensor | None) -> dict[str, Any]:
-        if packed is None:
-            return {}
-        try:
-            return dict(json.loads(zlib.decompress(packed.cpu().numpy().tobytes())))
-        except zlib.error as error:
-            raise ValueError(f"the state is corrupt ({error})") from error
+    def _read_local(self, parts: Parts, own: str, same: bool) -> None:
+        self._local: LocalState | None = None
+        self._local_is_lost = not same and any(key.endswith("-local") for key in parts)
+        if (packed := parts.get(f"{own}-local")) is None:
+            return
+        saved = LocalState(packed)
+        if same:
+            saved.expect_fit(self._sync.local)
+            self._local = saved
+        elif saved.state:
+            raise ValueError(
+                f"the state has the rank-local parameters of {int(parts['ranks'])} ranks, which "
+                "cannot be resharded; start as many ranks as saved it"
+            )
+
+    def _restore_local(self) -> OverwriteWarning | None:
+        sync = self._sync
+        warning = None if self._local is None else self._local.restore(sync.local)
+        if self._local_is_lost:
+            sync.audit.warn(
+                "the state's rank-local tensors are of another number of ranks and are not "
+                "restored; the model keeps the values that it has"
+            )
+        moments_are_saved = self._local is not None and bool(self._local.state)
+        own = {p.name: p for p in sync.local.parameters if not moments_are_saved}
+        for p in own.values():
+            sync.local.load(p, {})
+        for bucket in self._buckets:  # earlier releases synced these parameters
+            for i, p in enumerate(bucket.parameters):
+                if p.placeholder and p.name in own:
+                    step = int(bucket.engine.steps[i])
+                    sync.local.load(own[p.name], gather_entry(bucket, i, step, sync.replicas))
+                if p.placeholder and "placeholders" not in self._notes:
+                    bucket.forget(i)
+        sync.audit.check_rank_local([*own.values()])
+        return warning
 
     def _check_notes(self, ranks_per_node: int) -> None:
         per_node = self._notes.get("ranks_per_node", 1)

@@ -16,6 +16,7 @@ from .bucket import Bucket, sort_into_buckets
 from .communicator import Communicator, expect_agreement, explain_errors
 from .control import Control, differing
 from .groups import Settings
+from .local_optimizer import LocalOptimizer
 from .parallel import ModelParts, Ranks
 from .parameters import Parameter
 from .second_optimizer import SecondOptimizer
@@ -24,11 +25,12 @@ Squares = list[tuple[tuple[Ranks, ...], torch.Tensor]]  # squared norms, each wi
 
 
 class Sync:
-    """Its constructor, start(), step() and any_rank() are collective."""
+    """Its constructor, start(), step(), set_ramp_steps() and any_rank() are collective."""
 
     def __init__(
         self,
         parameters: list[Parameter],
+        local: LocalOptimizer,
         replicas: Communicator,
         parts: ModelParts,
         audit: Audit,
@@ -36,7 +38,7 @@ class Sync:
         overlap_masks: bool | None,
     ) -> None:
         self.replicas, self.parts, self.audit = replicas, parts, audit
-        self.ranks_per_node = ranks_per_node
+        self.local, self.ranks_per_node = local, ranks_per_node
         self.second: list[SecondOptimizer] = []
         self._within, between = None, replicas.group
         if ranks_per_node > 1:
@@ -49,6 +51,10 @@ class Sync:
 
     def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
         """Makes the engines, and gives all ranks rank 0's weights."""
+        self._comm.connect(pairwise=True)
+        if self._within is not None:
+            Communicator(self._within, self._comm.memory.device).connect(pairwise=False)
+            self.replicas.connect(pairwise=False)
         error = None
         try:
             for bucket in self.buckets:
@@ -58,7 +64,7 @@ class Sync:
                 raise
             error = e
         if self._within is not None:  # options can be valid for some slices only
-            expect_agreement([self.replicas.group], [], error)
+            expect_agreement([self.replicas.group], {}, error)
         for bucket in self.buckets:
             self.replicas.broadcast(bucket.flat.weights)
             bucket.flat.spread_weights(after_step=False)
@@ -77,7 +83,8 @@ class Sync:
             bucket.engine.set_max_norm(max_norm)
         self.replicas.received = 0
         used = [has for bucket in buckets for has in bucket.collect()]
-        self.audit.before_step([g for b in buckets for g in b.flat.gradients], any(used))
+        gradients = [g for b in buckets for g in b.flat.gradients]
+        self.audit.before_step(gradients, any(used) or bool(self.local.with_gradient()))
         second = [s for s in self.second if s.join_step(max_norm > 0 or scale is not None)]
         if 0 < max_norm < math.inf and len(second) < len(self.second):
             self.audit.warn(
@@ -85,7 +92,8 @@ class Sync:
                 "comes first; call scape's first"
             )
         moves = [
-            (has or (p.listed and p.tensor.requires_grad)) and settings[p.group].lr > 0
+            p.placeholder
+            or ((has or (p.listed and p.tensor.requires_grad)) and settings[p.group].lr > 0)
             for p, has in zip((p for bucket in buckets for p in bucket.parameters), used)
         ]
         control = Control(used, moves, (max_norm, resets), settings, self._comm.memory.device)
@@ -98,6 +106,8 @@ class Sync:
         self.audit.note_hyperparameters(control.differences())
 
         squares = [item for s in second for item in s.squares(scale).items()]
+        if self.local.parameters:
+            squares.append(((), self.local.square(scale)))
         self._share_skip(squares)
         for s in self.second:
             s.note_step(buckets[0].engine.nonfinite)
@@ -107,8 +117,8 @@ class Sync:
             bucket.reduce(has)
         if max_norm > 0:
             self._share_norm(squares)
-            for s in second:
-                s.scale((max_norm / self.gradient_norm()).clamp(max=1).nan_to_num(1))
+        if squares:
+            self._step_dense(second, settings, max_norm, scale)
 
         for bucket, has, moving in flags:
             still: list[int] = []
@@ -117,6 +127,27 @@ class Sync:
             frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
             bucket.update(frozen, still, wait_for_masks=not self._overlap_masks)
             bucket.flat.spread_weights(after_step=True)
+
+    def _step_dense(
+        self,
+        second: Sequence[SecondOptimizer],
+        settings: Sequence[Settings],
+        max_norm: float,
+        scale: torch.Tensor | None,
+    ) -> None:
+        """Clips the gradients that are in no bucket, and updates the rank-local parameters."""
+        factor = None
+        if max_norm > 0:
+            factor = (max_norm / self.gradient_norm()).clamp(max=1).nan_to_num(1)
+            for s in second:
+                s.scale(factor)
+        if scale is not None:
+            factor = scale.reciprocal() if factor is None else factor / scale
+        self.local.step(settings, factor, self.buckets[0].engine.nonfinite)
+
+    def set_ramp_steps(self, steps: int) -> None:
+        for bucket in self.buckets:
+            bucket.engine.set_ramp_steps(steps)
 
     def any_rank(self, flag: torch.Tensor) -> None:
         """Makes a flag nonzero on all ranks and in all parts of the model if it is on one."""
@@ -142,7 +173,9 @@ class Sync:
 
     def memory(self) -> dict[str, int]:
         parts = [bucket.memory() for bucket in self.buckets]
-        return {key: sum(part[key] for part in parts) for key in parts[0]}
+        total = {key: sum(part[key] for part in parts) for key in parts[0]}
+        total["shard"] += self.local.nbytes()
+        return total
 
     def _start_maximum(self, values: torch.Tensor) -> None:
         """Over all replicas, in place. It is complete after the next self._comm.wait()."""
@@ -166,7 +199,7 @@ class Sync:
                     bucket.engine.set_spans(bucket.spans(settings))
 
     def _share_skip(self, second: Squares) -> None:
-        """Makes all skip if one bucket does, or if a second optimizer's norm is not finite."""
+        """Makes all skip if one bucket does, or if a norm outside the buckets is not finite."""
         flags = [bucket.engine.nonfinite for bucket in self.buckets]
         if len(flags) > 1 or second or self.parts.groups or self._within is not None:
             total = flags[0].clone()

@@ -9,6 +9,7 @@ import warnings
 from collections import Counter
 from datetime import timedelta
 from numbers import Integral
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -17,6 +18,7 @@ import torch.distributed as dist
 from .communicator import explain_errors
 
 Subgroups = tuple[dist.ProcessGroup, dist.ProcessGroup]
+_NCCL_SETTINGS = ("cga_cluster_size", "min_ctas", "max_ctas", "net_name", "traffic_class")
 
 # torch keeps every group until it is destroyed, so optimizers share theirs.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, timedelta], Subgroups]]
@@ -82,18 +84,33 @@ def node_size(ranks_per_node: int | str, group: dist.ProcessGroup | None) -> int
     return size
 
 
+def inherited(options: Any) -> Any:
+    """A group's NCCL settings for a new one, which torch gives the defaults. None for gloo."""
+    if not hasattr(options, "config"):
+        return None
+    copy = type(options)(is_high_priority_stream=options.is_high_priority_stream)
+    copy._timeout = options._timeout
+    for name in _NCCL_SETTINGS:
+        if (value := getattr(options.config, name, None)) is not None:
+            setattr(copy.config, name, value)
+    return copy
+
+
 def subgroups(group: dist.ProcessGroup | None, size: int, device: torch.device) -> Subgroups:
     """Collective. Returns this rank's node, and the ranks with its position in each node. Both
-    have the backend and the timeout of `group`, which holds all ranks."""
+    have the backend, the timeout and the NCCL settings of `group`, which holds all ranks."""
     parent = group or dist.group.WORLD
-    timeout = parent._get_backend(device).options._timeout  # torch has no public getter
+    options = parent._get_backend(device).options  # torch has no public getter
+    timeout = options._timeout
     known = _subgroups.setdefault(parent, {})
     if (size, timeout) not in known:
         ranks, backend = dist.get_process_group_ranks(parent), dist.get_backend(parent)
         nodes = [ranks[first : first + size] for first in ranks[::size]]
         positions = [ranks[position::size] for position in range(size)]
         with explain_errors():
-            within, _ = dist.new_subgroups_by_enumeration(nodes, timeout, backend)
-            between, _ = dist.new_subgroups_by_enumeration(positions, timeout, backend)
+            within, between = (
+                dist.new_subgroups_by_enumeration(members, timeout, backend, inherited(options))[0]
+                for members in (nodes, positions)
+            )
         known[size, timeout] = within, between
     return known[size, timeout]

@@ -15,9 +15,10 @@ import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 
 from ..optimizer import SparseOptimizer
+from ..rank_local import Entry, patterns_of
 from .clipping import DeferredClipping
 from .consolidation import whole_state
-from .conversion import Conversion, repoint, share_loss_scale
+from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
 
 __all__ = ["Accelerator"]
 
@@ -34,9 +35,15 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
     def step(self, closure: Callable[[], float] | None = None) -> None:
         if not self.gradient_state.sync_gradients:
             return
+        self.clipping.check()
         self.clipping.warn_if_clipped_locally()
         super().step(closure)
         self.clipping.finish()
+
+    def zero_grad(self, set_to_none: bool | None = None) -> None:
+        super().zero_grad(set_to_none)
+        if self.gradient_state.sync_gradients:
+            self.clipping.withdraw()
 
     def state_dict(self) -> Any:
         return super().state_dict() if self.state_to_save is None else self.state_to_save
@@ -119,7 +126,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             return super().prepare_optimizer(optimizer, device_placement)
         trained = {p for group in optimizer.param_groups for p in group["params"]}
         models = [m for m in self._models if not trained.isdisjoint(m.parameters())]
-        if not isinstance(optimizer, PreparedOptimizer):
+        if isinstance(optimizer, PreparedOptimizer):
+            follow_run_length(optimizer.optimizer, lambda: self._run_length(optimizer))
+        else:
             optimizer = PreparedOptimizer(self._convert(optimizer, models), self.scaler)
         self._without_optimizer -= set(models)
         if optimizer not in self._optimizers:
@@ -134,24 +143,45 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 "scape: no prepared model has this optimizer's parameters; pass the model to "
                 "prepare with the optimizer or before it"
             )
+        broadcast_buffers = getattr(self.ddp_handler, "broadcast_buffers", True)
+        if isinstance(optimizer, SparseOptimizer) and not broadcast_buffers:
+            _stop_broadcasting_buffers(optimizer)
         return self._conversion(
             optimizer,
-            lambda: self._run_length(optimizer),
+            lambda: self._required_run_length(optimizer),
             model=models[0] if len(models) == 1 else torch.nn.ModuleList(models),
-            broadcast_buffers=getattr(self.ddp_handler, "broadcast_buffers", True),
+            broadcast_buffers=broadcast_buffers,
+            rank_local=self._rank_local_of(models),
         )
 
-    def _run_length(self, optimizer: torch.optim.Optimizer) -> int:
+    def _rank_local_of(self, models: list[torch.nn.Module]) -> list[Entry]:
+        """The option is for all prepared models. What none of them has is passed on and refused."""
+        entries: list[Entry] = []
+        for entry in self._conversion.rank_local:
+            if not any(patterns_of(entry, model) for model in self._models):
+                entries.append(entry)
+            for i, model in enumerate(models):
+                prefix = f"{i}." if len(models) > 1 else ""
+                entries += [prefix + pattern for pattern in patterns_of(entry, model)]
+        return entries
+
+    def _run_length(self, optimizer: torch.optim.Optimizer) -> int | None:
         if self._total_steps is not None:
             return self._total_steps
         for scheduler in self._arguments if self.step_scheduler_with_optimizer else ():
-            if getattr(scheduler, "optimizer", None) is optimizer and (end := _end_of(scheduler)):
+            groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
+            if groups is optimizer.param_groups and (end := _end_of(scheduler)):
                 # A prepared scheduler advances once for every process's batch.
                 return end if self.split_batches else end // int(self.num_processes)
-        raise ValueError(
-            "scape: the sparsity warm-up needs the length of the run; pass "
-            'Accelerator(scape={"total_steps": n}) with the number of optimizer steps'
-        )
+        return None
+
+    def _required_run_length(self, optimizer: torch.optim.Optimizer) -> int:
+        if (steps := self._run_length(optimizer)) is None:
+            raise ValueError(
+                "scape: the sparsity warm-up needs the length of the run; pass "
+                'Accelerator(scape={"total_steps": n}) with the number of optimizer steps'
+            )
+        return steps
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         for prepared in self._prepared_optimizers():
@@ -262,6 +292,18 @@ def _end_of(scheduler: Any) -> int | None:
     if "num_stable_steps" in keywords:
         return sum(keywords[f"num_{phase}_steps"] for phase in ("warmup", "stable", "decay"))
     return int(keywords["num_training_steps"]) if "num_training_steps" in keywords else None
+
+
+def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
+    """For an optimizer that the script has made itself."""
+    rank_local = optimizer._rank_local
+    if rank_local.model is not None and not rank_local.all_buffers:
+        rank_local.all_buffers, optimizer._broadcast_buffers = True, False
+        if next(rank_local.model.buffers(), None) is not None:
+            optimizer._audit.warn(
+                "broadcast_buffers=False applies from now on, but the optimizer has already given "
+                "all ranks rank 0's buffers; pass it to the optimizer's constructor too"
+            )
 
 
 def _keep_dense(optimizer: torch.optim.Optimizer) -> None:

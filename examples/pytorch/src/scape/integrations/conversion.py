@@ -14,6 +14,9 @@ import torch
 
 from ..amp import GradScaler
 from ..optimizer import SparseAdamW, SparseOptimizer
+from ..rank_local import entries_of
+
+_follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 
 
 class Conversion:
@@ -49,6 +52,10 @@ class Conversion:
                     f"scape: {name!r} is not one of the options {', '.join(known)}, total_steps "
                     "and optimizer_class; lr, betas, eps and weight_decay come from your AdamW"
                 )
+        try:
+            self.rank_local = entries_of(self._options.pop("rank_local", None))
+        except TypeError as error:
+            raise TypeError(f"scape: {error}") from None
 
     def __call__(
         self, optimizer: torch.optim.Optimizer, total_steps: Callable[[], int], **defaults: Any
@@ -68,15 +75,29 @@ class Conversion:
                 "scape.SparseAdamW or scape.SparseAdamS; without DDP nothing would average its "
                 "gradients"
             )
-        options = {**defaults, **self._options}
+        options = {"rank_local": self.rank_local, **defaults, **self._options}
         dense = options.get("density") == 1 and all(
             group.get("density") in (None, 1) for group in optimizer.param_groups
         )
-        if options.get("ramp_steps") is None and not dense:
-            options["ramp_steps"] = (self._total_steps or total_steps()) // 4
+        derived = options.get("ramp_steps") is None and not dense
+        if derived:
+            options["ramp_steps"] = _warm_up(self._total_steps or total_steps())
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         _track_steps(sparse)
+        if derived and self._total_steps is None:
+            _follow_the_framework.add(sparse)
         return sparse
+
+
+def _warm_up(total_steps: int) -> int:
+    return int(total_steps) // 4
+
+
+def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int | None]) -> None:
+    """Collective. Call it when a run begins with a converted optimizer: a warm-up that came from
+    the framework's length of an earlier run gets that of this one, if it is known."""
+    if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
+        optimizer._set_ramp_steps(_warm_up(steps))
 
 
 def _track_steps(sparse: SparseOptimizer) -> None:

@@ -11,10 +11,13 @@ import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.trainer.states import TrainerFn
 
 from ..optimizer import SparseOptimizer
+from ..rank_local import DDP_LIST, RankLocal
+from ..state import restore_rank_local
 from .clipping import DeferredClipping
-from .conversion import Conversion, repoint, share_loss_scale
+from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
 
 __all__ = ["ScapeStrategy"]
 
@@ -49,12 +52,43 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
     def __init__(self, **options: Any) -> None:
         launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
         self._conversion = Conversion(options)
+        self._broadcast_buffers = options.get("broadcast_buffers", True)
         self._clippings: dict[torch.optim.Optimizer, DeferredClipping] = {}
         super().__init__(**launch)
 
     @classmethod
     def register_strategies(cls, strategy_registry: Any) -> None:
         """DDPStrategy's names keep their meaning."""
+
+    def setup(self, trainer: Trainer) -> None:
+        if trainer.state.fn == TrainerFn.FITTING:
+            super().setup(trainer)
+            return
+        # Before evaluating, DDPStrategy broadcasts all that is not in this list.
+        module = self.lightning_module
+        own = RankLocal(module, self._conversion.rank_local, not self._broadcast_buffers).tensors()
+        named = (*module.named_parameters(), *module.named_buffers())
+        before = vars(module).get(DDP_LIST)
+        setattr(module, DDP_LIST, [name for name, tensor in named if tensor in own])
+        try:
+            super().setup(trainer)
+        finally:
+            delattr(module, DDP_LIST)
+            if before is not None:
+                setattr(module, DDP_LIST, before)
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        super().load_model_state_dict(checkpoint, strict)
+        if self.lightning_module.trainer.state.fn != TrainerFn.FITTING:
+            # The model's state is rank 0's, and no optimizer will restore the other ranks' own.
+            for state in checkpoint.get("optimizer_states", ()):
+                restore_rank_local(self.lightning_module, state)
+
+    def on_train_start(self) -> None:
+        """A callback such as LearningRateFinder may have changed the length of the run."""
+        super().on_train_start()
+        for optimizer in self._clippings:
+            follow_run_length(optimizer, self._run_length)
 
     def configure_ddp(self) -> None:
         """Leaves the model unwrapped."""
@@ -127,6 +161,7 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
                 f"scape: nothing averages the gradients of this {type(optimizer).__name__}; return "
                 "every optimizer from configure_optimizers"
             )
+        self._clippings[optimizer].check()
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
         self._clippings[optimizer].warn_if_clipped_locally()
         self._clippings[optimizer].finish()
@@ -140,6 +175,8 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
 
     def teardown(self) -> None:
         self.precision_plugin.__dict__.pop("clip_gradients", None)
+        for clipping in self._clippings.values():
+            clipping.withdraw()
         self._clippings = {}
         super().teardown()
 

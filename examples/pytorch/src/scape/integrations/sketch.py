@@ -19,6 +19,7 @@ from ..communicator import explain_errors
 
 BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
 BLOCK = 509 * BINS  # with a prime factor, so that blocks do not line up with a matrix's rows
+PIECE = 4096 * BLOCK  # of one matrix product: fewer elements than 32-bit indices reach
 
 
 @functools.cache
@@ -29,23 +30,26 @@ def _signs(device: torch.device) -> torch.Tensor:
 
 @torch.no_grad()  # type: ignore[untyped-decorator]
 def mean_gradient_norm(
-    parameters: Sequence[torch.Tensor], group: dist.ProcessGroup | None
+    gradients: Sequence[torch.Tensor],
+    group: dist.ProcessGroup | None,
+    local_square: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Collective. Reads every gradient once. The result is the same on all ranks, and is not finite
-    if a gradient is not."""
-    signs, places = _signs(parameters[0].device), random.Random(0)
+    """Collective. Reads the flat `gradients` once, with a few launches for each. The result is the
+    same on all ranks, and is not finite if a gradient is not. `local_square`, of one element, is
+    the squared norm of rank-local gradients, which are not averaged."""
+    signs, places = _signs(gradients[0].device), random.Random(0)
     folded = torch.zeros_like(signs)
-    for p in parameters:
-        blocks, rest = divmod(p.numel(), BLOCK)
+    for piece in (piece for gradient in gradients for piece in gradient.split(PIECE)):
+        blocks, rest = divmod(piece.numel(), BLOCK)
         first_sign, offset = places.randrange(BLOCK - blocks), places.randrange(BLOCK - rest)
-        rest_sign = places.choice((-1, 1))
-        if p.grad is None:
-            continue
-        whole, tail = p.grad.to_dense().reshape(-1).split([blocks * BLOCK, rest])
+        whole, tail = piece.split([blocks * BLOCK, rest])
         if blocks:
             folded += signs[first_sign : first_sign + blocks].to(whole) @ whole.view(blocks, BLOCK)
-        folded[offset : offset + rest].add_(tail, alpha=rest_sign)
+        folded[offset : offset + rest].add_(tail, alpha=places.choice((-1, 1)))
     sketch = folded.mul_(signs).view(-1, BINS).sum(0)
+    if local_square is not None:
+        sketch = torch.cat([sketch, local_square.float()])
     with explain_errors():
         dist.all_reduce(sketch, group=group)
-    return sketch.norm() / dist.get_world_size(group)
+    norm = sketch[:BINS].norm() / dist.get_world_size(group)
+    return norm if local_square is None else norm.hypot(sketch[BINS].sqrt())

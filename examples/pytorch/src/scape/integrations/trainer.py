@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,9 @@ import transformers
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.utils import check_torch_load_is_safe
 
+from ..audit import listed
+from ..local_state import saved_tensors
+from ..state import restore_rank_local
 from .accelerate import Accelerator, PreparedOptimizer, refuse_parallelism
 from .conversion import Conversion, repoint
 
@@ -66,6 +70,25 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         with self.accelerator._whole_states(self.args.should_save):
             super()._save_optimizer_and_scheduler(output_dir)
+        if self.args.load_best_model_at_end:  # which may read the file on every rank
+            self.accelerator.wait_for_everyone()
+
+    def _load_best_model(self) -> None:
+        """The model's file is rank 0's, so rank-local tensors come from the optimizer's."""
+        super()._load_best_model()
+        if not isinstance(self.optimizer, PreparedOptimizer):
+            return
+        if not (own := saved_tensors(self.optimizer.optimizer._sync.local)):
+            return
+        file = Path(self.state.best_model_checkpoint, OPTIMIZER_NAME)
+        check_torch_load_is_safe()
+        options = {"map_location": "cpu", "weights_only": True, "mmap": True}
+        if not (file.is_file() and restore_rank_local(self.model, torch.load(file, **options))):
+            warnings.warn(
+                f"scape: the best checkpoint has only rank 0's {listed(own)}, which all ranks now "
+                "have; without save_only_model it has each rank's own",
+                stacklevel=2,
+            )
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         files = [Path(checkpoint or "", name) for name in (OPTIMIZER_NAME, SCHEDULER_NAME)]

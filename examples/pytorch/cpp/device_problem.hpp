@@ -1,0 +1,36 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Whether the module's CUDA runtime and kernels suit the machine that it runs on.
+
+#include <cuda_runtime_api.h>
+
+#include <string>
+
+namespace scape::pytorch {
+
+//! Any kernel that is compiled for the optimizer's architectures; see make_optimizer.cu.
+void const* probe_kernel();
+
+//! Such as "12.4" for 12040.
+inline std::string cuda_version_name(int version) {
+  return std::to_string(version / 1000) + "." + std::to_string(version % 1000 / 10);
+}
+
+//! Why `kernel` cannot run on the current device, or nothing if it can.
+inline std::string device_problem(void const* kernel) {
+  int driver = 0;
+  cudaDriverGetVersion(&driver);
+  auto const versions =
+      "scape was built with CUDA " + cuda_version_name(CUDART_VERSION) +
+      (driver == 0 ? " and finds no NVIDIA driver"
+                   : " and the driver supports CUDA " + cuda_version_name(driver));
+  cudaFuncAttributes attributes = {};
+  auto const code = cudaFuncGetAttributes(&attributes, kernel);
+  if (code == cudaSuccess) return {};
+  static_cast<void>(cudaGetLastError());
+  return versions + "; its kernels cannot run on this GPU: " + cudaGetErrorString(code);
+}
+
+}  // namespace scape::pytorch

@@ -1,0 +1,224 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Each rank keeps its own experts and buffers under every framework, also over a resume."""
+
+import accelerate
+import lightning
+import machine
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+import transformers
+import workload as w
+from lightning.pytorch.callbacks import ModelCheckpoint
+from scape.integrations.accelerate import Accelerator
+from scape.integrations.trainer import Trainer
+from scripts import lightning_trainer, training_arguments
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+STEPS, SAVED = 4, 2
+NAMED = {"rank_local": ["*expert", "*queue"]}
+
+
+class Mixture(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.shared = nn.Linear(16, 16)
+        torch.manual_seed(1 + dist.get_rank())
+        self.expert = nn.Linear(16, 16)
+        self.register_buffer("queue", torch.randn(16))
+
+    def forward(self, x, return_loss=True):
+        loss = (self.expert(self.shared(x)) - self.queue).square().mean()
+        if self.training:
+            self.queue = self.queue.lerp(x.mean(0), 0.5)
+        return {"loss": loss}
+
+
+def mark(model, prefix=""):
+    names = [prefix + name for name in ("expert.weight", "expert.bias", "queue")]
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, names)
+
+
+def values(model):
+    return w.flat(model.state_dict().values()).cpu()
+
+
+def rows():
+    return [{"x": x} for x in torch.randn(16, 16, generator=torch.Generator().manual_seed(0))]
+
+
+def trainer_of(folder, options, model, **changes):
+    changes = {"max_steps": STEPS, "save_steps": SAVED, "max_grad_norm": 0, **changes}
+    args = training_arguments(folder, gradient_accumulation_steps=1, **changes)
+    data = {"train_dataset": rows(), "eval_dataset": rows()}
+    if options is None:
+        return transformers.Trainer(model, args, **data)
+    return Trainer(model, args, **data, scape=options)
+
+
+def with_trainer(folder, options, marked=False, broadcast=True, resume=None):
+    model = Mixture()
+    if marked:
+        mark(model)
+    trainer = trainer_of(folder, options, model, ddp_broadcast_buffers=broadcast)
+    trainer.train(resume and str(resume / f"checkpoint-{SAVED}"))
+    return model
+
+
+def with_accelerate(folder, options, marked=False, broadcast=True, resume=None):
+    handlers = [accelerate.DistributedDataParallelKwargs(broadcast_buffers=broadcast)]
+    if options is None:
+        accelerator = accelerate.Accelerator(kwargs_handlers=handlers)
+    else:
+        accelerator = Accelerator(kwargs_handlers=handlers, scape={"total_steps": STEPS, **options})
+    model = Mixture()
+    if marked:
+        mark(model)
+    wrapped, optimizer = accelerator.prepare(model, w.adamw(model.parameters()))
+    if resume:
+        accelerator.load_state(resume)
+    for step in range(SAVED if resume else 0, STEPS):
+        x = rows()[2 * step + dist.get_rank()]["x"][None].to(machine.device())
+        accelerator.backward(wrapped(x)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+        if step + 1 == SAVED:
+            accelerator.save_state(folder)
+    return model
+
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.model = Mixture()
+
+    def training_step(self, batch):
+        return self.model(**batch)["loss"]
+
+    def test_step(self, batch):
+        pass
+
+    def configure_optimizers(self):
+        return w.adamw(self.parameters())
+
+
+def lightning_of(folder, options, **changes):
+    saver = ModelCheckpoint(folder, "saved-{epoch}", save_top_k=-1)
+    common = {"max_epochs": 2, "accumulate_grad_batches": 1, "gradient_clip_val": None}
+    return lightning_trainer(folder, options, callbacks=saver, **common, **changes)
+
+
+def with_lightning(folder, options, marked=False, broadcast=True, resume=None):
+    module, changes = Module(), {}
+    if marked:
+        mark(module, "model.")
+    if options is None:
+        changes["strategy"] = lightning.pytorch.strategies.DDPStrategy(broadcast_buffers=broadcast)
+    else:
+        options = {**options, "broadcast_buffers": broadcast}
+    checkpoint = resume and resume / "saved-epoch=0.ckpt"
+    lightning_of(folder, options, **changes).fit(
+        module, DataLoader(rows(), 4), ckpt_path=checkpoint
+    )
+    return module.model
+
+
+def kept(folder, script):
+    ddp = script(folder / "ddp", None, marked=True)
+    for options, marked in ((w.DENSE, True), ({**w.DENSE, **NAMED}, False)):
+        model = script(folder / f"dense-{marked}", options, marked)
+        assert (values(model) - values(ddp)).abs().max() <= 1e-6
+    buffers = script(folder / "buffers", {}, broadcast=False)
+    assert torch.equal(buffers.queue, ddp.queue)
+    sparse = script(folder / "sparse", NAMED)
+    dist.barrier()
+    resumed = script(folder / "resumed", NAMED, resume=folder / "sparse")
+    assert torch.equal(values(resumed), values(sparse))
+    resumed = script(folder / "resumed buffers", {}, broadcast=False, resume=folder / "buffers")
+    assert torch.equal(values(resumed), values(buffers))
+    return [w.flat(part.parameters()).tolist() for part in (sparse.shared, sparse.expert)]
+
+
+@pytest.mark.parametrize("script", [with_trainer, with_accelerate, with_lightning])
+def test_as_under_ddp_and_over_a_resume(launch, script):
+    first, second = launch(kept, script)
+    assert first[0] == second[0] and first[1] != second[1]
+
+
+def best_model(folder):
+    class Remember(transformers.TrainerCallback):
+        def on_save(self, args, state, control, model, **kwargs):
+            saved[state.global_step] = values(model)
+
+    saved, best = {}, {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2}
+    trainer = trainer_of(folder / "whole", NAMED, Mixture(), greater_is_better=True, **best)
+    trainer.add_callback(Remember())
+    trainer.train()
+    assert trainer.state.best_global_step == SAVED
+    assert torch.equal(values(trainer.model), saved[SAVED])
+
+    trainer = trainer_of(folder / "model", NAMED, Mixture(), save_only_model=True, **best)
+    with pytest.warns(UserWarning, match="^scape: the best checkpoint has only rank 0's"):
+        trainer.train()
+
+
+def test_trainer_loads_each_ranks_best_model(launch):
+    launch(best_model)
+
+
+def evaluation(folder):
+    for options in (NAMED, {"broadcast_buffers": False}):
+        module, trainer = Module(), lightning_of(folder / str([*options]), options)
+        trainer.fit(module, DataLoader(rows(), 4))
+        trained = values(module)
+        trainer.test(module, DataLoader(rows(), 4), verbose=False)
+        assert torch.equal(values(module), trained)
+        dist.barrier()
+        module, path = Module(), trainer.checkpoint_callback.best_model_path
+        lightning_of(folder, options).test(module, DataLoader(rows(), 4), path, verbose=False)
+        assert torch.equal(values(module), trained)
+
+
+def test_lightning_evaluates_each_ranks_own(launch):
+    launch(evaluation)
+
+
+def several_models(folder):
+    accelerator = Accelerator(scape={**w.DENSE, "rank_local": "expert"})
+    model, plain, other = Mixture(), nn.Linear(4, 4), nn.Linear(4, 4)
+    own = w.flat(model.expert.parameters())
+    both = w.adamw([*other.parameters(), *model.parameters()])
+    *_, optimizer, _ = accelerator.prepare(other, model, plain, both, w.adamw(plain.parameters()))
+    assert torch.equal(w.flat(model.expert.parameters()).cpu(), own)
+
+    accelerator.backward(model(torch.ones(1, 16, device=machine.device()))["loss"])
+    mean = w.flat(p.grad for p in model.shared.parameters()) / 2
+    square = w.flat(p.grad for p in model.expert.parameters()).square().sum()
+    dist.all_reduce(mean), dist.all_reduce(square)
+    exact = (mean.square().sum() + square).sqrt().item()
+    norm = accelerator.clip_grad_norm_([*other.parameters(), *model.parameters()], 0.1)
+    assert norm.item() == pytest.approx(exact, rel=0.05)
+    optimizer.step()
+    assert norm.item() == pytest.approx(exact, rel=1e-5)
+
+    with pytest.raises(ValueError, match="rank_local has 'expert', which is no parameter"):
+        accelerator = Accelerator(scape={**w.DENSE, "rank_local": "expert"})
+        accelerator.prepare(plain, w.adamw(plain.parameters()))
+
+    handler = accelerate.DistributedDataParallelKwargs(broadcast_buffers=False)
+    model = Mixture().to(machine.device())
+    optimizer = scape.SparseAdamW(model.parameters(), model=model, **w.DENSE)
+    with pytest.warns(UserWarning, match="^scape: broadcast_buffers=False applies from now on"):
+        Accelerator(kwargs_handlers=[handler]).prepare(model, optimizer)
+    model(torch.full((1, 16), dist.get_rank() + 1.0, device=machine.device()))["loss"].backward()
+    optimizer.step()
+    return model.queue.tolist()
+
+
+def test_accelerate_with_several_models_and_an_own_optimizer(launch):
+    first, second = launch(several_models)
+    assert first != second

@@ -64,6 +64,20 @@ struct counted_level : counting_communicator<C> {
 template <class Backend>
 using level_of = counted_level<typename Backend::communicator>;
 
+}  // namespace scape::testing
+
+template <scape::detail::has_scattered_exchange C>
+struct scape::detail::scattered_exchange<scape::testing::counted_level<C>> {
+  static auto start(testing::counted_level<C>& level, typename C::context_type const& ctx,
+                    send_blocks send, recv_blocks recv) {
+    ++level.exchanges.calls;
+    for (auto const block : recv) level.exchanges.bytes += std::ssize(block);
+    return level.started(scattered_exchange<C>::start(*level.counted, ctx, send, recv));
+  }
+};
+
+namespace scape::testing {
+
 template <class C>
 hierarchy<C> split(C& job, int width) {
   if constexpr (requires { job.native_handle(); }) {

@@ -47,6 +47,7 @@
 #include <scape/detail/nccl/registered_buffer.hpp>
 #include <scape/detail/nccl/support.hpp>
 #include <scape/detail/registration.hpp>
+#include <scape/detail/scattered_exchange.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -232,6 +233,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   friend typed_operations;
   template <class>
   friend struct detail::registration;
+  template <class>
+  friend struct detail::scattered_exchange;
 
   [[nodiscard]] detail::nccl_engine& engine() const {
     detail::expect(engine_ != nullptr, "nccl_communicator", "it has been moved from");
@@ -367,6 +370,23 @@ struct registration<C> {
   }
   [[nodiscard]] static bool contains(nccl_communicator const& comm, void const* address) {
     return comm.engine().is_registered(address);
+  }
+};
+
+template <std::derived_from<nccl_communicator> C>
+struct scattered_exchange<C> {
+  static nccl_handle start(nccl_communicator& comm, cuda_context const& ctx, send_blocks send,
+                           recv_blocks recv) {
+    return comm.start(comm.engine().name("exchange"), call_kind::send, ctx, [&](ncclComm_t nccl) {
+      ncclGroupStart();
+      for (int peer = 0; peer < comm.size(); ++peer) {
+        auto const out = send[static_cast<std::size_t>(peer)];
+        auto const in = recv[static_cast<std::size_t>(peer)];
+        if (!out.empty()) ncclSend(out.data(), out.size(), ncclInt8, peer, nccl, ctx.stream);
+        if (!in.empty()) ncclRecv(in.data(), in.size(), ncclInt8, peer, nccl, ctx.stream);
+      }
+      return ncclGroupEnd();
+    });
   }
 };
 

@@ -16,6 +16,7 @@
 #include <scape/detail/hierarchy/node_mean.hpp>
 #include <scape/detail/hierarchy/parts.hpp>
 #include <scape/detail/host/runtime.hpp>
+#include <scape/detail/scattered_exchange.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {
@@ -34,11 +35,7 @@ class node_collectives {
   }
   //! Of reduce_scatter().
   [[nodiscard]] static std::size_t scratch_bytes(node_parts const& parts) noexcept {
-    auto const inbox = (parts.count - 1) * chunk_bytes(parts);
-    return workspace_size()
-        .add<std::byte>(inbox)
-        .template add<std::byte>(stages(parts) ? inbox : 0)
-        .bytes();
+    return workspace_size().add<std::byte>((parts.count - 1) * chunk_bytes(parts)).bytes();
   }
 
   node_collectives(C& comm, std::int64_t n, arena& storage)
@@ -47,7 +44,9 @@ class node_collectives {
         norms_(storage.take<part_norm>(parts_.count)),
         tails_(std::as_writable_bytes(storage.take<float>(parts_.count * padded(parts_.tail())))),
         send_(at(parts_.count)),
-        recv_(send_) {}
+        recv_(send_),
+        send_blocks_(send_.size()),
+        recv_blocks_(send_.size()) {}
 
   template <class T>
   [[nodiscard]] std::span<T> own_part(std::span<T> whole) const noexcept {
@@ -62,24 +61,28 @@ class node_collectives {
   }
 
   //! Writes the node's mean of this rank's part, a chunk of every part at a time. Each chunk
-  //! travels to and from all peers at once.
+  //! travels to and from all peers at once, straight from the gradient.
   template <class T>
   void reduce_scatter(caller who, context_type const& ctx, std::span<T const> gradient,
                       std::span<float> mean) {
     auto const length = chunk_bytes(parts_) / std::int64_t{sizeof(T)};
-    auto const room = (parts_.count - 1) * length;
-    arena scratch(ctx.scratch, who);
-    auto const inbox = scratch.take<T>(room), outbox = scratch.take<T>(stages(parts_) ? room : 0);
-    for (std::int64_t c = 0; c < chunks<T>(parts_); ++c) {
-      chunk<T> const now{gradient, parts_, c * length, length};
-      if (stages(parts_)) {
-        exchange_staged(who, with_scratch(ctx, scratch), now, outbox, inbox);
-      } else {
-        exchange_in_place(ctx, now, inbox, 1);
+    int const rank = comm_->rank();
+    auto const inbox = arena(ctx.scratch, who).take<T>((parts_.count - 1) * length);
+    for (std::int64_t first = 0; first < parts_.longest(); first += length) {
+      auto const chunk_of = [&](int part) {
+        auto const [begin, end] = parts_[part];
+        return slice(gradient,
+                     {std::min(begin + first, end), std::min(begin + first + length, end)});
+      };
+      auto const own = chunk_of(rank);
+      for (int peer = 0; peer < parts_.count; ++peer) {
+        if (peer == rank) continue;
+        auto const slot = inbox.subspan(at((peer < rank ? peer : peer - 1) * length), own.size());
+        send_blocks_[at(peer)] = std::as_bytes(chunk_of(peer));
+        recv_blocks_[at(peer)] = std::as_writable_bytes(slot);
       }
-      auto const own = now.of(comm_->rank());
-      if (own.empty()) continue;
-      average(who, ctx, own, inbox.data(), padded(std::ssize(own)), mean.data() + now.first);
+      exchange_blocks(ctx);
+      if (!own.empty()) average(who, ctx, own, inbox.data(), length, mean.data() + first);
     }
   }
 
@@ -115,71 +118,39 @@ class node_collectives {
     return whole.subspan(at(range.begin), at(range.size()));
   }
 
-  //! Up to `length` elements of every part, from its element `first` on.
-  template <class T>
-  struct chunk {
-    std::span<T const> gradient;
-    node_parts parts;
-    std::int64_t first, length;
-
-    [[nodiscard]] std::span<T const> of(int part) const noexcept {
-      auto const [begin, end] = parts[part];
-      return slice(gradient, {std::min(begin + first, end), std::min(begin + first + length, end)});
-    }
-  };
-
-  //! An exchange takes adjacent blocks, and a stream runs one exchange after the other. So there
-  //! the chunks for several peers are copied side by side first.
-  static bool stages(node_parts const& parts) noexcept { return on_stream && parts.count > 2; }
-  //! For each peer. Inbox and outbox take at most a byte per parameter, and on the host fit a
-  //! cache. On a stream a 16-bit gradient has at most 12 chunks: with the step's 4 all-gathers,
-  //! that is as many operations as nccl_communicator lets the host run ahead.
+  //! From each peer. Together they take at most a byte per parameter, and on the host fit a cache.
+  //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 4 all-gathers, that is as
+  //! many operations as nccl_communicator lets the host run ahead.
   static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
-    auto const most = parts.longest() / (stages(parts) ? 2 : 1);
     auto const wanted =
         on_stream ? std::max<std::int64_t>((1 << 30) / parts.count, parts.longest() / 6 + 1)
                   : (1 << 23) / parts.count;
-    auto const bytes = std::max<std::int64_t>(std::min(most, wanted), 1024);
+    auto const bytes = std::max<std::int64_t>(std::min(parts.longest(), wanted), 1024);
     return padded((bytes + 3) / 4) * 4;  // holds a padded() number of floats
   }
 
-  //! One exchange. The blocks are padded, so that all are aligned.
-  template <class T>
-  void exchange_staged(caller who, context_type const& ctx, chunk<T> const& now,
-                       std::span<T> outbox, std::span<T> inbox) {
-    int const rank = comm_->rank();
-    auto const stride = padded(std::ssize(now.of(rank)));
-    std::int64_t filled = 0;
-    for (int peer = 0; peer < parts_.count; ++peer) {
-      auto const block = peer == rank ? std::span<T const>() : now.of(peer);
-      backend::enqueue_copy(who, ctx, outbox.data() + filled, block.data(), block.size_bytes());
-      filled += padded(std::ssize(block));
-      send_[at(peer)] = padded(std::ssize(block)) * std::int64_t{sizeof(T)};
-      recv_[at(peer)] = peer == rank ? 0 : stride * std::int64_t{sizeof(T)};
+  //! Sends send_blocks_ and receives recv_blocks_, with all peers at once.
+  void exchange_blocks(context_type ctx) {
+    ctx.scratch = {};
+    if constexpr (has_scattered_exchange<C>) {
+      if (parts_.count == 1) return;
+      scattered_exchange<C>::start(*comm_, ctx, send_blocks_, recv_blocks_).wait(ctx);
+    } else {
+      exchange_pairwise(ctx, 1);
     }
-    auto const send = std::as_bytes(outbox.first(at(filled)));
-    auto const recv = std::as_writable_bytes(inbox.first(at((parts_.count - 1) * stride)));
-    comm_->exchange(ctx, send, send_, recv, recv_).wait(ctx);
   }
-
-  //! Straight from the gradient: starts an exchange for each peer from the `shift`-th on, and only
-  //! then waits. The recursion holds the handles.
-  template <class T>
-  void exchange_in_place(context_type ctx, chunk<T> const& now, std::span<T> inbox, int shift) {
+  //! An exchange takes adjacent blocks. So this starts one for each peer from the `shift`-th on,
+  //! and only then waits. The recursion holds the handles.
+  void exchange_pairwise(context_type const& ctx, int shift) {
     int const rank = comm_->rank(), ranks = parts_.count;
     if (shift == ranks) return;
-    int const to = (rank + shift) % ranks, from = (rank + ranks - shift) % ranks;
-    auto const count = std::ssize(now.of(rank));
-    auto const slot = inbox.subspan(at((from < rank ? from : from - 1) * padded(count)), at(count));
-    auto const send = std::as_bytes(now.of(to));
-    auto const recv = std::as_writable_bytes(slot);
+    auto const to = at((rank + shift) % ranks), from = at((rank + ranks - shift) % ranks);
     std::ranges::fill(send_, 0);
     std::ranges::fill(recv_, 0);
-    send_[at(to)] = std::ssize(send);
-    recv_[at(from)] = std::ssize(recv);
-    ctx.scratch = {};
-    auto started = comm_->exchange(ctx, send, send_, recv, recv_);
-    exchange_in_place(ctx, now, inbox, shift + 1);
+    send_[to] = std::ssize(send_blocks_[to]);
+    recv_[from] = std::ssize(recv_blocks_[from]);
+    auto started = comm_->exchange(ctx, send_blocks_[to], send_, recv_blocks_[from], recv_);
+    exchange_pairwise(ctx, shift + 1);
     started.wait(ctx);
   }
   void gather_blocks(context_type ctx, std::span<std::byte> all) {
@@ -213,6 +184,8 @@ class node_collectives {
   std::span<part_norm> norms_;
   std::span<std::byte> tails_;
   std::vector<std::int64_t> send_, recv_;
+  std::vector<std::span<std::byte const>> send_blocks_;
+  std::vector<std::span<std::byte>> recv_blocks_;
 };
 
 }  // namespace scape::detail

@@ -27,8 +27,9 @@ std::vector<float> train(Optimizer& optimizer, int rank) {
 
 template <class Rule>
 void run(scape::thread_communicator& comm) {
-  scape::layout const layout(compose::parameters, comm.size());
   auto const options = compose::options();
+  scape::layout const layout(compose::parameters, comm.size(),
+                             scape::layout_options{.balance = options.density});
   compose::composed_adam<Rule, scape::thread_communicator, scape::host_buffer> composed(
       {}, comm, layout, options.density, options.format);
   auto const weights = train(composed, comm.rank());

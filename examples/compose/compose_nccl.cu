@@ -65,8 +65,9 @@ template <class Rule>
 void run(ncclComm_t trainers_own) {
   scape::nccl_communicator_ref comm(trainers_own);  // borrows it, and never destroys it
   scape::cuda_stream const stream;
-  scape::layout const layout(compose::parameters, comm.size());
   auto const options = compose::options();
+  scape::layout const layout(compose::parameters, comm.size(),
+                             scape::layout_options{.balance = options.density});
   model net;
   auto library = scape::make_optimizer<Rule>(comm, layout, options, stream.get());
   compose::composed_adam<Rule, scape::nccl_communicator_ref, scape::device_buffer> composed(

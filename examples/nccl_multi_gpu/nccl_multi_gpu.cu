@@ -91,7 +91,8 @@ void train(scape::nccl_communicator& comm, settings const& o, barrier_wait const
            char const* name, scape::sparse_optimizer_options options) {
   options.offload_residual = o.offload;
   using optimizer = scape::sparse_optimizer<scape::adams, scape::nccl_communicator>;
-  auto const layout = scape::layout(o.n, comm.size());
+  auto const layout =
+      scape::layout(o.n, comm.size(), scape::layout_options{.balance = options.density});
   scape::device_buffer const storage(optimizer::storage_bytes(layout, options));
   scape::device_buffer const scratch(optimizer::scratch_bytes(layout, options));
   scape::pinned_buffer const residual(o.offload ? optimizer::residual_bytes(layout) : 0);

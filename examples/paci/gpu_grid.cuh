@@ -85,8 +85,10 @@ class gpu_grid {
   [[nodiscard]] group connect(int first_device, int stride, int count) const {
     std::vector<int> devices(static_cast<std::size_t>(count));
     for (int i = 0; auto& device : devices) device = first_device + stride * i++;
+    // The stages open only the connections that they use.
     return scape::nccl_communicator::all(
-        devices, {.deadline = timeout_, .startup_deadline = std::chrono::minutes(10)});
+        devices,
+        {.deadline = timeout_, .startup_deadline = std::chrono::minutes(10), .preconnect = false});
   }
 
   void run_rank(std::function<void(int)> const& work, int rank) {

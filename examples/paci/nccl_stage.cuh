@@ -66,8 +66,10 @@ class nccl_stage {
         replicas_(replicas),
         weights_(task_.initial_weights(options_.stage)),
         optimizer_(scape::make_optimizer<scape::adamw>(
-            replicas, scape::layout(task_.parameters(), replicas.size()), training.optimizer(),
-            stream_.get())) {
+            replicas,
+            scape::layout(task_.parameters(), replicas.size(),
+                          scape::layout_options{.balance = training.density}),
+            training.optimizer(), stream_.get())) {
     optimizer_.set_arguments({.lr = static_cast<float>(training.lr),
                               .gradient_divisor = static_cast<float>(training.window)});
   }

@@ -11,8 +11,8 @@ int main() {
   constexpr std::int64_t n = 20'000;
 
   scape::run_threads(ranks, [](scape::thread_communicator& comm) {
-    scape::layout const layout(n, comm.size());
     scape::sparse_optimizer_options const options{.density = 0.1, .ramp_steps = steps / 4};
+    scape::layout const layout(n, comm.size(), scape::layout_options{.balance = options.density});
     auto opt = scape::make_optimizer<scape::adams>(comm, layout, options);
 
     std::mt19937 random(static_cast<unsigned>(comm.rank()));  // each rank sees data of its own

@@ -162,8 +162,10 @@ def best_model(folder):
     assert torch.equal(values(trainer.model), saved[SAVED])
 
     trainer = trainer_of(folder / "model", NAMED, Mixture(), save_only_model=True, **best)
-    with pytest.warns(UserWarning, match="^scape: the best checkpoint has only rank 0's"):
+    with pytest.warns(UserWarning, match="^scape: the checkpoint has only rank 0's"):
         trainer.train()
+    with pytest.warns(UserWarning, match="^scape: the checkpoint has only rank 0's"):
+        trainer_of(folder, NAMED, Mixture()).train(str(folder / "model" / f"checkpoint-{SAVED}"))
 
 
 def test_trainer_loads_each_ranks_best_model(launch):
@@ -181,6 +183,9 @@ def evaluation(folder):
         module, path = Module(), trainer.checkpoint_callback.best_model_path
         lightning_of(folder, options).test(module, DataLoader(rows(), 4), path, verbose=False)
         assert torch.equal(values(module), trained)
+    trainer.save_checkpoint(folder / "weights.ckpt", weights_only=True)
+    with pytest.warns(UserWarning, match="^scape: the checkpoint has only rank 0's 'model.queue'"):
+        trainer.test(module, DataLoader(rows(), 4), folder / "weights.ckpt", verbose=False)
 
 
 def test_lightning_evaluates_each_ranks_own(launch):
@@ -217,6 +222,34 @@ def several_models(folder):
     model(torch.full((1, 16), dist.get_rank() + 1.0, device=machine.device()))["loss"].backward()
     optimizer.step()
     return model.queue.tolist()
+
+
+def frozen_model(folder):
+    def start():
+        accelerator = Accelerator(scape={**w.DENSE, "rank_local": "queue"})
+        trained, frozen = nn.Linear(4, 4), Mixture().requires_grad_(False)
+        accelerator.prepare(trained, frozen, w.adamw(trained.parameters()))
+        return accelerator, frozen
+
+    accelerator, saved = start()
+    saved.queue += 1
+    accelerator.save_state(folder)
+    dist.barrier()
+    accelerator, loaded = start()
+    accelerator.load_state(folder)
+    assert torch.equal(loaded.queue, saved.queue)
+    (folder / f"rank_local_{dist.get_rank()}_of_2.pt").unlink()
+    with pytest.warns(UserWarning, match="^scape: the checkpoint has only rank 0's '1.queue'"):
+        accelerator.load_state(folder)
+
+    model = Mixture()
+    model.queue = torch.ones(1 + dist.get_rank())
+    with pytest.warns(UserWarning, match="^scape: the rank-local 'queue' have other shapes"):
+        accelerator.prepare(model, w.adamw(model.parameters()))
+
+
+def test_accelerate_saves_those_of_a_frozen_model(launch):
+    launch(frozen_model)
 
 
 def test_accelerate_with_several_models_and_an_own_optimizer(launch):

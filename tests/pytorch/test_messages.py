@@ -68,8 +68,8 @@ def test_a_disagreement_is_a_sentence(ranks):
         "the trained parameter 'weight' is number 0, with shape (3, 2) in float32, which differs "
         "from number 0, with shape (2, 2) in float32 on rank 0",
         "the trained parameter 'bias' exists here and not on rank 0",
-        "the buffer or untrained parameter 'mask' is number 0, with shape (2,) in int32, which "
-        "differs from number 0, with shape (2,) in int64 on rank 0",
+        "the shared buffer or untrained parameter 'mask' is number 0, with shape (2,) in int32, "
+        "which differs from number 0, with shape (2,) in int64 on rank 0",
         "parameter '0.weight' is torch.float64, expected float32, bfloat16 or float16",
     ]
     assert ranks(2, disagreements) == [expected, expected]

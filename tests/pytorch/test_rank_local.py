@@ -342,8 +342,11 @@ def incomplete_loads(path):
     optimizer.load_state_dict(state)
     with no_warning():
         copy.deepcopy(model).load_state_dict(weights)
-    with no_warning() if dist.get_rank() == 0 else one_warning("load the model first"):
-        model.load_state_dict(weights)
+    expert = {k.removeprefix("expert."): v for k, v in weights.items() if k.startswith("expert.")}
+    for module, saved in ((model, weights), (model.expert, expert)):
+        optimizer.load_state_dict(state)
+        with no_warning() if dist.get_rank() == 0 else one_warning("optimizer after the model"):
+            module.load_state_dict(saved)
     train(model, optimizer, 1)
     with no_warning():
         model.load_state_dict(weights)
@@ -363,6 +366,8 @@ def incomplete_loads(path):
         optimizer.load_state_dict(state)
     assert torch.equal(own(model), own(Mixture()))
     save_whole(*started(rank_local="queue"), path.with_name("buffers"))
+    with pytest.raises(ValueError, match="'expert.0.weight' was synced and is rank-local now"):
+        load_whole(*started(), path.with_name("buffers"))
 
 
 def fewer_ranks(path):
@@ -398,15 +403,32 @@ def refusals():
         "rank_local has 'exper', which is no parameter": {"rank_local": ["exper"]},
         "rank_local has a Sequential, which is no": {"rank_local": mlp()},
         "rank_local has a Tensor, which is no": {"rank_local": model.queue.clone()},
+        "so write '*.0.bias'": {"rank_local": "0.bias"},
+        "broadcast_buffers is False, which differs": {"broadcast_buffers": not dist.get_rank()},
         "rank_local has 2, expected names": {"rank_local": 2},
         "the name 'queue', which needs model=": {"rank_local": "queue", "model": None},
-        "parameter 'expert.0.weight' exists on rank 0 and not here": {
+        "rank-local parameters in group 0 is 4, which differs from 0": {
             "rank_local": "expert" if dist.get_rank() else None
         },
     }.items():
         with pytest.raises(ValueError, match=re.escape(message)):
             scape.SparseAdamW(model.parameters(), **{"model": model, **DENSE, **options})
         assert torch.equal(own(model), own(Mixture()))
+
+
+def names_without_a_tensor():
+    model = Mixture()
+    model.register_buffer("later", None)
+    ignore(model, ["queue", ".queue", "expert"])
+    with one_warning("DDP's list of what to ignore has 'expert', which is no parameter"):
+        optimizer = ours(model, rank_local="later")
+    model.later = torch.tensor(dist.get_rank(), device=machine.device())
+    train(model, optimizer, 1)
+    assert model.later == dist.get_rank()
+
+
+def test_a_buffer_may_be_none_at_first_and_a_wrong_mark_is_reported(ranks):
+    ranks(2, names_without_a_tensor)
 
 
 def test_wrong_names_are_refused_before_anything_changes(ranks):

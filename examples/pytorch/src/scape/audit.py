@@ -111,6 +111,15 @@ class Audit:
                 "and the loaded state does not have each rank's own; restore those yourself"
             )
 
+    def check_rank_local_shapes(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Collective. For frameworks, which load rank 0's model on every rank."""
+        shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        if unlike := self._differing(self._replicas.group, shapes):
+            self.warn(
+                f"the rank-local {listed(unlike)} have other shapes on other ranks or are missing "
+                "there, so the framework will fail to load rank 0's model from a checkpoint"
+            )
+
     def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
         sums = checksums(gradients, self._device)
         if not self._same(self._replicas.group, (sums, has_gradient)):

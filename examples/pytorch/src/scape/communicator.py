@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from contextlib import contextmanager
 from functools import partial
@@ -206,15 +207,13 @@ def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> Non
 
 
 def _difference(own: Mapping[str, Any], theirs: Mapping[str, Any], rank: int) -> str | None:
-    for what in own:
-        if what not in theirs:
+    for what, other in itertools.zip_longest(own, theirs):
+        if what is not None and what not in theirs:
             return f"{what} exists here and not on rank {rank}"
-    for what in theirs:
-        if what not in own:
-            return f"{what} exists on rank {rank} and not here"
-    for what, value in own.items():
-        if repr(value) != repr(theirs[what]):  # a NaN differs from itself
-            return f"{what} is {value}, which differs from {theirs[what]} on rank {rank}"
+        if other is not None and other not in own:
+            return f"{other} exists on rank {rank} and not here"
+        if repr(own[what]) != repr(theirs[what]):  # a NaN differs from itself
+            return f"{what} is {own[what]}, which differs from {theirs[what]} on rank {rank}"
     return None
 
 

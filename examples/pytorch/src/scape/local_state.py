@@ -11,19 +11,21 @@ from __future__ import annotations
 import io
 import warnings
 import zlib
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
 
 from .audit import fingerprint, listed
 from .local_optimizer import LocalOptimizer
-from .parameters import local, plain_name
-from .rank_local import named_tensors
+from .parameters import Parameter, local, plain_name
+from .rank_local import RankLocal, named_tensors
 
 _CRC_BYTES = 4
+Tensors = dict[str, torch.Tensor]
 
 
-def _persistent(model: torch.nn.Module | None) -> dict[str, torch.Tensor]:
+def _persistent(model: torch.nn.Module | None) -> Tensors:
     transient = {
         plain_name(f"{prefix}.{name}".lstrip("."))
         for prefix, module in (() if model is None else model.named_modules(remove_duplicate=False))
@@ -32,33 +34,47 @@ def _persistent(model: torch.nn.Module | None) -> dict[str, torch.Tensor]:
     return {name: tensor for name, tensor in named_tensors(model) if name not in transient}
 
 
-def saved_tensors(optimizer: LocalOptimizer) -> dict[str, torch.Tensor]:
+def own_tensors(rank_local: RankLocal, trained: Sequence[Parameter] = ()) -> Tensors:
     """The rank-local tensors that a checkpoint holds, each under one name."""
-    rank_local = optimizer.rank_local
-    own = rank_local.tensors(p.tensor for p in optimizer.parameters)
-    names = {p.tensor: p.name for p in optimizer.parameters}
+    own = rank_local.tensors(p.tensor for p in trained)
+    names = {p.tensor: p.name for p in trained}
     names.update({t: name for name, t in _persistent(rank_local.model).items() if t in own})
     return {name: tensor for tensor, name in names.items()}
 
 
+def saved_tensors(optimizer: LocalOptimizer) -> Tensors:
+    return own_tensors(optimizer.rank_local, optimizer.parameters)
+
+
 def pack(optimizer: LocalOptimizer) -> torch.Tensor | None:
     """Returns bytes, or None if this rank has nothing of its own."""
+    values = saved_tensors(optimizer)
+    return encode(values, {p.name: s for p, s in optimizer.state.items()}) if values else None
 
-    def copies(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+
+def encode(values: Tensors, state: dict[str, Tensors]) -> torch.Tensor:
+    def copies(tensors: Tensors) -> Tensors:
         return {name: local(t).detach().to("cpu", copy=True) for name, t in tensors.items()}
 
-    if not (values := copies(saved_tensors(optimizer))):
-        return None
     file = io.BytesIO()
-    state = {p.name: copies(entries) for p, entries in optimizer.state.items()}
-    torch.save({"values": values, "state": state}, file)
+    torch.save({"values": copies(values), "state": {n: copies(s) for n, s in state.items()}}, file)
     data = bytearray(zlib.crc32(file.getbuffer()).to_bytes(_CRC_BYTES, "little"))
     data += file.getbuffer()
     return torch.frombuffer(data, dtype=torch.uint8).clone()
 
 
+def warn_of_rank_0(names: Collection[str], lacking: str) -> None:
+    """For when a model was loaded from a checkpoint without each rank's own values of `names`."""
+    if names:
+        warnings.warn(
+            f"scape: the checkpoint has only rank 0's {listed(names)}, which all ranks now have; "
+            f"it lacks {lacking}, which would hold each rank's own",
+            stacklevel=3,
+        )
+
+
 class LocalState:
-    """Reads pack()'s bytes and validates them. Only the restore methods change anything."""
+    """Reads encode()'s bytes and validates them. Only the restore methods change anything."""
 
     def __init__(self, packed: torch.Tensor) -> None:
         data = packed.cpu().numpy().tobytes()
@@ -66,8 +82,8 @@ class LocalState:
         if zlib.crc32(content) != crc:
             raise ValueError("the state's rank-local tensors are corrupt")
         saved = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
-        self.values: dict[str, torch.Tensor] = saved["values"]
-        self.state: dict[str, dict[str, torch.Tensor]] = saved["state"]
+        self.values: Tensors = saved["values"]
+        self.state: dict[str, Tensors] = saved["state"]
 
     def expect_fit(self, optimizer: LocalOptimizer) -> None:
         now = {p.name for p in optimizer.parameters}
@@ -85,7 +101,7 @@ class LocalState:
 
     def restore(self, optimizer: LocalOptimizer) -> OverwriteWarning:
         tensors = saved_tensors(optimizer)
-        self._restore_values(tensors)
+        self.restore_values(tensors)
         for p in optimizer.parameters:
             optimizer.load(p, self.state.get(p.name, {}))
         if unused := sorted(self.values.keys() - tensors.keys()):
@@ -98,7 +114,7 @@ class LocalState:
         return OverwriteWarning(optimizer.rank_local.model, restored)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
-    def _restore_values(self, tensors: dict[str, torch.Tensor]) -> None:
+    def restore_values(self, tensors: Tensors) -> None:
         for name in self.values.keys() & tensors.keys():
             tensor, value = local(tensors[name]), self.values[name]
             if tensor.shape != value.shape:  # a buffer that grows
@@ -106,31 +122,39 @@ class LocalState:
             tensor.copy_(value)
 
     def restore_model(self, model: torch.nn.Module) -> None:
-        self._restore_values(_persistent(model))
+        self.restore_values(_persistent(model))
 
 
 class OverwriteWarning:
-    """Until remove(), warns if loading the model's state replaces the restored `tensors`."""
+    """Until remove(), warns once if loading the model's state replaces the restored `tensors`."""
 
     def __init__(
-        self, model: torch.nn.Module | None = None, tensors: dict[str, torch.Tensor] | None = None
+        self, model: torch.nn.Module | None = None, tensors: Tensors | None = None
     ) -> None:
         self._tensors = tensors or {}
         self._restored = {name: fingerprint(t) for name, t in self._tensors.items()}
-        self._hook = None if model is None else model.register_load_state_dict_post_hook(self)
+        own = set(self._tensors.values())
+        self._hooks = [
+            module.register_load_state_dict_post_hook(self)
+            for module in (() if model is None else model.modules())
+            if not own.isdisjoint([*module.parameters(False), *module.buffers(False)])
+        ]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return OverwriteWarning, ()  # in a copy of the model it does nothing
 
-    def __call__(self, *_: object) -> None:
-        if lost := [n for n, t in self._tensors.items() if fingerprint(t) != self._restored[n]]:
+    def __call__(self, module: torch.nn.Module, _: object) -> None:
+        own = {*module.parameters(False), *module.buffers(False)}
+        here = (name for name, tensor in self._tensors.items() if tensor in own)
+        if lost := [n for n in here if fingerprint(self._tensors[n]) != self._restored[n]]:
+            self._tensors = {}
             warnings.warn(
                 f"scape: the model's state has overwritten this rank's own {listed(lost)}, which "
-                "the optimizer's state had restored; load the model first",
+                "the optimizer's state had restored; load the optimizer after the model",
                 stacklevel=2,
             )
 
     def remove(self) -> None:
         self._tensors = {}
-        if self._hook is not None:
-            self._hook.remove()
+        for hook in self._hooks:
+            hook.remove()

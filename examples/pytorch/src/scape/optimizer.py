@@ -240,6 +240,11 @@ class SparseOptimizer(torch.optim.Optimizer):
         for tensor in survey.others.values():
             replicas.broadcast(local(tensor))
         self._warn_of_ignored_options()
+        if unknown := self._rank_local.unknown_marks():
+            self._audit.warn(
+                f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
+                "buffer and has no effect; rank_local also takes modules and patterns"
+            )
         self._has_state, self._removed_entries = False, 0
         self._consolidated: dict[str, Any] | None = None
         self.state.clear()

@@ -41,21 +41,29 @@ def patterns_of(entry: Entry, model: torch.nn.Module | None) -> list[str]:
     """What matches the entry's tensors by name; nothing if `model` has none of them."""
     if isinstance(entry, str):
         entry = plain_name(entry)
-        return [entry] if any(_matches(name, entry) for name, _ in named_tensors(model)) else []
+        return [entry] if any(_matches(name, entry) for name in _registered(model)) else []
     if isinstance(entry, torch.Tensor):
         return [glob.escape(name) for name, tensor in named_tensors(model) if tensor is entry]
     modules = () if model is None else model.named_modules(remove_duplicate=False)
     return [glob.escape(plain_name(f"{n}." if n else "")) + "*" for n, m in modules if m is entry]
 
 
+def _registered(model: torch.nn.Module | None) -> Iterator[str]:
+    """The names of parameters and buffers, also of those that are None so far."""
+    for prefix, module in () if model is None else model.named_modules(remove_duplicate=False):
+        for name in (*module._parameters, *module._buffers):
+            yield plain_name(f"{prefix}.{name}".lstrip("."))
+
+
 def _matches(name: str, pattern: str) -> bool:
     return fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
 
 
-def _ignored_by_ddp(model: torch.nn.Module | None) -> set[str]:
-    """Also from the lists of submodules, since frameworks and PEFT wrap the user's model."""
+def _ignored_by_ddp(model: torch.nn.Module | None) -> dict[str, str]:
+    """The entries of DDP's lists, by their names in `model`. Also of the lists of submodules, since
+    frameworks and PEFT wrap the user's model."""
     return {
-        plain_name(f"{prefix}.{name.lstrip('.')}".lstrip("."))
+        plain_name(f"{prefix}.{name.lstrip('.')}".lstrip(".")): name
         for prefix, module in (() if model is None else model.named_modules())
         for name in getattr(module, DDP_LIST, ())
     }
@@ -84,9 +92,12 @@ class RankLocal:
             self._patterns += patterns
         elif self.model is not None:
             what = f"'{entry}'" if isinstance(entry, str) else f"a {type(entry).__name__}"
+            advice = "give names as model.named_parameters() and named_buffers() have them"
+            if isinstance(entry, str) and patterns_of(f"*.{entry}", self.model):
+                advice = f"names begin at the model's root, so write '*.{entry}'"
             raise ValueError(
                 f"rank_local has {what}, which is no parameter, buffer or submodule of the model; "
-                "give names as model.named_parameters() and named_buffers() have them"
+                + advice
             )
         elif isinstance(entry, str):
             raise ValueError(f"rank_local has the name '{entry}', which needs model=")
@@ -109,6 +120,12 @@ class RankLocal:
         if self.all_buffers and self.model is not None:
             found.update(self.model.buffers())
         return found | self._given
+
+    def unknown_marks(self) -> list[str]:
+        """The entries of DDP's lists that name no parameter or buffer."""
+        marks = _ignored_by_ddp(self.model)
+        known = {marks[name].lstrip(".") for name in _registered(self.model) if name in marks}
+        return sorted({entry.lstrip(".") for entry in marks.values()} - known)
 
     def _marked(self, listed: Iterable[torch.Tensor]) -> set[torch.Tensor]:
         marked = {p for p in listed if getattr(p, "_ddp_ignored", False)}

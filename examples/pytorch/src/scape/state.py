@@ -236,7 +236,8 @@ class SavedState:
         if self._local_is_lost:
             sync.audit.warn(
                 "the state's rank-local tensors are of another number of ranks and are not "
-                "restored; the model keeps the values that it has"
+                "restored; the model keeps its values, which may mix those of several ranks if "
+                "they come from torch.distributed.checkpoint"
             )
         moments_are_saved = self._local is not None and bool(self._local.state)
         own = {p.name: p for p in sync.local.parameters if not moments_are_saved}
@@ -263,6 +264,10 @@ class SavedState:
         advice = "; load it as it was saved, and move the run with adamw_state_dict()"
         saved = self._notes.get("buckets", [{"sharding": {}}])
         sharding = {name: text for notes in saved for name, text in notes["sharding"].items()}
+        here = {p.name for bucket in self._buckets for p in bucket.parameters}
+        for p in self._sync.local.parameters:
+            if p.name in sharding and p.name not in here:
+                raise ValueError(f"parameter '{p.name}' was synced and is rank-local now{advice}")
         for p in (p for bucket in self._buckets for p in bucket.parameters):
             if sharding.get(p.name, describe(p.tensor)) != describe(p.tensor):
                 raise ValueError(

@@ -52,15 +52,15 @@ class Survey:
         facts: dict[str, Any] = {
             "the part of the model, which all ranks of process_group must share,": part or "all"
         }
-        for i, p in enumerate(self.synced):
-            facts[f"the trained parameter '{p.name}'"] = f"number {i}, with {_kind(p.tensor)}"
-        for i, (name, tensor) in enumerate(self.others.items()):
-            facts[f"the buffer or untrained parameter '{name}'"] = (
-                f"number {i}, with {_kind(tensor)}"
-            )
         for g in sorted({p.group for p in self.entries}):
             count = sum(p.group == g for p in self.local)
             facts[f"the count of rank-local parameters in group {g}"] = count
+        for i, p in enumerate(self.synced):
+            facts[f"the trained parameter '{p.name}'"] = f"number {i}, with {_kind(p.tensor)}"
+        for i, (name, tensor) in enumerate(self.others.items()):
+            facts[f"the shared buffer or untrained parameter '{name}'"] = (
+                f"number {i}, with {_kind(tensor)}"
+            )
         facts["the count of parameters that the groups list"] = len(self.entries)
         return facts
 

@@ -14,8 +14,10 @@ import torch
 import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 
+from ..local_state import own_tensors
 from ..optimizer import SparseOptimizer
-from ..rank_local import Entry, patterns_of
+from ..rank_local import Entry, RankLocal, patterns_of
+from . import untrained_models
 from .clipping import DeferredClipping
 from .consolidation import whole_state
 from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
@@ -143,7 +145,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 "scape: no prepared model has this optimizer's parameters; pass the model to "
                 "prepare with the optimizer or before it"
             )
-        broadcast_buffers = getattr(self.ddp_handler, "broadcast_buffers", True)
+        broadcast_buffers = self._broadcasts_buffers()
         if isinstance(optimizer, SparseOptimizer) and not broadcast_buffers:
             _stop_broadcasting_buffers(optimizer)
         return self._conversion(
@@ -153,6 +155,24 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             broadcast_buffers=broadcast_buffers,
             rank_local=self._rank_local_of(models),
         )
+
+    def _broadcasts_buffers(self) -> bool:
+        return bool(getattr(self.ddp_handler, "broadcast_buffers", True))
+
+    def _untrained_rank_local(self) -> dict[str, torch.Tensor]:
+        """The rank-local tensors of the prepared models that no optimizer's state covers."""
+        if not self._uses_scape:
+            return {}
+        covered = (opt.optimizer._rank_local.model for opt in self._prepared_optimizers())
+        modules = {module for model in covered if model is not None for module in model.modules()}
+        all_buffers = not self._conversion.option("broadcast_buffers", self._broadcasts_buffers())
+        found = {}
+        for i, model in enumerate(self._models):
+            if model not in modules:
+                names = [p for e in self._conversion.rank_local for p in patterns_of(e, model)]
+                own = own_tensors(RankLocal(model, names, all_buffers))
+                found.update({f"{i}.{name}": tensor for name, tensor in own.items()})
+        return found
 
     def _rank_local_of(self, models: list[torch.nn.Module]) -> list[Entry]:
         """The option is for all prepared models. What none of them has is passed on and refused."""
@@ -256,12 +276,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """As Accelerate's, but every rank has to call it."""
         each_node = self.project_configuration.save_on_each_node
         with self._whole_states(self.is_local_main_process if each_node else self.is_main_process):
-            return super().save_state(*args, **kwargs)
+            folder = super().save_state(*args, **kwargs)
+        untrained_models.save(self._untrained_rank_local(), folder)
+        return folder
 
     def load_state(self, *args: Any, **kwargs: Any) -> Any:
         if self._uses_scape:  # the file has the state of all ranks, which may not fit on a GPU
             kwargs.setdefault("map_location", "cpu")
-        return super().load_state(*args, **kwargs)
+        folders: list[str] = []  # Accelerate may choose it
+        with self.register_load_state_pre_hook(lambda _, folder: folders.append(folder)):
+            result = super().load_state(*args, **kwargs)
+        untrained_models.load(self._untrained_rank_local(), folders[0])
+        return result
 
     @contextmanager
     def _whole_states(self, writes: bool) -> Iterator[None]:

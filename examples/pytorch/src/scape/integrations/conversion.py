@@ -13,6 +13,7 @@ from typing import Any, Callable
 import torch
 
 from ..amp import GradScaler
+from ..local_state import saved_tensors
 from ..optimizer import SparseAdamW, SparseOptimizer
 from ..rank_local import entries_of
 
@@ -57,6 +58,9 @@ class Conversion:
         except TypeError as error:
             raise TypeError(f"scape: {error}") from None
 
+    def option(self, name: str, default: Any) -> Any:
+        return self._options.get(name, default)
+
     def __call__(
         self, optimizer: torch.optim.Optimizer, total_steps: Callable[[], int], **defaults: Any
     ) -> SparseOptimizer:
@@ -84,6 +88,7 @@ class Conversion:
             options["ramp_steps"] = _warm_up(self._total_steps or total_steps())
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         _track_steps(sparse)
+        sparse._audit.check_rank_local_shapes(saved_tensors(sparse._sync.local))
         if derived and self._total_steps is None:
             _follow_the_framework.add(sparse)
         return sparse

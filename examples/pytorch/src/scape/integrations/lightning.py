@@ -13,6 +13,7 @@ from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
+from ..local_state import own_tensors, warn_of_rank_0
 from ..optimizer import SparseOptimizer
 from ..rank_local import DDP_LIST, RankLocal
 from ..state import restore_rank_local
@@ -52,7 +53,6 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
     def __init__(self, **options: Any) -> None:
         launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
         self._conversion = Conversion(options)
-        self._broadcast_buffers = options.get("broadcast_buffers", True)
         self._clippings: dict[torch.optim.Optimizer, DeferredClipping] = {}
         super().__init__(**launch)
 
@@ -66,7 +66,7 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
             return
         # Before evaluating, DDPStrategy broadcasts all that is not in this list.
         module = self.lightning_module
-        own = RankLocal(module, self._conversion.rank_local, not self._broadcast_buffers).tensors()
+        own = self._rank_local().tensors()
         named = (*module.named_parameters(), *module.named_buffers())
         before = vars(module).get(DDP_LIST)
         setattr(module, DDP_LIST, [name for name, tensor in named if tensor in own])
@@ -79,10 +79,17 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         super().load_model_state_dict(checkpoint, strict)
-        if self.lightning_module.trainer.state.fn != TrainerFn.FITTING:
-            # The model's state is rank 0's, and no optimizer will restore the other ranks' own.
-            for state in checkpoint.get("optimizer_states", ()):
-                restore_rank_local(self.lightning_module, state)
+        module = self.lightning_module
+        if module.trainer.state.fn == TrainerFn.FITTING:
+            return
+        # The model's state is rank 0's, and no optimizer will restore the other ranks' own.
+        restored = [restore_rank_local(module, s) for s in checkpoint.get("optimizer_states", ())]
+        if not any(restored) and self.world_size > 1:
+            warn_of_rank_0(own_tensors(self._rank_local()), "an optimizer's state of as many ranks")
+
+    def _rank_local(self) -> RankLocal:
+        all_buffers = not self._conversion.option("broadcast_buffers", True)
+        return RankLocal(self.lightning_module, self._conversion.rank_local, all_buffers)
 
     def on_train_start(self) -> None:
         """A callback such as LearningRateFinder may have changed the length of the run."""

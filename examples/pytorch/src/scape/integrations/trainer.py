@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -13,8 +12,7 @@ import transformers
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.utils import check_torch_load_is_safe
 
-from ..audit import listed
-from ..local_state import saved_tensors
+from ..local_state import saved_tensors, warn_of_rank_0
 from ..state import restore_rank_local
 from .accelerate import Accelerator, PreparedOptimizer, refuse_parallelism
 from .conversion import Conversion, repoint
@@ -74,26 +72,27 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self.accelerator.wait_for_everyone()
 
     def _load_best_model(self) -> None:
-        """The model's file is rank 0's, so rank-local tensors come from the optimizer's."""
         super()._load_best_model()
+        self._restore_rank_local(self.state.best_model_checkpoint)
+
+    def _restore_rank_local(self, checkpoint: str) -> None:
+        """The model's file is rank 0's, so rank-local tensors come from the optimizer's."""
         if not isinstance(self.optimizer, PreparedOptimizer):
             return
         if not (own := saved_tensors(self.optimizer.optimizer._sync.local)):
             return
-        file = Path(self.state.best_model_checkpoint, OPTIMIZER_NAME)
+        file = Path(checkpoint, OPTIMIZER_NAME)
         check_torch_load_is_safe()
         options = {"map_location": "cpu", "weights_only": True, "mmap": True}
         if not (file.is_file() and restore_rank_local(self.model, torch.load(file, **options))):
-            warnings.warn(
-                f"scape: the best checkpoint has only rank 0's {listed(own)}, which all ranks now "
-                "have; without save_only_model it has each rank's own",
-                stacklevel=2,
-            )
+            warn_of_rank_0(own, OPTIMIZER_NAME)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         files = [Path(checkpoint or "", name) for name in (OPTIMIZER_NAME, SCHEDULER_NAME)]
         if not (checkpoint and self.accelerator._uses_scape and all(f.is_file() for f in files)):
             super()._load_optimizer_and_scheduler(checkpoint)
+            if checkpoint:
+                self._restore_rank_local(checkpoint)
             return
         # The file has the state of all ranks, which Trainer would load into every GPU.
         check_torch_load_is_safe()

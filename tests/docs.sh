@@ -77,7 +77,8 @@ for program in train.py compare.py; do check_options $program examples/pytorch; 
 # Quoted messages: the parts around each ellipsis, in the first column of the tables of messages.
 missing=$(sed -n '/^| message/,/^$/p' docs/troubleshooting.md | cut -d '|' -f 2 | grep -o '`[^`]*`' |
   tr -d '`' | sed 's/ *… */\n/g' | while read -r part; do
-  grep -rqIF -e "$part" include cmake examples/pytorch/src || printf '"%s" ' "$part"
+  grep -rqIF -e "$part" include cmake examples/pytorch/src examples/pytorch/cpp ||
+    printf '"%s" ' "$part"
 done)
 [ -z "$missing" ] || complain "docs/troubleshooting.md quotes what no source has: $missing"
 

@@ -22,7 +22,7 @@
 
 namespace scape {
 
-struct sparse_optimizer_options {
+struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on the order
   //! Share of the parameters sent per step, of spans that have none of their own.
   double density = 0.1;
   //! Steps of the geometric ramp from density 1: density^(t / ramp_steps) at step t. To be set

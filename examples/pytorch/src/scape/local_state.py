@@ -18,8 +18,8 @@ import torch
 
 from .audit import fingerprint, listed
 from .local_optimizer import LocalOptimizer
-from .parameters import Parameter, local, plain_name
-from .rank_local import RankLocal, named_tensors
+from .parameters import Parameter, local
+from .rank_local import RankLocal, full_name, named_tensors
 
 _CRC_BYTES = 4
 Tensors = dict[str, torch.Tensor]
@@ -27,7 +27,7 @@ Tensors = dict[str, torch.Tensor]
 
 def _persistent(model: torch.nn.Module | None) -> Tensors:
     transient = {
-        plain_name(f"{prefix}.{name}".lstrip("."))
+        full_name(prefix, name)
         for prefix, module in (() if model is None else model.named_modules(remove_duplicate=False))
         for name in module._non_persistent_buffers_set
     }

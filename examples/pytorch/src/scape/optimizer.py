@@ -160,7 +160,6 @@ class SparseOptimizer(torch.optim.Optimizer):
             "lag": lag,
             "offload_residual": bool(offload_residual),
         }
-        self._broadcast_buffers = broadcast_buffers
         self._overwrite_warning: OverwriteWarning | None = None
         self._process_group, self._pipeline_group = process_group, pipeline_group
         self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
@@ -213,10 +212,11 @@ class SparseOptimizer(torch.optim.Optimizer):
         """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
         group, ranks_per_node = self._process_group, self._ranks_per_node
         facts = {**self._options, "max_grad_norm": self.max_grad_norm or 0.0}
-        facts.update(ranks_per_node=ranks_per_node, broadcast_buffers=self._broadcast_buffers)
+        facts["ranks_per_node"] = ranks_per_node
         try:
             if error is not None:
                 raise error
+            facts["broadcast_buffers"] = not self._rank_local.all_buffers
             for g, values in enumerate(self._settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
             survey = Survey(self.param_groups, self._rank_local, group)
@@ -456,6 +456,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._replace_overwrite_warning(saved.restore())
         for group, options in zip(groups, loaded):
             group.update(options)
+        # `step` does not count for rank-local parameters, whose moments a rebuild would lose.
         self._has_state = self._has_state or saved.step > 0 or bool(self._survey.local)
         self._removed_entries = 0
         self._audit.restart()

@@ -30,6 +30,11 @@ def entries_of(rank_local: Entry | Iterable[Entry] | None) -> list[Entry]:
     return entries
 
 
+def full_name(prefix: str, name: str) -> str:
+    """The name in the model of what the submodule `prefix` calls `name`."""
+    return plain_name(f"{prefix}.{name}".lstrip("."))
+
+
 def named_tensors(model: torch.nn.Module | None) -> Iterator[tuple[str, torch.Tensor]]:
     """Parameters and buffers. One that is tied comes under each of its names."""
     if model is not None:
@@ -45,14 +50,14 @@ def patterns_of(entry: Entry, model: torch.nn.Module | None) -> list[str]:
     if isinstance(entry, torch.Tensor):
         return [glob.escape(name) for name, tensor in named_tensors(model) if tensor is entry]
     modules = () if model is None else model.named_modules(remove_duplicate=False)
-    return [glob.escape(plain_name(f"{n}." if n else "")) + "*" for n, m in modules if m is entry]
+    return [glob.escape(full_name(n, "")) + "*" for n, m in modules if m is entry]
 
 
 def _registered(model: torch.nn.Module | None) -> Iterator[str]:
     """The names of parameters and buffers, also of those that are None so far."""
     for prefix, module in () if model is None else model.named_modules(remove_duplicate=False):
         for name in (*module._parameters, *module._buffers):
-            yield plain_name(f"{prefix}.{name}".lstrip("."))
+            yield full_name(prefix, name)
 
 
 def _matches(name: str, pattern: str) -> bool:
@@ -63,7 +68,7 @@ def _ignored_by_ddp(model: torch.nn.Module | None) -> dict[str, str]:
     """The entries of DDP's lists, by their names in `model`. Also of the lists of submodules, since
     frameworks and PEFT wrap the user's model."""
     return {
-        plain_name(f"{prefix}.{name.lstrip('.')}".lstrip(".")): name
+        full_name(prefix, name.lstrip(".")): name
         for prefix, module in (() if model is None else model.named_modules())
         for name in getattr(module, DDP_LIST, ())
     }

@@ -68,7 +68,8 @@ class node_collectives {
     auto const length = chunk_bytes(parts_) / std::int64_t{sizeof(T)};
     int const rank = comm_->rank();
     auto const inbox = arena(ctx.scratch, who).take<T>((parts_.count - 1) * length);
-    for (std::int64_t first = 0; first < parts_.longest(); first += length) {
+    for (std::int64_t chunk = 0; chunk < chunks<T>(parts_); ++chunk) {
+      auto const first = chunk * length;
       auto const chunk_of = [&](int part) {
         auto const [begin, end] = parts_[part];
         return slice(gradient,

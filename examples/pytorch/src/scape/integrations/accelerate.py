@@ -324,7 +324,7 @@ def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
     """For an optimizer that the script has made itself."""
     rank_local = optimizer._rank_local
     if rank_local.model is not None and not rank_local.all_buffers:
-        rank_local.all_buffers, optimizer._broadcast_buffers = True, False
+        rank_local.all_buffers = True
         if next(rank_local.model.buffers(), None) is not None:
             optimizer._audit.warn(
                 "broadcast_buffers=False applies from now on, but the optimizer has already given "

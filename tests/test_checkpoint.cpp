@@ -13,7 +13,7 @@
 #include <vector>
 
 #include <scape/comm/self.hpp>
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/base/xxh64.hpp>
 
 #include "cases/checkpoint.hpp"
 #include "support/allocation_counter.hpp"

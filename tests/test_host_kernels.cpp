@@ -10,10 +10,10 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/block_mask.hpp>
 #include <scape/detail/host/mask_codec.hpp>
 #include <scape/detail/host/simd.hpp>
 #include <scape/detail/host/windows.hpp>
+#include <scape/detail/mask/block_mask.hpp>
 #include <scape/partitioned_topk_mask.hpp>
 
 #include "support/rank_data.hpp"

@@ -9,7 +9,7 @@
 #include <string_view>
 #include <vector>
 
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/base/xxh64.hpp>
 
 namespace {
 

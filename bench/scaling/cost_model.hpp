@@ -10,9 +10,9 @@
 #include <limits>
 
 #include <scape/config.hpp>
-#include <scape/detail/block_mask.hpp>
-#include <scape/detail/chunked_exchange.hpp>
-#include <scape/detail/mask_code.hpp>
+#include <scape/detail/collective/chunked_exchange.hpp>
+#include <scape/detail/mask/block_mask.hpp>
+#include <scape/detail/mask/mask_code.hpp>
 #include <scape/detail/messages.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>

@@ -15,7 +15,7 @@
 
 #include <benchmark/benchmark.h>
 
-#include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/detail/step_norms.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>

@@ -14,7 +14,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/fnv1a.hpp>
+#include <scape/detail/base/fnv1a.hpp>
 #include <scape/error.hpp>
 #include <scape/gather.hpp>
 

@@ -30,7 +30,7 @@
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/run.hpp>
-#include <scape/detail/gather_values.hpp>
+#include <scape/detail/comm/gather_values.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>

@@ -7,7 +7,7 @@
 #include <utility>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/transfer.hpp>
+#include <scape/detail/collective/transfer.hpp>
 
 namespace scape {
 

@@ -38,7 +38,7 @@
 #include <type_traits>
 
 #include <scape/config.hpp>
-#include <scape/detail/maximum.hpp>
+#include <scape/detail/base/maximum.hpp>
 #include <scape/float16.hpp>
 
 namespace scape {

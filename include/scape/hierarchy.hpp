@@ -16,7 +16,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/gather_values.hpp>
+#include <scape/detail/comm/gather_values.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

@@ -18,8 +18,8 @@
 #include <vector>
 
 #include <scape/config.hpp>
-#include <scape/detail/balance.hpp>
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/base/balance.hpp>
+#include <scape/detail/base/xxh64.hpp>
 #include <scape/error.hpp>
 #include <scape/limits.hpp>
 #include <scape/wire.hpp>

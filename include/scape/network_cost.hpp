@@ -17,7 +17,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/stopwatch.hpp>
+#include <scape/detail/base/stopwatch.hpp>
 #include <scape/error.hpp>
 #include <scape/gather.hpp>
 #include <scape/wire.hpp>

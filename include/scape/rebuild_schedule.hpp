@@ -16,8 +16,8 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/score.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/update/score.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/optim/rule.hpp>

@@ -10,7 +10,7 @@
 
 #include <scape/compat/moment_rebuild.hpp>
 #include <scape/concepts.hpp>
-#include <scape/detail/rebuild.hpp>
+#include <scape/detail/primitives/rebuild.hpp>
 #include <scape/float16.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/optim/rule.hpp>

@@ -12,7 +12,7 @@
 #include <span>
 #include <type_traits>
 
-#include <scape/detail/gathering.hpp>
+#include <scape/detail/primitives/gathering.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
 
 namespace scape {

@@ -20,10 +20,10 @@
 #include <span>
 
 #include <scape/collective_handle.hpp>
+#include <scape/compat/detail/typed_transfer.hpp>
 #include <scape/concepts.hpp>
 #include <scape/detail/fused_step.hpp>
-#include <scape/detail/reduction.hpp>
-#include <scape/detail/typed_transfer.hpp>
+#include <scape/detail/primitives/reduction.hpp>
 #include <scape/float16.hpp>
 #include <scape/step_plan.hpp>
 

@@ -10,7 +10,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/fused_step.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/optim/rule.hpp>
 #include <scape/step_plan.hpp>
 

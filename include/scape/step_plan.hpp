@@ -12,7 +12,7 @@
 #include <span>
 
 #include <scape/config.hpp>
-#include <scape/detail/message_set.hpp>
+#include <scape/detail/message/message_set.hpp>
 #include <scape/detail/messages.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>

@@ -21,7 +21,7 @@
 
 #include <scape/checkpoint.hpp>
 #include <scape/comm/mpi.hpp>
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/base/xxh64.hpp>
 #include <scape/gather.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adamw.hpp>

@@ -44,10 +44,10 @@
 #include <vector>
 
 #include <scape/comm/typed_operations.hpp>
+#include <scape/compat/detail/relay.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/collective_arguments.hpp>
-#include <scape/detail/hierarchy/relay.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
 

@@ -34,9 +34,9 @@
 #include <scape/comm/typed_operations.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/collective_arguments.hpp>
-#include <scape/detail/handle.hpp>
-#include <scape/detail/mpi/engine.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/handle.hpp>
+#include <scape/detail/comm/mpi/engine.hpp>
 #include <scape/error.hpp>
 
 namespace scape {

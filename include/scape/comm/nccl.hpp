@@ -38,16 +38,16 @@
 
 #include <scape/comm/typed_operations.hpp>
 #include <scape/context/cuda.hpp>
-#include <scape/detail/collective_arguments.hpp>
-#include <scape/detail/handle.hpp>
-#include <scape/detail/nccl/engine.hpp>
-#include <scape/detail/nccl/options.hpp>
-#include <scape/detail/nccl/preconnect.hpp>
-#include <scape/detail/nccl/reductions.hpp>
-#include <scape/detail/nccl/registered_buffer.hpp>
-#include <scape/detail/nccl/support.hpp>
-#include <scape/detail/registration.hpp>
-#include <scape/detail/scattered_exchange.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/handle.hpp>
+#include <scape/detail/comm/nccl/engine.hpp>
+#include <scape/detail/comm/nccl/options.hpp>
+#include <scape/detail/comm/nccl/preconnect.hpp>
+#include <scape/detail/comm/nccl/reductions.hpp>
+#include <scape/detail/comm/nccl/registered_buffer.hpp>
+#include <scape/detail/comm/nccl/support.hpp>
+#include <scape/detail/comm/registration.hpp>
+#include <scape/detail/comm/scattered_exchange.hpp>
 #include <scape/error.hpp>
 
 namespace scape {

@@ -12,8 +12,8 @@
 
 #include <scape/comm/typed_operations.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/collective_arguments.hpp>
-#include <scape/detail/threads/loopback.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/threads/loopback.hpp>
 
 namespace scape {
 

@@ -30,12 +30,12 @@
 #include <scape/comm/typed_operations.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/collective_arguments.hpp>
-#include <scape/detail/handle.hpp>
-#include <scape/detail/host/run_ranks.hpp>
-#include <scape/detail/host/thread_call.hpp>
-#include <scape/detail/host/thread_group.hpp>
-#include <scape/detail/threads/typed_collectives.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/handle.hpp>
+#include <scape/detail/comm/threads/run_ranks.hpp>
+#include <scape/detail/comm/threads/thread_call.hpp>
+#include <scape/detail/comm/threads/thread_group.hpp>
+#include <scape/detail/comm/threads/typed_collectives.hpp>
 #include <scape/error.hpp>
 #include <scape/limits.hpp>
 

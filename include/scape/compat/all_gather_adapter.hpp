@@ -15,7 +15,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/collective_arguments.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/error.hpp>
 
 namespace scape {

@@ -9,8 +9,8 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/fnv1a.hpp>
-#include <scape/detail/mask_code.hpp>
+#include <scape/detail/base/fnv1a.hpp>
+#include <scape/detail/mask/mask_code.hpp>
 #include <scape/layout.hpp>
 
 namespace scape {

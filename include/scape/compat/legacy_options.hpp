@@ -11,7 +11,7 @@
 #include <span>
 
 #include <scape/compat/legacy_rule.hpp>
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/base/xxh64.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/optim/options.hpp>

@@ -13,8 +13,8 @@
 #include <vector>
 
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/workspace.hpp>
 

@@ -12,14 +12,14 @@
 #include <string>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/chunked_exchange.hpp>
+#include <scape/detail/base/overlap.hpp>
+#include <scape/detail/base/scratch_lease.hpp>
+#include <scape/detail/collective/chunked_exchange.hpp>
 #include <scape/detail/host/pack.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/host/unpack.hpp>
-#include <scape/detail/overlap.hpp>
-#include <scape/detail/replica.hpp>
-#include <scape/detail/scratch_lease.hpp>
-#include <scape/detail/staleness.hpp>
+#include <scape/detail/message/replica.hpp>
+#include <scape/detail/update/staleness.hpp>
 #include <scape/step_plan.hpp>
 
 namespace scape::detail {

@@ -10,7 +10,7 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/message_set.hpp>
+#include <scape/detail/message/message_set.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>
 

@@ -8,7 +8,7 @@
 #include <cstdint>
 
 #include <scape/detail/messages.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 

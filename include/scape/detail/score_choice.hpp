@@ -9,7 +9,7 @@
 #include <type_traits>
 
 #include <scape/compat/legacy_rule.hpp>
-#include <scape/detail/score.hpp>
+#include <scape/detail/update/score.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/statistics.hpp>
 

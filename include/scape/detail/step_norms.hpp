@@ -7,9 +7,9 @@
 
 #include <cstdint>
 
-#include <scape/detail/backend.hpp>
+#include <scape/detail/base/backend.hpp>
 #include <scape/detail/host/norm.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/update/step_state.hpp>
 
 namespace scape::detail {
 

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include <scape/comm/mpi.hpp>
-#include <scape/detail/hierarchy/placement.hpp>
+#include <scape/detail/comm/placement.hpp>
 #include <scape/gather.hpp>
 #include <scape/hierarchy.hpp>
 

@@ -21,8 +21,8 @@
 #include <vector>
 
 #include <scape/comm/nccl.hpp>
-#include <scape/detail/hierarchy/placement.hpp>
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/comm/placement.hpp>
 #include <scape/hierarchy.hpp>
 
 namespace scape {

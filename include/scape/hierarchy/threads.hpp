@@ -12,7 +12,7 @@
 #include <utility>
 
 #include <scape/comm/threads.hpp>
-#include <scape/detail/hierarchy/placement.hpp>
+#include <scape/detail/comm/placement.hpp>
 #include <scape/gather.hpp>
 #include <scape/hierarchy.hpp>
 

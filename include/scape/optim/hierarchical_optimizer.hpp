@@ -18,8 +18,8 @@
 #include <vector>
 
 #include <scape/detail/checkpoint/part_header.hpp>
-#include <scape/detail/hierarchy/node_collectives.hpp>
-#include <scape/detail/hierarchy/placement.hpp>
+#include <scape/detail/comm/placement.hpp>
+#include <scape/detail/optimizer/node_collectives.hpp>
 #include <scape/hierarchy.hpp>
 #include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/sparse_optimizer.hpp>

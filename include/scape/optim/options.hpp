@@ -12,7 +12,7 @@
 
 #include <scape/compat/adam_options.hpp>
 #include <scape/compat/rebuild_scalars.hpp>
-#include <scape/detail/masked_shards.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>

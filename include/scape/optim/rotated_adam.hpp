@@ -22,9 +22,9 @@
 #include <string>
 #include <utility>
 
+#include <scape/detail/base/fnv1a.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
-#include <scape/detail/eigenbasis.hpp>
-#include <scape/detail/fnv1a.hpp>
+#include <scape/detail/update/eigenbasis.hpp>
 #include <scape/error.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/rotated_adam_options.hpp>

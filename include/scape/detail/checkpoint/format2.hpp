@@ -21,10 +21,10 @@
 #include <vector>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/fnv1a.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
-#include <scape/detail/fnv1a.hpp>
-#include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

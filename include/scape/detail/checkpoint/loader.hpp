@@ -17,11 +17,11 @@
 #include <vector>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/format2.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
-#include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/xxh64.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

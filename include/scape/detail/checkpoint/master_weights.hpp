@@ -9,7 +9,7 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/backend.hpp>
+#include <scape/detail/base/backend.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {

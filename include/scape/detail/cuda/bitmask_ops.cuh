@@ -7,7 +7,7 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
-#include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
 
 namespace scape::detail::cuda {
 

@@ -13,7 +13,7 @@
 #include <cstddef>
 #include <mutex>
 
-#include <scape/detail/fault.hpp>
+#include <scape/detail/base/fault.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {

@@ -12,8 +12,8 @@
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/runtime.cuh>
 #include <scape/detail/cuda/windows.cuh>
-#include <scape/detail/mask_code.hpp>
-#include <scape/detail/masked_shards.hpp>
+#include <scape/detail/mask/mask_code.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 
 namespace scape::detail {
 

@@ -16,7 +16,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/masked_shards.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 

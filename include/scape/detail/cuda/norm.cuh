@@ -12,8 +12,8 @@
 
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/norm.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/update/norm.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/step_plan.hpp>
 
 namespace scape::detail {

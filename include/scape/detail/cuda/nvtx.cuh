@@ -6,7 +6,7 @@
 //! SCAPE_NO_NVTX in all translation units to leave them out.
 
 #include <scape/context/cuda.hpp>
-#include <scape/detail/phase.hpp>
+#include <scape/detail/base/phase.hpp>
 
 // NVTX 3 refuses to follow the header of an older version.
 #if __has_include(<nvtx3/nvToolsExt.h>) && !defined(SCAPE_NO_NVTX) && (!defined(NVTX_VERSION) || NVTX_VERSION >= 3)

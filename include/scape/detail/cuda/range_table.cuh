@@ -10,7 +10,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail::cuda {

@@ -11,10 +11,10 @@
 #include <string>
 
 #include <scape/context/cuda.hpp>
-#include <scape/detail/backend.hpp>
+#include <scape/detail/base/backend.hpp>
+#include <scape/detail/base/overlap.hpp>
 #include <scape/detail/cuda/float16.cuh>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/overlap.hpp>
 
 namespace scape::detail {
 

@@ -21,8 +21,8 @@
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/topk_select.cuh>
 #include <scape/detail/cuda/tuning/partitioned_topk_mask.cuh>
-#include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/topk_key.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/mask/topk_key.hpp>
 
 namespace scape::detail::cuda {
 

@@ -12,7 +12,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/topk_key.hpp>
+#include <scape/detail/mask/topk_key.hpp>
 
 namespace scape::detail::cuda {
 

@@ -9,8 +9,8 @@
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/message_set.hpp>
-#include <scape/detail/replica.hpp>
+#include <scape/detail/message/message_set.hpp>
+#include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
 

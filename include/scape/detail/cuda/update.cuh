@@ -10,10 +10,10 @@
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
-#include <scape/detail/message_set.hpp>
-#include <scape/detail/replica.hpp>
-#include <scape/detail/staleness.hpp>
-#include <scape/detail/update.hpp>
+#include <scape/detail/message/message_set.hpp>
+#include <scape/detail/message/replica.hpp>
+#include <scape/detail/update/staleness.hpp>
+#include <scape/detail/update/update.hpp>
 
 namespace scape::detail {
 

@@ -13,9 +13,9 @@
 #include <span>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/mask_scan.cuh>
-#include <scape/detail/scratch_lease.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 

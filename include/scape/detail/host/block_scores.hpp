@@ -9,9 +9,9 @@
 #include <span>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/block_topk.hpp>
 #include <scape/detail/host/simd.hpp>
 #include <scape/detail/host/topk.hpp>
+#include <scape/detail/mask/block_topk.hpp>
 
 namespace scape::detail {
 

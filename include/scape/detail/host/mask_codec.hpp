@@ -13,8 +13,8 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/bit_stream.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask_code.hpp>
-#include <scape/detail/mask_ranges.hpp>
+#include <scape/detail/mask/mask_code.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {

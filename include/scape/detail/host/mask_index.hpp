@@ -11,12 +11,12 @@
 #include <span>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/backend.hpp>
+#include <scape/detail/base/backend.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/masked_shards.hpp>
-#include <scape/detail/message_set.hpp>
-#include <scape/detail/verdict.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
+#include <scape/detail/mask/verdict.hpp>
+#include <scape/detail/message/message_set.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {

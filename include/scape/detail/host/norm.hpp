@@ -12,9 +12,9 @@
 
 #include <scape/context/host.hpp>
 #include <scape/detail/host/reduce.hpp>
-#include <scape/detail/norm.hpp>
-#include <scape/detail/staleness.hpp>
-#include <scape/detail/step_state.hpp>
+#include <scape/detail/update/norm.hpp>
+#include <scape/detail/update/staleness.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/step_plan.hpp>
 #include <scape/workspace.hpp>
 

@@ -8,11 +8,11 @@
 #include <cstdint>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/error_feedback.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message_set.hpp>
-#include <scape/detail/replica.hpp>
+#include <scape/detail/message/error_feedback.hpp>
+#include <scape/detail/message/message_set.hpp>
+#include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
 

@@ -10,7 +10,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message_set.hpp>
+#include <scape/detail/message/message_set.hpp>
 
 namespace scape::detail {
 

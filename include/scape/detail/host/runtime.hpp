@@ -12,8 +12,8 @@
 #include <span>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/backend.hpp>
-#include <scape/detail/overlap.hpp>
+#include <scape/detail/base/backend.hpp>
+#include <scape/detail/base/overlap.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
 

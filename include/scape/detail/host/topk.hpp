@@ -23,8 +23,8 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/simd.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask_ranges.hpp>
-#include <scape/detail/topk_key.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/mask/topk_key.hpp>
 #include <scape/layout.hpp>
 #include <scape/workspace.hpp>
 

@@ -13,10 +13,10 @@
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/reduce.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message_set.hpp>
-#include <scape/detail/replica.hpp>
-#include <scape/detail/staleness.hpp>
-#include <scape/detail/update.hpp>
+#include <scape/detail/message/message_set.hpp>
+#include <scape/detail/message/replica.hpp>
+#include <scape/detail/update/staleness.hpp>
+#include <scape/detail/update/update.hpp>
 
 namespace scape::detail {
 

@@ -1,0 +1,34 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Times the phases of a step and names them for profilers.
+
+#include <scape/detail/base/stopwatch.hpp>
+
+namespace scape::detail {
+
+//! A named range on the profiler's timeline for as long as it lives. The host has none;
+//! cuda/nvtx.cuh specializes it.
+template <class Context>
+struct profiler_range {
+  explicit profiler_range(char const*) noexcept {}
+};
+
+//! Adds the host's time in its scope to `milliseconds`.
+template <class Context>
+class phase {
+ public:
+  phase(char const* name, double& milliseconds) noexcept
+      : range_(name), milliseconds_(&milliseconds) {}
+  phase(phase const&) = delete;
+  phase& operator=(phase const&) = delete;
+  ~phase() { *milliseconds_ += watch_.lap(); }
+
+ private:
+  profiler_range<Context> range_;
+  double* milliseconds_;
+  stopwatch watch_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,94 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The argument checks that the standalone collectives share. None reads a buffer.
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/base/overlap.hpp>
+#include <scape/detail/host/runtime.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
+
+namespace scape::detail {
+
+//! A collective call with the arguments that every one has.
+template <communicator C>
+struct collective_call {
+  using context_type = typename C::context_type;
+
+  caller who;
+  context_type ctx;
+  C* comm;
+  masked_shards shards;
+
+  collective_call(char const* name, context_type const& context, C& communicator,
+                  layout const& layout, send_plan const& plan, std::span<mask_word const> mask,
+                  bool one_shard_per_rank = true)
+      : who(name, communicator.rank(), communicator.size()),
+        ctx(context),
+        comm(&communicator),
+        shards(all_shards(who, layout, plan, mask)) {
+    runtime<context_type>::expect_usable(who, ctx, communicator);
+    if (one_shard_per_rank) expect_one_shard_per_rank(who, layout);
+  }
+
+  [[nodiscard]] std::int64_t own_count() const noexcept { return shards.count(who.rank); }
+  [[nodiscard]] std::int64_t total() const noexcept { return shards.packed_begin(shards.size()); }
+
+  //! Checks the buffers of a reduction without error feedback that yields `count` sums.
+  template <class T, class Sum>
+  void expect_reduction(std::span<T const> dense, std::span<Sum> sums, std::int64_t count) const {
+    expect_equal(who, "the length of the dense vector", std::ssize(dense), shards.layout->size());
+    expect_sums(std::ssize(sums), count);
+    expect_apart(named_buffer("the dense vector", dense), named_buffer("sums", sums), {});
+  }
+  //! The same with error feedback.
+  template <class T, class Sum>
+  void expect_reduction(std::span<T const> gradient, std::span<float> residual, float coefficient,
+                        std::span<Sum> sums, std::int64_t count) const {
+    expect_equal(who, "the length of gradient", std::ssize(gradient), shards.layout->size());
+    expect_equal(who, "the length of residual", std::ssize(residual), shards.layout->size());
+    expect(is_finite(coefficient), who, "the coefficient is not finite");
+    expect_sums(std::ssize(sums), count);
+    expect_apart(named_buffer("gradient", gradient), named_buffer("sums", sums), residual);
+  }
+  //! Checks the vector of an all-gather, and that its other buffers lie apart.
+  template <class T>
+  void expect_gather(std::span<T> vector, std::span<float const> values = {},
+                     std::span<float> residual = {}) const {
+    expect_equal(who, "the length of the vector", std::ssize(vector), shards.layout->size());
+    expect_apart(named_buffer("values", values), named_buffer("the vector", vector), residual);
+  }
+
+ private:
+  void expect_sums(std::int64_t got, std::int64_t want) const {
+    expect_equal(who, "the number of values in sums", got, want, "as the plan says");
+  }
+  void expect_apart(named_buffer in, named_buffer out, std::span<float> residual) const {
+    named_buffer const scratch("the scratch memory", ctx.scratch);
+    named_buffer const mask("the mask", shards.mask, shards.layout->mask_words());
+    named_buffer const kept("residual", residual);
+    expect_disjoint(who, {out, kept, scratch}, {in, mask});
+    runtime<context_type>::expect_reachable(who, ctx, {in, out, kept, mask, scratch});
+  }
+};
+
+//! The counts that a communicator takes, in host memory. A thread reuses them from call to call,
+//! which it may, since a communicator does not keep them.
+struct byte_counts {
+  std::vector<std::int64_t> send, recv;
+
+  [[nodiscard]] static byte_counts& zeroed(int ranks) {
+    thread_local byte_counts counts;
+    counts.send.assign(static_cast<std::size_t>(ranks), 0);
+    counts.recv.assign(static_cast<std::size_t>(ranks), 0);
+    return counts;
+  }
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,52 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! A blocking all-gather of host values over a communicator of any backend, for set-up and
+//! checkpoints.
+
+#include <concepts>
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/base/scratch_lease.hpp>
+#include <scape/detail/host/runtime.hpp>
+
+namespace scape::detail {
+
+//! Every rank's values, equally many of each, in rank order. On a device they pass through the
+//! context's scratch memory, or through a new buffer if that is too small.
+template <transportable T, communicator C>
+[[nodiscard]] std::vector<T> gather_values(caller who, typename C::context_type ctx, C& comm,
+                                           std::vector<T> const& own) {
+  using backend = runtime<typename C::context_type>;
+  auto const ranks = static_cast<std::size_t>(comm.size());
+  std::vector<T> all(ranks * own.size());
+  auto const send = std::as_bytes(std::span(own));
+  auto const recv = std::as_writable_bytes(std::span(all));
+  std::vector<std::int64_t> const counts(ranks, std::ssize(send));
+  if constexpr (std::same_as<typename C::context_type, host_context>) {
+    comm.all_gather(ctx, send, recv, counts).wait(ctx);
+  } else {
+    scratch_lease::expect_free(who, ctx.scratch);
+    backend::synchronize(who, ctx, comm);
+    auto const needed = workspace_size().add_bytes(recv.size()).bytes();
+    std::optional<typename backend::buffer> larger;
+    if (ctx.scratch.size() < needed) ctx.scratch = larger.emplace(needed).bytes();
+    arena memory(ctx.scratch, who);
+    auto const staged = memory.take<std::byte>(std::ssize(recv));
+    auto const block =
+        staged.subspan(static_cast<std::size_t>(comm.rank()) * send.size(), send.size());
+    backend::copy(who, block.data(), send.data(), send.size());
+    comm.all_gather(with_scratch(ctx, memory), std::as_bytes(block), staged, counts).wait(ctx);
+    backend::synchronize(who, ctx, comm);
+    backend::copy(who, recv.data(), staged.data(), staged.size());
+  }
+  return all;
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,432 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! One rank of an NCCL communicator: its deadline, its failure, its end.
+//!
+//! The communicators that scape makes do not block: NCCL takes a call up in the background, and
+//! whoever made it asks, with the deadline, until that is done. So no call hangs on a peer that
+//! never comes.
+
+#include <cuda_runtime_api.h>
+#include <nccl.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <chrono>
+#include <cstddef>
+#include <exception>
+#include <functional>
+#include <future>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include <scape/context/cuda.hpp>
+#include <scape/detail/comm/nccl/config.hpp>
+#include <scape/detail/comm/nccl/failure_flag.hpp>
+#include <scape/detail/comm/nccl/options.hpp>
+#include <scape/detail/comm/nccl/shutdown.hpp>
+#include <scape/detail/comm/nccl/split.hpp>
+#include <scape/detail/comm/nccl/support.hpp>
+#include <scape/detail/comm/nccl/timeouts.hpp>
+#include <scape/detail/comm/nccl/usage.hpp>
+#include <scape/detail/comm/typed_call.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+class nccl_engine {
+ public:
+  //! Begins to make rank `rank` of `size` on the current device; `await_peers` completes it.
+  nccl_engine(ncclUniqueId const& id, int rank, int size, nccl_options const& options,
+              std::shared_ptr<nccl_siblings> siblings = nullptr)
+      : owner_(true), rank_(rank), size_(size), timeouts_(options), siblings_(std::move(siblings)) {
+    caller const who = name("nccl_communicator");
+    if (auto const version = nccl_version(); version < nccl_nonblocking_version) {
+      throw nccl_error(who, ncclInvalidUsage,
+                       "creating a communicator needs NCCL 2.27 or later, found 2." +
+                           std::to_string(version / 100 % 100) +
+                           "; create it with NCCL and adopt it with nccl_communicator_ref");
+    }
+    auto config = checked_config(who, options);
+    if (siblings_) last_operation_.emplace(who);
+    check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
+    fault_flags::instance().forget_undelivered(device_);
+    check_nccl(ncclCommInitRankConfig(&comm_, size, id, rank, &config), who);
+  }
+
+  //! Uses somebody else's communicator of the current device.
+  nccl_engine(ncclComm_t comm, nccl_options const& options) : owner_(false), timeouts_(options) {
+    expect(!options.config, "nccl_communicator_ref",
+           "nccl_options::config cannot change an existing communicator; pass it to "
+           "ncclCommInitRankConfig, or use nccl_communicator::split");
+    attach("nccl_communicator_ref", comm);
+    fault_flags::instance().forget_undelivered(device_);
+  }
+
+  //! Splits a communicator of the current device, and owns the result.
+  nccl_engine(ncclComm_t parent, int color, int key, nccl_options const& options)
+      : owner_(true), timeouts_(options) {
+    constexpr auto operation = "nccl_communicator::split";
+    expect(parent != nullptr, operation, "the parent communicator is null");
+    expect(color >= 0, operation, "the color is negative; every rank must join a group");
+    poll_for(timeouts_.startup, [&] { return async_state(parent) != ncclInProgress; });
+    attach(operation, parent);
+    attach(operation, nccl_split::run(name(operation), parent, device_, color, key, options,
+                                      timeouts_.startup));
+    fault_flags::instance().forget_undelivered(device_);
+  }
+
+  nccl_engine(nccl_engine const&) = delete;
+  nccl_engine& operator=(nccl_engine const&) = delete;
+
+  ~nccl_engine() {
+    if (!owner_) return;
+    try {
+      if (std::uncaught_exceptions() > exceptions_) abort("an exception destroyed it");
+      if (*in_use_) abort("it was destroyed in an open nccl_group");
+      close();
+    } catch (...) {  // it is closed or aborted by now
+    }
+    siblings_.reset();
+    if (ended_.valid() && !*in_use_) ended_.wait_for(timeouts_.steady);
+  }
+
+  [[nodiscard]] int rank() const noexcept { return rank_; }
+  [[nodiscard]] int size() const noexcept { return size_; }
+  [[nodiscard]] int device() const noexcept { return device_; }
+  [[nodiscard]] caller name(std::string_view operation) const noexcept {
+    return {operation, rank_, size_};
+  }
+
+  [[nodiscard]] ncclComm_t native_handle() {
+    std::lock_guard const lock(mutex_);
+    return comm_;
+  }
+
+  //! Allocated on first use: freeing page-locked memory waits for the device, which others are
+  //! spared.
+  [[nodiscard]] int const* failure_flag() {
+    std::lock_guard const lock(mutex_);
+    if (!flag_) {
+      device_scope const scope(name("failure_flag"), device_);
+      flag_.emplace(name("failure_flag"));
+      if (failure_) flag_->raise();
+    }
+    return flag_->get();
+  }
+
+  //! Returns when all ranks have come.
+  void await_peers() {
+    await_taken_up(name("nccl_communicator"),
+                   "1 or more of the " + std::to_string(size_) + " ranks did not come");
+  }
+
+  //! Makes the NCCL calls of call(ncclComm_t) -> ncclResult_t; returns when they are enqueued.
+  template <class Call>
+  void start(caller who, call_kind kind, cudaStream_t stream, Call const& call) {
+    // NCCL would take an invalidated capture for a failure of the communicator.
+    bool const captured = is_capturing(who, stream);
+    await_taken_up(who);  // what an nccl_group has left
+    if (!captured) pace(who, stream);
+    note_use(kind);
+    invoke(who, call);
+    await_taken_up(who);
+    std::lock_guard const lock(mutex_);
+    if (!captured) last_stream_ = stream;
+    mark_last_operation(who, stream);
+  }
+
+  //! Work on ctx.stream from now on runs after all that is on `stream` now.
+  void wait(cudaStream_t stream, cuda_context const& ctx) {
+    caller const who = name("wait");
+    await_taken_up(who);
+    std::lock_guard const lock(mutex_);
+    usable();
+    mark_last_operation(who, stream);  // in a group, `start` marked it too early
+    if (stream != ctx.stream) event_->order(who, stream, ctx.stream);
+  }
+  //! Whether all that was started on the stream is done.
+  [[nodiscard]] bool ready(cudaStream_t stream) {
+    caller const who = name("ready");
+    expect_no_capture(who, stream);
+    if (!taken_up(who)) return false;
+    auto const work = state_of(cudaStreamQuery, stream);
+    if (work == cudaErrorNotReady) return false;
+    check_cuda(work, who, "the work on the stream");
+    return taken_up(who);  // a collective that failed has ended too
+  }
+  static void expect_thread(cudaStream_t) noexcept {}  // any may wait
+  static void settle(cudaStream_t) noexcept {}
+  //! Before the memory of the operation goes, which may wait for it.
+  void abandon(cudaStream_t) noexcept try {
+    abort("an exception destroyed an operation");
+  } catch (...) {  // no thread can be started
+  }
+
+  void check() { taken_up(name("check")); }
+
+  void synchronize(cudaStream_t stream) {
+    synchronize(name("synchronize"), "the work on the stream was not done", stream);
+  }
+  void synchronize(caller who, std::string_view late, cudaStream_t stream) {
+    expect_no_capture(who, stream);
+    auto work = cudaErrorNotReady;
+    auto const done = [&] {
+      return (work = state_of(cudaStreamQuery, stream)) != cudaErrorNotReady;
+    };
+    try {
+      await_taken_up(who);
+      // A collective that fails may end as well: hence the second look at the communicator.
+      await(who, late, device_timeout(), [&] { return taken_up(who) && done() && taken_up(who); });
+    } catch (error const&) {
+      // Aborted collectives end soon, and the buffers are free.
+      if (owner_) poll_for(timeouts_.steady, done);
+      throw;
+    }
+    check_cuda(work, who, "the work on the stream");
+    startup_ends_ = 0;
+  }
+
+  //! The next operation of each kind gets the start-up timeout again.
+  void forget_used_kinds() noexcept { used_kinds_ = 0; }
+
+  //! Local. A refusal does not end the communicator.
+  void register_memory(caller who, std::span<std::byte> memory) {
+    await_taken_up(who);
+    std::lock_guard const lock(mutex_);
+    registered_.reserve(registered_.size() + 1);
+    void* handle = nullptr;
+    check_nccl(ncclCommRegister(usable(), memory.data(), memory.size(), &handle), who, comm_);
+    if (handle == nullptr) {
+      throw nccl_error(who, ncclInvalidUsage,
+                       "NCCL skipped the registration; unset NCCL_LOCAL_REGISTER and "
+                       "NCCL_P2P_USE_CUDA_MEMCPY, or register_memory");
+    }
+    registered_.push_back({memory, handle});
+  }
+  [[nodiscard]] bool is_registered(void const* address) {
+    std::lock_guard const lock(mutex_);
+    std::less<void const*> const less;
+    return std::ranges::any_of(registered_, [&](registered_range const& r) {
+      return !less(address, r.memory.data()) && less(address, r.memory.data() + r.memory.size());
+    });
+  }
+  //! Returns when NCCL's threads have enqueued what was started, or the communicator has ended.
+  void await_launches() noexcept try {
+    await_taken_up(name("nccl_communicator"));
+  } catch (...) {  // the next operation reports it
+    if (ended_.valid()) ended_.wait_for(timeouts_.steady);
+  }
+  //! No operation may use the memory any more. After a failure NCCL is not called: the owner may
+  //! have aborted the communicator, which releases all registrations.
+  void deregister_memory(std::span<std::byte> memory) noexcept {
+    std::lock_guard const lock(mutex_);
+    auto const found = std::ranges::find(registered_, memory.data(),
+                                         [](registered_range const& r) { return r.memory.data(); });
+    if (!failure_ && comm_ != nullptr) ncclCommDeregister(comm_, found->handle);
+    registered_.erase(found);
+  }
+
+  void abort(std::string const& why) {
+    end(std::make_exception_ptr(nccl_error(name("abort"), ncclInvalidUsage, why)));
+  }
+
+  void close() {
+    if (!owner_) return;
+    caller const who = name("close");
+    expect(!*in_use_, who, "an nccl_group is open; end it first");
+    await_taken_up(who);
+    // A blocking communicator is finalized by ncclCommDestroy, which runs on another thread.
+    bool const blocking = nccl_version() < nccl_nonblocking_version;
+    bool const destroy = blocking || finalize(who);
+    std::unique_lock lock(mutex_);
+    usable();
+    if (destroy) {
+      give_up(ncclCommDestroy);
+    } else {
+      event_.reset();
+      siblings_->adopt(std::exchange(comm_, nullptr), device_);
+    }
+    auto const ended = std::move(ended_);
+    lock.unlock();
+    siblings_.reset();
+    if (blocking) {
+      await(who, not_ready, device_timeout(),
+            [&] { return ended.wait_for(std::chrono::seconds(0)) == std::future_status::ready; });
+    } else if (destroy) {
+      ended.wait_for(timeouts_.steady);
+    }
+  }
+
+ private:
+  static constexpr char const* not_ready =
+      "a rank is late or gone, or a graph holds operations: NCCL was not ready";
+
+  void attach(caller who, ncclComm_t comm) {
+    check_nccl(ncclCommUserRank(comm, &rank_), who);
+    check_nccl(ncclCommCount(comm, &size_), who);
+    check_nccl(ncclCommCuDevice(comm, &device_), who);
+    expect_device_of(name(who.operation), *this);
+    comm_ = comm;
+  }
+
+  //! Runs call(ncclComm_t) without the mutex, because it may block.
+  template <class Call>
+  void invoke(caller who, Call const& call) {
+    std::unique_lock lock(mutex_);
+    auto const comm = usable();
+    open_nccl_groups::acquire(in_use_);
+    lock.unlock();
+    auto const code = call(comm);
+    open_nccl_groups::release(in_use_);
+    expect_success(who, code);
+  }
+
+  static bool reached(cuda_event const& event) noexcept {
+    return state_of(cudaEventQuery, event.get()) != cudaErrorNotReady;
+  }
+
+  //! Lets the caller get no more than some operations ahead of the device: a full queue would block
+  //! it for as long as a peer is gone.
+  void pace(caller who, cudaStream_t stream) {
+    auto const& event = recent_[started_++ % recent_.size()];
+    await(who, "an earlier operation was not done", device_timeout(),
+          [&] { return taken_up(who) && reached(event); });
+    check_cuda(cudaEventRecord(event.get(), stream), who, "cudaEventRecord");
+  }
+
+  //! The first operation of a kind also waits, on the device, for peers that are still connecting
+  //! or compiling PTX. That is over when `pace` has passed it or `synchronize` has returned.
+  void note_use(call_kind kind) noexcept {
+    auto const bit = 1U << static_cast<unsigned>(kind);
+    if ((used_kinds_ & bit) == 0) startup_ends_ = started_ + recent_.size() + 2;
+    used_kinds_ |= bit;
+  }
+  [[nodiscard]] std::chrono::milliseconds device_timeout() const noexcept {
+    return started_ < startup_ends_ ? std::max(timeouts_.startup, timeouts_.steady)
+                                    : timeouts_.steady;
+  }
+
+  //! NCCL runs a communicator's operations in order, so one event covers all. With the mutex.
+  void mark_last_operation(caller who, cudaStream_t stream) {
+    if (!last_operation_ || stream != last_stream_ || is_capturing(who, stream)) return;
+    check_cuda(cudaEventRecord(last_operation_->get(), stream), who, "cudaEventRecord");
+  }
+
+  //! Returns whether finalizing is complete. While a sibling is open it may be unable to complete,
+  //! so only this rank's operations are awaited.
+  bool finalize(caller who) {
+    invoke(who, ncclCommFinalize);
+    bool const early = siblings_ && !siblings_->arrive();
+    await(who, not_ready, device_timeout(),
+          [&] { return taken_up(who) || (early && reached(*last_operation_)); });
+    return taken_up(who);
+  }
+
+  //! Polls until done(). Fails if the device reaches no further operation for `timeout`.
+  template <class Done>
+  void await(caller who, std::string_view late, std::chrono::milliseconds timeout,
+             Done const& done) {
+    auto const progress = [&] { return std::ranges::count_if(recent_, reached); };
+    if (poll_while_progressing(timeout, done, progress)) return;
+    auto const text = std::string(late) + " within " + std::to_string(timeout.count()) + " ms";
+    fail(who,
+         std::make_exception_ptr(peer_error(std::string(who.operation), text, -1, rank_, size_)));
+  }
+
+  //! NCCL may open connections in any call, for example for a new message size.
+  void await_taken_up(caller who, std::string_view late = not_ready) {
+    await(who, late, timeouts_.startup, [&] { return taken_up(who); });
+  }
+
+  //! Whether NCCL has enqueued everything that was started. Throws if the communicator has failed.
+  bool taken_up(caller who) {
+    std::lock_guard const lock(mutex_);
+    auto const comm = usable();
+    if (*in_use_) return true;  // it was ready when that call or group began
+    auto const state = async_state(comm);
+    expect_success(who, state);
+    return state == ncclSuccess;
+  }
+
+  //! Throws if the communicator has failed or is closed. With the mutex.
+  ncclComm_t usable() const {
+    if (failure_) std::rethrow_exception(failure_);
+    expect(comm_ != nullptr, name("nccl_communicator"), "the communicator is closed");
+    return comm_;
+  }
+
+  //! With the mutex.
+  void give_up(ncclResult_t (*last)(ncclComm_t)) {
+    event_.reset();  // it may hold captured operations
+    ended_ = shut_down(last, std::exchange(comm_, nullptr), device_, in_use_);
+  }
+
+  void expect_success(caller who, ncclResult_t code) {
+    std::lock_guard const lock(mutex_);
+    try {
+      check_nccl(code, who, comm_);
+    } catch (error const&) {
+      fail(who, std::current_exception());
+    }
+  }
+
+  //! A fault of this rank's device stalls or ends its peers too, so it is the error to report.
+  [[noreturn]] void fail(caller who, std::exception_ptr failure) {
+    try {
+      auto const device = state_of(cudaEventQuery, recent_.front().get());
+      if (device != cudaErrorNotReady) check_cuda(device, who, "this rank's device has failed");
+    } catch (cuda_error const&) {
+      failure = std::current_exception();
+    }
+    end(failure);
+    std::rethrow_exception(failure_ ? failure_ : failure);
+  }
+
+  //! The first failure ends the communicator: every later call throws it again.
+  void end(std::exception_ptr const& failure) {
+    std::lock_guard const lock(mutex_);
+    if (failure_ || comm_ == nullptr) return;
+    failure_ = failure;
+    if (flag_) flag_->raise();  // first, so that kernels after an aborted collective see it
+    if (owner_) give_up(ncclCommAbort);
+  }
+
+  struct registered_range {
+    std::span<std::byte> memory;
+    void* handle;
+  };
+
+  // Of comm_, event_, failure_, flag_, ended_, registered_ and last_stream_.
+  std::recursive_mutex mutex_;
+  ncclComm_t comm_ = nullptr;
+  std::exception_ptr failure_;
+  std::optional<device_failure_flag> flag_;
+  std::future<void> ended_;
+  std::vector<registered_range> registered_;
+  bool owner_;
+  int rank_ = 0;
+  int size_ = 0;
+  int device_ = 0;
+  int exceptions_ = std::uncaught_exceptions();
+  nccl_timeouts timeouts_;
+  nccl_usage in_use_ = std::make_shared<std::atomic<bool>>(false);
+  std::shared_ptr<nccl_siblings> siblings_;
+  std::optional<cuda_event> last_operation_;  // only with siblings
+  cudaStream_t last_stream_ = nullptr;
+  std::optional<cuda_event> event_{"nccl_communicator"};
+  std::array<cuda_event, 16> recent_;
+  std::size_t started_ = 0;
+  std::size_t startup_ends_ = 0;
+  unsigned used_kinds_ = 0;
+};
+
+}  // namespace scape::detail

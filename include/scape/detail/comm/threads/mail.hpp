@@ -1,0 +1,99 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The queues of unmatched sends and receives between rank threads.
+//!
+//! Messages of one direction between two ranks meet in the order they are started. So those that
+//! wait are all sends or all receives, and whoever comes second takes the oldest.
+
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <string>
+#include <vector>
+
+#include <scape/detail/comm/typed_call.hpp>
+
+namespace scape::detail {
+
+//! A message's side that was started first. The call is "send" or "recv", its root is the peer.
+struct thread_message {
+  typed_call call;
+  int rank = -1;            //!< whose side this is
+  std::int64_t number = 0;  //!< among the messages of this direction between the two ranks
+  bool matched = false;     //!< the other side has come and copies
+  bool done = false;
+  thread_message* next = nullptr;
+};
+
+//! "" if the sides agree, otherwise "rank <to> started <recv>, rank <from> <send>".
+inline std::string disagreement(typed_call const& send, typed_call const& recv) {
+  std::string more_send, more_recv;
+  if (send.element == recv.element && send.total == recv.total) {
+    if (send.element_size == recv.element_size) return {};
+    more_send = " of " + std::to_string(send.element_size) + " bytes each";
+    more_recv = " of " + std::to_string(recv.element_size) + " bytes each";
+  }
+  return "rank " + std::to_string(send.root) + " started " + describe(recv) + more_recv +
+         ", rank " + std::to_string(recv.root) + " " + describe(send) + more_send;
+}
+
+class thread_mail {
+ public:
+  explicit thread_mail(int size) : size_(static_cast<std::size_t>(size)) {}
+
+  //! Dequeues the other side of the call; null if it has not been started.
+  [[nodiscard]] thread_message* match(int rank, typed_call const& call) {
+    auto& d = direction_of(rank, call);
+    auto const ahead = call.is_send() ? d.received - d.sent : d.sent - d.received;
+    if (ahead <= 0) return nullptr;
+    auto* const other = d.first;
+    d.first = other->next;
+    ++(call.is_send() ? d.sent : d.received);
+    return other;
+  }
+
+  //! Enqueues a call whose other side has not been started.
+  [[nodiscard]] thread_message& post(int rank, typed_call const& call) {
+    auto& d = direction_of(rank, call);
+    auto* message = free_;
+    if (message == nullptr) {
+      message = &messages_.emplace_back();
+    } else {
+      free_ = message->next;
+    }
+    *message = {.call = call, .rank = rank, .number = (call.is_send() ? d.sent : d.received)++};
+    (d.first == nullptr ? d.first : d.last->next) = message;
+    d.last = message;
+    return *message;
+  }
+
+  //! Returns the entry to the free list.
+  void release(thread_message& message) noexcept {
+    message.next = free_;
+    free_ = &message;
+  }
+
+ private:
+  struct direction {
+    std::int64_t sent = 0;
+    std::int64_t received = 0;
+    thread_message* first = nullptr;  // of those that wait
+    thread_message* last = nullptr;
+  };
+
+  [[nodiscard]] direction& direction_of(int rank, typed_call const& call) {
+    directions_.resize(size_ * size_);  // allocates at the group's first message
+    auto const from = static_cast<std::size_t>(call.is_send() ? rank : call.root);
+    auto const to = static_cast<std::size_t>(call.is_send() ? call.root : rank);
+    return directions_[from * size_ + to];
+  }
+
+  std::size_t size_;
+  std::vector<direction> directions_;    // by sender and receiver
+  std::deque<thread_message> messages_;  // a deque keeps their addresses stable
+  thread_message* free_ = nullptr;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,61 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! One thread per rank, from start to the exception that explains a failure.
+
+#include <cstddef>
+#include <exception>
+#include <future>
+#include <thread>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/comm/threads/thread_group.hpp>
+#include <scape/error.hpp>
+#include <scape/limits.hpp>
+
+namespace scape::detail {
+
+//! Calls fn(ranks[r]) on thread r; ranks[r] is gone when its thread ends. Calls none, and throws
+//! resource_error, unless all threads can be started.
+template <class Communicator, class F>
+void run_ranks(thread_engine& engine, std::vector<Communicator> ranks, F& fn) {
+  std::vector<std::exception_ptr> exceptions(ranks.size());
+  std::promise<bool> all_started;
+  auto const run = [&, go = all_started.get_future().share()](std::size_t r) noexcept {
+    if (!go.get()) return;
+    auto comm = std::move(ranks[r]);
+    int const rank = comm.rank();
+    try {
+      fn(comm);
+    } catch (std::exception const& e) {
+      exceptions[r] = std::current_exception();
+      engine.fail(rank, e.what(), exceptions[r], dynamic_cast<peer_error const*>(&e) != nullptr);
+    } catch (...) {
+      exceptions[r] = std::current_exception();
+      engine.fail(rank, "not a std::exception", exceptions[r], false);
+    }
+  };
+  std::vector<std::thread> threads;
+  try {
+    threads.reserve(ranks.size());
+    for (std::size_t r = 0; r < ranks.size(); ++r) threads.emplace_back(run, r);
+  } catch (...) {
+    all_started.set_value(false);
+    for (auto& thread : threads) thread.join();
+    rethrow_as_resource_error("run_threads", engine.size(), "threads");
+  }
+  all_started.set_value(true);
+  for (auto& thread : threads) thread.join();
+
+  if (auto const cause = engine.cause()) std::rethrow_exception(cause);
+  for (auto const& exception : exceptions) {
+    if (exception) std::rethrow_exception(exception);
+  }
+  if (auto const failure = engine.failure()) {
+    throw peer_error("run_threads", failure->message, failure->rank, -1, engine.size());
+  }
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,59 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Block top-k: one pass stores a score per block, the ordinary top-k selects among these, and its
+//! bits are expanded. A block's score is the mean magnitude of its elements' scores, summed in
+//! pairs of neighbours on every backend. It lies between their extremes, so it neither overflows
+//! nor leaves the range that bounded staleness reserves for an age.
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/config.hpp>
+#include <scape/detail/mask/block_mask.hpp>
+#include <scape/layout.hpp>
+#include <scape/wire.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+//! What an element adds to its block's score. `weight` is 1 / block length.
+[[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float block_term(float score,
+                                                                     float weight) noexcept {
+  return bit_cast<float>(magnitude_bits(score * weight));
+}
+
+struct stored_score {
+  float const* scores;
+  SCAPE_HOST_DEVICE float operator()(std::int64_t i) const noexcept { return scores[i]; }
+};
+
+//! The scratch memory of a block top-k. It is empty for a layout without blocks.
+struct block_scratch {
+  std::span<float> scores;
+  std::span<mask_word> mask, exclude;
+
+  block_scratch(layout const& l, arena& memory)
+      : scores(memory.take<float>(blocks(l))),
+        mask(memory.take<mask_word>(mask_words(blocks(l)))),
+        exclude(memory.take<mask_word>(mask_words(blocks(l)))) {}
+
+  [[nodiscard]] static std::size_t bytes(layout const& l) {
+    if (l.block_length() == 1) return 0;
+    auto const words = mask_words(blocks(l));
+    return workspace_size()
+        .add<float>(blocks(l))
+        .add<mask_word>(words)
+        .add<mask_word>(words)
+        .bytes();
+  }
+
+ private:
+  static std::int64_t blocks(layout const& l) noexcept {
+    return l.block_length() == 1 ? 0 : block_count(l.max_shard_size(), l.block_length());
+  }
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,104 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! That all ranks are alike before they take steps together.
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <sstream>
+#include <string_view>
+#include <vector>
+
+#include <scape/compat/legacy_options.hpp>
+#include <scape/concepts.hpp>
+#include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/host/runtime.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+struct start_record {
+  std::array<double, 8> numbers;
+  std::array<std::int32_t, 8> settings;
+  std::array<std::uint64_t, 6> hashes;
+};
+
+//! Of bytes in the context's memory.
+template <class Context>
+[[nodiscard]] std::uint64_t hash_of(caller who, std::span<std::byte const> bytes) {
+  xxh64 hash;
+  std::vector<std::byte> piece(std::min<std::size_t>(bytes.size(), std::size_t{1} << 20));
+  while (!bytes.empty()) {
+    auto const next = bytes.first(std::min(bytes.size(), piece.size()));
+    runtime<Context>::copy(who, piece.data(), next.data(), next.size());
+    hash.add(std::span(piece).first(next.size()));
+    bytes = bytes.subspan(next.size());
+  }
+  return hash.value();
+}
+
+[[nodiscard]] inline start_record start_record_of(caller who, std::string_view rule,
+                                                  layout const& l,
+                                                  sparse_optimizer_options const& o,
+                                                  std::span<group_arguments const> groups,
+                                                  std::int64_t call, std::uint64_t masks_hash,
+                                                  std::uint64_t weights_hash) {
+  auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
+  return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm),
+          {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
+           o.chunks, o.register_memory},
+          {hash_of<host_context>(who, std::as_bytes(std::span(rule))), l.fingerprint(),
+           hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
+           legacy_options_hash(o)}};
+}
+
+//! Throws argument_error, naming the field and the rank, if one of `all` differs from `own`.
+inline void expect_same_records(caller who, start_record const& own,
+                                std::span<start_record const> all) {
+  auto const compare = [&](auto const& names, auto const values, bool tell) {
+    for (std::size_t i = 0; i < names.size(); ++i) {
+      for (std::size_t r = 0; r < all.size(); ++r) {
+        auto const here = (own.*values)[i], there = (all[r].*values)[i];
+        expect(here == there, who, [&] {
+          std::ostringstream text;
+          text.precision(15);
+          text << "the " << names[i] << " of this rank and of rank " << r << " differ";
+          if (tell) text << ": " << here << " and " << there;
+          text << "; start all with the same, or load files of the same step";
+          return text.str();
+        });
+      }
+    }
+  };
+  compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
+                     "epsilon", "max_norm"},
+          &start_record::numbers, true);
+  compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory"},
+          &start_record::settings, true);
+  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
+                     "deprecated options"},
+          &start_record::hashes, false);
+}
+
+//! Collective, and waits. Throws argument_error on every rank if two differ. `memory`, the
+//! context's, has room for the records of all ranks.
+template <communicator C>
+void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
+                       start_record const& own, std::span<std::byte> memory) {
+  using runtime = runtime<typename C::context_type>;
+  std::vector<start_record> all(static_cast<std::size_t>(who.size), own);
+  std::vector<std::int64_t> const counts(all.size(), sizeof(own));
+  memory = memory.first(all.size() * sizeof(own));
+  auto const place = memory.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
+  runtime::copy(who, place.data(), &own, sizeof(own));
+  comm.all_gather(ctx, place, memory, counts).wait(ctx);
+  runtime::synchronize(who, ctx, comm);
+  runtime::copy(who, all.data(), memory.data(), memory.size());
+  expect_same_records(who, own, all);
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,76 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The start and the finish of sparse_all_gather.
+
+#include <cstdint>
+#include <span>
+#include <utility>
+
+#include <scape/collective_handle.hpp>
+#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/message/replica.hpp>
+
+namespace scape::detail {
+
+//! The source of pack() for this rank's shard, the sink of unpack() for all, and the finish.
+template <class T>
+struct gathering {
+  T* dense;
+  float const* values = nullptr;  //!< of this rank's shard; null: those of `dense`
+  float* residual = nullptr;      //!< of this rank's shard; may be null
+  bool adds = false;              //!< the values are increments
+  bool whole = true;              //!< what travels replaces the element
+  int shift = 0;                  //!< of the wire's code
+  std::int64_t own_begin = 0;
+  index_range own_values = {};
+
+  template <class C>
+  collective_handle<C, gathering> start(collective_call<C> const& call, wire format) {
+    transfer<C> started(call, collective::all_gather, format, (adds ? 2 : 0) + (whole ? 1 : 0));
+    shift = shift_of(format);
+    own_begin = call.shards.begin(call.who.rank);
+    own_values = started.own_values();
+    auto source = *this;
+    source.dense += own_begin;
+    started.start_gather(call.ctx, source);
+    return {std::move(started), *this};
+  }
+  template <class C>
+  void operator()(typename C::context_type const& ctx, transfer<C>& started) const {
+    started.finish_gather(ctx, *this);
+  }
+
+  //! What is sent for element i of the shard, its r-th selected one.
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float operator()(std::int64_t i,
+                                                         std::int64_t r) const noexcept {
+    if (values == nullptr) return static_cast<float>(dense[i]);
+    if (adds) return residual == nullptr ? values[r] : values[r] + residual[i];
+    return whole ? values[r] : change(false, dense[i], values[r]);
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE std::uint32_t risky() const noexcept {
+    return least_risky<T>(whole);
+  }
+  //! What to send in place of x, so that a result that T can hold stays finite.
+  [[nodiscard]] SCAPE_HOST_DEVICE float corrected(std::int64_t i, std::int64_t r,
+                                                  float x) const noexcept {
+    if (has_half_range<T>)
+      return without_overflow(whole ? 0 : static_cast<float>(dense[i]), x, shift);
+    // The difference of two finite values may overflow; the largest float is next to infinity.
+    bool const too_far = !whole && !adds && magnitude_bits(x) == infinity_bits &&
+                         magnitude_bits(values[r]) < infinity_bits;
+    return too_far ? bit_cast<float>(bit_cast<std::uint32_t>(x) - 1) : x;
+  }
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE void operator()(std::int64_t element, std::int64_t packed,
+                                                        float sent) const noexcept {
+    auto const old = dense[element], moved = followed(whole, old, sent);
+    dense[element] = moved;
+    if (residual == nullptr || packed < own_values.begin || packed >= own_values.end) return;
+    auto const value = values[packed - own_values.begin], now = static_cast<float>(moved);
+    auto& kept = residual[element - own_begin];
+    kept = adds ? rest_of(value + kept, now - static_cast<float>(old)) : rest_of(value, now);
+  }
+};
+
+}  // namespace scape::detail

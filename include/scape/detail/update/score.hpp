@@ -1,0 +1,68 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The scores by which an optimizer's top-k selects coordinates.
+
+#include <cstdint>
+
+#include <scape/config.hpp>
+#include <scape/detail/update/staleness.hpp>
+#include <scape/detail/update/step_state.hpp>
+#include <scape/optim/rule.hpp>
+
+namespace scape::detail {
+
+//! A coordinate's score, for the selection of a mask. E gives what its owner has not sent.
+template <class Rule, class E>
+struct coordinate_score {
+  static_assert(!(bounded_rule<Rule> && Rule::scores_before_send),
+                "bounds_staleness needs the ages after sending: set scores_before_send to false");
+
+  rule_scalars const* scalars;
+  float const* m;
+  std::uint16_t const* age;
+  E unsent;
+  std::int32_t overdue = largest_age + 1;
+
+  [[nodiscard]] coordinate_score for_group(std::int64_t k, std::int64_t length) const noexcept {
+    auto result = *this;
+    result.overdue = overdue_age(k, length);
+    return result;
+  }
+  SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {
+    auto const value = Rule::score(*scalars, m[i], unsent(i), static_cast<float>(age[i]));
+    return bounded_rule<Rule> ? overdue_first(value, age[i], overdue) : value;
+  }
+  void prefetch(std::int64_t i) const noexcept {
+    prefetch_word(m + i);
+    prefetch_word(age + i);
+    prefetch_word(unsent.residual + i);
+  }
+};
+
+//! The residual as it is, and with this step's gradient in it.
+struct kept {
+  float const* residual;
+  SCAPE_HOST_DEVICE float operator()(std::int64_t i) const { return residual[i]; }
+};
+template <class Gradient>
+struct accumulated {
+  float const* residual;
+  Gradient const* gradient;
+  step_state const* state;
+  SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {
+    return state->skipped ? residual[i]
+                          : fmadd(state->coefficient, static_cast<float>(gradient[i]), residual[i]);
+  }
+};
+
+//! to = from if `first`, else to |= from.
+struct add_bits {
+  mask_word const* from;
+  mask_word* to;
+  bool first;
+  SCAPE_HOST_DEVICE void operator()(std::int64_t w) const { to[w] = from[w] | (first ? 0 : to[w]); }
+};
+
+}  // namespace scape::detail

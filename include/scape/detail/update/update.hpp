@@ -1,0 +1,54 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The arguments of the pass that applies an update rule to the owner's shard.
+
+#include <cstddef>
+#include <cstdint>
+
+#include <scape/detail/message/message_set.hpp>
+#include <scape/detail/update/step_state.hpp>
+#include <scape/layout.hpp>
+#include <scape/optim/rule.hpp>
+#include <scape/step_plan.hpp>
+
+namespace scape::detail {
+
+//! Pointers are to the context's memory; vectors start at the shard's first element.
+template <class Gradient, class Weight>
+struct update_job {
+  step_state const* state;
+  layout::group_range const* ranges;
+  group_arguments const* groups;
+  owned_state own;
+  Gradient const* gradient;
+  Weight* weights;
+  rule_scalars const* group_scalars = nullptr;  //!< one per group, in place of the state's
+
+  [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {
+    return group_scalars == nullptr ? state->scalars : group_scalars[group];
+  }
+  //! Turns a sum over the ranks into the rule's u. Sums carry the state's factor 1 - beta1.
+  [[nodiscard]] SCAPE_HOST_DEVICE float mean(int group) const noexcept {
+    if (group_scalars == nullptr) return state->mean;
+    return state->mean *
+           (state->scalars.inverse_one_minus_beta1 / group_scalars[group].inverse_one_minus_beta1);
+  }
+};
+
+//! Fused: sums the ranks' messages, and encodes the change of the weights into `message`.
+struct encoded_values {
+  received_messages received;
+  wire format;
+  std::byte* message;
+  float const* sums = nullptr;  //!< step_plan::sums
+};
+
+//! Standalone: reads packed sums and writes packed new weights, or the weights in place if null.
+struct packed_values {
+  float const* sums;
+  float* updated;
+};
+
+}  // namespace scape::detail

@@ -24,23 +24,22 @@ if(doctest_FOUND)
   target_link_libraries(scape_doctest_main PUBLIC scape_development doctest::doctest)
   target_compile_definitions(scape_doctest_main PUBLIC DOCTEST_CONFIG_SUPER_FAST_ASSERTS)
 
-  if(SCAPE_MERGE_TESTS)
-    include(merged.cmake)
-  endif()
-  file(GLOB sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS test_*.cpp)
-  list(PREPEND sources test_sparse_optimizer.cpp)  # takes longest to compile, so it starts first
+  file(GLOB sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS
+       primitives/test_*.cpp comm/test_*.cpp optim/test_*.cpp checkpoint/test_*.cpp
+       examples/test_*.cpp compat/test_*.cpp)
+  list(PREPEND sources optim/test_sparse_optimizer.cpp)  # takes longest to compile, so it starts first
   list(REMOVE_DUPLICATES sources)
   foreach(source IN LISTS sources)
-    string(REGEX REPLACE "\\.cpp$" "" name ${source})
+    cmake_path(GET source STEM name)
     if(TARGET ${name})  # merged
       continue()
     elseif(name MATCHES "^test_(gpt|paci|basis_rotation|rotated_adam|sparse_matrix_optimizer)$")
       if(TARGET scape_gpt)
-        scape_add_test(${name} LIBRARIES scape_gpt LABELS train_gpt)
+        scape_add_test(${name} SOURCES ${source} LIBRARIES scape_gpt LABELS train_gpt)
         target_compile_options(${name} PRIVATE $<$<CONFIG:Release>:-O1>)
       endif()
     else()
-      scape_add_test(${name})
+      scape_add_test(${name} SOURCES ${source})
       # Tests of kernels run longer than they compile, the others the other way round.
       if(name MATCHES "^test_compat")
         target_compile_definitions(${name} PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
@@ -103,7 +102,7 @@ add_subdirectory(compat)
 foreach(example train_gpt paci basis_rotation)
   if(TARGET ${example})
     add_test(NAME ${example}_cli
-             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/${example}_cli.sh $<TARGET_FILE:${example}>
+             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/examples/${example}_cli.sh $<TARGET_FILE:${example}>
                      $<IF:$<BOOL:${SCAPE_MPI}>,ON,OFF>)
     set_tests_properties(${example}_cli PROPERTIES LABELS ${example} TIMEOUT 600)
   endif()

@@ -4,7 +4,7 @@
 # Usage: basis_rotation_cli.sh <basis_rotation>
 set -u
 program=$1
-. "$(dirname "$0")/support/program.sh"
+. "$(dirname "$0")/../support/program.sh"
 
 corpus > text
 quick="--quick --corpus text"

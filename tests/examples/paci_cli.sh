@@ -4,7 +4,7 @@
 # Usage: paci_cli.sh <paci> <ON, if built with MPI>
 set -u
 program=$1
-. "$(dirname "$0")/support/program.sh"
+. "$(dirname "$0")/../support/program.sh"
 
 corpus > text
 quick="--quick --corpus text"

@@ -4,8 +4,8 @@
 # Usage: train_gpt_cli.sh <train_gpt> <ON, if built with MPI>
 set -u
 program=$1
-fixture=$(cd "$(dirname "$0")/fixtures/c2d1980/train_gpt" && pwd)
-. "$(dirname "$0")/support/program.sh"
+fixture=$(cd "$(dirname "$0")/../fixtures/c2d1980/train_gpt" && pwd)
+. "$(dirname "$0")/../support/program.sh"
 
 corpus > text
 small="--corpus text --ranks 3 --batch 2 --layers 1 --width 16 --heads 2 --context 16 --quiet"

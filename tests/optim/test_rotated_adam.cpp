@@ -331,7 +331,7 @@ TEST_CASE("a saved state goes on as if it had not been interrupted") {
 
 TEST_CASE("a state of release c2d1980 loads whole, and training continues as it did") {
   auto const folder =
-      std::filesystem::path(__FILE__).parent_path() / "fixtures/c2d1980/rotated-adam";
+      std::filesystem::path(__FILE__).parent_path() / "../fixtures/c2d1980/rotated-adam";
   std::ifstream file(folder / "state", std::ios::binary), reported(folder / "reported");
   std::string const old(std::istreambuf_iterator<char>(file), {});
   rotated_adam adam(3, 4, {.refresh_interval = 3});

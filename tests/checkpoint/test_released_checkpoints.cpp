@@ -46,7 +46,7 @@ struct fixture : recipe {
   sparse_optimizer_options options{.ramp_steps = 0, .format = wire::float32, .lag = lag};
 
   explicit fixture(recipe const& r) : recipe(r) {
-    auto const source = fs::path(__FILE__).parent_path() / "fixtures" / name;
+    auto const source = fs::path(__FILE__).parent_path() / "../fixtures" / name;
     auto const reported = content_of(source / "reported");
     REQUIRE(reported.size() == sizeof(want));
     std::memcpy(&want, reported.data(), sizeof(want));

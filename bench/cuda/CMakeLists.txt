@@ -20,7 +20,7 @@ foreach(source IN LISTS sources)
 endforeach()
 
 if(TARGET scape::nccl)
-  add_executable(cuda_bench_collectives ../collectives/nccl.cu)
+  add_executable(cuda_bench_collectives ../../collectives/nccl.cu)
   target_link_libraries(cuda_bench_collectives PRIVATE collectives_sweep scape::nccl)
   list(APPEND programs cuda_bench_collectives)
 endif()

@@ -1,7 +1,7 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 #
-#   gpuless run sh bench/cuda/step_counters.sh PROGRAM ELEMENTS RANKS BLOCK_LENGTH float32|bfloat16 STEPS
+#   gpuless run sh bench/primitives/cuda/step_counters.sh PROGRAM ELEMENTS RANKS BLOCK_LENGTH float32|bfloat16 STEPS
 #
 # Prints the emulator's counters for the last step of cuda_step_counters, as the difference from a
 # run with one step less. The first step is dense.

@@ -12,10 +12,11 @@ endif()
 block()
   set(root ${PROJECT_SOURCE_DIR}/include/scape)
   file(GLOB_RECURSE api_headers RELATIVE ${root} CONFIGURE_DEPENDS ${root}/*.hpp ${root}/*.cuh)
-  list(FILTER api_headers EXCLUDE REGEX "^detail/")
+  list(FILTER api_headers EXCLUDE REGEX "^(detail|compat)/")
   # These also define public types, such as nccl_options. Namespace detail stays hidden.
-  list(APPEND api_headers detail/host/thread_group.hpp detail/message_set.hpp detail/mpi/engine.hpp
-       detail/mpi/support.hpp detail/nccl/options.hpp detail/nccl/support.hpp detail/topk_key.hpp)
+  list(APPEND api_headers detail/comm/mpi/engine.hpp detail/comm/mpi/support.hpp
+       detail/comm/nccl/options.hpp detail/comm/nccl/support.hpp
+       detail/comm/threads/thread_group.hpp detail/mask/topk_key.hpp detail/message/message_set.hpp)
   list(TRANSFORM api_headers REPLACE "(.+)" "\"${root}/\\1\"")
   list(JOIN api_headers " \\\n  " api_headers)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/Doxyfile.in ${PROJECT_BINARY_DIR}/Doxyfile @ONLY)

@@ -6,12 +6,12 @@ set(package_dir ${CMAKE_INSTALL_DATADIR}/cmake/scape)
 configure_package_config_file(
   ${CMAKE_CURRENT_LIST_DIR}/scapeConfig.cmake.in ${PROJECT_BINARY_DIR}/scapeConfig.cmake
   INSTALL_DESTINATION ${package_dir})
-# Programs written against an earlier release keep working, so a request for 0.2 accepts 0.3.
+# Programs written against an earlier release keep working, so a request for 0.2 accepts 0.4.
 write_basic_package_version_file(
   ${PROJECT_BINARY_DIR}/scapeConfigVersion.cmake
   COMPATIBILITY SameMajorVersion ARCH_INDEPENDENT)
 
-install(TARGETS scape EXPORT scapeTargets)
+install(TARGETS scape scape_core EXPORT scapeTargets)
 install(EXPORT scapeTargets NAMESPACE scape:: DESTINATION ${package_dir})
 install(FILES ${PROJECT_BINARY_DIR}/scapeConfig.cmake
               ${PROJECT_BINARY_DIR}/scapeConfigVersion.cmake
@@ -23,6 +23,20 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}
         FILES_MATCHING PATTERN "*.hpp" PATTERN "*.cuh")
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR})
+
+# The pkg-config file finds the headers relative to itself, so the installation can be moved.
+block()
+  if(IS_ABSOLUTE ${CMAKE_INSTALL_DATADIR})
+    set(prefix ${CMAKE_INSTALL_PREFIX})
+  else()
+    file(RELATIVE_PATH up /${CMAKE_INSTALL_DATADIR}/pkgconfig /)
+    string(REGEX REPLACE "/$" "" prefix "\${pcfiledir}/${up}")
+  endif()
+  set(includedir "\${prefix}")
+  cmake_path(APPEND includedir ${CMAKE_INSTALL_INCLUDEDIR})  # an absolute one replaces the prefix
+  configure_file(${CMAKE_CURRENT_LIST_DIR}/scape.pc.in ${PROJECT_BINARY_DIR}/scape.pc @ONLY)
+endblock()
+install(FILES ${PROJECT_BINARY_DIR}/scape.pc DESTINATION ${CMAKE_INSTALL_DATADIR}/pkgconfig)
 
 foreach(module ScapeCuda FindNCCL ScapeMpi)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/${module}.cmake ${PROJECT_BINARY_DIR} COPYONLY)

@@ -7,7 +7,8 @@ function(scape_add_consumer_test way)
                    -DWORK=${CMAKE_CURRENT_BINARY_DIR}/${way} -DGENERATOR=${CMAKE_GENERATOR}
                    -DCXX=${CMAKE_CXX_COMPILER}
                    -P ${CMAKE_CURRENT_FUNCTION_LIST_DIR}/check.cmake)
-  set_tests_properties(consumer.${way} PROPERTIES LABELS consumer TIMEOUT 300)
+  set_tests_properties(consumer.${way} PROPERTIES LABELS consumer TIMEOUT 300
+                       SKIP_REGULAR_EXPRESSION "skipped: ")
 endfunction()
 
 scape_add_consumer_test(fetch_content)
@@ -15,4 +16,9 @@ scape_add_consumer_test(copied_headers)
 if(SCAPE_INSTALL)
   scape_add_consumer_test(installed_package)
   scape_add_consumer_test(build_tree_package)
+  scape_add_consumer_test(pkg_config)
+endif()
+if(CPACK_GENERATOR)
+  scape_add_consumer_test(binary_archives)
+  scape_add_consumer_test(source_archives)
 endif()

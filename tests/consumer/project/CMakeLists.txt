@@ -2,7 +2,7 @@
 cmake_minimum_required(VERSION 3.25)
 project(consumer LANGUAGES CXX)
 
-if(WAY STREQUAL "fetch_content")  # which does add_subdirectory
+if(SCAPE_SOURCE)  # FetchContent does add_subdirectory
   include(FetchContent)
   FetchContent_Declare(scape SOURCE_DIR ${SCAPE_SOURCE})
   FetchContent_MakeAvailable(scape)
@@ -13,13 +13,26 @@ else()
       message(FATAL_ERROR "scape ${VERSION} claims to be compatible with ${other}")
     endif()
   endforeach()
-  find_package(scape 0.2 REQUIRED CONFIG)  # what projects written for earlier releases ask for
+  foreach(earlier 0.2 0.3)
+    find_package(scape ${earlier} REQUIRED CONFIG)
+  endforeach()
   find_package(scape ${VERSION} REQUIRED CONFIG OPTIONAL_COMPONENTS cuda nccl mpi)
 endif()
 
 add_executable(consumer main.cpp)
 target_link_libraries(consumer PRIVATE scape::scape)
 add_custom_target(run COMMAND consumer)
+
+file(CONFIGURE OUTPUT core.cpp CONTENT [[
+#include <scape/config.hpp>
+#ifndef SCAPE_NO_DEPRECATED
+#error scape::core does not select core mode
+#endif
+int main() {}
+]])
+add_executable(consumer_core ${PROJECT_BINARY_DIR}/core.cpp)
+target_link_libraries(consumer_core PRIVATE scape::core)
+add_dependencies(run consumer_core)
 
 # The communicator of GPUs needs no nvcc.
 if(TARGET scape::nccl)
@@ -34,7 +47,9 @@ if(TARGET scape::mpi)
   add_dependencies(run consumer_mpi)
 endif()
 
-get_target_property(options scape::scape INTERFACE_COMPILE_OPTIONS)
-if(options)
-  message(FATAL_ERROR "scape::scape imposes ${options}")
-endif()
+foreach(property INTERFACE_COMPILE_OPTIONS INTERFACE_COMPILE_DEFINITIONS)
+  get_target_property(options scape::scape ${property})
+  if(options)
+    message(FATAL_ERROR "scape::scape imposes ${options}")
+  endif()
+endforeach()

@@ -15,7 +15,7 @@ headings() { # of a file, as anchors
   sed -n 's/^##* //p' "$1" | tr '[:upper:]' '[:lower:]' | sed 's/[^a-z0-9 _-]//g; s/ /-/g'
 }
 
-for page in *.md docs/*.md; do
+for page in *.md docs/*.md bench/primitives/cuda/README.md; do
   folder=$(dirname "$page")
   links=$(sed '/^```/,/^```/d' "$page" | grep -o '](\([^)]*\))' | sed 's/^](//; s/)$//' | grep -v '^https*:')
   for link in $links; do
@@ -28,8 +28,7 @@ for page in *.md docs/*.md; do
   done
   block=$(grep -c '^```cpp' "$page")
   while [ "$block" -gt 0 ]; do
-    grep -qw "$(basename "$page" .md)_$block.inc" tests/docs/blocks.cpp tests/nccl/readme.cuh \
-      tests/test_primitives.cpp tests/test_own_rule.cpp tests/test_sparse_matrix_optimizer.cpp ||
+    grep -rqw --include='*.cpp' --include='*.cuh' "$(basename "$page" .md)_$block.inc" tests ||
       complain "$page: block $block of C++ is not compiled"
     block=$((block - 1))
   done
@@ -48,13 +47,14 @@ for page in sys.argv[1:]:
         compile(block, page, "exec")
 END
 
-# Members of sparse_optimizer_options, and the first column of their table.
+# Members of sparse_optimizer_options, and the first column of their two tables.
 members=$(sed -n '/^struct sparse_optimizer_options/,/^}/s/^  [a-z_:0-9]* \([a-z0-9_]*\) = .*/\1/p' \
   include/scape/optim/options.hpp | sort)
-listed=$(sed -n '/^| `sparse_optimizer_options`/,/^$/p' docs/options.md | sed 1,2d |
-  cut -d '|' -f 2 | grep -o '[a-z0-9_]*' | sort)
+listed=$(for page in docs/optimizer.md docs/upgrading.md; do
+  sed -n '/^| [A-Za-z ]*`sparse_optimizer_options` |/,/^$/p' $page | sed 1,2d
+done | cut -d '|' -f 2 | grep -o '[a-z0-9_]*' | sort)
 [ -n "$members" ] && [ "$members" = "$listed" ] ||
-  complain "docs/options.md lists: $listed; options.hpp has: $members"
+  complain "docs/optimizer.md and docs/upgrading.md list: $listed; options.hpp has: $members"
 
 # Names of the library, and the options of its programs in commands.
 for name in $(cat README.md docs/*.md | grep -o 'scape::[a-z0-9_]*' | sed 's/scape:://' | sort -u); do
@@ -71,8 +71,9 @@ for program in train_gpt paci basis_rotation nccl_multi_gpu; do
   check_options $program examples/$program
 done
 for program in paci basis_rotation; do check_options ${program}_nccl examples/$program; done
-for program in network scaling; do check_options $program bench/$program; done
-for program in train.py compare.py; do check_options $program examples/pytorch; done
+check_options network bench/step/mpi
+check_options scaling bench/scaling
+check_options train.py examples/pytorch
 
 # Quoted messages: the parts around each ellipsis, in the first column of the tables of messages.
 missing=$(sed -n '/^| message/,/^$/p' docs/troubleshooting.md | cut -d '|' -f 2 | grep -o '`[^`]*`' |
@@ -82,6 +83,6 @@ missing=$(sed -n '/^| message/,/^$/p' docs/troubleshooting.md | cut -d '|' -f 2 
 done)
 [ -z "$missing" ] || complain "docs/troubleshooting.md quotes what no source has: $missing"
 
-sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/cpp.md | sed '1,2d' | sed '$d' | sed '$d' |
-  cmp - examples/quickstart/quickstart.cpp || complain 'docs/cpp.md shows another quickstart'
+sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/optimizer.md | sed '1,2d' | sed '$d' | sed '$d' |
+  cmp - examples/quickstart/quickstart.cpp || complain 'docs/optimizer.md shows another quickstart'
 exit $wrong

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
 //! Compiles the documentation's blocks of C++, with what their readers have around them. Those for
-//! GPUs are in tests/nccl/readme.cuh; cpp_1.inc is the quickstart, which docs.sh compares.
+//! GPUs are in tests/nccl/readme.cuh; optimizer_1.inc is the quickstart, which docs.sh compares.
 
 #include <scape/checkpoint.hpp>
 #include <scape/gather.hpp>
@@ -22,13 +22,13 @@ void forward_and_backward(std::span<float const> weights, std::span<float> gradi
 float learning_rate(std::int64_t step);
 
 void from_adamw(scape::thread_communicator& comm, std::int64_t steps) {
-#include "cpp_2.inc"
-#include "cpp_3.inc"
-#include "cpp_4.inc"
+#include "optimizer_2.inc"
+#include "optimizer_3.inc"
+#include "optimizer_5.inc"
 }
 
 void choose_layout(scape::thread_communicator& comm, std::int64_t n) {
-#include "options_1.inc"
+#include "optimizer_4.inc"
 }
 
 using adamw = scape::sparse_optimizer<scape::adamw, scape::thread_communicator>;
@@ -40,16 +40,16 @@ void keep_checkpoints(scape::host_context const& ctx, adamw& opt, std::vector<fl
 
 void step_in_three_parts(scape::host_context const& ctx, adamw& opt, std::span<float> weights,
                          std::span<float> gradient, float lr, void add_over_model_group(double*)) {
-#include "two_levels_3.inc"
+#include "hierarchical_3.inc"
 }
 
 #if __has_include(<mpi.h>)
 void start_mpi(int argc, char** argv) {
-#include "mpi_1.inc"
+#include "communicators_1.inc"
 }
 
 void train_on_nodes(std::int64_t n, std::vector<scape::parameter_span> const& spans,
                     std::int64_t steps, std::vector<float>& weights, std::vector<float>& gradient) {
-#include "two_levels_1.inc"
+#include "hierarchical_1.inc"
 }
 #endif

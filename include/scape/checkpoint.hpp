@@ -31,6 +31,8 @@
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/run.hpp>
 #include <scape/detail/comm/gather_values.hpp>
+#include <scape/detail/optimizer/internals.hpp>
+#include <scape/detail/optimizer/step_order.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>
@@ -259,7 +261,7 @@ class checkpoint_directory {
   }
   template <class Optimizer>
   detail::checkpoint_run& run_of(Optimizer& optimizer) const {
-    return share_of(optimizer).optimizer.checkpoint_runs_[folder_.string()];
+    return detail::internals::of(share_of(optimizer).optimizer).runs[folder_.string()];
   }
   void expect_own(detail::caller who, checkpoint_set const& set) const {
     if (set.ranks == 0 || run_.owns(set)) return;
@@ -401,8 +403,9 @@ class checkpoint_directory {
       ranks = gather(ctx, *optimizer.ranks_, own);
     } else {
       auto free = ctx;  // between reduce() and update(), the scratch memory holds messages
-      if (optimizer.next_ == decltype(optimizer.next_)::update) free.scratch = {};
-      ranks = detail::gather_values(who, free, *optimizer.comm_, ranks);
+      auto const& state = detail::internals::of(optimizer);
+      if (state.order.next == detail::step_part::update) free.scratch = {};
+      ranks = detail::gather_values(who, free, *state.comm, ranks);
     }
     for (auto const& rank : ranks) {
       if (rank.result == outcome::failed) detail::fail_checkpoint(who, rank.why.data());

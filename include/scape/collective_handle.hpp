@@ -7,7 +7,7 @@
 #include <utility>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/collective/checked_transfer.hpp>
 
 namespace scape {
 
@@ -46,10 +46,10 @@ class collective_handle {
 
  private:
   friend Finish;
-  collective_handle(detail::transfer<C>&& transfer, Finish const& finish)
+  collective_handle(detail::checked_transfer<C>&& transfer, Finish const& finish)
       : transfer_(std::move(transfer)), finish_(finish) {}
 
-  detail::transfer<C> transfer_;
+  detail::checked_transfer<C> transfer_;
   Finish finish_;
 };
 

@@ -139,8 +139,8 @@ concept score = requires(F const& f, std::int64_t i) {
   { f(i) } -> std::same_as<float>;
 };
 
-//! Deprecated name of `score`.
-template <class F>
-concept statistic = score<F>;
-
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/concepts.hpp>
+#endif

@@ -7,10 +7,10 @@
 //! vectorise.
 
 #include <cstdint>
-#include <ranges>
 #include <type_traits>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/arrays.hpp>
 
 namespace scape {
 
@@ -73,9 +73,9 @@ inline constexpr bool is_real = std::is_same_v<T, float> || is_16_bit_float<T>;
 
 }  // namespace detail
 
-//! A span, vector or array of float or of a 16-bit float, CUDA's included.
+//! A span, vector or array of float or of a 16-bit float, CUDA's included. For CUDA also a
+//! thrust::device_vector or cuda::std::span of them.
 template <class R>
-concept real_range = std::ranges::contiguous_range<R> && std::ranges::sized_range<R> &&
-    detail::is_real<std::ranges::range_value_t<R>>;
+concept real_range = detail::array_like<R> && detail::is_real<detail::value_of<R>>;
 
 }  // namespace scape

@@ -18,7 +18,7 @@ namespace scape {
 //! Enqueues one kernel per shard. `predicate` is copied, and has a __device__ call operator.
 template <class Predicate>
 void pack_global_mask(cuda_context const& ctx, layout const& layout, Predicate const& predicate,
-                      std::span<mask_word> mask) {
+                      device_span<mask_word> mask) {
   detail::pack_blocks(layout, predicate, mask, [&](std::int64_t n, auto const& bit, auto words) {
     packed_bitmask::pack_if(ctx, n, bit, words);
   });
@@ -28,7 +28,7 @@ void pack_global_mask(cuda_context const& ctx, layout const& layout, Predicate c
 //! copies the mask. It cannot be captured. In a training loop, prefer layout::plan and
 //! partitioned_topk_mask.
 [[nodiscard]] inline send_plan plan_from_mask(cuda_context const& ctx, layout const& layout,
-                                              std::span<mask_word const> mask) {
+                                              device_span<mask_word const> mask) {
   constexpr auto who = "plan_from_mask";
   detail::expect_global_mask(who, layout, mask);
   detail::expect_no_capture(who, ctx.stream);

@@ -10,12 +10,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
-#include <ranges>
 #include <span>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/fused_step.hpp>
-#include <scape/detail/typed_elements.hpp>
+#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/host/runtime.hpp>
+#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/message/replica.hpp>
 #include <scape/layout.hpp>
 #include <scape/packed_bitmask.hpp>
 
@@ -70,8 +71,7 @@ void pack_global_mask(host_context const& ctx, layout const& layout, Predicate c
   detail::expect_global_mask(who, layout, mask);
   auto plan = layout.plan(0);
   detail::count_into_plan(layout, mask, plan);
-  auto const shards =
-      detail::indexed(who, ctx, {&layout, 0, plan.counts, mask.data()}, detail::mask_origin::user);
+  auto const shards = detail::indexed(who, ctx, {&layout, 0, plan.counts, mask.data()});
   auto k = plan.group_k.begin();
   for (int p = 0; p < layout.shards(); ++p) {
     std::span const block(shards.block(p), static_cast<std::size_t>(shards.words()));
@@ -90,24 +90,28 @@ void pack_global_mask(host_context const& ctx, layout const& layout, Predicate c
 //! @param values  plan.total() elements
 //! @param dense   layout.size() elements
 //! @param ctx     scratch: none on the host; on CUDA that of any collective with this layout
-template <execution_context Context = host_context, real_range Dense>
+template <execution_context Context = host_context, class Dense>
 void scatter_selected(Context const& ctx, layout const& layout, send_plan const& plan,
-                      std::span<mask_word const> mask, std::span<float const> values,
-                      Dense&& dense) {
+                      context_span<Context, mask_word const> mask,
+                      context_span<Context, float const> values, Dense&& dense) {
   using detail::named_buffer;
   detail::caller const who = "scatter_selected";
-  auto const out = detail::mutable_span(dense);
+  auto const out = detail::written_reals<Context>(dense);
   auto const shards = detail::all_shards(who, layout, plan, mask);
   detail::runtime<Context>::expect_usable(who, ctx);
   detail::expect_equal(who, "the number of values", std::ssize(values), plan.total(),
                        "as the plan says");
   detail::expect_equal(who, "the length of the dense vector", std::ssize(out), layout.size());
   named_buffer const written("the dense vector", out), scratch("the scratch memory", ctx.scratch);
-  detail::expect_disjoint(who, {written, scratch},
-                          {named_buffer("values", values), named_buffer("the mask", mask)});
+  named_buffer const packed("values", values), bits("the mask", mask);
+  detail::expect_disjoint(who, {written, scratch}, {packed, bits});
   for_each_selected(
-      who, ctx, detail::indexed(who, ctx, shards, detail::mask_origin::user),
-      detail::scatter_element<std::ranges::range_value_t<Dense>, float>{out.data(), values.data()});
+      who, ctx, detail::indexed(who, ctx, shards),
+      detail::scatter_element<detail::real_of<Dense>, float>{out.data(), values.data()});
 }
 
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/step_plan.hpp>
+#endif

@@ -66,7 +66,7 @@ class lagged_mask_allgather {
   }
 
   //! Refers to `layout` and `storage` for as long as it lives; the words must start as zeros.
-  lagged_mask_allgather(layout const& layout, int rank, int lag, std::span<mask_word> storage)
+  lagged_mask_allgather(layout const& layout, int rank, int lag, context_span<C, mask_word> storage)
       : layout_(&layout), rank_(rank), lag_(lag), storage_(storage) {
     constexpr auto who = "lagged_mask_allgather";
     detail::expect(lag >= 0, who, "the lag is negative");
@@ -87,11 +87,10 @@ class lagged_mask_allgather {
   }
 
   SCAPE_DEPRECATED("masks are compressed without further storage")
-  static std::int64_t index_words(layout const&, int, send_plan const&) noexcept { return 0; }
+  static std::int64_t index_words(layout const&, int, send_plan const&) noexcept;
   SCAPE_DEPRECATED("masks are compressed without further storage: leave out the last argument")
   lagged_mask_allgather(layout const& layout, int rank, int lag, std::span<mask_word> storage,
-                        std::span<std::uint16_t>)
-      : lagged_mask_allgather(layout, rank, lag, storage) {}
+                        std::span<std::uint16_t>);
 
   [[nodiscard]] int lag() const noexcept { return lag_; }
   //! Skips the count of the bits, and its six kernel launches per mask on CUDA. Only for masks that
@@ -326,3 +325,7 @@ class lagged_mask_allgather {
 };
 
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/lagged_mask_allgather.hpp>
+#endif

@@ -272,23 +272,27 @@ class layout {
     return hash.value();
   }
   //! A hash of n and of the spans' lengths, policies and densities, however they are sharded.
+  SCAPE_DEPRECATED("use fingerprint()")
   [[nodiscard]] inline std::uint64_t model_fingerprint() const noexcept;
 
   //! Bytes of the plan's values in all shards but `rank`, without padding and block scales. Here
   //! and below, `plan` must have one count per shard.
+  SCAPE_DEPRECATED("use step_report::bytes")
   [[nodiscard]] inline std::int64_t value_wire_bytes(send_plan const& plan, int rank,
                                                      std::size_t value_bytes) const noexcept;
   //! Bytes a rank receives in an all-gather of uncompressed masks.
+  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
   [[nodiscard]] inline std::int64_t mask_wire_bytes() const noexcept;
   //! Bytes of the other shards' Elias-Fano coded masks under this plan.
+  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
   [[nodiscard]] inline std::int64_t mask_wire_bytes(send_plan const& plan, int rank) const noexcept;
   //! Whether lists of 16-bit indices would be shorter than uncompressed masks, and the 16-bit words
   //! of such a list for one shard and for all. Masks are not sent in this form.
-  SCAPE_DEPRECATED("use mask_wire_bytes(plan, rank)")
+  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
   [[nodiscard]] inline bool mask_as_indices(send_plan const& plan) const noexcept;
-  SCAPE_DEPRECATED("use mask_wire_bytes(plan, rank)")
+  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
   [[nodiscard]] inline std::int64_t index_words(send_plan const& plan, int shard) const noexcept;
-  SCAPE_DEPRECATED("use mask_wire_bytes(plan, rank)")
+  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
   [[nodiscard]] inline std::int64_t index_words(send_plan const& plan) const noexcept;
 
  private:
@@ -477,4 +481,6 @@ class layout {
 
 }  // namespace scape
 
-#include <scape/compat/layout.hpp>  // last: it defines members of layout
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/layout.hpp>
+#endif

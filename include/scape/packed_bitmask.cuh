@@ -142,7 +142,7 @@ namespace packed_bitmask {
 //! Sets bit i to predicate(i), for i < n.
 template <class Predicate>
 void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate,
-             std::span<mask_word> mask) {
+             device_span<mask_word> mask) {
   constexpr auto op = "packed_bitmask::pack_if";
   detail::expect_current_device(op, ctx);
   detail::expect_mask(op, mask, n);
@@ -154,11 +154,11 @@ void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate
 }
 
 //! Sets bit i to predicate(values[i]).
-template <std::ranges::contiguous_range Values, class Predicate>
+template <detail::array_like Values, class Predicate>
 void pack_if(cuda_context const& ctx, Values const& values, Predicate const& predicate,
-             std::span<mask_word> mask) {
-  using value = std::ranges::range_value_t<Values>;
-  std::span const v(values);
+             device_span<mask_word> mask) {
+  using value = detail::value_of<Values>;
+  auto const v = detail::const_span(values);
   detail::expect_disjoint("packed_bitmask::pack_if", {{"the mask", mask}}, {{"the input", v}});
   pack_if(ctx, std::ssize(v),
           detail::cuda::predicate_of_value<value, Predicate>{v.data(), predicate}, mask);
@@ -175,7 +175,7 @@ inline void count(cuda_context const& ctx, const_bitmask_view mask, std::int64_t
                        detail::cuda::blocks_for(op, std::ssize(mask.words), 8 * threads), threads,
                        mask.words.data(), mask.size, reinterpret_cast<unsigned long long*>(out));
 }
-inline void count(cuda_context const& ctx, std::span<mask_word const> mask, std::int64_t* out) {
+inline void count(cuda_context const& ctx, device_span<mask_word const> mask, std::int64_t* out) {
   count(ctx, const_bitmask_view(mask, std::ssize(mask) * mask_word_bits), out);
 }
 
@@ -188,13 +188,13 @@ void for_each_set(cuda_context const& ctx, const_bitmask_view mask, F const& f) 
   detail::cuda::launch_over_mask(op, ctx, mask.words, mask.size, detail::cuda::visit_set<F>, f);
 }
 template <class F>
-void for_each_set(cuda_context const& ctx, std::span<mask_word const> mask, F const& f) {
+void for_each_set(cuda_context const& ctx, device_span<mask_word const> mask, F const& f) {
   for_each_set(ctx, const_bitmask_view(mask, std::ssize(mask) * mask_word_bits), f);
 }
 
 //! Writes the indices of the set bits in rising order, as many as there is room for.
 template <std::integral Index>
-void unpack_indices(cuda_context const& ctx, std::span<mask_word const> mask,
+void unpack_indices(cuda_context const& ctx, device_span<mask_word const> mask,
                     std::span<Index> indices) {
   detail::expect_index_type<Index>("packed_bitmask::unpack_indices", mask);
   detail::cuda::expect_ranking_buffers("packed_bitmask::unpack_indices", ctx, mask,
@@ -206,8 +206,8 @@ void unpack_indices(cuda_context const& ctx, std::span<mask_word const> mask,
 //! per element; `in` and `out` do not overlap. Only memory near set bits is read.
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
-void gather(cuda_context const& ctx, std::span<mask_word const> mask,
-            std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+void gather(cuda_context const& ctx, device_span<mask_word const> mask,
+            device_span<std::type_identity_t<T> const> in, std::span<T> out) {
   constexpr auto op = "packed_bitmask::gather";
   detail::expect_current_device(op, ctx);
   detail::expect_mask(op, mask, std::ssize(in));
@@ -220,8 +220,8 @@ void gather(cuda_context const& ctx, std::span<mask_word const> mask,
 //! not touched. `out` has one value per element; `in` and `out` do not overlap.
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
-void scatter(cuda_context const& ctx, std::span<mask_word const> mask,
-             std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+void scatter(cuda_context const& ctx, device_span<mask_word const> mask,
+             device_span<std::type_identity_t<T> const> in, std::span<T> out) {
   constexpr auto op = "packed_bitmask::scatter";
   detail::expect_current_device(op, ctx);
   detail::expect_mask(op, mask, std::ssize(out));
@@ -242,33 +242,33 @@ void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate
 }
 
 //! Sets bit i to predicate(values[i]). `mask` has one element per value.
-template <std::ranges::contiguous_range Values, class Predicate>
+template <detail::array_like Values, class Predicate>
 void pack_if(cuda_context const& ctx, Values const& values, Predicate const& predicate,
              bitmask_view mask) {
   detail::expect_equal("packed_bitmask::pack_if", "the size of the mask", mask.size,
-                       std::ssize(values));
+                       std::ssize(detail::const_span(values)));
   pack_if(ctx, values, predicate, mask.words);
 }
 
 //! Sets bit i where bytes[i] is not 0.
 template <std::derived_from<cuda_context> Context = cuda_context>
-void pack_bytes(Context const& ctx, std::span<std::uint8_t const> bytes, bitmask_view mask) {
+void pack_bytes(Context const& ctx, device_span<std::uint8_t const> bytes, bitmask_view mask) {
   pack_if(ctx, bytes, detail::cuda::is_nonzero{}, mask);
 }
 
 //! Sets the bits at `indices`, which may come in any order and more than once, and clears all
 //! others. Indices outside the mask are ignored.
-template <std::ranges::contiguous_range Indices>
-requires std::integral<std::ranges::range_value_t<Indices>>
+template <detail::array_like Indices>
+requires std::integral<detail::value_of<Indices>>
 void pack_indices(cuda_context const& ctx, Indices const& indices, bitmask_view mask) {
   constexpr auto op = "packed_bitmask::pack_indices";
-  std::span const list(indices);
+  auto const list = detail::const_span(indices);
   detail::expect_disjoint(op, {{"the mask", mask.words}}, {{"the input", list}});
   detail::expect_current_device(op, ctx);
   if (mask.words.empty()) return;
   detail::check_cuda(cudaMemsetAsync(mask.words.data(), 0, mask.words.size_bytes(), ctx.stream), op,
                      "cudaMemsetAsync");
-  using set_bit = detail::cuda::set_indexed_bit<std::ranges::range_value_t<Indices>>;
+  using set_bit = detail::cuda::set_indexed_bit<detail::value_of<Indices>>;
   detail::cuda::for_each_index(op, ctx, std::ssize(list),
                                set_bit{list.data(), mask.words.data(), mask.size});
 }
@@ -295,7 +295,7 @@ void select(Context const& ctx, const_bitmask_view mask, std::int64_t r, std::in
 
 //! Writes 1 or 0 to bytes[i] for each element. `bytes` has as many elements as the mask.
 template <std::derived_from<cuda_context> Context = cuda_context>
-void unpack_bytes(Context const& ctx, const_bitmask_view mask, std::span<std::uint8_t> bytes) {
+void unpack_bytes(Context const& ctx, const_bitmask_view mask, device_span<std::uint8_t> bytes) {
   constexpr auto op = "packed_bitmask::unpack_bytes";
   detail::expect_current_device(op, ctx);
   detail::expect_equal(op, "the number of bytes", std::ssize(bytes), mask.size);
@@ -317,7 +317,7 @@ void unpack_indices(cuda_context const& ctx, const_bitmask_view mask, std::span<
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
 void gather(cuda_context const& ctx, const_bitmask_view mask,
-            std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+            device_span<std::type_identity_t<T> const> in, std::span<T> out) {
   detail::expect_equal("packed_bitmask::gather", "the length of the input", std::ssize(in),
                        mask.size);
   gather(ctx, mask.words, in, out);
@@ -327,10 +327,27 @@ void gather(cuda_context const& ctx, const_bitmask_view mask,
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
 void scatter(cuda_context const& ctx, const_bitmask_view mask,
-             std::span<std::type_identity_t<T> const> in, std::span<T> out) {
+             device_span<std::type_identity_t<T> const> in, std::span<T> out) {
   detail::expect_equal("packed_bitmask::scatter", "the length of the output", std::ssize(out),
                        mask.size);
   scatter(ctx, mask.words, in, out);
+}
+
+// The same three for an output that is not a std::span, such as a thrust::device_vector.
+
+template <detail::other_array Indices, class Mask>
+void unpack_indices(cuda_context const& ctx, Mask const& mask, Indices&& indices) {
+  unpack_indices(ctx, mask, detail::mutable_span(indices));
+}
+template <detail::other_array Out, class Mask>
+void gather(cuda_context const& ctx, Mask const& mask, device_span<detail::value_of<Out> const> in,
+            Out&& out) {
+  gather(ctx, mask, in, detail::mutable_span(out));
+}
+template <detail::other_array Out, class Mask>
+void scatter(cuda_context const& ctx, Mask const& mask, device_span<detail::value_of<Out> const> in,
+             Out&& out) {
+  scatter(ctx, mask, in, detail::mutable_span(out));
 }
 
 }  // namespace packed_bitmask

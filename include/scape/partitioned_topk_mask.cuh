@@ -124,9 +124,9 @@ inline std::size_t partitioned_topk_mask_bytes<cuda_context>(layout const& layou
 //!                   per element and pass
 //! @param mask, options.exclude, options.hints  in device memory
 //! @param ctx  scratch: partitioned_topk_mask_bytes<cuda_context>(layout)
-template <score F>
+template <class F>
 void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_plan const& plan,
-                           int shard, F const& statistic, std::span<mask_word> mask,
+                           int shard, F const& statistic, device_span<mask_word> mask,
                            topk_options const& options = {}) {
   using namespace detail::cuda;
   constexpr detail::caller who = "partitioned_topk_mask";
@@ -150,7 +150,7 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   clear_words(who, ctx, blocks.mask);
   mask_fill<2 * range_table::capacity> fill(who, ctx, mask.data());
   detail::select_groups(
-      who, ctx, layout, plan, shard, statistic, mask, options, blocks,
+      who, ctx, layout, plan, shard, detail::checked_score(statistic), mask, options, blocks,
       [&](auto const& ranking, detail::topk_task const& task) { launcher.select(ranking, task); },
       [&](index_range range, bool bit) { fill.add(range, bit); });
   for (auto const& part : layout.group_ranges(shard)) {

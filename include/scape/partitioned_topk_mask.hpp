@@ -86,6 +86,17 @@ inline void expect_selection_memory(caller who, std::span<std::byte> scratch, st
                   {{"options.exclude", options.exclude}});
 }
 
+//! After the static_assert, a wrong type stands for a right one, so that no further errors follow.
+template <class F>
+[[nodiscard]] decltype(auto) checked_score(F const& statistic) noexcept {
+  static_assert(score<F>, "scape: a score needs `float operator()(std::int64_t) const`");
+  if constexpr (score<F>) {
+    return statistic;
+  } else {
+    return stored_score{nullptr};
+  }
+}
+
 template <class F>
 concept grouped_statistic = requires(F const& f, std::int64_t n) {
   { f.for_group(n, n) } -> score;
@@ -186,7 +197,7 @@ std::size_t partitioned_topk_mask_bytes(layout const& layout) {
 //! @param ctx        scratch: partitioned_topk_mask_bytes(layout); blocks until done
 //! Throws argument_error before anything is changed, also if mask, exclude, hints or scratch
 //! overlap.
-template <score F>
+template <class F>
 void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_plan const& plan,
                            int shard, F const& statistic, std::span<mask_word> mask,
                            topk_options const& options = {}) {
@@ -200,7 +211,7 @@ void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_p
   auto const inner = detail::with_scratch(ctx, memory);
   std::ranges::fill(layout.block_length() == 1 ? mask : blocks.mask, mask_word{0});
   detail::select_groups(
-      op, ctx, layout, plan, shard, statistic, mask, options, blocks,
+      op, ctx, layout, plan, shard, detail::checked_score(statistic), mask, options, blocks,
       [&](auto const& ranking, detail::topk_task const& t) {
         detail::topk::selection(inner, t.ranges, t.length, t.exclude, ranking, t.k, t.mask,
                                 options.nan == nan_policy::last)

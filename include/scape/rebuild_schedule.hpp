@@ -20,7 +20,7 @@
 #include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/moment_state.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
 
@@ -108,7 +108,8 @@ class rebuild_schedule {
   //! the shard's part of the error-feedback residual. Throws argument_error for a wrong length.
   //! Bounded staleness comes from the result's for_group(), so a wrapper must forward that.
   template <update_rule Rule>
-  [[nodiscard]] auto score(moment_state const& state, std::span<float const> residual) const {
+  [[nodiscard]] auto score(moment_state const& state,
+                           context_span<Context, float const> residual) const {
     auto const n = layout_->shard_size(shard_);
     detail::expect_equal(who, "the length of m", std::ssize(state.m), n);
     detail::expect_equal(who, "the length of age", std::ssize(state.age), n);

@@ -7,7 +7,6 @@
 #include <scape/context/cuda.hpp>
 #include <scape/global_mask.cuh>
 #include <scape/lagged_mask_allgather.cuh>
-#include <scape/optim/dense_optimizer.cuh>
 #include <scape/optim/hierarchical_optimizer.cuh>
 #include <scape/optim/make_optimizer.cuh>
 #include <scape/optim/sparse_optimizer.cuh>

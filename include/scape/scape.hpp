@@ -5,13 +5,11 @@
 //! Everything that needs only a C++20 compiler and threads. On Unix, checkpoint.hpp too.
 
 #include <scape/agreement.hpp>
-#include <scape/comm/hierarchical.hpp>
 #include <scape/comm/self.hpp>
 #include <scape/comm/threads.hpp>
 #include <scape/concepts.hpp>
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
-#include <scape/cost_model.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>
@@ -23,14 +21,11 @@
 #include <scape/network_cost.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
-#include <scape/optim/dense_optimizer.hpp>
 #include <scape/optim/hierarchical_optimizer.hpp>
 #include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/published_adams.hpp>
-#include <scape/optim/rule.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
-#include <scape/optim/statistics.hpp>
 #include <scape/packed_bitmask.hpp>
 #include <scape/partitioned_topk_mask.hpp>
 #include <scape/pipeline/refresh_intervals.hpp>
@@ -39,14 +34,21 @@
 #include <scape/sparse_all_gather.hpp>
 #include <scape/sparse_all_reduce.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
-#include <scape/step_memory.hpp>
-#include <scape/step_plan.hpp>
 #include <scape/synchronize.hpp>
 #include <scape/tensor_boundaries.hpp>
+#include <scape/update_rule.hpp>
 #include <scape/version.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 
 #if defined(__unix__) || defined(__APPLE__)
 #include <scape/checkpoint.hpp>
+#endif
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/cost_model.hpp>
+#include <scape/compat/dense_optimizer.hpp>
+#include <scape/compat/hierarchical_communicator.hpp>
+#include <scape/compat/statistics.hpp>
+#include <scape/compat/step_memory.hpp>
 #endif

@@ -8,14 +8,13 @@
 #include <optional>
 #include <span>
 
-#include <scape/compat/moment_rebuild.hpp>
 #include <scape/concepts.hpp>
 #include <scape/detail/primitives/rebuild.hpp>
 #include <scape/float16.hpp>
 #include <scape/moment_state.hpp>
-#include <scape/optim/rule.hpp>
 #include <scape/rebuild_schedule.hpp>
-#include <scape/step_plan.hpp>
+#include <scape/span.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
 
@@ -37,67 +36,34 @@ template <execution_context Context>
 //! @param weights   the shard's part; the rule starts from weights + state.weight_residual
 //! @param updated   one new weight per sum, for sparse_all_gather with gather_mode::delta
 //! @param ctx       scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
-template <update_rule Rule, execution_context Context, real_range Weights,
-          real_range Gradient = std::span<float const>>
+template <update_rule Rule, execution_context Context, class Weights,
+          class Gradient = std::span<float const>>
 void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>& schedule,
-                                  std::span<mask_word const> mask, std::span<float const> sums,
+                                  context_span<Context, mask_word const> mask,
+                                  context_span<Context, float const> sums,
                                   moment_state const& state, Gradient const& gradient,
-                                  Weights const& weights, std::span<float> updated) {
-  detail::standalone_rebuild::run<detail::rule_of<Rule>>(ctx, schedule, mask, sums, state,
-                                                         detail::const_span(gradient),
-                                                         detail::const_span(weights), updated);
+                                  Weights const& weights, context_span<Context, float> updated) {
+  detail::standalone_rebuild::run<detail::rule_of<Rule>>(
+      ctx, schedule, mask, sums, state, detail::read_reals<Context>(gradient),
+      detail::read_reals<Context>(weights), updated);
 }
 
 //! The same in place: writes the new weights to `weights`, and their rounding error to
 //! state.weight_residual.
-template <update_rule Rule, execution_context Context, real_range Weights,
-          real_range Gradient = std::span<float const>>
+template <update_rule Rule, execution_context Context, class Weights,
+          class Gradient = std::span<float const>>
 void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>& schedule,
-                                  std::span<mask_word const> mask, std::span<float const> sums,
+                                  context_span<Context, mask_word const> mask,
+                                  context_span<Context, float const> sums,
                                   moment_state const& state, Gradient const& gradient,
                                   Weights&& weights) {
   detail::standalone_rebuild::run<detail::rule_of<Rule>>(
-      ctx, schedule, mask, sums, state, detail::const_span(gradient),
-      detail::const_span(detail::mutable_span(weights)), std::nullopt);
-}
-
-// The fused form, with a step_plan from step_memory. Pointers carry no lengths, so it checks only
-// the mask, null pointers and overlaps.
-
-//! Updates moments and weights of this rank's shard where the mask is set, by the rule, and sets
-//! the ages there to 0. How the weights changed is written to `message`, rounded to the wire, and
-//! the model's weights follow it; what rounding left out is kept in `state.rest`.
-//!
-//! @param groups    learning rate and weight decay, one per parameter group
-//! @param gradient  this rank's own, from the shard's first on; only rules that observe read it
-//! @param weights   the model's, from the shard's first on; float or a 16-bit float
-//! @param ctx       scratch: step_memory<context>::scratch_bytes(layout)
-template <update_rule Rule, execution_context Context, class Gradient, class Weight>
-void single_buffer_moment_rebuild(Context const& ctx, step_plan const& plan,
-                                  received_messages const& received, group_arguments const* groups,
-                                  owned_state const& state, Gradient const* gradient,
-                                  Weight* weights, std::byte* message) {
-  using detail::non_null;
-  using rule = detail::rule_of<Rule>;
-  auto const& layout = plan.layout;
-  detail::caller const who{"single_buffer_moment_rebuild", plan.rank, layout.shards()};
-  detail::runtime<Context>::expect_usable(who, ctx);
-  auto const n = layout.shard_size(plan.rank), bytes = plan.messages.shape(plan.rank).bytes();
-  constexpr auto advice = "pass what sparse_reduce_scatter returned in this step";
-  detail::expect_equal(who, "the length of the received messages", received.bytes, bytes, advice);
-  detail::expect_equal(who, "the number of received messages", received.ranks, layout.shards(),
-                       advice);
-  detail::expect_disjoint(
-      who,
-      {non_null(who, "m", state.m, n),
-       non_null(who, "v", state.v, Rule::keeps_second_moment ? n : 0),
-       non_null(who, "age", state.age, n), detail::named_buffer("rest", state.rest, n),
-       non_null(who, "weights", weights, n), non_null(who, "message", message, bytes)},
-      {non_null(who, "gradient", gradient, detail::observing_rule<rule> ? n : 0),
-       non_null(who, "groups", groups, layout.parameter_groups()),
-       non_null(who, "mask", plan.mask, layout.mask_words())});
-  detail::fused_rebuild<rule>(ctx, plan, received, groups, state, gradient, weights, message,
-                              detail::mask_origin::user);
+      ctx, schedule, mask, sums, state, detail::read_reals<Context>(gradient),
+      detail::const_span(detail::written_reals<Context>(weights)), std::nullopt);
 }
 
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/single_buffer_moment_rebuild.hpp>
+#endif

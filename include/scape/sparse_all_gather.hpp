@@ -8,9 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
-#include <ranges>
 #include <span>
-#include <type_traits>
 
 #include <scape/detail/primitives/gathering.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
@@ -42,12 +40,12 @@ using all_gather_handle = collective_handle<C, detail::gathering<T>>;
 
 //! The asynchronous forms of the two functions below: they pack and start the all-gather. `vector`
 //! changes in wait(), which reads `values` again if there is a residual. See collective_handle.
-template <communicator C, real_range Vector>
-[[nodiscard]] all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
+template <communicator C, class Vector>
+[[nodiscard]] all_gather_handle<C, detail::real_of<Vector>> sparse_all_gather_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
-    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
-    std::span<float const> values, Vector&& vector, wire format,
-    gather_mode mode = gather_mode::assign, std::span<float> residual = {}) {
+    std::reference_wrapper<send_plan const> plan, context_span<C, mask_word const> mask,
+    context_span<C, float const> values, Vector&& vector, wire format,
+    gather_mode mode = gather_mode::assign, context_span<C, float> residual = {}) {
   detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
   detail::expect(mode <= gather_mode::delta, call.who, "the mode is not assign, add or delta");
   detail::expect_equal(call.who, "the number of values", std::ssize(values), call.own_count(),
@@ -56,22 +54,23 @@ template <communicator C, real_range Vector>
     detail::expect_equal(call.who, "the length of residual", std::ssize(residual),
                          call.shards.length(comm.rank()), "it covers this rank's shard");
   }
-  call.expect_gather(detail::mutable_span(vector), values, residual);
-  detail::gathering<std::ranges::range_value_t<Vector>> job{std::ranges::data(vector),
-                                                            values.data()};
+  auto const dense = detail::written_reals<C>(vector);
+  call.expect_gather(dense, values, residual);
+  detail::gathering<detail::real_of<Vector>> job{dense.data(), values.data()};
   job.residual = residual.empty() ? nullptr : residual.data();
   job.adds = mode == gather_mode::add;
   job.whole = mode == gather_mode::assign || (!job.adds && format == wire::float32);
   return job.start(call, format);
 }
-template <communicator C, real_range Vector>
-[[nodiscard]] all_gather_handle<C, std::ranges::range_value_t<Vector>> sparse_all_gather_start(
+template <communicator C, class Vector>
+[[nodiscard]] all_gather_handle<C, detail::real_of<Vector>> sparse_all_gather_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
-    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask, Vector&& vector,
-    wire format) {
+    std::reference_wrapper<send_plan const> plan, context_span<C, mask_word const> mask,
+    Vector&& vector, wire format) {
   detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
-  call.expect_gather(detail::mutable_span(vector));
-  detail::gathering<std::ranges::range_value_t<Vector>> job{std::ranges::data(vector)};
+  auto const dense = detail::written_reals<C>(vector);
+  call.expect_gather(dense);
+  detail::gathering<detail::real_of<Vector>> job{dense.data()};
   return job.start(call, format);
 }
 
@@ -83,54 +82,26 @@ template <communicator C, real_range Vector>
 //! @param residual  empty, or layout.shard_size(comm.rank()) elements. Under the mask it receives
 //!                  what x lacks of the unquantized result. `add` sends that with the next call.
 //! @param ctx       scratch: sparse_all_gather_bytes<Context>(layout, plan, format)
-template <communicator C, real_range Vector>
+template <communicator C, class Vector>
 void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
-                       send_plan const& plan, std::span<mask_word const> mask,
-                       std::span<float const> values, Vector&& vector, wire format,
-                       gather_mode mode = gather_mode::assign, std::span<float> residual = {}) {
+                       send_plan const& plan, context_span<C, mask_word const> mask,
+                       context_span<C, float const> values, Vector&& vector, wire format,
+                       gather_mode mode = gather_mode::assign,
+                       context_span<C, float> residual = {}) {
   sparse_all_gather_start(ctx, comm, layout, plan, mask, values, vector, format, mode, residual)
       .wait(ctx);
 }
 
 //! In place: assigns the values that each owner has in its shard of `vector`, quantized.
-template <communicator C, real_range Vector>
+template <communicator C, class Vector>
 void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
-                       send_plan const& plan, std::span<mask_word const> mask, Vector&& vector,
-                       wire format) {
+                       send_plan const& plan, context_span<C, mask_word const> mask,
+                       Vector&& vector, wire format) {
   sparse_all_gather_start(ctx, comm, layout, plan, mask, vector, format).wait(ctx);
 }
 
-//! The typed form (see sparse_reduce_scatter.hpp): in place, for any trivially copyable type.
-//!
-//! @param ctx  scratch: sparse_collective_bytes<T>
-template <communicator C, class T>
-requires std::is_trivially_copyable_v<T>
-void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
-                       send_plan const& plan, std::span<mask_word const> mask,
-                       std::span<T> vector) {
-  detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
-  call.expect_gather(vector);
-  detail::typed_transfer<C, T>(call).all_gather(vector.data());
-}
-
-// The fused form, with a step_plan from step_memory. Pointers carry no lengths, so it checks only
-// the mask, null pointers and overlaps.
-
-//! One all-gather of the owners' messages; then the weights of the other shards change as they say.
-//! All ranks' weights are equal to the bit afterwards, if they were before.
-//!
-//! @param weights  the model's n weights
-//! @param ctx      scratch: step_memory<context>::scratch_bytes(layout)
-template <communicator C, class Weight>
-void sparse_all_gather(typename C::context_type const& ctx, C& comm, step_plan const& plan,
-                       message_buffers const& buffers, Weight* weights) {
-  detail::caller const who{"sparse_all_gather", comm.rank(), comm.size()};
-  detail::expect_fused(who, ctx, comm, plan, buffers);
-  detail::expect_disjoint(who,
-                          {detail::non_null(who, "weights", weights, plan.layout.size()),
-                           detail::named_buffer("buffers", buffers.all)},
-                          {detail::non_null(who, "mask", plan.mask, plan.layout.mask_words())});
-  detail::fused_all_gather(ctx, comm, plan, buffers, weights, detail::mask_origin::user);
-}
-
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/sparse_all_gather.hpp>
+#endif

@@ -29,24 +29,24 @@ using all_reduce_handle = collective_handle<C, detail::reduction<detail::collect
 
 //! The asynchronous forms of the two functions below: they pack and start the all-to-all. wait()
 //! runs the all-gather, so all ranks must wait in the same order. See collective_handle.
-template <communicator C, real_range Dense>
+template <communicator C, class Dense>
 [[nodiscard]] all_reduce_handle<C> sparse_all_reduce_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
-    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
-    Dense const& dense, std::span<float> sums, wire format) {
-  detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
-  return detail::reduction<detail::collective::all_reduce>::start(call, detail::const_span(dense),
-                                                                  sums, format);
-}
-template <communicator C, real_range Gradient>
-[[nodiscard]] all_reduce_handle<C> sparse_all_reduce_start(
-    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
-    std::reference_wrapper<send_plan const> plan, std::span<mask_word const> mask,
-    Gradient const& gradient, std::span<float> residual, float coefficient, std::span<float> sums,
-    wire format) {
+    std::reference_wrapper<send_plan const> plan, context_span<C, mask_word const> mask,
+    Dense const& dense, context_span<C, float> sums, wire format) {
   detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
   return detail::reduction<detail::collective::all_reduce>::start(
-      call, detail::const_span(gradient), residual, coefficient, sums, format);
+      call, detail::read_reals<C>(dense), sums, format);
+}
+template <communicator C, class Gradient>
+[[nodiscard]] all_reduce_handle<C> sparse_all_reduce_start(
+    typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
+    std::reference_wrapper<send_plan const> plan, context_span<C, mask_word const> mask,
+    Gradient const& gradient, context_span<C, float> residual, float coefficient,
+    context_span<C, float> sums, wire format) {
+  detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask);
+  return detail::reduction<detail::collective::all_reduce>::start(
+      call, detail::read_reals<C>(gradient), residual, coefficient, sums, format);
 }
 
 //! A sparse reduce-scatter, then an all-gather of the sums, which are quantized to `format` again.
@@ -55,40 +55,27 @@ template <communicator C, real_range Gradient>
 //! @param dense  layout.size() elements
 //! @param sums   plan.total() elements, packed
 //! @param ctx    scratch: sparse_all_reduce_bytes<Context>(layout, plan, format)
-template <communicator C, real_range Dense>
+template <communicator C, class Dense>
 void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
-                       send_plan const& plan, std::span<mask_word const> mask, Dense const& dense,
-                       std::span<float> sums, wire format) {
+                       send_plan const& plan, context_span<C, mask_word const> mask,
+                       Dense const& dense, context_span<C, float> sums, wire format) {
   sparse_all_reduce_start(ctx, comm, layout, plan, mask, dense, sums, format).wait(ctx);
 }
 
 //! The same with the error feedback of sparse_reduce_scatter. The owner of a sum also adds the
 //! error of the second quantization to its residual.
-template <communicator C, real_range Gradient>
+template <communicator C, class Gradient>
 void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
-                       send_plan const& plan, std::span<mask_word const> mask,
-                       Gradient const& gradient, std::span<float> residual, float coefficient,
-                       std::span<float> sums, wire format) {
+                       send_plan const& plan, context_span<C, mask_word const> mask,
+                       Gradient const& gradient, context_span<C, float> residual, float coefficient,
+                       context_span<C, float> sums, wire format) {
   sparse_all_reduce_start(ctx, comm, layout, plan, mask, gradient, residual, coefficient, sums,
                           format)
       .wait(ctx);
 }
 
-//! The typed form (see sparse_reduce_scatter.hpp), for a layout with any number of shards.
-//!
-//! @param values  plan.total() sums, rounded once to Wire
-//! @param ctx     scratch: sparse_collective_bytes<Wire>
-template <communicator C, class Wire, class Gradient>
-void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
-                       send_plan const& plan, std::span<mask_word const> mask,
-                       std::span<Gradient const> gradient, std::span<float> residual,
-                       float coefficient, std::span<Wire> values) {
-  detail::collective_call<C> const call("sparse_all_reduce", ctx, comm, layout, plan, mask,
-                                        /*one_shard_per_rank=*/false);
-  call.expect_reduction(gradient, residual, coefficient, values, call.total());
-  detail::typed_transfer<C, Wire>(call).all_reduce(
-      detail::accumulate_element<Gradient>{gradient.data(), residual.data(), coefficient},
-      values.data());
-}
-
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/sparse_all_reduce.hpp>
+#endif

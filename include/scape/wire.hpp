@@ -160,8 +160,17 @@ decltype(auto) with_code(wire format, F&& f) {
   throw std::invalid_argument("scape: there is no such wire");
 }
 
-[[nodiscard]] inline int shift_of(wire format) {
-  return with_code(format, [](auto code) { return code.shift; });
+//! The codes that a pass is compiled for, as its parameter `Codes`: by default all of them.
+struct wire_codes {
+  template <class F>
+  static decltype(auto) with(wire format, F const& f) {
+    return with_code(format, f);
+  }
+};
+
+template <class Codes = wire_codes>
+[[nodiscard]] int shift_of(wire format) {
+  return Codes::with(format, [](auto code) { return code.shift; });
 }
 
 //! The message with the values of a shard of `elements` elements of which `values` are sent: codes,

@@ -106,8 +106,6 @@ class arena {
   std::size_t used_ = 0;
 };
 
-using carver SCAPE_DEPRECATED("use scape::arena") = arena;
-
 //! A zero-filled, aligned, fixed-size block for callers that have no memory of their own.
 class host_buffer {
  public:
@@ -130,3 +128,7 @@ class host_buffer {
 };
 
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/workspace.hpp>
+#endif

@@ -12,6 +12,7 @@
 
 #include <scape/config.hpp>
 #include <scape/error.hpp>
+#include <scape/span.hpp>
 
 namespace scape {
 
@@ -22,7 +23,7 @@ struct basic_bitmask_view {
   std::int64_t size;      //!< number of elements
 
   //! `memory` may be longer than needed. Throws argument_error if it is too short.
-  basic_bitmask_view(std::span<Word> memory, std::int64_t elements) : size(elements) {
+  basic_bitmask_view(device_span<Word> memory, std::int64_t elements) : size(elements) {
     auto const needed = elements / mask_word_bits + (elements % mask_word_bits > 0 ? 1 : 0);
     detail::expect(elements >= 0 && std::ssize(memory) >= needed, "bitmask_view", [&] {
       return "there are " + std::to_string(memory.size()) + " words of memory, " +

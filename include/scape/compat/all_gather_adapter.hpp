@@ -4,6 +4,8 @@
 //! @file
 //! Makes a `communicator` of a host class that has all_gather but no exchange.
 
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
+
 #include <algorithm>
 #include <concepts>
 #include <cstddef>

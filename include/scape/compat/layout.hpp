@@ -2,14 +2,15 @@
 #pragma once
 
 //! @file
-//! Definitions of the members that layout keeps for programs written against c2d1980.
+//! Definitions of the members that layout keeps for programs written against 0.2a.
+
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <algorithm>
-#include <bit>
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/base/fnv1a.hpp>
+#include <scape/detail/base/model_hash.hpp>
 #include <scape/detail/mask/mask_code.hpp>
 #include <scape/layout.hpp>
 
@@ -20,8 +21,16 @@ inline std::int64_t layout::value_wire_bytes(send_plan const& plan, int rank,
   return (plan.total() - plan.counts[at(rank)]) * static_cast<std::int64_t>(value_bytes);
 }
 
+namespace detail {
+
+inline std::int64_t plain_mask_bytes(layout const& l) noexcept {
+  return (l.mask_words() - l.words_per_shard()) * std::int64_t{sizeof(mask_word)};
+}
+
+}  // namespace detail
+
 inline std::int64_t layout::mask_wire_bytes() const noexcept {
-  return (mask_words() - words_per_shard()) * std::int64_t{sizeof(mask_word)};
+  return detail::plain_mask_bytes(*this);
 }
 
 inline std::int64_t layout::mask_wire_bytes(send_plan const& plan, int rank) const noexcept {
@@ -61,18 +70,11 @@ inline bool layout::mask_as_indices(send_plan const& plan) const noexcept {
     all += words;
     least = std::min(least, words);
   }
-  return 2 * (all - least) < mask_wire_bytes();
+  return 2 * (all - least) < detail::plain_mask_bytes(*this);
 }
 
 inline std::uint64_t layout::model_fingerprint() const noexcept {
-  detail::fnv1a hash;
-  hash.add(static_cast<std::uint64_t>(size_));
-  for (auto const& s : spans_) {
-    hash.add(static_cast<std::uint64_t>(s.length));
-    hash.add(static_cast<std::uint64_t>(s.policy));
-    hash.add(std::bit_cast<std::uint64_t>(s.density.value_or(-1.0)));
-  }
-  return hash.value();
+  return detail::model_hash(size_, spans_);
 }
 
 }  // namespace scape

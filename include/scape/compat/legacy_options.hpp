@@ -2,7 +2,9 @@
 #pragma once
 
 //! @file
-//! Checks c2d1980's options and template parameters, and maps them to today's options.
+//! Checks 0.2a's options and template parameters, and maps them to today's options.
+
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <algorithm>
 #include <array>
@@ -11,16 +13,12 @@
 #include <span>
 
 #include <scape/compat/legacy_rule.hpp>
+#include <scape/compat/options.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
-#include <scape/optim/options.hpp>
 
 namespace scape::detail {
-
-//! sparse_optimizer.cuh adds __nv_bfloat16.
-template <class Wire>
-inline constexpr bool is_bfloat16_wire = std::same_as<Wire, bfloat16>;
 
 //! The options as sparse_optimizer<Rule, C, Wire> uses them: `format`, `ramp_steps` and
 //! `legacy_recipe` hold what was asked for under another name.
@@ -28,8 +26,8 @@ template <class Rule, class Wire>
 [[nodiscard]] sparse_optimizer_options resolved(caller op, sparse_optimizer_options o) {
   expect_valid_sizes(op, o);
   if constexpr (!std::same_as<Wire, wire_of_options>) {
-    expect(std::same_as<Wire, float> || is_bfloat16_wire<Wire>, op,
-           "the Wire parameter must be float or bfloat16; replace float16 by wire::bfloat16");
+    expect(is_real<Wire>, op, "the Wire parameter must be float, bfloat16 or float16");
+    // half_codes takes the place of bfloat16's code.
     auto const format = std::same_as<Wire, float> ? wire::float32 : wire::bfloat16;
     auto const preset = o.legacy_recipe ? wire::float32 : sparse_optimizer_options{}.format;
     expect(o.format == format || o.format == preset, op,
@@ -51,10 +49,7 @@ template <class Rule, class Wire>
   return o;
 }
 
-inline void expect_valid_legacy(caller op, sparse_optimizer_options const& o, bool on_host) {
-  expect(
-      on_host || !o.check_agreement, op,
-      "check_agreement is for the host; on streams the ranks are compared before the first step");
+inline void expect_valid_legacy(caller op, sparse_optimizer_options const& o) {
   expect(is_finite(o.weight_decay), op, "weight_decay is not finite");
   expect(o.clip_norm >= 0, op, "clip_norm is negative; 0 turns clipping off");
   expect(o.clip_norm == 0 || o.max_norm == 0, op,
@@ -69,13 +64,12 @@ inline void expect_valid_legacy(caller op, sparse_optimizer_options const& o, bo
   expect(o.moment_scaling <= age_scaling::linear && o.step_scaling <= age_scaling::linear, op,
          "moment_scaling or step_scaling is not an age_scaling");
   expect(o.unmasked <= unmasked_moment::decay, op, "unmasked is not an unmasked_moment");
-  expect(o.nan <= nan_policy::last, op, "nan is not a nan_policy");
 }
 
 //! The weight decay of a step without `groups`, from whichever of the two places has it.
 [[nodiscard]] inline float weight_decay_of(caller op, sparse_optimizer_options const& o,
                                            step_arguments const& a) {
-  // c2d1980's {lr, gradient_divisor} would otherwise become a weight decay unnoticed.
+  // 0.2a's {lr, gradient_divisor} would otherwise become a weight decay unnoticed.
   expect(!o.legacy_recipe || a.weight_decay == 0, op,
          "with legacy_recipe, set the weight decay in the options or in `groups`, and "
          "gradient_divisor by name");
@@ -85,11 +79,17 @@ inline void expect_valid_legacy(caller op, sparse_optimizer_options const& o, bo
   return o.weight_decay;
 }
 
-//! A hash of the options above that must be equal on all ranks.
-[[nodiscard]] inline std::uint64_t legacy_options_hash(sparse_optimizer_options const& o) {
+//! A hash of the settings above that must be equal on all ranks; 0, as in core mode, at their
+//! defaults.
+[[nodiscard]] inline std::uint64_t legacy_options_hash(sparse_optimizer_options const& options,
+                                                       bool half_wire) {
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
-  auto const values = numbers(o.legacy_recipe, o.bias_correction, o.clip_norm, o.clip, o.statistic,
-                              o.first, o.moment_scaling, o.step_scaling, o.tau_max, o.unmasked);
+  auto const settings = [&](sparse_optimizer_options const& o, bool half) {
+    return numbers(o.legacy_recipe, o.clip_norm, o.clip, o.statistic, o.first, o.moment_scaling,
+                   o.step_scaling, o.tau_max, o.unmasked, half);
+  };
+  auto const values = settings(options, half_wire);
+  if (values == settings({}, false)) return 0;
   xxh64 hash;
   hash.add(std::as_bytes(std::span(values)));
   return hash.value();

@@ -2,14 +2,16 @@
 #pragma once
 
 //! @file
-//! c2d1980's update formula, in which a rule supplies only the second moment, as an update_rule.
+//! 0.2a's update formula, in which a rule supplies only the second moment, as an update_rule.
+
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <concepts>
 #include <string_view>
 #include <type_traits>
 
-#include <scape/config.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/compat/rebuild_scalars.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
 namespace detail {
@@ -62,7 +64,7 @@ void with_rule([[maybe_unused]] bool legacy_recipe, F const& f) {
 
 }  // namespace detail
 
-//! An update_rule, or a rule of c2d1980: `name`, `keeps_second_moment` and
+//! An update_rule, or a rule of 0.2a: `name`, `keeps_second_moment` and
 //!
 //!     static float second_moment(float beta2, float one_minus_beta2, float m, float v, float g);
 template <class R>

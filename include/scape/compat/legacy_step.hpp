@@ -2,21 +2,23 @@
 #pragma once
 
 //! @file
-//! The work that c2d1980's options add to a step of sparse_optimizer. None of it runs by default.
+//! The policy by which the options and template parameters of 0.2a change a step of
+//! sparse_optimizer. detail/optimizer/policy.hpp documents its members.
 
-#include <bit>
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
+
+#include <algorithm>
 #include <cmath>
 #include <concepts>
-#include <cstddef>
 #include <cstdint>
 #include <span>
-#include <vector>
+#include <type_traits>
 
-#include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
-#include <scape/detail/update/step_state.hpp>
-#include <scape/optim/options.hpp>
-#include <scape/workspace.hpp>
+#include <scape/compat/detail/half_codes.hpp>
+#include <scape/compat/detail/score_choice.hpp>
+#include <scape/compat/legacy_options.hpp>
+#include <scape/detail/host/norm.hpp>
+#include <scape/detail/optimizer/rank_sum.hpp>
 
 namespace scape::detail {
 
@@ -49,66 +51,101 @@ struct decay_unsent_moment {
   }
 };
 
-struct shift_mask_word {
-  step_state const* state;
-  mask_word const* current;
-  mask_word* last;
-  mask_word* previous;  //!< may be null
-  SCAPE_HOST_DEVICE void operator()(std::int64_t w) const {
-    if (state->skipped) return;
-    if (previous != nullptr) previous[w] = last[w];
-    last[w] = current[w];
+template <class Weight>
+struct add_weight_residual {
+  Weight const* weights;
+  float const* rest;
+  float* master;
+  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const {
+    master[i] = static_cast<float>(weights[i]) + rest[i];
   }
 };
 
-//! Copies of the last two masks, for last_mask() and options.statistics. The ring of
-//! lagged_mask_allgather reuses a mask's slot before the step ends.
-template <class Context>
-class mask_history {
- public:
-  [[nodiscard]] static std::int64_t storage_words(layout const& l,
-                                                  sparse_optimizer_options const& o) {
-    return l.mask_words() * (o.statistics ? 2 : o.legacy_recipe ? 1 : 0);
-  }
-  mask_history(layout const& l, sparse_optimizer_options const& o, arena& memory)
-      : storage_(memory.take<mask_word>(storage_words(l, o))),
-        words_(storage_.empty() ? 0 : static_cast<std::size_t>(l.mask_words())) {}
+template <class Rule, class Context, class Wire, class Statistic>
+struct legacy_policy {
+  using codes = std::conditional_t<has_half_range<Wire>, half_codes, wire_codes>;
 
-  [[nodiscard]] std::span<mask_word> last() const noexcept { return storage_.first(words_); }
-  void clear(caller who) const { runtime<Context>::clear(who, std::as_writable_bytes(storage_)); }
-  void push(caller who, Context const& ctx, step_state const* state, mask_word const* mask) const {
-    if (words_ == 0) return;
-    auto* const previous = storage_.size() > words_ ? storage_.data() + words_ : nullptr;
-    runtime<Context>::for_each_index(who, ctx, std::ssize(last()),
-                                     shift_mask_word{state, mask, storage_.data(), previous});
-  }
+  Statistic statistic = {};
+  std::span<float> master = {};  //!< for master_weights(); may be empty
 
-  //! Fills mask_overlap and residual_norm. Needs options.statistics, and the step to be complete.
-  void measure(caller who, std::span<float> residual, step_report& report) const {
-    auto const masks = on_host(who, storage_);
-    std::int64_t both = 0;
-    for (std::size_t w = 0; w < words_; ++w) both += std::popcount(masks[w] & masks[words_ + w]);
-    auto const all = count_bits({masks.data(), words_});
-    report.mask_overlap = all == 0 ? 0 : static_cast<double>(both) / static_cast<double>(all);
-    double square = 0;
-    for (auto const e : on_host(who, residual)) square += double{e} * double{e};
-    report.residual_norm = std::sqrt(square);
-  }
-
- private:
-  template <class T>
-  static auto on_host([[maybe_unused]] caller who, std::span<T> values) {
-    if constexpr (std::same_as<Context, host_context>) {
-      return values;
-    } else {
-      std::vector<T> copy(values.size());
-      runtime<Context>::copy(who, copy.data(), values.data(), values.size_bytes());
-      return copy;
+  [[nodiscard]] static step_config configure(caller op, sparse_optimizer_options const& given) {
+    auto const o = resolved<Rule, Wire>(op, given);
+    auto config = config_of<rule_of<Rule>>(o);
+    config.scores_before_send = scores_before_send<rule_of<Rule>, Statistic>(o);
+    config.bounds_staleness = bounds_staleness<Rule, Statistic>(o);
+    if (o.legacy_recipe) {
+      config.kept_masks = std::max(config.kept_masks, 1);
+      config.dense_calls = std::max(o.lag, 1);
+      config.observers_wait_for_masks = true;  // so that a capture can follow them
     }
+    config.selects_first_masks = o.first == first_mask::statistic;
+    if (config.selects_first_masks) config.dense_calls = 0;
+    config.counts_step_last = uses_statistic<Statistic>(o);  // it must see the old count
+    config.own_norm_limit = o.clip_norm;
+    config.fingerprint = legacy_options_hash(o, has_half_range<Wire>);
+    config.legacy_scalars = {
+        .beta1 = o.beta1,
+        .inverse_one_minus_beta1 = static_cast<float>(1 / (1 - static_cast<double>(o.beta1))),
+        .beta2 = o.beta2,
+        .one_minus_beta2 = 1 - o.beta2,
+        .epsilon = o.epsilon,
+        .moment_scaling = o.moment_scaling,
+        .step_scaling = o.step_scaling};
+    if (o.tau_max > 0) config.legacy_scalars.tau_max = o.tau_max;
+    return config;
+  }
+  static void expect_valid(caller op, sparse_optimizer_options const& o) {
+    expect_valid_legacy(op, o);
+  }
+  [[nodiscard]] static float weight_decay(caller op, step_config const& config,
+                                          step_arguments const& arguments) {
+    return weight_decay_of(op, config.options, arguments);
   }
 
-  std::span<mask_word> storage_;
-  std::size_t words_;
+  template <class C, class Gradient>
+  static bool clips(caller op, Context const& ctx, optimizer_state<C>& s,
+                    Gradient const* gradient) {
+    auto const& o = s.config.options;
+    if (o.clip_norm <= 0 || o.clip != clip_scope::mean_square) return false;
+    auto* const state = s.arrays.state;
+    own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
+             bound_gradient{nullptr, own_term(s), s.own_norm_bound});
+    auto const squares = gather_terms(s, ctx, &state->nonfinite);
+    clip_mean_square const clipping{state, own_term(s), s.own_norm_bound, op.size,
+                                    o.skip_nonfinite};
+    runtime<Context>::run(op, ctx, in_order(squares, clipping));
+    return true;
+  }
+  template <class Gradient, class F>
+  void with_score(step_config const& config, shard_view<Gradient> const& shard, F const& f) const {
+    detail::with_score<Rule, Context>(config.options, statistic, shard, f);
+  }
+  template <class F>
+  static void with_rule(step_config const& config, F const& f) {
+    detail::with_rule<Rule>(config.options.legacy_recipe, f);
+  }
+  template <class C, class Weight>
+  void after_update(caller op, Context const& ctx, optimizer_state<C> const& s,
+                    Weight const* weights) const {
+    auto const& a = s.arrays;
+    if (s.config.options.unmasked == unmasked_moment::decay) {
+      runtime<Context>::for_each_index(op, ctx, std::ssize(a.m),
+                                       decay_unsent_moment{a.state, a.age.data(), a.m.data()});
+    }
+    if (master.empty()) return;
+    runtime<Context>::for_each_index(
+        op, ctx, std::ssize(master),
+        add_weight_residual<Weight>{weights, a.rest.data(), master.data()});
+  }
+  static void amend_report(step_report& report, step_config const& config,
+                           step_state const& state) noexcept {
+    auto const& o = config.options;
+    if (o.clip_norm > 0 || (o.legacy_recipe && o.max_norm == 0)) {
+      report.clip_factor = double{state.own_clip};
+      report.gradient_norm = state.own_norm;
+    }
+    if (o.legacy_recipe) report.step = state.steps - (state.skipped || state.steps == 0 ? 0 : 1);
+  }
 };
 
 }  // namespace scape::detail

@@ -2,7 +2,9 @@
 #pragma once
 
 //! @file
-//! single_buffer_moment_rebuild with the signature and the formula of commit c2d1980.
+//! single_buffer_moment_rebuild with the signature and the formula of 0.2a.
+
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <algorithm>
 #include <concepts>
@@ -12,7 +14,11 @@
 
 #include <scape/compat/rebuild_scalars.hpp>
 #include <scape/concepts.hpp>
-#include <scape/detail/fused_step.hpp>
+#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/host/runtime.hpp>
+#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/update/staleness.hpp>
+#include <scape/detail/update/update.hpp>
 #include <scape/moment_state.hpp>
 
 namespace scape {
@@ -82,6 +88,7 @@ struct rebuild_selected {
 //! @param weights  the shard's weights
 //! @param ctx      scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
 template <class Rule, class Wire, execution_context Context = host_context>
+SCAPE_DEPRECATED("use the overload with a rebuild_schedule")
 void single_buffer_moment_rebuild(Context const& ctx, layout const& layout, int shard,
                                   std::span<mask_word const> mask, std::span<Wire const> values,
                                   rebuild_scalars const& scalars, unmasked_moment unmasked,
@@ -103,9 +110,9 @@ void single_buffer_moment_rebuild(Context const& ctx, layout const& layout, int 
   }
   std::int64_t const count = std::ssize(values);
   detail::masked_shards own{&layout, shard, std::span(&count, 1), mask.data()};
-  own = detail::indexed(who, ctx, own, detail::mask_origin::user);
+  own = detail::indexed(who, ctx, own);
 
-  owned_state const arrays{state.m.data(), state.v.data(), state.age.data(), nullptr};
+  detail::owned_state const arrays{state.m.data(), state.v.data(), state.age.data(), nullptr};
   while (!scales.empty()) {
     detail::scale_table table = {};
     table.count = std::min(scales.size(), std::size(table.ranges));

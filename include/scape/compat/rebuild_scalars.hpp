@@ -2,40 +2,15 @@
 #pragma once
 
 //! @file
-//! The update of one coordinate as commit c2d1980 defines it, with all its scalars given by value.
+//! The update of one coordinate as 0.2a defines it, with all its scalars given by value.
+
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <cmath>
-#include <cstdint>
 
-#include <scape/config.hpp>
+#include <scape/compat/fields.hpp>
 
-namespace scape {
-
-//! What happens to the first moment of a coordinate that is not in the mask.
-enum class unmasked_moment : std::uint8_t { hold, decay };
-
-//! How the age of a coordinate scales something: by 1, sqrt(tau) or tau, with tau the number of
-//! steps whose gradients the value sums up.
-enum class age_scaling : std::uint8_t { none, sqrt, linear };
-
-//! The scalars of one step, the same for all coordinates of a scale range.
-struct rebuild_scalars {
-  float mean = 1;  //!< 1 / P
-  float beta1 = 0.9F;
-  float inverse_one_minus_beta1 = 10;
-  float beta2 = 0.95F;
-  float one_minus_beta2 = 0.05F;
-  float first_correction = 1;   //!< 1 / (1 - beta1^t)
-  float second_correction = 1;  //!< 1 / (1 - beta2^t)
-  float learning_rate = 1e-3F;
-  float epsilon = 1e-8F;
-  float weight_decay = 0;
-  float tau_max = 65536;
-  age_scaling moment_scaling = age_scaling::sqrt;  //!< divides the gradient inside v
-  age_scaling step_scaling = age_scaling::sqrt;    //!< multiplies the normalised step
-};
-
-namespace detail {
+namespace scape::detail {
 
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float age_scale(age_scaling scaling, float tau) noexcept {
   if (scaling == age_scaling::none) return 1.0F;
@@ -64,6 +39,4 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE void rebuild_element(rebuild_scalars const
   w = fmadd(-c.learning_rate, fmadd(c.weight_decay, w, normalised), w);
 }
 
-}  // namespace detail
-
-}  // namespace scape
+}  // namespace scape::detail

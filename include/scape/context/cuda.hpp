@@ -17,6 +17,7 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/cuda/fault_flags.hpp>
 #include <scape/error.hpp>
+#include <scape/span.hpp>
 
 static_assert(CUDART_VERSION >= 12040, "scape needs CUDA 12.4 or later");
 
@@ -44,12 +45,15 @@ struct cuda_context {
   cudaStream_t stream;
   std::span<std::byte> scratch;
 
-  cuda_context(cudaStream_t on, std::span<std::byte> scratch_memory) noexcept
+  cuda_context(cudaStream_t on, device_span<std::byte> scratch_memory) noexcept
       : stream(on), scratch(scratch_memory) {}
   //! No default stream by accident: cudaStreamLegacy and cudaStreamPerThread name one on purpose.
   cuda_context(std::nullptr_t, std::span<std::byte>) = delete;
   cuda_context(int, std::span<std::byte>) = delete;
 };
+
+template <>
+inline constexpr bool detail::uses_device_memory<cuda_context> = true;
 
 //! A communicator whose operations are work on a stream.
 template <class C>

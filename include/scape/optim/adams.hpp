@@ -4,9 +4,10 @@
 #include <string_view>
 
 #include <scape/config.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
+SCAPE_BEGIN_MODE
 
 //! AdamS (arXiv 2505.16363): the second moment is made from the first one, so none is kept.
 //!
@@ -43,19 +44,22 @@ struct adams {
                                                            float age) noexcept {
     return (m + e) * (1 + age);
   }
+
+#if defined(SCAPE_NO_DEPRECATED)
+  static constexpr bool bounds_staleness = true;
+#else  // compat/adams.hpp adds the bound
   //! The second moment after one dense step with gradient g, from the moments before it.
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float second_moment(float beta2,
                                                                    float one_minus_beta2, float m,
                                                                    float /*v*/, float g) noexcept {
     return detail::fmadd(beta2 * m, m, (one_minus_beta2 * g) * g);
   }
+#endif
 };
 
-//! As the rule of an optimizer or a primitive, adams has bounded staleness. Rules that derive from
-//! it do not inherit that.
-template <>
-struct detail::recipe<adams> {
-  using type = with_bounded_staleness<adams>;
-};
-
+SCAPE_END_MODE
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/adams.hpp>
+#endif

@@ -4,8 +4,7 @@
 #include <string_view>
 
 #include <scape/config.hpp>
-#include <scape/optim/observing_adamw.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
 
@@ -56,13 +55,12 @@ struct single_buffer_adamw {
   static constexpr float momentum_weight = 0.75F;
 };
 
-//! As the rule of an optimizer or a primitive, this selects single_buffer_adamw. Its members are
-//! observing_adamw's, so that rules which call or inherit them keep their results.
-struct adamw : observing_adamw {};
-
-template <>
-struct detail::recipe<adamw> {
-  using type = single_buffer_adamw;
-};
+#if defined(SCAPE_NO_DEPRECATED)
+using adamw = single_buffer_adamw;
+#endif
 
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/adamw.hpp>
+#endif

@@ -4,5 +4,5 @@
 //! @file
 //! dense_optimizer over communicators of streams.
 
-#include <scape/optim/dense_optimizer.hpp>
+#include <scape/compat/dense_optimizer.hpp>
 #include <scape/optim/sparse_optimizer.cuh>

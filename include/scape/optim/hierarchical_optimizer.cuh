@@ -8,6 +8,7 @@
 #include <scape/optim/make_optimizer.cuh>
 
 namespace scape {
+SCAPE_BEGIN_MODE
 
 //! A hierarchical optimizer that allocates on the current device and enqueues its steps on
 //! `stream`. `ranks` and `stream` must outlive it. Throws argument_error for invalid options or if
@@ -23,4 +24,5 @@ template <update_rule Rule, cuda_communicator C>
   return {ranks, layout, options, where};
 }
 
+SCAPE_END_MODE
 }  // namespace scape

@@ -25,6 +25,7 @@
 #include <scape/optim/sparse_optimizer.hpp>
 
 namespace scape {
+SCAPE_BEGIN_MODE
 
 //! Local rank l of every node works on part l of the flat vector. A step is a dense reduce-scatter
 //! within the node, a sparse_optimizer step on the part between the nodes, and a dense all-gather
@@ -69,11 +70,12 @@ class hierarchical_optimizer {
   //! `ranks`, `storage` and, with options.offload_residual, `residual` must outlive the optimizer.
   //! Does not communicate. Throws argument_error for invalid options or too little memory.
   hierarchical_optimizer(hierarchy<C>& ranks, layout const& layout,
-                         sparse_optimizer_options const& options, std::span<std::byte> storage,
-                         std::span<std::byte> residual = {})
+                         sparse_optimizer_options const& options,
+                         context_span<C, std::byte> storage,
+                         context_span<C, std::byte> residual = {})
       : ranks_(&ranks),
         layout_(detail::for_job(ranks, layout)),
-        options_(checked(who(), layout_, options)),
+        config_(checked(who(), layout_, options)),
         storage_(storage, who()),
         node_(ranks.within_node(), layout_.size(), storage_),
         part_(ranks.between_nodes(),
@@ -85,14 +87,14 @@ class hierarchical_optimizer {
   //! elements each. On CUDA the step is enqueued on ctx.stream. Throws argument_error before
   //! anything is changed. The report's `density` is that of this rank's part, and its `bytes` are
   //! those received from other nodes.
-  template <real_range Weights, real_range Gradient>
+  template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient,
                           step_arguments const& arguments) {
-    return run(ctx, detail::mutable_span(weights), detail::const_span(gradient), &arguments);
+    return run(ctx, detail::written_reals<C>(weights), detail::read_reals<C>(gradient), &arguments);
   }
-  template <real_range Weights, real_range Gradient>
+  template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
-    return run(ctx, detail::mutable_span(weights), detail::const_span(gradient), nullptr);
+    return run(ctx, detail::written_reals<C>(weights), detail::read_reals<C>(gradient), nullptr);
   }
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     part_.set_arguments(ctx, arguments);
@@ -154,7 +156,7 @@ class hierarchical_optimizer {
   }
 
  private:
-  friend class checkpoint_directory;
+  friend class scape::checkpoint_directory;
   using runtime = detail::runtime<context_type>;
   static constexpr std::string_view name = "hierarchical_optimizer";
 
@@ -162,20 +164,20 @@ class hierarchical_optimizer {
     return {operation, ranks_->rank(), ranks_->size()};
   }
   //! Against the whole layout, so that the ranks of all parts refuse alike.
-  static sparse_optimizer_options checked(detail::caller op, layout const& whole,
-                                          sparse_optimizer_options const& given) {
-    auto const options = detail::resolved<Rule, wire_of_options>(op, given);
-    detail::expect_valid(op, whole, options);
-    detail::expect(options.clip_norm == 0, op,
+  static detail::step_config checked(detail::caller op, layout const& whole,
+                                     sparse_optimizer_options const& given) {
+    auto const config = detail::internals::configure<inner>(op, given);
+    detail::expect_valid(op, whole, config.options);
+    detail::expect(config.own_norm_limit == 0, op,
                    "clip_norm needs each rank's own gradient; use max_norm");
-    return options;
+    return config;
   }
   template <class Bytes>
   static std::size_t largest(Bytes const& bytes_of, layout const& whole,
                              sparse_optimizer_options options, int parts) {
     detail::expect_equal_nodes(name, whole.shards(), parts);
     options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);  // no size depends on it
-    options = checked(name, whole, options);
+    options = checked(name, whole, options).options;
     std::size_t most = 0;
     for (int p = 0; p < parts; ++p) {
       most =
@@ -219,12 +221,13 @@ class hierarchical_optimizer {
     auto const share = [&](auto const& what) {
       within_node([&] { node_.all_reduce(op, rest, what); });
     };
+    auto* const state = detail::internals::of(part_).arrays.state;
     report_ = between_nodes([&] {
       part_.check(rest, own, mean);
-      if (options_.skip_nonfinite || most_node_norm_ > 0)
-        share(detail::share_check{part_.state_, most_node_norm_});
+      if (config_.options.skip_nonfinite || most_node_norm_ > 0)
+        share(detail::share_check{state, most_node_norm_});
       part_.reduce(rest, mean);
-      if (options_.max_norm > 0) share(detail::share_norm{part_.state_});
+      if (config_.options.max_norm > 0) share(detail::share_norm{state});
       return part_.update(rest, own, mean,
                           [&] { within_node([&] { node_.all_gather(op, rest, weights); }); });
     });
@@ -240,7 +243,7 @@ class hierarchical_optimizer {
     detail::expect_equal(op, "the length of weights", std::ssize(weights), layout_.size());
     detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
-    part_.expect_ready(op, ctx);
+    detail::internals::of(part_).expect_ready(op, ctx);
     detail::named_buffer const w("weights", weights), g("gradient", gradient);
     runtime::expect_usable(op, ctx, ranks_->within_node());
     runtime::expect_reachable(op, ctx, {w, g});
@@ -253,7 +256,7 @@ class hierarchical_optimizer {
     synchronize(ctx);
     std::vector<group_arguments> groups(arguments().size());
     runtime::copy(op, groups.data(), arguments().data(), arguments().size_bytes());
-    auto const own = detail::start_record_of(op, Rule::name, layout_, options_, groups, calls(), 0,
+    auto const own = detail::start_record_of(op, layout_, config_, groups, calls(), 0,
                                              detail::hash_of<context_type>(op, weights));
     detail::expect_same_records(op, own, gather(ctx, *ranks_, own));
     auto const type = sizeof(Gradient) + (detail::has_half_range<Gradient> ? 1 : 0);
@@ -274,12 +277,12 @@ class hierarchical_optimizer {
 
   hierarchy<C>* ranks_;
   layout layout_;
-  sparse_optimizer_options options_;
+  detail::step_config config_;
   arena storage_;
   dense node_;
   inner part_;
-  double most_node_norm_ = detail::own_norm_bound(layout_, options_) / ranks_->ranks_per_node();
-  std::size_t scratch_bytes_ = scratch_bytes(layout_, options_, ranks_->ranks_per_node());
+  double most_node_norm_ = config_.own_norm_bound(layout_) / ranks_->ranks_per_node();
+  std::size_t scratch_bytes_ = scratch_bytes(layout_, config_.options, ranks_->ranks_per_node());
   bool started_ = false;  // a step was taken since construction or the last load
   step_report report_;
 };
@@ -299,4 +302,5 @@ requires std::same_as<typename C::context_type, host_context>
   return {ranks, layout, options, host_context{{}, pool}};
 }
 
+SCAPE_END_MODE
 }  // namespace scape

@@ -8,6 +8,7 @@
 #include <scape/optim/sparse_optimizer.cuh>
 
 namespace scape {
+SCAPE_BEGIN_MODE
 
 //! An optimizer that allocates on the current device and enqueues its steps on `stream`. `comm` and
 //! `stream` must outlive it. Throws argument_error for invalid options or if they belong to another
@@ -22,4 +23,5 @@ template <update_rule Rule, cuda_communicator C>
   return {comm, layout, options, where};
 }
 
+SCAPE_END_MODE
 }  // namespace scape

@@ -77,6 +77,8 @@ struct optimizer_memory {
 
 }  // namespace detail
 
+SCAPE_BEGIN_MODE
+
 //! An optimizer whose common members need no context. For the others, and for
 //! checkpoint_directory, pass context(). Not movable: initialize a member from make_optimizer(), or
 //! pass the constructor's arguments to std::make_unique.
@@ -117,12 +119,12 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   using base::synchronize;
   using base::wait_for_masks;
 
-  template <real_range Weights, real_range Gradient>
+  template <class Weights, class Gradient>
   step_report const& step(Weights&& weights, Gradient const& gradient,
                           step_arguments const& arguments) {
     return base::step(context_, weights, gradient, arguments);
   }
-  template <real_range Weights, real_range Gradient>
+  template <class Weights, class Gradient>
   step_report const& step(Weights&& weights, Gradient const& gradient) {
     return base::step(context_, weights, gradient);
   }
@@ -149,4 +151,5 @@ requires std::same_as<typename C::context_type, host_context>
   return {comm, layout, options, host_context{{}, pool}};
 }
 
+SCAPE_END_MODE
 }  // namespace scape

@@ -10,14 +10,13 @@
 #include <span>
 #include <string>
 
-#include <scape/compat/adam_options.hpp>
-#include <scape/compat/rebuild_scalars.hpp>
+#include <scape/compat/fields.hpp>
 #include <scape/detail/mask/masked_shards.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
-#include <scape/optim/rule.hpp>
 #include <scape/partitioned_topk_mask.hpp>
+#include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
 
 namespace scape {
@@ -51,30 +50,26 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! do not depend on it. 0: two rounds from 2^22 parameters on, else one.
   int chunks = 0;
 
-  // The remaining members are for programs written against c2d1980: see docs/upgrading.md.
+  // Initializers depend on the order, so current and deprecated fields alternate from here on. Core
+  // mode refuses a deprecated one that is not at its default; docs/upgrading.md describes them.
 
-  //! Use that release's update formula and report. Implied by the three age-scaling options.
-  bool legacy_recipe = false;
-  float weight_decay = 0;  //!< of every step and group, in place of step_arguments::weight_decay
-  bool bias_correction = true;
-  float clip_norm = 0;  //!< bounds the norm that `clip` names, before anything is sent; 0: no
-  clip_scope clip = clip_scope::own_gradient;
+  bool legacy_recipe = false;                  //!< deprecated
+  float weight_decay = 0;                      //!< deprecated: use step_arguments::weight_decay
+  bool bias_correction = true;                 //!< of both moments
+  float clip_norm = 0;                         //!< deprecated: use max_norm
+  clip_scope clip = clip_scope::own_gradient;  //!< deprecated
   bool check_agreement = false;  //!< host only, for debugging: expect_agreement() before each step
-  std::int64_t density_ramp_steps = 0;  //!< another name of ramp_steps
-  statistic_kind statistic = statistic_kind::staleness_aware;
-  std::uint64_t seed = 0;  //!< of statistic_kind::random
-  first_mask first = first_mask::dense;
-  age_scaling moment_scaling = age_scaling::sqrt;  //!< divides the gradient in the second moment
-  age_scaling step_scaling = age_scaling::sqrt;    //!< multiplies the step
-  float tau_max = 0;                               //!< largest staleness in both; 0: no limit
-  unmasked_moment unmasked = unmasked_moment::hold;
-  nan_policy nan = nan_policy::first;
+  std::int64_t density_ramp_steps = 0;                         //!< deprecated: use ramp_steps
+  statistic_kind statistic = statistic_kind::staleness_aware;  //!< deprecated
+  std::uint64_t seed = 0;                                      //!< deprecated
+  first_mask first = first_mask::dense;                        //!< deprecated
+  age_scaling moment_scaling = age_scaling::sqrt;              //!< deprecated
+  age_scaling step_scaling = age_scaling::sqrt;                //!< deprecated
+  float tau_max = 0;                                           //!< deprecated
+  unmasked_moment unmasked = unmasked_moment::hold;            //!< deprecated
+  nan_policy nan = nan_policy::first;                          //!< where the top-k ranks a NaN
   bool statistics = false;  //!< fill mask_overlap and residual_norm of the report (reads 4n bytes)
-  //! Most elements of an offloaded residual that may be staged on the device. None are staged.
-  std::int64_t offload_chunk = std::int64_t{1} << 22;
-
-  // Later additions, which come last so that positional initializers keep their meaning.
-
+  std::int64_t offload_chunk = std::int64_t{1} << 22;  //!< deprecated
   //! make_optimizer takes its device memory from ncclMemAlloc and registers it with the
   //! communicator, or in a hierarchy with that between the nodes, so that NCCL can skip its staging
   //! copies. Equal on all ranks. Needs NCCL 2.23; other communicators, and optimizers on the
@@ -82,34 +77,18 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! destroy its ncclComm_t while the optimizer exists.
   bool register_memory = false;
 
-  //! c2d1980's default: its update formula, float32 on the wire, no sparsity warm-up.
-  SCAPE_DEPRECATED("use {.density = ..., .ramp_steps = ...}")
-  [[nodiscard]] static sparse_optimizer_options staleness_aware(double density) {
-    return {.density = density, .ramp_steps = 0, .format = wire::float32, .legacy_recipe = true};
-  }
-  //! The same with masks by |beta1 m + u| and without age scaling.
-  SCAPE_DEPRECATED("use the rule published_adams")
-  [[nodiscard]] static sparse_optimizer_options literal(double density) {
-    return {.density = density,
-            .ramp_steps = 0,
-            .format = wire::float32,
-            .legacy_recipe = true,
-            .statistic = statistic_kind::literal,
-            .moment_scaling = age_scaling::none,
-            .step_scaling = age_scaling::none};
-  }
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {
     auto const steps = std::max(ramp_steps, density_ramp_steps);
     return step >= steps ? 1.0 : static_cast<double>(step) / static_cast<double>(steps);
   }
-  //! The part that dense_optimizer takes. Throws argument_error if max_norm is set.
-  operator adam_options() const {
-    detail::expect(max_norm == 0, "adam_options",
-                   "max_norm needs sparse_optimizer; use it with density 1");
-    return {beta1,     beta2, epsilon,        weight_decay,   bias_correction,
-            clip_norm, clip,  skip_nonfinite, check_agreement};
-  }
+
+  // Defined in compat/options.hpp.
+  SCAPE_DEPRECATED("use {.density = ..., .ramp_steps = ...}")
+  [[nodiscard]] inline static sparse_optimizer_options staleness_aware(double density);
+  SCAPE_DEPRECATED("use the rule published_adams")
+  [[nodiscard]] inline static sparse_optimizer_options literal(double density);
+  inline operator adam_options() const;
 };
 
 struct step_arguments {
@@ -127,7 +106,7 @@ struct step_bytes {
   std::int64_t weights = 0;     //!< of changed weights
   std::int64_t mask = 0;        //!< of the mask that was sent in this step
   std::int64_t control = 0;     //!< of the norm and of the check for Inf and NaN
-  std::int64_t parameters = 0;  //!< c2d1980's name of `weights`; reports fill both
+  std::int64_t parameters = 0;  //!< deprecated name of `weights`; reports fill both
   [[nodiscard]] std::int64_t total() const noexcept {
     return values + (weights != 0 ? weights : parameters) + mask + control;
   }
@@ -141,7 +120,7 @@ struct step_milliseconds {
   double rebuild = 0;     //!< norm, clipping and the rule
   double all_gather = 0;  //!< of the weights
   double select = 0;      //!< the next mask
-  double guard = 0;       //!< c2d1980's name of `check`; reports fill both
+  double guard = 0;       //!< deprecated name of `check`; reports fill both
   double mask_wait = 0;   //!< likewise of `mask`
   [[nodiscard]] double total() const noexcept {
     return (check != 0 ? check : guard) + (mask != 0 ? mask : mask_wait) + reduce_scatter +
@@ -181,6 +160,7 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
          [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
   expect(o.lag >= 0, op, "the lag is negative");
   expect(o.chunks >= 0, op, "chunks is negative");
+  expect(o.nan <= nan_policy::last, op, "nan is not a nan_policy");
   expect_valid_sizes(op, o);
   auto const everything = layout.plan(1, 0).total();
   expect(o.ramp_steps >= 0 || layout.plan(o.density).total() == everything, op,
@@ -206,3 +186,7 @@ inline void expect_valid(caller op, layout const& layout, step_arguments const& 
 
 }  // namespace detail
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/options.hpp>
+#endif

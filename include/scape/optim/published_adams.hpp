@@ -4,7 +4,7 @@
 #include <string_view>
 
 #include <scape/config.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
 

@@ -28,7 +28,7 @@
 #include <scape/error.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/rotated_adam_options.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape {
 

@@ -14,6 +14,3 @@
 #include <scape/single_buffer_moment_rebuild.cuh>
 #include <scape/sparse_all_gather.cuh>
 #include <scape/sparse_reduce_scatter.cuh>
-
-template <>
-inline constexpr bool scape::detail::is_bfloat16_wire<__nv_bfloat16> = true;

@@ -13,11 +13,13 @@
 #include <span>
 #include <type_traits>
 
+#include <scape/compat/detail/typed_elements.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/collective/collective_checks.hpp>
 #include <scape/detail/collective/trailer.hpp>
+#include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/host/mask_index.hpp>
-#include <scape/detail/typed_elements.hpp>
+#include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
 

@@ -7,24 +7,14 @@
 #include <cstddef>
 #include <cstdint>
 #include <initializer_list>
-#include <ranges>
 #include <span>
 #include <string>
 #include <string_view>
 
 #include <scape/error.hpp>
+#include <scape/span.hpp>
 
 namespace scape::detail {
-
-//! A contiguous range as a span of dynamic extent.
-template <class Range>
-[[nodiscard]] std::span<std::ranges::range_value_t<Range> const> const_span(Range const& range) {
-  return {std::ranges::data(range), std::ranges::size(range)};
-}
-template <class Range>
-[[nodiscard]] std::span<std::ranges::range_value_t<Range>> mutable_span(Range& range) {
-  return {std::ranges::data(range), std::ranges::size(range)};
-}
 
 //! The addresses of a buffer, and its name in error messages. In a template, make a variable
 //! of one whose arguments are dependent: nvcc 13 may mistranslate a braced list that has such.

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Format 2, which release c2d1980 wrote. It is only read.
+//! Format 2, which release 0.2a wrote. It is only read.
 //!
 //! Little-endian, 64-bit numbers except for the version: "scapeopt", the version (32 bits); layout
 //! fingerprint, model fingerprint, hash of the rule's name, rank, number of ranks P, lag, steps,
@@ -22,6 +22,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/base/fnv1a.hpp>
+#include <scape/detail/base/model_hash.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/mask/mask_ranges.hpp>
@@ -41,7 +42,7 @@ using reader = basic_hashing_reader<fnv1a>;
   return hash.value();
 }
 
-//! c2d1980's hash of the shards and their selection groups.
+//! 0.2a's hash of the shards and their selection groups.
 [[nodiscard]] inline std::uint64_t layout_fingerprint(layout const& layout) noexcept {
   fnv1a hash;
   hash.add(static_cast<std::uint64_t>(layout.size()));
@@ -82,8 +83,8 @@ inline header read_header(reader& from, checkpoint_header const& expected, layou
   if (!dense && rule != name_hash(expected.rule)) {
     from.fail("the update rule in the format 2 file is not " + expected.rule);
   }
-  // c2d1980 compared the first when it loaded one file, and the second when it resharded.
-  if (shards != layout_fingerprint(layout) && model != layout.model_fingerprint()) {
+  // 0.2a compared the first when it loaded one file, and the second when it resharded.
+  if (shards != layout_fingerprint(layout) && model != model_hash(layout.size(), layout.spans())) {
     from.fail(
         "the model's fingerprint does not match; a format 2 file needs tensors with the lengths, "
         "order, policies and own densities that it was saved with");

@@ -189,7 +189,7 @@ class checkpoint_loader {
     from.expect_same("the size of a part", size,
                      std::uint64_t{sizeof(float) * at(old_shard(p).size())});
     bool const whole = name == master_section;
-    // c2d1980 filled its master weights in the first step.
+    // 0.2a filled its master weights in the first step.
     if (size == 0 || (whole && header_.step == 0)) return from.skip(size);
     if (!has(rest_section)) {
       if (whole) from.fail("the file has master weights; set options.master_weights");

@@ -9,12 +9,9 @@
 //! contiguous, and the last round, which nothing hides, stays among neighbours.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
-#include <span>
 
 #include <scape/config.hpp>
-#include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {
@@ -31,17 +28,6 @@ namespace scape::detail {
 struct rank_range {
   int first;
   int last;
-
-  //! Their blocks of `buffer`, which holds `all` bytes for each rank. `counts` gets their entries,
-  //! and zeros elsewhere.
-  [[nodiscard]] std::span<std::byte> blocks(std::span<std::byte> buffer,
-                                            std::span<std::int64_t const> all,
-                                            std::span<std::int64_t> counts) const {
-    std::ranges::fill(counts, 0);
-    std::copy(all.begin() + first, all.begin() + last, counts.begin() + first);
-    return buffer.first(static_cast<std::size_t>(block_begin(all, last)))
-        .subspan(static_cast<std::size_t>(block_begin(all, first)));
-  }
 };
 
 struct exchange_round {

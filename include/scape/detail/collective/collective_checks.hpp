@@ -7,7 +7,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
-#include <vector>
 
 #include <scape/concepts.hpp>
 #include <scape/detail/base/overlap.hpp>
@@ -75,19 +74,6 @@ struct collective_call {
     named_buffer const kept("residual", residual);
     expect_disjoint(who, {out, kept, scratch}, {in, mask});
     runtime<context_type>::expect_reachable(who, ctx, {in, out, kept, mask, scratch});
-  }
-};
-
-//! The counts that a communicator takes, in host memory. A thread reuses them from call to call,
-//! which it may, since a communicator does not keep them.
-struct byte_counts {
-  std::vector<std::int64_t> send, recv;
-
-  [[nodiscard]] static byte_counts& zeroed(int ranks) {
-    thread_local byte_counts counts;
-    counts.send.assign(static_cast<std::size_t>(ranks), 0);
-    counts.recv.assign(static_cast<std::size_t>(ranks), 0);
-    return counts;
   }
 };
 

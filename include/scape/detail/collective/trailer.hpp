@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The 16 bytes after each message of a standalone collective. They tell every rank, without a
+//! The 16 bytes after each message of a public collective. They tell every rank, without a
 //! further collective, that a peer refused its mask, used another one, or delivered nothing.
 
 #include <cstddef>

@@ -2,10 +2,9 @@
 #pragma once
 
 //! @file
-//! Gradient norms on a stream. See step_norms.hpp, and norm.hpp for the order of additions.
+//! Gradient norms on a stream. See host/norm.hpp, and update/norm.hpp for the order of additions.
 
 #include <algorithm>
-#include <concepts>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -14,7 +13,6 @@
 #include <scape/detail/cuda/vector.cuh>
 #include <scape/detail/update/norm.hpp>
 #include <scape/detail/update/step_state.hpp>
-#include <scape/step_plan.hpp>
 
 namespace scape::detail {
 
@@ -227,27 +225,26 @@ void own_norm(caller who, cuda_context const& ctx, layout const& layout, mask_wo
       });
 }
 
-//! A template, so that only its callers compile the kernels. The sums are kept if they fit into
-//! what shorter messages leave of a dense step's scratch memory, so they never enlarge it.
-float const* sum_and_measure(caller who, std::same_as<cuda_context> auto const& ctx,
-                             step_plan const& s, received_messages const& received,
-                             std::uint16_t const* age, double* square, arena& scratch) {
-  auto const shard = shards_of(s).only(s.rank);
+//! The sums are kept if they fit into what shorter messages leave of a dense step's scratch memory,
+//! so they never enlarge it.
+template <class Codes = wire_codes>
+float const* sum_and_measure(caller who, cuda_context const& ctx, masked_shards const& shard,
+                             measure_job const& job, arena& scratch) {
   auto const tiles = cuda::tile_count(window_count(shard.length(0)));
   auto* const of_tile = scratch.take<double>(tiles).data();
-  bool const keeps =
-      received.ranks > 1 && saturated_bytes(shard.count(0), sizeof(float)) <= scratch.rest().size();
+  bool const keeps = job.received.ranks > 1 &&
+                     saturated_bytes(shard.count(0), sizeof(float)) <= scratch.rest().size();
   auto* const sums = keeps ? scratch.take<float>(shard.count(0)).data() : nullptr;
-  if (square != nullptr) {
+  if (job.square != nullptr) {
     auto const blocks = std::max(static_cast<unsigned>(tiles), 1U);
-    with_code(s.format, [&]<class Code>(Code) {
+    cuda::tile_sums const out{of_tile, tiles, &job.state->finished_blocks, blocks, job.square};
+    Codes::with(job.format, [&]<class Code>(Code) {
       cuda::launch(who, ctx, cuda::measure<Code>, blocks, cuda::window_threads,
-                   cuda::first_entry(shard, s.format), cuda::ranked(shard), received, sums, age,
-                   s.state,
-                   cuda::tile_sums{of_tile, tiles, &s.state->finished_blocks, blocks, square});
+                   cuda::first_entry(shard, job.format), cuda::ranked(shard), job.received, sums,
+                   job.age, job.state, out);
     });
   } else if (sums != nullptr) {
-    reduce_messages(who, ctx, shard, s.format, received, sums);
+    reduce_messages<Codes>(who, ctx, shard, job.format, job.received, sums);
   }
   return sums;
 }

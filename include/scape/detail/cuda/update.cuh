@@ -149,10 +149,10 @@ void launch_update(caller who, cuda_context const& ctx, Kernel kernel, masked_sh
 
 }  // namespace cuda
 
-template <class Rule, class Gradient, class Weight>
+template <class Rule, class Codes = wire_codes, class Gradient, class Weight>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
                   update_job<Gradient, Weight> const& job, encoded_values const& values) {
-  with_code(values.format, [&]<class Code>(Code) {
+  Codes::with(values.format, [&]<class Code>(Code) {
     cuda::launch_update(who, ctx, cuda::update<Rule, Code, Gradient, Weight>, shard,
                         cuda::first_entry(shard, values.format, values.message), job, values);
   });

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Gradient norms on the host.
+//! Gradient norms on the host. See update/norm.hpp for the order of additions.
 
 #include <algorithm>
 #include <array>
@@ -15,7 +15,6 @@
 #include <scape/detail/update/norm.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/step_state.hpp>
-#include <scape/step_plan.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {
@@ -107,7 +106,7 @@ void squared_norm(caller who, host_context const& ctx, layout const& layout,
   *square = sum_of(squares.first(static_cast<std::size_t>(windows)));
 }
 
-//! A window's term of measure(). The arrays hold padded_lanes(count) values.
+//! A window's term of sum_and_measure(). The arrays hold padded_lanes(count) values.
 inline double square_of_sums(float const* sums, std::uint16_t const* steps, int count, float mean,
                              rule_scalars const& c) noexcept {
   lane_sum sum;
@@ -122,28 +121,40 @@ inline double square_of_sums(float const* sums, std::uint16_t const* steps, int 
   return sum.total();
 }
 
-//! The squared norm of the clipped mean gradient's part that arrived for this rank's shard.
-inline void measure(caller who, host_context const& ctx, step_plan const& s,
-                    received_messages const& received, std::uint16_t const* age, double* square) {
-  *square = 0;
-  if (s.state->skipped) return;
-  auto const n = s.layout.shard_size(s.rank);
-  arena scratch(ctx.scratch, who);
-  auto const squares = scratch.take<double>(window_count(n));
-  auto const& c = s.state->scalars;
-  auto const mean = s.state->mean;
-  auto const shape = s.messages.shape(s.rank);
-  windows(ctx, s.block(s.rank), n).for_each([&](window const& w) {
+//! Writes the gradient's squared norm to bound.square, then calls `bound` unless its state is null.
+template <class Gradient>
+void own_norm(caller who, host_context const& ctx, layout const& layout, mask_word const* trained,
+              Gradient const* gradient, step_state const*, bound_gradient const& bound) {
+  squared_norm(who, ctx, layout, trained, gradient, bound.square);
+  if (bound.state != nullptr) bound();
+}
+
+//! Takes the norm of what arrived for the one shard. Returns encoded_values::sums, which a backend
+//! may keep in `scratch`; the host keeps none.
+template <class Codes = wire_codes>
+float const* sum_and_measure(caller, host_context const& ctx, masked_shards const& shard,
+                             measure_job const& job, arena& scratch) {
+  if (job.square == nullptr) return nullptr;
+  *job.square = 0;
+  if (job.state->skipped) return nullptr;
+  auto const n = shard.length(0);
+  auto const squares = arena(scratch).take<double>(window_count(n));
+  auto const& c = job.state->scalars;
+  auto const mean = job.state->mean;
+  auto const* const age = job.age;
+  message_shape const shape(job.format, n, shard.count(0));
+  windows(ctx, shard.mask, n).for_each([&](window const& w) {
     w.prefetch(age);
     if (w.count == 0) return static_cast<void>(squares[static_cast<std::size_t>(w.index)] = 0);
     alignas(64) window_values<> room;
     alignas(64) window_values<std::uint16_t> ages;
     auto const* const steps = w.load(age, ages);
-    auto const* const sums = sum_messages(w, shape, received, room);
+    auto const* const sums = sum_messages<Codes>(w, shape, job.received, room);
     squares[static_cast<std::size_t>(w.index)] =
         square_of_sums(sums, steps, static_cast<int>(w.count), mean, c);
   });
-  *square = sum_of(squares);
+  *job.square = sum_of(squares);
+  return nullptr;
 }
 
 }  // namespace scape::detail

@@ -40,13 +40,14 @@ void add_gradient(window const& w, mask_word const* trained, float coefficient,
 }
 
 //! Also prefetches the residual, which keeps the memory busy between calls of add_gradient().
-inline void send_window(window const& w, float* residual, message_shape const& shape,
-                        std::byte* message) noexcept {
+template <class Codes>
+void send_window(window const& w, float* residual, message_shape const& shape,
+                 std::byte* message) noexcept {
   alignas(64) window_values<> taken, sent, rest;
   prefetch_next_window<0, 4>(residual + w.begin);
   auto const* const u = w.load<float>(residual, taken);
   prefetch_next_window<1, 4>(residual + w.begin);
-  encode(w, u, sent, shape, message);
+  encode<Codes>(w, u, sent, shape, message);
   prefetch_next_window<2, 4>(residual + w.begin);
   for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = rest_of(u[i], sent[i]);
   w.store<float>(rest, residual);
@@ -59,7 +60,7 @@ concept visits_ages = requires(Visitor const& v) {
 };
 
 //! Accumulates the gradient into the residual and moves the selected part into the messages.
-template <class Gradient, class Visitor>
+template <class Codes = wire_codes, class Gradient, class Visitor>
 void pack_with_feedback(caller, host_context const& ctx, masked_shards const& shards,
                         message_set const& messages, error_feedback<Gradient, Visitor> const& in) {
   if (is_skipped(shards.skip)) return;
@@ -76,7 +77,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
                            for (auto i = first; i < last; ++i) visit(i, g[i]);
                          });
       }
-      if (w.count > 0) send_window(w, e, m.shape, m.data);
+      if (w.count > 0) send_window<Codes>(w, e, m.shape, m.data);
     });
   });
 }

@@ -14,7 +14,7 @@
 namespace scape::detail {
 
 //! Calls sink(element, packed index, value) for every selected element.
-template <class Sink>
+template <class Codes = wire_codes, class Sink>
 void unpack(caller, host_context const& ctx, masked_shards const& shards,
             message_set const& messages, Sink const& sink) {
   if (is_skipped(shards.skip)) return;
@@ -23,7 +23,7 @@ void unpack(caller, host_context const& ctx, masked_shards const& shards,
     for_each_window(ctx, shards, m.shard, sink, [&](window const& w) {
       if (w.count == 0) return;
       alignas(64) window_values<> room;
-      auto const* const values = decode(w, m.shape, m.data, room);
+      auto const* const values = decode<Codes>(w, m.shape, m.data, room);
       auto const begin = shards.begin(m.shard), packed = m.packed + w.packed;
       w.for_each_set(
           [=](std::int64_t i, std::int64_t r) { sink(begin + i, packed + r, values[r]); });

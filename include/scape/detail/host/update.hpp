@@ -98,18 +98,18 @@ void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent
 }
 
 //! Reads the sums of a window and writes its new weights.
-template <class Values>
+template <class Values, class Codes>
 struct window_io;
 
-template <>
-struct window_io<encoded_values> {
+template <class Codes>
+struct window_io<encoded_values, Codes> {
   encoded_values values;
   message_shape shape;
 
   window_io(encoded_values const& encoded, masked_shards const& shard)
       : values(encoded), shape(encoded.format, shard.length(0), shard.count(0)) {}
   float const* read_sums(window const& w, float* room) const noexcept {
-    return sum_messages(w, shape, values.received, room);
+    return sum_messages<Codes>(w, shape, values.received, room);
   }
   template <class Weight>
   void write(window const& w, float const* now, Weight const* replica, Weight* weights,
@@ -118,21 +118,21 @@ struct window_io<encoded_values> {
     bool const whole = shape.format == wire::float32;
     for (std::int64_t i = 0; !whole && i < w.lanes(); ++i)
       delta[i] = change(false, replica[i], now[i]);
-    encode(w, whole ? now : delta, sent, shape, values.message);
+    encode<Codes>(w, whole ? now : delta, sent, shape, values.message);
     if (has_half_range<Weight> && !whole &&
         may_reach(least_risky<Weight>(false), w, delta, shape, values.message)) {
       for (std::int64_t i = 0; i < w.count; ++i) {
-        delta[i] =
-            without_overflow(static_cast<float>(replica[i]), delta[i], shift_of(shape.format));
+        delta[i] = without_overflow(static_cast<float>(replica[i]), delta[i],
+                                    shift_of<Codes>(shape.format));
       }
-      encode(w, delta, sent, shape, values.message);
+      encode<Codes>(w, delta, sent, shape, values.message);
     }
     store_weights(w, whole, sent, now, replica, weights, rest);
   }
 };
 
-template <>
-struct window_io<packed_values> {
+template <class Codes>
+struct window_io<packed_values, Codes> {
   packed_values values;
 
   window_io(packed_values const& packed, masked_shards const&) : values(packed) {}
@@ -158,14 +158,14 @@ SCAPE_ALWAYS_INLINE void prefetch_state(window const& w, owned_state const& own,
 }
 
 //! Updates the one shard. Its ages already count this step; those under the mask become 0.
-template <class Rule, class Gradient, class Weight, class Values>
+template <class Rule, class Codes = wire_codes, class Gradient, class Weight, class Values>
 void update_shard(caller, host_context const& ctx, masked_shards const& shard,
                   update_job<Gradient, Weight> const& job, Values const& values) {
   if (is_skipped(shard.skip)) return;
   auto const ranges = shard.layout->group_ranges(shard.first);
   auto const own = job.own;
   auto* const weights = job.weights;
-  window_io<Values> const io(values, shard);
+  window_io<Values, Codes> const io(values, shard);
   windows(ctx, shard.mask, shard.length(0)).for_each([&](window const& w) {
     alignas(64) window_values<> unobserved;
     bool const observes =

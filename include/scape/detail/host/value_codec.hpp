@@ -16,9 +16,10 @@
 namespace scape::detail {
 
 //! Writes the values of a window into a message; sent[i] becomes what values[i] is there.
-inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* SCAPE_RESTRICT sent,
-                   message_shape const& shape, std::byte* message) noexcept {
-  with_code(shape.format, [&]<class Code>(Code) {
+template <class Codes = wire_codes>
+void encode(window const& w, float const* SCAPE_RESTRICT values, float* SCAPE_RESTRICT sent,
+            message_shape const& shape, std::byte* message) noexcept {
+  Codes::with(shape.format, [&]<class Code>(Code) {
     auto* const to = message + w.place * Code::bits / 8;
     auto const bytes = static_cast<std::size_t>((w.count * Code::bits + 7) / 8);
     [[maybe_unused]] auto const n = w.lanes();
@@ -49,9 +50,10 @@ inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* S
 }
 
 //! The way back: returns the values, which are in `room` or where the message has them.
-inline float const* decode(window const& w, message_shape const& shape, std::byte const* message,
-                           float* SCAPE_RESTRICT room) noexcept {
-  return with_code(shape.format, [&]<class Code>(Code) -> float const* {
+template <class Codes = wire_codes>
+float const* decode(window const& w, message_shape const& shape, std::byte const* message,
+                    float* SCAPE_RESTRICT room) noexcept {
+  return Codes::with(shape.format, [&]<class Code>(Code) -> float const* {
     auto const* const from = message + w.place * Code::bits / 8;
     [[maybe_unused]] auto const bytes = static_cast<std::size_t>(w.count * Code::bits / 8);
     auto const n = w.lanes();

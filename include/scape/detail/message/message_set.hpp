@@ -14,7 +14,7 @@
 #include <scape/detail/mask/masked_shards.hpp>
 #include <scape/wire.hpp>
 
-namespace scape {
+namespace scape::detail {
 
 //! The messages of all ranks for this rank's shard.
 struct received_messages {
@@ -27,8 +27,6 @@ struct received_messages {
     return r == rank ? own : others + (r < rank ? r : r - 1) * bytes;
   }
 };
-
-namespace detail {
 
 //! One message for each shard of a masked_shards, back to back.
 struct message_set {
@@ -82,6 +80,4 @@ inline std::int64_t pad_blocks(std::span<std::int64_t> counts) noexcept {
 //! For passes that touch no message.
 inline constexpr message_set no_messages = {wire::float32, nullptr};
 
-}  // namespace detail
-
-}  // namespace scape
+}  // namespace scape::detail

@@ -61,4 +61,14 @@ struct apply_to {
   }
 };
 
+//! For for_each_selected(): writes packed values to their elements.
+template <class T, class Packed = T>
+struct scatter_element {
+  T* dense;
+  Packed const* packed;
+  SCAPE_HOST_DEVICE void operator()(std::int64_t element, std::int64_t r) const noexcept {
+    dense[element] = static_cast<T>(packed[r]);
+  }
+};
+
 }  // namespace scape::detail

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/optimizer/config.hpp>
 #include <scape/layout.hpp>
-#include <scape/optim/options.hpp>
 
 namespace scape::detail {
 
@@ -21,10 +21,8 @@ namespace scape::detail {
 //! and otherwise what density and warm-up say. Refers to the layout and the options.
 class density_schedule {
  public:
-  density_schedule(layout const& l, sparse_optimizer_options const& o)
-      : layout_(&l),
-        options_(&o),
-        dense_until_(o.first == first_mask::dense ? std::max(o.lag, o.legacy_recipe ? 1 : 0) : 0) {}
+  density_schedule(layout const& l, step_config const& config)
+      : layout_(&l), options_(&config.options), dense_until_(config.dense_calls) {}
 
   void plan(std::int64_t call, send_plan& result) const {
     auto const loaded = call - loaded_from_;

@@ -10,13 +10,12 @@
 #include <cstdint>
 #include <span>
 #include <sstream>
-#include <string_view>
 #include <vector>
 
-#include <scape/compat/legacy_options.hpp>
 #include <scape/concepts.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/host/runtime.hpp>
+#include <scape/detail/optimizer/config.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -41,19 +40,19 @@ template <class Context>
   return hash.value();
 }
 
-[[nodiscard]] inline start_record start_record_of(caller who, std::string_view rule,
-                                                  layout const& l,
-                                                  sparse_optimizer_options const& o,
+[[nodiscard]] inline start_record start_record_of(caller who, layout const& l,
+                                                  step_config const& config,
                                                   std::span<group_arguments const> groups,
                                                   std::int64_t call, std::uint64_t masks_hash,
                                                   std::uint64_t weights_hash) {
+  auto const& o = config.options;
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm),
           {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
-           o.chunks, o.register_memory},
-          {hash_of<host_context>(who, std::as_bytes(std::span(rule))), l.fingerprint(),
+           o.chunks, o.register_memory, o.bias_correction},
+          {hash_of<host_context>(who, std::as_bytes(std::span(config.rule))), l.fingerprint(),
            hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
-           legacy_options_hash(o)}};
+           config.fingerprint}};
 }
 
 //! Throws argument_error, naming the field and the rank, if one of `all` differs from `own`.
@@ -77,7 +76,8 @@ inline void expect_same_records(caller who, start_record const& own,
   compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
                      "epsilon", "max_norm"},
           &start_record::numbers, true);
-  compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory"},
+  compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory",
+                     "bias_correction"},
           &start_record::settings, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},

@@ -17,7 +17,7 @@
 
 #include <scape/detail/host/runtime.hpp>
 #include <scape/layout.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {
@@ -50,13 +50,10 @@ template <class Context>
 class scaled_groups {
  public:
   //! An upper bound of what the constructor takes on any rank.
-  [[nodiscard]] static workspace_size storage(layout const& l) {
+  static void add_storage(workspace_size& size, layout const& l) {
     std::int64_t const scaled = l.has_scales() ? std::ssize(l.spans()) : 0;
     auto const ranges = std::max(scaled, most_per_shard(l, &layout::group_ranges));
-    return workspace_size()
-        .add<group_scale>(scaled)
-        .add<group_arguments>(scaled)
-        .add<layout::group_range>(ranges);
+    size.add<group_scale>(scaled).add<group_arguments>(scaled).add<layout::group_range>(ranges);
   }
 
   //! Refers to `l`, which must outlive this object.
@@ -69,7 +66,7 @@ class scaled_groups {
     ranges_ = upload(who, parameters().group_ranges(rank), memory);
   }
 
-  //! The layout and this rank's ranges for a step_plan. Their groups index the result of apply().
+  //! The layout and this rank's ranges for the passes. Their groups index the result of apply().
   [[nodiscard]] layout const& parameters() const noexcept {
     return regrouped_ ? *regrouped_ : *plain_;
   }

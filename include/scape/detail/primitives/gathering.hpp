@@ -9,7 +9,7 @@
 #include <utility>
 
 #include <scape/collective_handle.hpp>
-#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/collective/checked_transfer.hpp>
 #include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
@@ -28,7 +28,8 @@ struct gathering {
 
   template <class C>
   collective_handle<C, gathering> start(collective_call<C> const& call, wire format) {
-    transfer<C> started(call, collective::all_gather, format, (adds ? 2 : 0) + (whole ? 1 : 0));
+    checked_transfer<C> started(call, collective::all_gather, format,
+                                (adds ? 2 : 0) + (whole ? 1 : 0));
     shift = shift_of(format);
     own_begin = call.shards.begin(call.who.rank);
     own_values = started.own_values();
@@ -38,7 +39,7 @@ struct gathering {
     return {std::move(started), *this};
   }
   template <class C>
-  void operator()(typename C::context_type const& ctx, transfer<C>& started) const {
+  void operator()(typename C::context_type const& ctx, checked_transfer<C>& started) const {
     started.finish_gather(ctx, *this);
   }
 

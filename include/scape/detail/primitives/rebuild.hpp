@@ -2,32 +2,19 @@
 #pragma once
 
 //! @file
-//! The standalone and the fused rebuild, written once for host and CUDA.
+//! single_buffer_moment_rebuild, written once for host and CUDA.
 
 #include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <span>
 
-#include <scape/detail/fused_step.hpp>
 #include <scape/detail/host/update.hpp>
+#include <scape/detail/mask/indexed.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/rebuild_schedule.hpp>
 
 namespace scape::detail {
-
-template <class Rule, class Context, class Gradient, class Weight>
-void fused_rebuild(Context const& ctx, step_plan const& plan, received_messages const& received,
-                   group_arguments const* groups, owned_state const& state,
-                   Gradient const* gradient, Weight* weights, std::byte* message,
-                   mask_origin origin = mask_origin::topk,
-                   rule_scalars const* group_scalars = nullptr) {
-  caller const who{"single_buffer_moment_rebuild", plan.rank, plan.layout.shards()};
-  update_shard<Rule>(who, ctx, indexed(who, ctx, shards_of(plan).only(plan.rank), origin),
-                     update_job<Gradient, Weight>{plan.state, plan.ranges, groups, state, gradient,
-                                                  weights, group_scalars},
-                     encoded_values{received, plan.format, message, plan.sums});
-}
 
 struct count_step {
   step_state* state;
@@ -74,7 +61,7 @@ struct standalone_rebuild {
     expect_rebuild<Rule>(who, layout, who.rank, ctx, mask, named_buffer("sums", sums),
                          named_buffer("gradient", gradient), state, weights, out);
     masked_shards shard{&layout, who.rank, std::span(&count, 1), mask.data(), schedule.trained_};
-    shard = indexed(who, ctx, shard, mask_origin::user);
+    shard = indexed(who, ctx, shard);
 
     auto const or_null = [](auto span) { return span.empty() ? nullptr : span.data(); };
     runtime<Context>::run(who, ctx, count_step{schedule.state_, schedule.ranks_, shard.skip});

@@ -9,7 +9,7 @@
 #include <utility>
 
 #include <scape/collective_handle.hpp>
-#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/collective/checked_transfer.hpp>
 
 namespace scape::detail {
 
@@ -50,7 +50,7 @@ struct reduction {
   }
 
   template <class C>
-  void operator()(typename C::context_type const& ctx, transfer<C>& started) const {
+  void operator()(typename C::context_type const& ctx, checked_transfer<C>& started) const {
     if constexpr (Kind == collective::reduce_scatter) {
       started.finish_exchange(ctx, out);
     } else {
@@ -69,7 +69,7 @@ struct reduction {
   template <class C, class Source>
   static collective_handle<C, reduction> send(collective_call<C> const& call, Source const& source,
                                               std::span<float> sums, wire format) {
-    transfer<C> started(call, Kind, format);
+    checked_transfer<C> started(call, Kind, format);
     started.start_exchange(call.ctx, source);
     return {std::move(started), reduction{sums.data()}};
   }

@@ -6,15 +6,18 @@
 //!
 //! A sum over L lanes adds term i to lane i mod L, in ascending order. Then it adds lane l + s to
 //! lane l for s = L/2, L/4, ..., 1. Norms nest three such sums, in double precision:
-//! 1. a window, over 32 lanes: its elements in squared_norm(), its selected values in measure();
+//! 1. a window, over 32 lanes: its elements in squared_norm(), its selected values in
+//!    sum_and_measure();
 //! 2. a tile of tile_windows consecutive windows, one lane each;
 //! 3. the tiles, over sum_lanes lanes.
 
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/message/message_set.hpp>
+#include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail {
@@ -42,6 +45,15 @@ std::int64_t for_each_range(layout const& layout, mask_word const* trained, F co
 }
 inline constexpr int tile_windows = 32;
 inline constexpr int sum_lanes = 256;
+
+//! The arguments of sum_and_measure(). Pointers are to the context's memory.
+struct measure_job {
+  step_state const* state;
+  wire format;
+  received_messages received;
+  std::uint16_t const* age;
+  double* square;  //!< receives the shard's part of the mean gradient's squared norm; may be null
+};
 
 //! Of the tau steps that u sums up.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float mean_gradient(float u, float tau,

@@ -9,7 +9,7 @@
 #include <scape/config.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/step_state.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape::detail {
 
@@ -56,6 +56,28 @@ struct accumulated {
                           : fmadd(state->coefficient, static_cast<float>(gradient[i]), residual[i]);
   }
 };
+
+//! What an optimizer's score reads. The arrays start at the shard's first element.
+template <class Gradient>
+struct shard_view {
+  step_state const* state;
+  float const* m;
+  std::uint16_t const* age;
+  float const* residual;
+  Gradient const* gradient;  //!< null if the residual already contains it
+  std::int64_t begin;
+  std::int64_t steps_ahead;  //!< of the mask; the step itself is read from `state`, for graphs
+};
+
+//! Calls f(the rule's score).
+template <class Rule, class Gradient, class F>
+void with_rule_score(shard_view<Gradient> const& s, F const& f) {
+  auto const with = [&](auto unsent) {
+    f(coordinate_score<Rule, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
+  };
+  if (s.gradient == nullptr) return with(kept{s.residual});
+  with(accumulated<Gradient>{s.residual, s.gradient, s.state});
+}
 
 //! to = from if `first`, else to |= from.
 struct add_bits {

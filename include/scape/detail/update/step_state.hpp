@@ -9,7 +9,7 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail {

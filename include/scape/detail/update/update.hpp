@@ -10,10 +10,17 @@
 #include <scape/detail/message/message_set.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
-#include <scape/optim/rule.hpp>
-#include <scape/step_plan.hpp>
+#include <scape/update_rule.hpp>
 
 namespace scape::detail {
+
+//! What the owner of a shard keeps; element 0 is the shard's first.
+struct owned_state {
+  float* m;
+  float* v;            //!< null for a rule without one
+  std::uint16_t* age;  //!< steps since the coordinate was last sent, at most 65535
+  float* rest;         //!< what the model's weights leave out of the owner's; null if nothing
+};
 
 //! Pointers are to the context's memory; vectors start at the shard's first element.
 template <class Gradient, class Weight>
@@ -42,7 +49,7 @@ struct encoded_values {
   received_messages received;
   wire format;
   std::byte* message;
-  float const* sums = nullptr;  //!< step_plan::sums
+  float const* sums = nullptr;  //!< of the messages, if sum_and_measure() kept them
 };
 
 //! Standalone: reads packed sums and writes packed new weights, or the weights in place if null.

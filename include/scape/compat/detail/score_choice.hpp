@@ -9,9 +9,9 @@
 #include <type_traits>
 
 #include <scape/compat/legacy_rule.hpp>
+#include <scape/compat/statistics.hpp>
 #include <scape/detail/update/score.hpp>
 #include <scape/optim/options.hpp>
-#include <scape/optim/statistics.hpp>
 
 namespace scape::detail {
 
@@ -27,13 +27,13 @@ struct chosen_statistic {
 template <class Context>
 struct chosen_statistic<statistic_of_options, Context> {
   statistic_kind kind;
-  literal_statistic literal;
-  random_statistic random;
+  float beta1;
+  std::uint64_t seed;
   chosen_statistic(sparse_optimizer_options const& o, statistic_of_options)
-      : kind(o.statistic), literal{o.beta1}, random{o.seed} {}
+      : kind(o.statistic), beta1(o.beta1), seed(o.seed) {}
   SCAPE_HOST_DEVICE float operator()(statistic_input const& in) const noexcept {
-    if (kind == statistic_kind::staleness_aware) return staleness_aware_statistic{}(in);
-    return kind == statistic_kind::literal ? literal(in) : random(in);
+    if (kind == statistic_kind::staleness_aware) return aged_score(in);
+    return kind == statistic_kind::literal ? literal_score(beta1, in) : random_score(seed, in);
   }
 };
 
@@ -52,23 +52,11 @@ template <class Rule, class Statistic>
   }
 }
 
-//! c2d1980's recipe and statistics select without a bound.
+//! 0.2a's recipe and statistics select without a bound.
 template <class Rule, class Statistic>
 [[nodiscard]] bool bounds_staleness(sparse_optimizer_options const& o) noexcept {
   return bounded_rule<rule_of<Rule>> && !o.legacy_recipe && !uses_statistic<Statistic>(o);
 }
-
-//! What a score reads. The arrays start at the shard's first element.
-template <class Gradient>
-struct shard_view {
-  step_state const* state;
-  float const* m;
-  std::uint16_t const* age;
-  float const* residual;
-  Gradient const* gradient;  //!< null if the residual already contains it
-  std::int64_t begin;
-  std::int64_t steps_ahead;  //!< of the mask; the step itself is read from `state`, for graphs
-};
 
 template <class Statistic, class Gradient>
 struct statistic_score {
@@ -90,11 +78,7 @@ void with_score(sparse_optimizer_options const& o, Statistic const& own,
   if (uses_statistic<Statistic>(o) || (bounded_rule<rule_of<Rule>> && o.legacy_recipe)) {
     f(statistic_score<chosen_statistic<Statistic, Context>, Gradient>{{o, own}, s});
   } else if constexpr (!coordinate_statistic<Statistic>) {
-    auto const with = [&](auto unsent) {
-      f(coordinate_score<rule_of<Rule>, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
-    };
-    if (s.gradient == nullptr) return with(kept{s.residual});
-    with(accumulated<Gradient>{s.residual, s.gradient, s.state});
+    with_rule_score<rule_of<Rule>>(s, f);
   }
 }
 

@@ -27,8 +27,7 @@ class messages {
         to_(shapes_.size()),
         from_(shapes_.size()),
         all_(shapes_.size()),
-        values_(shapes_.size()),
-        round_{to_, from_} {}
+        values_(shapes_.size()) {}
 
   void plan(layout const& layout, send_plan const& plan, wire format) {
     for (int p = 0; p < layout.shards(); ++p) {
@@ -57,12 +56,6 @@ class messages {
   //! message_set::stride of the all-gather.
   [[nodiscard]] std::int64_t stride() const noexcept { return stride_; }
 
-  //! Room for the counts of one round of the exchange.
-  struct counts {
-    std::vector<std::int64_t> to, from;
-  };
-  [[nodiscard]] counts& round_counts() const noexcept { return round_; }
-
   [[nodiscard]] static std::int64_t total(std::span<std::int64_t const> counts) noexcept {
     return std::accumulate(counts.begin(), counts.end(), std::int64_t{0});
   }
@@ -73,7 +66,6 @@ class messages {
   std::int64_t stride_ = 0;
   std::vector<message_shape> shapes_;
   std::vector<std::int64_t> to_, from_, all_, values_;
-  mutable counts round_;
 };
 
 }  // namespace scape::detail

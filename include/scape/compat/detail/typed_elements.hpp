@@ -35,15 +35,6 @@ struct gather_element {
   }
 };
 
-template <class T, class Packed = T>
-struct scatter_element {
-  T* dense;
-  Packed const* packed;
-  SCAPE_HOST_DEVICE void operator()(std::int64_t element, std::int64_t r) const noexcept {
-    dense[element] = static_cast<T>(packed[r]);
-  }
-};
-
 template <class From, class To>
 struct convert_element {
   From const* from;

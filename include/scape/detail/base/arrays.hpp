@@ -1,0 +1,75 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Contiguous arrays as spans. Those of Thrust and libcu++ are recognized by their members, so that
+//! no header of theirs is needed.
+
+#include <concepts>
+#include <cstddef>
+#include <ranges>
+#include <span>
+#include <type_traits>
+#include <utility>
+
+namespace scape::detail {
+
+template <class R>
+concept standard_array = std::ranges::contiguous_range<R> && std::ranges::sized_range<R>;
+
+//! thrust::device_vector, whose data() is a thrust::device_ptr.
+template <class R>
+concept thrust_array = requires(R& array) {
+  requires std::is_pointer_v<decltype(array.data().get())>;
+  { array.size() } -> std::convertible_to<std::size_t>;
+};
+
+//! cuda::std::span, whose iterators need not model the standard's concepts.
+template <class R>
+concept foreign_span = requires(R& array) {
+  std::remove_cvref_t<R>::extent;
+  requires std::is_pointer_v<decltype(array.data())>;
+  { array.size() } -> std::convertible_to<std::size_t>;
+};
+
+template <class R>
+concept array_like = standard_array<R> || thrust_array<R> || foreign_span<R>;
+
+template <array_like R>
+[[nodiscard]] constexpr auto span_of(R& array) {
+  if constexpr (standard_array<R>) {
+    return std::span(std::ranges::data(array), std::ranges::size(array));
+  } else if constexpr (thrust_array<R>) {
+    return std::span(array.data().get(), array.size());
+  } else {
+    return std::span(array.data(), array.size());
+  }
+}
+
+//! The elements of an array, with and without their const.
+template <class R>
+using element_of = typename decltype(span_of(std::declval<R&>()))::element_type;
+template <class R>
+using value_of = std::remove_cv_t<element_of<R>>;
+
+//! An array from which a parameter std::span<T> cannot deduce T.
+template <class R>
+concept other_array =
+    array_like<R> && !std::derived_from<std::remove_cvref_t<R>, std::span<element_of<R>>>;
+
+//! As std::span has it: a temporary that owns its elements converts only to a span of const ones.
+template <class R, class T>
+concept viewable_as = array_like<R> &&
+    std::convertible_to<std::span<element_of<R>>, std::span<T>> &&
+    (std::is_lvalue_reference_v<R> || foreign_span<R> || std::is_const_v<T>);
+
+template <class R>
+[[nodiscard]] constexpr std::span<value_of<R const> const> const_span(R const& array) {
+  return span_of(array);
+}
+template <class R>
+[[nodiscard]] constexpr std::span<value_of<R>> mutable_span(R& array) {
+  return span_of(array);
+}
+
+}  // namespace scape::detail

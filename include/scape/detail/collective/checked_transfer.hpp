@@ -1,0 +1,200 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! A transfer for the public collectives, which trust neither their arguments nor their peers. It
+//! checks the mask, holds the scratch memory, signs the messages, and on failure puts what it sent
+//! back into the residual.
+
+#include <algorithm>
+#include <atomic>
+#include <concepts>
+#include <cstddef>
+#include <cstdint>
+#include <exception>
+#include <span>
+#include <string>
+
+#include <scape/detail/base/scratch_lease.hpp>
+#include <scape/detail/collective/collective_checks.hpp>
+#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/message/replica.hpp>
+
+namespace scape::detail {
+
+//! A source of pack().
+struct from_packed {
+  float const* values;
+  SCAPE_HOST_DEVICE float operator()(std::int64_t, std::int64_t packed) const noexcept {
+    return values[packed];
+  }
+};
+
+enum class collective : std::uint8_t { reduce_scatter, all_gather, all_reduce };
+
+//! Scratch bytes of a transfer on any rank.
+template <class Context>
+[[nodiscard]] std::size_t transfer_bytes(caller who, collective kind, layout const& layout,
+                                         std::span<std::int64_t const> counts, wire format) {
+  transfer_sizes const sizes({&layout, 0, counts, nullptr}, expect_wire(who, format), trailer_bytes,
+                             0, false);
+  auto const all = sizes.total, longest = sizes.longest;
+  workspace_size size;
+  size.add<verdict>(1).add<mask_word>(layout.trained_words());
+  size.add_bytes(mask_index<Context>::bytes(layout, layout.shards()));
+  if (kind != collective::all_gather)
+    size.add<std::byte>(all).add<std::byte>((layout.shards() - 1) * longest);
+  if (kind != collective::reduce_scatter) {
+    size.add<std::byte>(
+        runtime<Context>::pads_all_gather ? padded_total(all, longest, layout.shards()) : all);
+  }
+  if (kind == collective::all_reduce) size.add<float>(std::ranges::max(counts));
+  return size.bytes();
+}
+
+template <communicator C>
+class checked_transfer {
+ public:
+  using context_type = typename C::context_type;
+
+  //! Checks the scratch memory and the mask. Ranks must agree on `variant` too.
+  checked_transfer(collective_call<C> const& call, collective kind, wire format, int variant = 0)
+      : who_(call.who),
+        started_on_(call.ctx),
+        comm_(call.comm),
+        format_(format),
+        scratch_(call.ctx.scratch, who_),
+        lease_(who_, enough_scratch(call, kind, format)),
+        outcome_(scratch_.take<verdict>(1).data()),
+        shards_(checked(call)),
+        transfer_(who_, *comm_, shards_, format, signature_of(kind, variant)) {}
+
+  //! Packs every shard and starts the all-to-all.
+  template <class Source>
+  void start_exchange(context_type const& ctx, Source const& source) {
+    if constexpr (requires { source.residual; }) residual_ = source.residual;
+    auto const buffers = transfer_buffers::for_exchange(scratch_, transfer_.sizes());
+    guarded([&] { transfer_.start_exchange(with_scratch(ctx, scratch_), buffers, source); });
+  }
+  //! Waits for it and writes the sums of this rank's shard.
+  void finish_exchange(context_type const& ctx, float* sums) {
+    auto const received = transfer_.finish_exchange(ctx);
+    index::report(outcome_);
+    reduce_messages(who_, ctx, unless_failed().only(who_.rank), format_, received, sums);
+  }
+
+  //! Packs this rank's shard, for which `source` takes its indices, and starts the all-gather.
+  template <class Source>
+  void start_gather(context_type const& ctx, Source const& source) {
+    auto const blocks = scratch_.take<std::byte>(transfer_.sizes().gathered());
+    pack(who_, ctx, unless_failed().only(who_.rank), {format_, transfer_.own_block(blocks).data()},
+         source);
+    transfer_.start_gather(with_scratch(ctx, scratch_), blocks);
+  }
+  //! Waits for it and hands the values of all shards to `sink`.
+  template <class Sink>
+  void finish_gather(context_type const& ctx, Sink const& sink) {
+    auto const gathered = transfer_.finish_gather(ctx);
+    index::report(outcome_);
+    unpack(who_, ctx, unless_failed(), gathered, sink);
+  }
+
+  //! Runs the finishing steps once. If they fail, what was sent goes back into the residual.
+  template <class Steps>
+  void complete(context_type const& ctx, Steps const& steps) {
+    if (!lease_.held()) return;
+    runtime<context_type>::expect_usable(who_, ctx, *comm_);
+    guarded(steps);
+    give_back(ctx, &outcome_->nothing_to_return);
+    end();
+  }
+  //! Ends a transfer that is not complete, and puts what was sent back into the residual.
+  void cancel() noexcept try {
+    if (!lease_.held()) return;
+    end();
+    give_back(started_on_, &outcome_->refused);  // no other stream is ordered after pack
+  } catch (std::exception const&) {              // NOLINT(bugprone-empty-catch): the device is lost
+  }
+  [[nodiscard]] bool ready(context_type const& ctx) {
+    bool result = true;
+    if (lease_.held()) guarded([&] { result = transfer_.ready(ctx); });
+    return result;
+  }
+
+  [[nodiscard]] float* residual() const noexcept { return residual_; }
+  //! This rank's part of the packed values of all shards.
+  [[nodiscard]] index_range own_values() const noexcept {
+    auto const begin = shards_.packed_begin(who_.rank);
+    return {begin, begin + shards_.count(who_.rank)};
+  }
+  [[nodiscard]] float* take_sums() { return scratch_.take<float>(shards_.count(who_.rank)).data(); }
+
+ private:
+  using index = mask_index<context_type>;
+
+  static std::span<std::byte> enough_scratch(collective_call<C> const& call, collective kind,
+                                             wire format) {
+    auto const needed = transfer_bytes<context_type>(call.who, kind, *call.shards.layout,
+                                                     call.shards.counts, format);
+    expect(call.ctx.scratch.size() >= needed, call.who, [&] {
+      return "the scratch memory has " + std::to_string(call.ctx.scratch.size()) + " bytes, " +
+             std::to_string(needed) + " are needed; see " + std::string(call.who.operation) +
+             (std::same_as<context_type, host_context> ? "_bytes" : "_bytes<cuda_context>");
+    });
+    return call.ctx.scratch;
+  }
+  [[nodiscard]] masked_shards unless_failed() const noexcept {
+    return shards_.unless(&outcome_->failed);
+  }
+
+  [[nodiscard]] masked_shards checked(collective_call<C> const& call) {
+    auto shards = call.shards;
+    if (auto const words = shards.layout->trained_words(); words > 0) {
+      auto const trained = scratch_.take<mask_word>(words);
+      index::mark_trained(who_, call.ctx, shards, trained);
+      shards.trained = trained.data();
+    }
+    index::check(who_, call.ctx, shards, scratch_, outcome_);
+    index::build(who_, call.ctx, shards, scratch_);
+    return shards;
+  }
+  [[nodiscard]] signature signature_of(collective kind, int variant) const noexcept {
+    static std::atomic<std::uint32_t> tickets = 0;
+    auto arguments = hash_word(
+        static_cast<std::uint64_t>(format_) << 8 | static_cast<std::uint64_t>(kind), variant);
+    for (auto const begin : shards_.layout->boundaries()) arguments = hash_word(arguments, begin);
+    return {outcome_, arguments, ++tickets};
+  }
+
+  template <class Steps>
+  void guarded(Steps const& steps) {
+    try {
+      steps();
+    } catch (...) {
+      cancel();
+      throw;
+    }
+  }
+  void give_back(context_type const& ctx, bool const* unless) const {
+    auto const& sent = transfer_.sent();
+    if (residual_ == nullptr || sent.own < 0) return;
+    unpack(who_, ctx, shards_.unless(unless), sent, apply_to<float>{residual_, false});
+  }
+  void end() noexcept {
+    transfer_.drop();
+    lease_.release();
+  }
+
+  caller who_;
+  context_type started_on_;
+  C* comm_;
+  wire format_;
+  arena scratch_;
+  scratch_lease lease_;  // held until the transfer is complete
+  verdict* outcome_;
+  masked_shards shards_;
+  transfer<C, wire_codes, signature> transfer_;
+  float* residual_ = nullptr;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,53 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! An optimizer's options and rule, converted once into what its steps ask for.
+
+#include <cstdint>
+#include <string_view>
+
+#include <scape/compat/fields.hpp>
+#include <scape/layout.hpp>
+#include <scape/optim/options.hpp>
+#include <scape/update_rule.hpp>
+
+namespace scape::detail {
+
+struct step_config {
+  sparse_optimizer_options options;
+  std::string_view rule;
+  bool keeps_second_moment = false;
+  bool scores_before_send = false;
+  bool bounds_staleness = false;
+
+  // Only a policy of compat/ changes the rest.
+  int kept_masks = options.statistics ? 2 : 0;  //!< see mask_history
+  std::int64_t dense_calls = options.lag;       //!< the first steps send everything
+  bool selects_first_masks = false;             //!< within their steps, in place of that
+  bool counts_step_last = false;                //!< after the top-k, not before the update
+  bool observers_wait_for_masks = false;
+  float own_norm_limit = 0;       //!< replaces own_norm_bound()'s
+  std::uint64_t fingerprint = 0;  //!< of further settings that all ranks must share
+  rebuild_scalars legacy_scalars = {};
+
+  //! Whether the owner keeps what the model's weights lack of its own.
+  [[nodiscard]] bool keeps_weights() const noexcept {
+    return options.master_weights || options.format != wire::float32;
+  }
+  //! The bound on the norm of a rank's own gradient; 0 if there is none.
+  [[nodiscard]] double own_norm_bound(layout const& l) const {
+    if (own_norm_limit > 0) return double{own_norm_limit};
+    bool const lossy =
+        options.format != wire::float32 || l.plan(options.density).total() < l.plan(1, 0).total();
+    return lossy ? double{options.max_norm} * l.shards() : 0;
+  }
+};
+
+template <update_rule Rule>
+[[nodiscard]] step_config config_of(sparse_optimizer_options const& options) {
+  return {options, Rule::name, Rule::keeps_second_moment, Rule::scores_before_send,
+          bounded_rule<Rule>};
+}
+
+}  // namespace scape::detail

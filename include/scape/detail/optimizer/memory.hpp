@@ -1,0 +1,72 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! An optimizer's arrays, in the caller's memory.
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/detail/base/backend.hpp>
+#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/optimizer/config.hpp>
+#include <scape/detail/optimizer/same_start.hpp>
+#include <scape/detail/update/step_state.hpp>
+#include <scape/detail/update/update.hpp>
+#include <scape/layout.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+//! All of it is in the context's memory.
+struct state_arrays {
+  std::span<float> residual;  //!< error feedback, of all n elements
+  std::span<float> m, v;      //!< this and the next two: of the shard
+  std::span<float> rest;      //!< see owned_state
+  std::span<std::uint16_t> age;
+  std::span<mask_word> trained;  //!< empty if nothing is frozen
+  std::span<double> exchanged;   //!< for the small all-gathers
+  step_state* state;
+
+  static void add_storage(workspace_size& size, layout const& l, step_config const& config) {
+    auto const shard = l.max_shard_size();
+    size.add<float>(config.options.offload_residual ? 0 : l.size())
+        .add<float>(shard)
+        .add<float>(config.keeps_second_moment ? shard : 0)
+        .add<float>(config.keeps_weights() ? shard : 0)
+        .add<std::uint16_t>(shard)
+        .add<mask_word>(l.trained_words())
+        .add<double>(doubles_per_rank * l.shards())
+        .add<step_state>(1);
+  }
+  state_arrays(layout const& l, step_config const& config, int rank, arena& memory,
+               arena& offloaded)
+      : residual((config.options.offload_residual ? offloaded : memory).take<float>(l.size())),
+        m(memory.take<float>(l.shard_size(rank))),
+        v(memory.take<float>(config.keeps_second_moment ? l.shard_size(rank) : 0)),
+        rest(memory.take<float>(config.keeps_weights() ? l.shard_size(rank) : 0)),
+        age(memory.take<std::uint16_t>(l.shard_size(rank))),
+        trained(memory.take<mask_word>(l.trained_words())),
+        exchanged(memory.take<double>(doubles_per_rank * l.shards())),
+        state(memory.take<step_state>(1).data()) {}
+
+  //! As they are before the first step, but for `state`.
+  template <class Context>
+  void clear(caller op, layout const& l) const {
+    for (auto const floats : {residual, m, v, rest})
+      runtime<Context>::clear(op, std::as_writable_bytes(floats));
+    runtime<Context>::clear(op, std::as_writable_bytes(age));
+    auto const bits = trained_mask(l);
+    runtime<Context>::copy(op, trained.data(), bits.data(), trained.size_bytes());
+  }
+  [[nodiscard]] owned_state owned() const noexcept {
+    return {m.data(), v.data(), age.data(), rest.data()};
+  }
+
+ private:
+  //! Of the small all-gathers, the first is the largest.
+  static constexpr std::int64_t doubles_per_rank = sizeof(start_record) / sizeof(double);
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,39 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Which part of a step may come next.
+
+#include <cstdint>
+#include <utility>
+
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+//! `none` while a part runs, and after it has failed.
+enum class step_part : std::uint8_t { check, reduce, update, none };
+
+struct step_order {
+  step_part next = step_part::check;
+
+  void expect_next(caller op, step_part part) const {
+    expect(next != step_part::none, op,
+           "an earlier step failed half-way; go on from a saved state");
+    expect(next == part, op, "a step is check(), reduce() and update(), in this order");
+  }
+  //! The part sets `next` when it is done.
+  void begin(caller op, step_part part) {
+    expect_next(op, part);
+    next = step_part::none;
+  }
+  //! Calls f. If it throws, only load() goes on.
+  template <class F>
+  void guarded(F const& f) {
+    auto const before = std::exchange(next, step_part::none);
+    f();
+    next = before;
+  }
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,96 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: Apache-2.0
+"""Checks the #include lines of the library against its layers: check_layers.py <include folder>.
+
+docs/architecture.md states the rules.
+"""
+
+import re
+import sys
+from fnmatch import fnmatch
+from pathlib import Path
+
+# Lowest first. A header is in the layer of the first pattern that matches its path without suffix.
+LAYERS = {
+    "base": "config version error limits float16 span wire workspace compat/fields detail/base/*",
+    "layout and contexts": "layout tensor_boundaries concepts context/* bitmask/view update_rule "
+    "pipeline/* detail/*/runtime detail/cuda/fault_flags detail/cuda/float16 detail/cuda/launch "
+    "detail/cuda/nvtx synchronize",
+    "communicators": "comm/mpi comm/nccl comm/self comm/threads comm/typed_operations "
+    "detail/comm/* gather agreement network_cost hierarchy hierarchy/*",
+    "masks": "detail/mask/*",
+    "messages": "detail/message/*",
+    "update": "detail/update/*",
+    "passes": "detail/host/* detail/cuda/*",
+    "collectives": "detail/collective/*",
+    "primitives": "packed_bitmask bitmask/* global_mask partitioned_topk_mask sparse_* moment_state "
+    "lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* detail/primitives/*",
+    "optimizer": "optim/* detail/optimizer/* detail/checkpoint/* checkpoint_set",
+    "checkpoint directory": "checkpoint",
+    "umbrella": "scape",
+    "compat": "compat/*",
+}
+# Released paths whose whole content is in compat/.
+FORWARDERS = (
+    "comm/hierarchical cost_model step_memory step_plan optim/dense_optimizer "
+    "optim/observing_adamw optim/statistics"
+).split()
+GUARDED = re.compile(r"^#ifndef SCAPE_NO_DEPRECATED\n(#include <scape/compat/.*\n)+#endif", re.M)
+
+
+def stem(header):
+    return header.rsplit(".", 1)[0]
+
+
+def layer_of(header):
+    if stem(header) in FORWARDERS:
+        return "compat"
+    for layer, patterns in LAYERS.items():
+        if any(fnmatch(stem(header), pattern) for pattern in patterns.split()):
+            return layer
+    return None
+
+
+def reachable(includes, header):
+    found, pending = set(), [header]
+    while pending:
+        new = set(includes.get(pending.pop(), ())) - found
+        found |= new
+        pending += new
+    return found
+
+
+def problems(includes):
+    order = list(LAYERS)
+    for header, included in includes.items():
+        own = layer_of(header)
+        if own is None:
+            yield f"{header} is in no layer"
+            continue
+        for other in included:
+            if other not in includes:
+                yield f"{header} includes {other}, which does not exist"
+            elif (layer := layer_of(other)) and order.index(layer) > order.index(own):
+                yield f"{header} ({own}) includes {other} ({layer}), which is above it"
+        if own == "collectives":
+            for other in sorted(reachable(includes, header)):
+                if layer_of(other) == "update" or stem(other) == "update_rule":
+                    yield f"{header} reaches {other}; collectives know nothing of the update"
+
+
+def main():
+    root = Path(sys.argv[1]) / "scape"
+    includes = {
+        str(path.relative_to(root)): re.findall(
+            r"^#include <scape/(.*?)>", GUARDED.sub("", path.read_text()), re.M
+        )
+        for path in sorted(root.rglob("*"))
+        if path.is_file()
+    }
+    found = list(problems(includes))
+    print("\n".join([*found, f"{len(includes)} headers, {len(found)} problems"]))
+    return 1 if found or not includes else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

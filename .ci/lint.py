@@ -3,7 +3,8 @@
 """Runs clang-tidy, shellcheck, ruff and mypy.
 
 Checks the given files, or all files that .ci/lint_exempt.txt does not list. A header is checked
-through the sources that include it, or alone if none does. CLANG_TIDY names another clang-tidy.
+through the sources that include it, or by itself if none does. CLANG_TIDY
+names another clang-tidy.
 """
 
 from __future__ import annotations
@@ -15,9 +16,13 @@ import re
 import shutil
 import subprocess
 import sys
+import time
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from pathlib import Path
+
+from lint_units import INCLUDE_FOLDERS, Unit, plan_units
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
@@ -26,10 +31,13 @@ PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0")
 CLANG_FOR_CUDA_13 = 22
 NOT_PARSED = {
     "tests/compat/quickstart_c2d1980.cpp": "a frozen copy of a released program",
+    "tests/compat/c2d1980/*": "a frozen copy of a released program",
+    "tests/compat/ea9d5b1/*": "a frozen copy of a released program",
+    "tests/compat/90aeb4c/*": "a frozen copy of a released program",
     "tests/fixtures/*": "compiles only against an earlier release",
 }
 # Exempt sources that instantiate the library's templates for the host and for CUDA.
-INSTANTIATING = ("examples/quickstart/quickstart.cpp", "bench/cuda/kernels.cu")
+INSTANTIATING = ("examples/quickstart/quickstart.cpp", "bench/primitives/cuda/kernels.cu")
 # A fraction of the static analyzer's default budget per function keeps CI short. It must follow
 # small functions at any depth, or it misses that detail::expect throws.
 ANALYZER = ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=15000,ipa-always-inline-size=8")
@@ -68,7 +76,7 @@ class ClangTidy:
         toolkit = re.search(r"_HERE_=(.*)/bin", output_of("nvcc", "--dryrun", "-c", "none.cu"))
         self.cuda = toolkit[1] if toolkit else None
         self.mpi = re.findall(r"(?<!\S)-I(\S+)", output_of("mpicxx", "-show"))
-        self.line_filter = json.dumps([{"name": file} for file in files])
+        self.files = files
         self.included: set[str] = set()
 
     def obstacle(self, file: str) -> str | None:
@@ -86,7 +94,7 @@ class ClangTidy:
         return None
 
     def flags(self, file: str) -> list[str]:
-        folders = ["include", "tests", "examples", "bench", "bench/cuda", str(WORK)]
+        folders = [*INCLUDE_FOLDERS, str(WORK)]
         system = [*self.mpi, "/usr/include/eigen3"]
         macros = ["DOCTEST_CONFIG_SUPER_FAST_ASSERTS", "OMPI_SKIP_MPICXX", "MPICH_SKIP_MPICXX"]
         language = ["-xc++"]
@@ -94,8 +102,10 @@ class ClangTidy:
             system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]
         if file.endswith((".cu", ".cuh")):
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
-        if backend := re.match(r"tests/(mpi|nccl)/", file):
+        if backend := re.match(r"tests/(?:compat/)?(mpi|nccl)/(?!examples/)", file):
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
+        if file.startswith("tests/") and "compat" not in file:
+            macros.append("SCAPE_NO_DEPRECATED")
         return [
             *language,
             *ANALYZER,
@@ -105,20 +115,43 @@ class ClangTidy:
             *(f"-D{macro}" for macro in macros),
         ]
 
-    def check(self, file: str) -> bool:
-        if reason := self.obstacle(file):
-            print(f"clang-tidy: not parsed: {file}: {reason}")
-            return True
-        options = ["--quiet", "--header-filter=.*", f"--line-filter={self.line_filter}"]
+    def units(self, files: list[str]) -> list[list[str]]:
+        """The largest come first."""
+        by_flags = defaultdict(list)
+        for file in files:
+            if reason := self.obstacle(file):
+                print(f"clang-tidy: not parsed: {file}: {reason}")
+            else:
+                by_flags[tuple(self.flags(file))].append(file)
+        units = [unit for alike in by_flags.values() for unit in plan_units(alike)]
+        return sorted(units, key=len, reverse=True)
+
+    def run(self, unit: Unit) -> tuple[bool, str]:
+        reported: list[dict[str, object]] = [{"name": file} for file in self.files]
+        if lines := unit.lines_of(self.files):
+            reported.append({"name": str(unit.path), "lines": lines})
+        options = ["--quiet", "--header-filter=.*", f"--line-filter={json.dumps(reported)}"]
         # Without "= {}" on a member, designated initializers that omit it warn under -Wextra.
         options.append("--checks=-readability-redundant-member-init")
-        command = [self.program, *options, file, "--", "-H", *self.flags(file)]
+        command = [self.program, *options, str(unit.path), "--", "-H", *self.flags(unit.files[0])]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         header = re.compile(r"^\.+ (.*)\n", re.MULTILINE)  # what -H prints
-        self.included.update(path.removeprefix(f"{ROOT}/") for path in header.findall(done.stderr))
-        if done.returncode != 0:
-            print(f"clang-tidy: FAILED: {file}\n{done.stdout or header.sub('', done.stderr)}")
-        return done.returncode == 0
+        self.included.update(relative(path) for path in set(header.findall(done.stderr)))
+        return done.returncode == 0, unit.locate(done.stdout or header.sub("", done.stderr))
+
+    def check(self, files: list[str]) -> bool:
+        start = time.monotonic()
+        passed, messages = self.run(Unit(files, WORK))
+        errors = re.findall(r"^(\S+?):\d+:.*\[clang-diagnostic-error\]$", messages, re.MULTILINE)
+        if errors and len(files) > 1:
+            apart = [file for file in files if file in errors] or files
+            print(f"clang-tidy: checked separately, for a clash or an error: {' '.join(apart)}")
+            rest = [file for file in files if file not in apart]
+            results = [self.check(part) for part in (rest, *([file] for file in apart)) if part]
+            return all(results)
+        verdict = f"{time.monotonic() - start:.0f} s" if passed else "FAILED"
+        print(f"clang-tidy: {verdict}: {' '.join(files)}" + ("" if passed else f"\n{messages}"))
+        return passed
 
 
 def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool:
@@ -133,8 +166,9 @@ def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool
     print(f"clang-tidy {tidy.version}: {len(sources)} sources, {len(headers)} headers")
     print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
     with ThreadPoolExecutor(jobs) as pool:
-        results = list(pool.map(tidy.check, [*more_sources, *sources]))
-        results += pool.map(tidy.check, [file for file in headers if file not in tidy.included])
+        results = list(pool.map(tidy.check, tidy.units([*more_sources, *sources])))
+        unseen = [file for file in headers if file not in tidy.included]
+        results += pool.map(tidy.check, tidy.units(unseen))
     return all(results)
 
 

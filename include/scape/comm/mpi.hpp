@@ -77,7 +77,12 @@ class mpi_environment {
   int exceptions_ = std::uncaught_exceptions();
 };
 
-using mpi_handle = detail::basic_handle<detail::mpi_engine, detail::mpi_operation*, host_context>;
+//! A started operation of an MPI communicator.
+class [[nodiscard]] mpi_handle
+    : public detail::basic_handle<detail::mpi_engine, detail::mpi_operation*, host_context> {
+ public:
+  using basic_handle::basic_handle;
+};
 
 //! What owning and other MPI communicators have in common. For one thread at a time.
 //!

@@ -20,7 +20,8 @@
 //! Failures show in `check`, `synchronize` and the next operation: peer_error if a peer is gone or
 //! late, nccl_error if NCCL failed. They end the communicator: collectives that run give up, and
 //! every later call throws the same error. Work on the stream behind them runs with whatever is in
-//! the buffers. If this rank's device is lost, the error is a cuda_error, whatever the peers did.
+//! the buffers. If this rank's device is lost, the error is a cuda_error, whatever the peers did,
+//! and it ends the communicator too.
 
 #include <nccl.h>
 
@@ -86,7 +87,11 @@ class nccl_group {
 
 //! Work behind `wait` runs after the operation, and after what else is on the operation's stream by
 //! now: operations to be waited for apart want streams of their own.
-using nccl_handle = detail::basic_handle<detail::nccl_engine, cudaStream_t, cuda_context>;
+class [[nodiscard]] nccl_handle
+    : public detail::basic_handle<detail::nccl_engine, cudaStream_t, cuda_context> {
+ public:
+  using basic_handle::basic_handle;
+};
 
 //! A rank with an NCCL communicator of its own. For one thread at a time, except `abort` and
 //! `check`. The destructor waits for what is enqueued, as `close` does, or aborts if the
@@ -202,7 +207,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   void abort(std::string const& why) { engine().abort(why); }
 
   //! Waits, with the deadline, until everything is done and gives up the communicator. All ranks
-  //! call it, outside of any group; later calls throw. Synchronize graph replays first.
+  //! call it, outside of any group; later operations throw, and a second close() does nothing.
+  //! Synchronize graph replays first.
   void close() { engine().close(); }
 
  protected:
@@ -244,10 +250,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   template <class Call>
   nccl_handle start(detail::caller who, detail::call_kind kind, cuda_context const& ctx,
                     Call const& call) const {
-    detail::expect_device_of(who, ctx, *this);
-    detail::expect(ctx.stream != cudaStreamPerThread, who,
-                   "NCCL's own threads would take cudaStreamPerThread for theirs; make a stream");
-    engine_->start(who, kind, ctx.stream, call);
+    engine_->start(who, kind, ctx, call);
     return {*engine_, ctx.stream};
   }
 
@@ -392,6 +395,8 @@ struct scattered_exchange<C> {
 
 }  // namespace detail
 
-using nccl_operations SCAPE_DEPRECATED("use scape::nccl_communicator") = nccl_communicator;
-
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/nccl.hpp>
+#endif

@@ -131,7 +131,11 @@ class nccl_engine {
 
   //! Makes the NCCL calls of call(ncclComm_t) -> ncclResult_t; returns when they are enqueued.
   template <class Call>
-  void start(caller who, call_kind kind, cudaStream_t stream, Call const& call) {
+  void start(caller who, call_kind kind, cuda_context const& ctx, Call const& call) try {
+    auto const stream = ctx.stream;
+    expect_device_of(who, ctx, *this);
+    expect(stream != cudaStreamPerThread, who,
+           "NCCL's own threads would take cudaStreamPerThread for theirs; make a stream");
     // NCCL would take an invalidated capture for a failure of the communicator.
     bool const captured = is_capturing(who, stream);
     await_taken_up(who);  // what an nccl_group has left
@@ -142,19 +146,23 @@ class nccl_engine {
     std::lock_guard const lock(mutex_);
     if (!captured) last_stream_ = stream;
     mark_last_operation(who, stream);
+  } catch (cuda_error const&) {
+    rethrow_cuda_error();
   }
 
   //! Work on ctx.stream from now on runs after all that is on `stream` now.
-  void wait(cudaStream_t stream, cuda_context const& ctx) {
+  void wait(cudaStream_t stream, cuda_context const& ctx) try {
     caller const who = name("wait");
     await_taken_up(who);
     std::lock_guard const lock(mutex_);
     usable();
     mark_last_operation(who, stream);  // in a group, `start` marked it too early
     if (stream != ctx.stream) event_->order(who, stream, ctx.stream);
+  } catch (cuda_error const&) {
+    rethrow_cuda_error();
   }
   //! Whether all that was started on the stream is done.
-  [[nodiscard]] bool ready(cudaStream_t stream) {
+  [[nodiscard]] bool ready(cudaStream_t stream) try {
     caller const who = name("ready");
     expect_no_capture(who, stream);
     if (!taken_up(who)) return false;
@@ -162,6 +170,8 @@ class nccl_engine {
     if (work == cudaErrorNotReady) return false;
     check_cuda(work, who, "the work on the stream");
     return taken_up(who);  // a collective that failed has ended too
+  } catch (cuda_error const&) {
+    rethrow_cuda_error();
   }
   static void expect_thread(cudaStream_t) noexcept {}  // any may wait
   static void settle(cudaStream_t) noexcept {}
@@ -176,7 +186,7 @@ class nccl_engine {
   void synchronize(cudaStream_t stream) {
     synchronize(name("synchronize"), "the work on the stream was not done", stream);
   }
-  void synchronize(caller who, std::string_view late, cudaStream_t stream) {
+  void synchronize(caller who, std::string_view late, cudaStream_t stream) try {
     expect_no_capture(who, stream);
     auto work = cudaErrorNotReady;
     auto const done = [&] {
@@ -193,6 +203,8 @@ class nccl_engine {
     }
     check_cuda(work, who, "the work on the stream");
     startup_ends_ = 0;
+  } catch (cuda_error const&) {
+    rethrow_cuda_error();
   }
 
   //! The next operation of each kind gets the start-up timeout again.
@@ -240,7 +252,7 @@ class nccl_engine {
   }
 
   void close() {
-    if (!owner_) return;
+    if (!owner_ || is_closed()) return;
     caller const who = name("close");
     expect(!*in_use_, who, "an nccl_group is open; end it first");
     await_taken_up(who);
@@ -357,6 +369,11 @@ class nccl_engine {
     return state == ncclSuccess;
   }
 
+  [[nodiscard]] bool is_closed() {
+    std::lock_guard const lock(mutex_);
+    return comm_ == nullptr && !failure_;
+  }
+
   //! Throws if the communicator has failed or is closed. With the mutex.
   ncclComm_t usable() const {
     if (failure_) std::rethrow_exception(failure_);
@@ -379,11 +396,22 @@ class nccl_engine {
     }
   }
 
+  //! cudaSuccess, or the sticky error that a fault has left on this rank's device.
+  [[nodiscard]] cudaError_t device_fault() const noexcept {
+    auto const state = state_of(cudaEventQuery, recent_.front().get());
+    return state == cudaErrorNotReady ? cudaSuccess : state;
+  }
+
+  //! In a handler. Ends the communicator if the device has failed, and not for a refused call.
+  [[noreturn]] void rethrow_cuda_error() {
+    if (device_fault() != cudaSuccess) end(std::current_exception());
+    throw;
+  }
+
   //! A fault of this rank's device stalls or ends its peers too, so it is the error to report.
   [[noreturn]] void fail(caller who, std::exception_ptr failure) {
     try {
-      auto const device = state_of(cudaEventQuery, recent_.front().get());
-      if (device != cudaErrorNotReady) check_cuda(device, who, "this rank's device has failed");
+      check_cuda(device_fault(), who, "this rank's device has failed");
     } catch (cuda_error const&) {
       failure = std::current_exception();
     }

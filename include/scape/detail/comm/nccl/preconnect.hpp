@@ -42,7 +42,7 @@ class nccl_preconnect {
     auto* const gathered = place_->memory.get();
     auto* const received = gathered + who_.size;
     auto* const own = gathered + who_.rank;
-    engine_->start(who_, call_kind::send, stream, [&](ncclComm_t comm) {
+    engine_->start(who_, call_kind::send, {stream, {}}, [&](ncclComm_t comm) {
       ncclGroupStart();
       for (int peer = 0; peer < who_.size; ++peer) {
         if (peer == who_.rank) continue;
@@ -51,7 +51,7 @@ class nccl_preconnect {
       }
       return ncclGroupEnd();
     });
-    engine_->start(who_, call_kind::all_gather, stream, [&](ncclComm_t comm) {
+    engine_->start(who_, call_kind::all_gather, {stream, {}}, [&](ncclComm_t comm) {
       return ncclAllGather(own, gathered, 1, ncclInt8, comm, stream);
     });
   }

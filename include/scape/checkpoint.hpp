@@ -15,7 +15,6 @@
 #include <optional>
 #include <ostream>
 #include <random>
-#include <set>
 #include <span>
 #include <stdexcept>
 #include <string>
@@ -39,6 +38,14 @@
 
 namespace scape {
 
+namespace detail {
+
+//! Defined in compat/checkpoint.hpp, so not with SCAPE_NO_DEPRECATED.
+template <class Optimizer>
+class custom_optimizer_checkpoints;
+
+}  // namespace detail
+
 //! A folder that all ranks see, on one machine or on a shared file system. Every rank has an object
 //! of its own, for as long as it trains.
 //!
@@ -48,7 +55,7 @@ namespace scape {
 //! the sets before untouched. An optimizer's first save() to the folder, and every load(),
 //! begins a run; files of two runs never make a set.
 //!
-//! Files "step-<s>.rank-<p>-of-<P>.scape" of release c2d1980 load too, and count as older than
+//! Files "step-<s>.rank-<p>-of-<P>.scape" of release 0.2a load too, and count as older than
 //! every run. Only a training that has loaded them prunes them.
 //!
 //! Weights are float or 16-bit, in the memory of the optimizer's context. Files hold them as
@@ -73,7 +80,7 @@ class checkpoint_directory {
   //! file cannot be written; and before that, if the folder cannot be read, or has a complete set
   //! of a run that began no earlier than this one: then two trainings save there, or a newer one
   //! has taken over.
-  template <class Optimizer, real_range Weights>
+  template <detail::library_optimizer Optimizer, real_range Weights>
   void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
             Weights const& weights) {
     auto const who =
@@ -117,7 +124,7 @@ class checkpoint_directory {
     discard(who, there, now);
   }
   //! For whatever converts to a span, such as {pointer, length}.
-  template <class Optimizer>
+  template <detail::library_optimizer Optimizer>
   void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
             std::span<float const> weights) {
     save<Optimizer, std::span<float const>>(ctx, optimizer, weights);
@@ -132,7 +139,7 @@ class checkpoint_directory {
   //! `last`, for a training that goes back: only sets up to this step count, and once one is
   //! loaded, later ones are deleted.
   //! A hierarchical optimizer needs the number of ranks per node that saved the set.
-  template <class Optimizer, real_range Weights>
+  template <detail::library_optimizer Optimizer, real_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
                                         std::int64_t last = any_step) {
@@ -166,7 +173,8 @@ class checkpoint_directory {
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
-          if (set.step > last && run_.may_delete(set, files)) remove(who, set, files);
+          if (set.step > last && run_.may_delete(set, files))
+            detail::remove_own_files(who, folder_, set, files);
         }
         run_of(optimizer) = run_;
         note_later_format2(there, last, result);
@@ -191,11 +199,26 @@ class checkpoint_directory {
     run_of(optimizer) = run_;
     return std::nullopt;
   }
-  template <class Optimizer>
+  template <detail::library_optimizer Optimizer>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, std::span<float> weights,
                                         std::int64_t last = any_step) {
     return load<Optimizer, std::span<float>&>(ctx, optimizer, weights, last);
+  }
+
+  //! Deprecated: for an optimizer class of your own, on the host. See compat/checkpoint.hpp.
+  template <class Optimizer>
+  SCAPE_DEPRECATED("pass one of scape's optimizers")
+  void save(host_context const& ctx, Optimizer& optimizer,
+            std::span<float const> weights) requires(!detail::library_optimizer<Optimizer>) {
+    detail::custom_optimizer_checkpoints<Optimizer>::save(folder_, keep_, ctx, optimizer, weights);
+  }
+  template <class Optimizer>
+  SCAPE_DEPRECATED("pass one of scape's optimizers")
+  std::optional<checkpoint_set> load(
+      host_context const& ctx, Optimizer& optimizer,
+      std::span<float> weights) requires(!detail::library_optimizer<Optimizer>) {
+    return detail::custom_optimizer_checkpoints<Optimizer>::load(folder_, ctx, optimizer, weights);
   }
 
   //! The newest set that is complete, if any. This and sets() throw checkpoint_error if the folder
@@ -209,8 +232,11 @@ class checkpoint_directory {
     return list("checkpoint_directory::sets").complete();
   }
 
+  //! The file of one rank. A set written `{step, ranks}`, as in release 0.2a, is looked up in the
+  //! folder, which may throw as sets() does.
   [[nodiscard]] std::filesystem::path path(checkpoint_set const& set, int rank) const {
-    return folder_ / detail::checkpoint_file_name(set, rank);
+    auto const named = set.ranks == 0 ? list("checkpoint_directory::path").resolve(set) : set;
+    return folder_ / detail::checkpoint_file_name(named, rank);
   }
 
  private:
@@ -337,7 +363,8 @@ class checkpoint_directory {
     if (std::ssize(good) < keep_) return;
     auto const oldest = good[good.size() - static_cast<std::size_t>(keep_)];
     for (auto const& [set, ranks] : there.sets) {
-      if (set < oldest && run_.may_delete(set, ranks)) remove(who, set, ranks);
+      if (set < oldest && run_.may_delete(set, ranks))
+        detail::remove_own_files(who, folder_, set, ranks);
     }
   }
   //! Makes room: deletes the same rank's files of sets that no rank can complete any more, since
@@ -347,15 +374,7 @@ class checkpoint_directory {
     for (auto const& file : there.unfinished) detail::remove_abandoned(file);
     for (auto const& [set, ranks] : there.sets) {
       if (set < now && !detail::is_complete(set, ranks) && run_.may_delete(set, ranks))
-        remove(who, set, ranks);
-    }
-  }
-  void remove(detail::caller who, checkpoint_set const& set, std::set<int> const& ranks) const {
-    for (auto const rank : ranks) {
-      std::error_code ignored;  // the next save tries again
-      if (rank == who.rank || (who.rank == 0 && rank >= who.size)) {
-        std::filesystem::remove(path(set, rank), ignored);
-      }
+        detail::remove_own_files(who, folder_, set, ranks);
     }
   }
 
@@ -457,3 +476,7 @@ class checkpoint_directory {
 };
 
 }  // namespace scape
+
+#ifndef SCAPE_NO_DEPRECATED
+#include <scape/compat/checkpoint.hpp>
+#endif

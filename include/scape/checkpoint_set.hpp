@@ -16,15 +16,23 @@
 
 namespace scape {
 
-//! The files of all ranks of one step. A set that release c2d1980 wrote has run 0 and id 0, and its
+//! The files of all ranks of one step. A set that release 0.2a wrote has run 0 and id 0, and its
 //! `step` does not count skipped steps.
 struct checkpoint_set {
   std::int64_t run = 0;   //!< 1 for the first training in the folder, one more at every load()
   std::int64_t step = 0;  //!< calls of the optimizer's step(), skipped ones too
   std::uint32_t id = 0;   //!< of the run, by chance
   int ranks = 0;          //!< 0: no set
-  // nvcc does not define the == that a defaulted <=> implies.
-  friend bool operator==(checkpoint_set const&, checkpoint_set const&) = default;
+  //! Compares all members. A set written `{step, ranks}`, as in release 0.2a, also equals any set
+  //! of that step and number of ranks.
+  friend constexpr bool operator==(checkpoint_set const& a, checkpoint_set const& b) noexcept {
+    auto const stands_for = [](checkpoint_set const& pair, checkpoint_set const& set) {
+      return pair.id == 0 && pair.ranks == 0 && set.ranks > 0 && pair.run == set.step &&
+             pair.step == set.ranks;
+    };
+    return std::tie(a.run, a.step, a.id, a.ranks) == std::tie(b.run, b.step, b.id, b.ranks) ||
+           stands_for(a, b) || stands_for(b, a);
+  }
   //! Older first.
   // NOLINTNEXTLINE(modernize-use-nullptr): clang-tidy 14 misreads the defaulted comparison
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
@@ -35,7 +43,7 @@ struct loaded_checkpoint {
   checkpoint_set set;
   std::string passed_over;  //!< newer sets and what is wrong with them, for the log; or empty
 
-  // In c2d1980, load() returned the set itself.
+  // Deprecated: in release 0.2a, load() returned the set itself.
   std::int64_t step = set.step;
   int ranks = set.ranks;
   operator checkpoint_set const&() const noexcept { return set; }

@@ -80,6 +80,19 @@ struct checkpoint_listing {
     return result;
   }
 
+  //! The newest set that a `{step, ranks}` pair stands for, by preference a complete one. Without
+  //! any, the format 2 set that it names.
+  [[nodiscard]] checkpoint_set resolve(checkpoint_set const& pair) const {
+    checkpoint_set found{.step = pair.run, .ranks = static_cast<int>(pair.step)};
+    for (auto const& [set, ranks] : sets) {
+      if (set == pair) found = set;
+    }
+    for (auto const& set : complete()) {
+      if (set == pair) found = set;
+    }
+    return found;
+  }
+
   //! Why a folder without a complete set must not be taken for empty; "" if it may.
   [[nodiscard]] std::string why_not_empty() const {
     if (!unusable.empty()) {
@@ -111,7 +124,7 @@ struct checkpoint_listing {
     if (name == first_save_marker) result.first_save = true;
     auto const suffixed = parse_checkpoint_file_name(stem);  // temporary or, say, compressed
     if (file.extension() == ".tmp") {
-      // c2d1980 did not lock its temporary files, so nobody can tell that one is abandoned.
+      // Release 0.2a did not lock its temporary files, so nobody can tell that one is abandoned.
       if (suffixed && !is_format2(suffixed->first) && !run.owns(suffixed->first)) {
         result.unfinished.push_back(entry->path());
       }
@@ -132,6 +145,17 @@ struct checkpoint_listing {
     fail_checkpoint(who, "cannot read the folder '" + folder.string() + "': " + error.message());
   }
   return result;
+}
+
+//! Deletes this rank's file of a set, and as rank 0 the files of ranks that no longer exist.
+inline void remove_own_files(caller who, std::filesystem::path const& folder,
+                             checkpoint_set const& set, std::set<int> const& ranks) {
+  for (auto const rank : ranks) {
+    std::error_code ignored;  // the next save tries again
+    if (rank == who.rank || (who.rank == 0 && rank >= who.size)) {
+      std::filesystem::remove(folder / checkpoint_file_name(set, rank), ignored);
+    }
+  }
 }
 
 }  // namespace scape::detail

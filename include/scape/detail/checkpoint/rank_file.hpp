@@ -37,6 +37,12 @@ concept has_parts = requires(Optimizer const& optimizer) {
   optimizer.part_optimizer();
 };
 
+//! One of scape's optimizers, or a class derived from one.
+template <class Optimizer>
+concept library_optimizer = has_parts<Optimizer> || requires {
+  typename Optimizer::loaded_state;
+};
+
 //! The sparse_optimizer whose state a rank saves, and the elements that it works on.
 template <class Optimizer>
 struct saved_share {
@@ -112,7 +118,7 @@ std::int64_t read_weights(hashing_reader from, checkpoint_set const& set, int p,
   return read_weight_values(from, begin, count, weights);
 }
 
-//! The same for c2d1980, whose header has only the magic, n, the shard's offset and its length.
+//! The same for format 2, whose header has only the magic, n, the shard's offset and its length.
 template <class Weight>
 std::int64_t read_format2_weights(format2::reader from, std::int64_t begin,
                                   std::span<Weight> weights) {

@@ -33,7 +33,7 @@ struct checkpoint_run {
     return number > 0 && set.run == number && set.id == id;
   }
   //! True for this run's sets, and for those that have gained no file since it began. Format 2 sets
-  //! count only if the training continues one: ea9d5b1 started from step 0 beside them, so they
+  //! count only if the training continues one: 0.2b started from step 0 beside them, so they
   //! may be the only copy of a longer training.
   [[nodiscard]] bool may_delete(checkpoint_set const& set, std::set<int> const& ranks) const {
     if (is_format2(set) && !migrated) return false;

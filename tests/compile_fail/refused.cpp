@@ -92,9 +92,9 @@ int main() {
 
   train<no_score>();                 // expect: R::score
   train<scores_in_double>();         // expect: R::score
-  train<mine, self, float, int>();   // expect: gradients are float
-  train<mine, self, int>();          // expect: weights are float
-  train<mine, self, float const>();  // expect: weights are float
+  train<mine, self, float, int>();   // expect: array of float
+  train<mine, self, int>();          // expect: array of non-const float
+  train<mine, self, float const>();  // expect: array of non-const float
   using optimizer = scape::sparse_optimizer<mine, self>;
   optimizer copy(std::declval<optimizer const&>());  // expect: deleted
 
@@ -103,7 +103,7 @@ int main() {
   auto const select = [&](auto const& statistic) {
     scape::partitioned_topk_mask({}, layout, layout.plan(0.5), 0, statistic, mask);
   };
-  select([](std::int64_t) { return 1.0; });                          // expect: constraints
-  select([] { return 1.0F; });                                       // expect: constraints
-  select([calls = 0.0F](std::int64_t) mutable { return ++calls; });  // expect: constraints
+  select([](std::int64_t) { return 1.0; });                          // expect: a score needs
+  select([] { return 1.0F; });                                       // expect: a score needs
+  select([calls = 0.0F](std::int64_t) mutable { return ++calls; });  // expect: a score needs
 }

@@ -1,0 +1,30 @@
+// SPDX-License-Identifier: Apache-2.0
+// The half of test_both_modes.cpp that is compiled in core mode.
+#ifndef SCAPE_NO_DEPRECATED
+#define SCAPE_NO_DEPRECATED
+#endif
+
+#include <vector>
+
+#include "compat/both_modes.hpp"
+
+namespace scape::testing {
+namespace {
+
+struct mine : adamw {};
+static_assert(&mine::update == &single_buffer_adamw::update && mine::bounds_staleness);
+struct my_adams : adams {};
+static_assert(my_adams::bounds_staleness);
+
+}  // namespace
+
+std::vector<float> train_adamw_in_core(thread_communicator& comm,
+                                       sparse_optimizer_options const& options) {
+  return train_with<adamw>(comm, options);
+}
+std::vector<float> train_adams_in_core(thread_communicator& comm,
+                                       sparse_optimizer_options const& options) {
+  return train_with<adams>(comm, options);
+}
+
+}  // namespace scape::testing

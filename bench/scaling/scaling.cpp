@@ -9,12 +9,13 @@
 #include <cstdint>
 #include <filesystem>
 #include <map>
-#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "cluster_model.hpp"
+#include "old_flags.hpp"
+#include "prediction.hpp"
 #include "support/chart.hpp"
 #include "support/command_line.hpp"
 #include "support/files.hpp"
@@ -32,23 +33,7 @@ constexpr char const* what_it_is =
     "backward and forward passes; scape overlaps only the mask's all-gather with them. No "
     "communicator implements --route grid.";
 
-struct settings {
-  std::int64_t elements = 1'800'000'000;
-  std::int64_t tokens = 4'194'304;  // of the global batch
-  double flops = 4e14;              // of one rank, achieved
-  std::vector<double> densities = {0.1, 0.04};
-  int from = 1, to = 10'240;  // ranks
-  int lag = 1;
-  scape::layout_options shape = {};
-  bool flat = false;
-  scape::wire format = scape::wire::float4;  // of the sparse runs
-  // compute is that of the whole batch on one rank
-  machine on = {.gradient_bytes = 2, .second_moment = true, .kernel_efficiency = 0.6};
-  std::filesystem::path out = "scaling_out";
-  table assumptions = {"Parameters", {"parameter", "value", "basis"}, {}};
-};
-
-settings parse_settings(int argc, char const* const* argv) {
+settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   settings s;
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 3600, inside_us = 3.4, memory_gb = 3400;
@@ -66,14 +51,11 @@ settings parse_settings(int argc, char const* const* argv) {
   auto const latency = support::range(0, 1e9);
 
   // Every number is listed in the output with where it comes from.
-  struct assumption {
-    std::string option, what, basis;
-  };
   std::vector<assumption> listed;
   auto const add = [&](std::string const& option, support::setting const& to, char const* what,
                        char const* basis, support::expected const& argument) {
     options.add(option, to, what, argument);
-    listed.push_back({option.substr(0, option.find(',')), what, basis});
+    listed.push_back({option, what, "", basis});
   };
   add("--parameters", &s.elements, "parameters", "the paper's Llama-1.8B", support::range(1, 1e15));
   add("--tokens", &s.tokens, "tokens of the global batch", "assumed", support::range(1, 1e15));
@@ -83,7 +65,7 @@ settings parse_settings(int argc, char const* const* argv) {
       "data sheet of NDR InfiniBand", rate);
   add("--latency", &link_us, "us per message between nodes",
       "NCCL's own model of a ring, protocol Simple", latency);
-  add("--route,--algorithm", &way, "how blocks travel: ring, direct, tree or grid (two hops)",
+  add("--route", &way, "how blocks travel: ring, direct, tree or grid (two hops)",
       "assumed: logarithmic latency, as with NCCL's PAT",
       support::one_of({"ring", "direct", "tree", "grid"}));
   add("--peer-latency", &peer_us, "us of an all-to-all per peer in another node", "assumed",
@@ -109,18 +91,11 @@ settings parse_settings(int argc, char const* const* argv) {
               support::range(1, 1 << 20));
   options.add("--to", &s.to, "ranks of the largest run", support::range(1, 1 << 20));
   options.add("--out", &s.out, "output folder");
-  std::optional<int> value_bytes, parameter_bytes;
-  options.add("--value-bytes", &value_bytes, "bytes of a value in the sparse runs [4 bits]",
-              support::one_of({"2", "4"}));
-  options.add("--parameter-bytes", &parameter_bytes,
-              "the same: values and weights share a wire format", support::one_of({"2", "4"}));
+  options.add_hidden("--algorithm", &way, support::one_of({"ring", "direct", "tree", "grid"}));
+  old.add_to(options);
   options.parse(argc, argv);
-  if (value_bytes.value_or(4) != parameter_bytes.value_or(4)) {
-    throw usage_error(
-        "--value-bytes and --parameter-bytes share a wire format; set both to 2 or 4");
-  }
-  if (value_bytes || parameter_bytes) {
-    s.format = value_bytes == 2 ? scape::wire::bfloat16 : scape::wire::float32;
+  if (old.needs_old_model() && !options.given("--route") && !options.given("--algorithm")) {
+    way = "ring";  // that model's default
   }
   if (s.to < s.from) {
     throw usage_error(fmt::format("--to {} is less than --from {}", s.to, s.from));
@@ -134,32 +109,28 @@ settings parse_settings(int argc, char const* const* argv) {
   s.on.network.inside = {1e-6 * inside_us, per_byte(inside_gbits)};
   s.on.network.per_peer = 1e-6 * peer_us;
   s.on.network.way = routes.at(way);
-  for (auto const& [option, what, basis] : listed) {
-    if (option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
-    s.assumptions.rows.push_back(
-        {what, options.value(option), options.given(option) ? "command line" : basis});
+  for (auto& a : listed) {
+    if (a.option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
+    bool const is_route = a.option == "--route";
+    a.value = is_route ? way : options.value(a.option);
+    if (options.given(a.option) || (is_route && options.given("--algorithm"))) {
+      a.basis = "command line";
+    }
+    s.assumptions.push_back(a);
   }
   if (s.on.network.ranks_per_node > 1) {
-    s.assumptions.rows.push_back(
-        {"sparse sync", s.flat ? "flat" : "hierarchical", s.flat ? "command line" : "the default"});
+    s.assumptions.push_back({"--flat", "sparse sync", s.flat ? "flat" : "hierarchical",
+                             s.flat ? "command line" : "the default"});
   }
+  old.apply(options, s);
   return s;
 }
 
-// One way to train, at every number of ranks.
-struct run {
-  std::string label;
-  std::vector<step_prediction> steps;
-};
-
 std::vector<run> sweep(settings const& s) {
-  std::vector<int> ranks;
-  for (int p = s.from; p < s.to; p *= 2) ranks.push_back(p);
-  ranks.push_back(s.to);
   std::vector<run> runs;
   auto const add = [&](std::string label, auto const& model) {
     run r{std::move(label), {}};
-    for (int const p : ranks) {
+    for (int const p : rank_counts(s.from, s.to)) {
       auto share = s.on;  // of the same global batch
       share.compute /= p;
       r.steps.push_back(model(share, p));
@@ -197,11 +168,17 @@ void for_each_step(std::vector<run> const& runs, F const& f) {
   }
 }
 
+table assumption_table(std::vector<assumption> const& assumptions) {
+  table t{"Parameters", {"parameter", "value", "basis"}, {}};
+  for (auto const& a : assumptions) t.rows.push_back({a.what, a.value, a.basis});
+  return t;
+}
+
 table step_table(std::vector<run> const& runs) {
-  table t{
-      "Model of a step; efficiency against the first row of the same run",
-      {"run", "ranks", "step, ms", "efficiency", "over dense bf16", "not compute", "MB received"},
-      {}};
+  table t{"Model of a step; efficiency against the first row of the same run",
+          {"run", "ranks", "step, ms", "efficiency", "over " + runs[0].label, "not compute",
+           "MB received"},
+          {}};
   for_each_step(runs, [&](std::size_t r, auto const& step, auto const& dense) {
     t.rows.push_back({runs[r].label, std::to_string(step.ranks),
                       fmt::format("{:.2f}", step.total()),
@@ -261,7 +238,7 @@ std::string charts_html(std::vector<run> const& runs) {
                             .y_label = "percent",
                             .note = "Each run against its own step on the fewest ranks.",
                             .log_x = true};
-  support::chart gain{.title = "Predicted speedup over dense bf16",
+  support::chart gain{.title = "Predicted speedup over " + runs[0].label,
                       .x_label = "ranks, log scale",
                       .y_label = "times faster",
                       .log_x = true};
@@ -280,16 +257,23 @@ std::string charts_html(std::vector<run> const& runs) {
   return figure_html(efficiency) + figure_html(gain);
 }
 
-int run_program(settings const& s, std::string const& command) {
-  auto const runs = sweep(s);
-  auto body = fmt::format("<p>{}</p>\n{}", what_it_is, charts_html(runs));
-  fmt::print("{}\n\n", what_it_is);
-  for (auto const& t : {s.assumptions, step_table(runs), phase_table(runs)}) {
+int report(prediction const& p, std::filesystem::path const& out, std::string const& command) {
+  auto const& runs = p.runs;
+  std::string body;
+  for (auto const& note : p.notes) {
+    body += fmt::format("<p>{}</p>\n", support::escape_html(note));
+    fmt::print("{}\n\n", note);
+  }
+  body += charts_html(runs);
+  auto tables = p.tables;
+  tables.insert(tables.end(),
+                {assumption_table(p.assumptions), step_table(runs), phase_table(runs)});
+  for (auto const& t : tables) {
     body += html(t);
     fmt::print("{}\n", text(t));
   }
-  auto const page = s.out / "scaling.html";
-  support::write_atomically(s.out / "scaling.csv", csv(raw_table(runs)));
+  auto const page = out / "scaling.html";
+  support::write_atomically(out / "scaling.csv", csv(raw_table(runs)));
   support::write_atomically(page, html(support::page{.program = "scaling",
                                                      .heading = "Predicted strong scaling",
                                                      .body = std::move(body),
@@ -303,7 +287,11 @@ int run_program(settings const& s, std::string const& command) {
 int main(int argc, char** argv) {
   return support::run_program("scaling", [&] {
     try {
-      return run_program(parse_settings(argc, argv), support::command_of(argc, argv));
+      old_flags old;
+      auto const s = parse_settings(argc, argv, old);
+      auto const p = old.needs_old_model() ? old.predict(s)
+                                           : prediction{{what_it_is}, {}, s.assumptions, sweep(s)};
+      return report(p, s.out, support::command_of(argc, argv));
     } catch (scape::argument_error const& e) {
       throw usage_error(e.what());
     }

@@ -1,0 +1,59 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What the program is asked to predict, and what a model answers.
+
+#include <cstdint>
+#include <filesystem>
+#include <string>
+#include <vector>
+
+#include "cost_model.hpp"
+#include "support/table.hpp"
+
+namespace scaling {
+
+//! A number that the prediction rests on, and where it comes from.
+struct assumption {
+  std::string option, what, value, basis;
+};
+
+struct settings {
+  std::int64_t elements = 1'800'000'000;
+  std::int64_t tokens = 4'194'304;  // of the global batch
+  double flops = 4e14;              // of one rank, achieved
+  std::vector<double> densities = {0.1, 0.04};
+  int from = 1, to = 10'240;  // ranks
+  int lag = 1;
+  scape::layout_options shape = {};
+  bool flat = false;
+  scape::wire format = scape::wire::float4;  // of the sparse runs
+  // compute is that of the whole batch on one rank
+  machine on = {.gradient_bytes = 2, .second_moment = true, .kernel_efficiency = 0.6};
+  std::filesystem::path out = "scaling_out";
+  std::vector<assumption> assumptions = {};
+};
+
+// One way to train, at every number of ranks.
+struct run {
+  std::string label;
+  std::vector<step_prediction> steps;
+};
+
+struct prediction {
+  std::vector<std::string> notes = {};
+  std::vector<support::table> tables = {};  //!< besides those of the runs
+  std::vector<assumption> assumptions = {};
+  std::vector<run> runs = {};  //!< the first is the dense one that speedups refer to
+};
+
+//! Doubling from `from` to `to`, and `to` itself.
+[[nodiscard]] inline std::vector<int> rank_counts(int from, int to) {
+  std::vector<int> ranks;
+  for (int p = from; p < to; p *= 2) ranks.push_back(p);
+  ranks.push_back(to);
+  return ranks;
+}
+
+}  // namespace scaling

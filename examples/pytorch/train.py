@@ -28,7 +28,7 @@ import scape
 OPTIMIZERS = ["ddp-adamw", "ddp-adamw-bf16", "ddp-adamw-powersgd", "scape-adamw", "scape-adams"]
 
 
-def parse() -> argparse.Namespace:
+def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -68,7 +68,7 @@ def parse() -> argparse.Namespace:
     add("--evaluate-every", type=int, default=50, metavar="STEPS")
     add("--seed", type=int, default=1)
     add("--out", type=Path, help="a CSV file for the log")
-    return parser.parse_args()
+    return parser.parse_args(argv)
 
 
 class GPT(nn.Module):
@@ -150,6 +150,42 @@ def make_optimizer(
     return ddp, adamw
 
 
+def loss_of(module: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:
+    return nn.functional.cross_entropy(module(batch[0]).flatten(0, 1), batch[1].flatten())
+
+
+class Training:
+    """One rank's model, data and optimizer."""
+
+    def __init__(self, args: argparse.Namespace, device: torch.device) -> None:
+        torch.manual_seed(args.seed)
+        self.args = args
+        self.network = GPT(args.context, args.layers, args.width, args.heads).to(device)
+        self.text = Text(args.text, args.context, 1000 * args.seed + dist.get_rank(), device)
+        self.held_out = [self.text.batch(args.batch, self.text.held_out) for _ in range(16)]
+        self.model, self.optimizer = make_optimizer(self.network, args)
+        self.schedule = torch.optim.lr_scheduler.LambdaLR(
+            self.optimizer,
+            lambda t: min((t + 1) / 50, 0.55 + 0.45 * math.cos(math.pi * t / args.steps)),
+        )
+
+    def step(self) -> None:
+        args, model, text = self.args, self.model, self.text
+        for micro_batch in range(args.accumulate):
+            no_sync = micro_batch < args.accumulate - 1 and model is not self.network
+            with model.no_sync() if no_sync else contextlib.nullcontext():
+                (loss_of(model, text.batch(args.batch, text.train)) / args.accumulate).backward()
+        if not args.optimizer.startswith("scape"):
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        self.optimizer.step()
+        self.schedule.step()
+        self.optimizer.zero_grad()
+
+    @torch.no_grad()
+    def validation_loss(self) -> float:
+        return torch.stack([loss_of(self.network, batch) for batch in self.held_out]).mean().item()
+
+
 def main() -> None:
     args = parse()
     on_gpu = torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
@@ -158,35 +194,12 @@ def main() -> None:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if on_gpu else "gloo")
-    torch.manual_seed(args.seed)
-    network = GPT(args.context, args.layers, args.width, args.heads).to(device)
-    text = Text(args.text, args.context, 1000 * args.seed + dist.get_rank(), device)
-    held_out = [text.batch(args.batch, text.held_out) for _ in range(16)]
-    model, optimizer = make_optimizer(network, args)
-    schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda t: min((t + 1) / 50, 0.55 + 0.45 * math.cos(math.pi * t / args.steps))
-    )
-
-    def loss_of(module: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:
-        return nn.functional.cross_entropy(module(batch[0]).flatten(0, 1), batch[1].flatten())
-
-    def step() -> None:
-        for micro_batch in range(args.accumulate):
-            more = micro_batch < args.accumulate - 1
-            with model.no_sync() if more and model is not network else contextlib.nullcontext():
-                (loss_of(model, text.batch(args.batch, text.train)) / args.accumulate).backward()
-        if not args.optimizer.startswith("scape"):
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        schedule.step()
-        optimizer.zero_grad()
+    training = Training(args, device)
 
     log = []
     seconds, traffic = 0.0, Traffic()
     for t in [*range(0, args.steps, args.evaluate_every), args.steps]:
-        with torch.no_grad():
-            loss = torch.stack([loss_of(network, batch) for batch in held_out]).mean()
-        own = [loss.item(), seconds, traffic.received]
+        own = [training.validation_loss(), seconds, traffic.received]
         mean = torch.tensor(own, dtype=torch.float64, device=device)
         dist.all_reduce(mean)
         loss_value, elapsed, received = (mean / dist.get_world_size()).tolist()
@@ -198,7 +211,7 @@ def main() -> None:
         with traffic:
             start = time.perf_counter()
             for _ in range(min(args.evaluate_every, args.steps - t)):
-                step()
+                training.step()
             if on_gpu:
                 torch.cuda.synchronize()
             seconds += time.perf_counter() - start

@@ -1,0 +1,53 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Times training steps of scape and of its dense peers, over loopback or slower links.
+
+    python -m bench.step                                  # synchronization and optimizer alone
+    python -m bench.step --links loopback 10gbit 1gbit    # rates need root and iproute2
+    python -m bench.step --peers fp32-tuned scape:density=0.04,wire=float8
+    python -m bench.step --device cuda --ranks 8 --size 256
+    python -m bench.step --workload pretrained            # whole steps of a language model
+    python -m bench.step --workload gpt --links 1gbit     # time to a loss
+    python -m bench.step --engine mpi                     # the C++ optimizer, without PyTorch
+
+--help describes the chosen workload or engine. Needs Linux, and for the engine torch the package
+in examples/pytorch.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+
+from . import mpi_engine, table
+from .launcher import LOOPBACK
+
+WORKLOADS = ("synthetic", "pretrained", "gpt")  # modules, each with a class WORKLOAD
+
+
+def main() -> None:
+    choice = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    choice.add_argument("--workload", choices=WORKLOADS, default="synthetic")
+    choice.add_argument("--engine", choices=["torch", "mpi"], default="torch")
+    chosen, _ = choice.parse_known_args()
+    parser = argparse.ArgumentParser(
+        parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--links", nargs="+", default=[LOOPBACK], help="loopback (the default), or rates of tc"
+    )
+    parser.add_argument("--ranks", type=int, default=2, help="(default: %(default)s)")
+    if chosen.engine == "mpi":
+        if chosen.workload != "synthetic":
+            parser.error("--engine mpi has only the synthetic workload")
+        parser.description = f"{__doc__}\n{mpi_engine.__doc__}"
+        mpi_engine.main(parser)
+        return
+    from . import torch_engine  # so that the other engine needs no torch
+
+    module = importlib.import_module(f".{chosen.workload}", __package__)
+    parser.description = f"{__doc__}\n{module.__doc__}"
+    torch_engine.main(parser, module.WORKLOAD)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,62 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The peers that train any torch.nn.Module with clipping and AdamW."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import scape
+import torch
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from .table import ALONE
+from .workload import Peer
+
+MAX_NORM = 1.0
+DDP, DEFAULTS, HOOK, MASTERS, SCAPE = "ddp", "ddp-defaults", "ddp-bf16", "ddp-masters", "scape"
+KINDS = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, SCAPE)
+
+
+@dataclass
+class Training:
+    module: torch.nn.Module
+    optimizer: torch.optim.Optimizer | None
+    update: Callable[[], object]  # what follows the backward pass
+
+
+def dense(model: torch.nn.Module, method: str, adamw: dict[str, Any]) -> Training:
+    ddp = DistributedDataParallel(model, gradient_as_bucket_view=method != DEFAULTS)
+    if method == HOOK:
+        # Builds of torch without CUDA refuse the hook by its name, though gloo can run it.
+        ddp.register_comm_hook(None, lambda _, bucket: bf16_compress_hook(None, bucket))
+    weights = list(model.parameters())
+    masters = [p.detach().float() for p in weights] if method == MASTERS else []
+    optimizer = torch.optim.AdamW(masters or weights, **adamw, fused=True)
+    for master in masters:
+        master.grad = torch.zeros_like(master)
+
+    def update() -> None:
+        for master, p in zip(masters, weights):
+            master.grad.copy_(p.grad)
+        torch.nn.utils.clip_grad_norm_(masters or weights, MAX_NORM)
+        optimizer.step()
+        for master, p in zip(masters, weights):
+            p.detach().copy_(master)
+
+    return Training(ddp, optimizer, update)
+
+
+def training_of(
+    model: torch.nn.Module, peer: Peer, adamw: dict[str, Any], sparse: dict[str, Any]
+) -> Training:
+    """`sparse` has scape's further arguments, which the peer's options override."""
+    if peer.kind == ALONE:
+        return Training(model, None, lambda: None)
+    if not peer.is_scape:
+        return dense(model, peer.kind, adamw)
+    options = {**adamw, "max_grad_norm": MAX_NORM, **sparse, **peer.options}
+    optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
+    return Training(model, optimizer, optimizer.step)

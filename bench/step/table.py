@@ -1,0 +1,102 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The table has those of these columns that the run measures:
+
+step ms      median over the timed steps, on the slower rank
+added ms     less the step of the peer "alone"
+over ...     speed-up over the fastest of those dense peers
+model ms     the step by the cost model of bench/scaling
+CPU ms       rank 0's processor time; on GPUs the time to enqueue the step
+MB           payload received per step, in the mean over ranks
+peak MiB     growth since before the model was made, on the larger rank; without NCCL's buffers
+B/param      the same per parameter
+loss         on held-out data after the last step
+... to it    seconds, MB and steps to the loss that all peers but "alone" have reached
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+ALONE = "alone"
+PHASES = ("check", "mask", "reduce_scatter", "rebuild", "all_gather", "select")
+
+
+class Point(NamedTuple):
+    """Of a loss curve. Seconds and bytes are those of all steps so far."""
+
+    step: int
+    seconds: float
+    bytes: float
+    loss: float
+
+
+@dataclass
+class Result:
+    """One peer's row."""
+
+    step_ms: float
+    received_mb: float
+    model_ms: float | None = None
+    cpu_ms: float | None = None
+    peak_mib: float | None = None
+    bytes_per_parameter: float | None = None
+    loss: float | None = None
+    phases_ms: list[float] = field(default_factory=list)
+    curve: list[Point] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+
+def print_rows(corner: str, rows: Mapping[str, Mapping[str, str]], titles: Sequence[str]) -> None:
+    """Leaves out the columns that no row has."""
+    titles = [title for title in titles if any(title in row for row in rows.values())]
+    lines = [[corner, *titles]]
+    lines += [[name, *(row.get(title, "") for title in titles)] for name, row in rows.items()]
+    first, *widths = (max(map(len, column)) for column in zip(*lines))
+    for name, *cells in lines:
+        print("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip(), flush=True)
+
+
+def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[str]]) -> None:
+    """`baselines` names groups of peers, each for a column of speed-ups."""
+    times = {name: r.step_ms for name, r in results.items()}
+    fastest = {
+        f"over {title}": min(times[name] for name in names if name in times)
+        for title, names in baselines.items()
+        if times.keys() & names
+    }
+    curves = {name: r.curve for name, r in results.items() if r.curve and name != ALONE}
+    target = max((min(p.loss for p in curve) for curve in curves.values()), default=0.0)
+    rows = {}
+    for name, r in results.items():
+        reached = next((p for p in curves.get(name, ()) if p.loss <= target), None)
+        columns = [
+            ("step ms", r.step_ms, 2),
+            ("added ms", r.step_ms - times[ALONE] if ALONE in times else None, 2),
+            *((title, ms / r.step_ms, 2) for title, ms in fastest.items()),
+            ("model ms", r.model_ms, 2),
+            ("CPU ms", r.cpu_ms, 2),
+            ("MB", r.received_mb, 2),
+            ("peak MiB", r.peak_mib, 0),
+            ("B/param", r.bytes_per_parameter, 1),
+            ("loss", r.loss, 3),
+            ("s to it", reached.seconds if reached else None, 1),
+            ("MB to it", reached.bytes / 1e6 if reached else None, 1),
+            ("steps to it", reached.step if reached else None, 0),
+        ]
+        rows[name] = {title: f"{x:.{digits}f}" for title, x, digits in columns if x is not None}
+    print_rows("peer", rows, [title for title, _, _ in columns])
+    if curves:
+        print(f"the loss that all have reached: {target:.3f}")
+    for name, r in results.items():
+        for note in r.notes:
+            print(f"{name}: {note}")
+    phases = {
+        name: {phase: f"{ms:.1f}" for phase, ms in zip(PHASES, r.phases_ms)}
+        for name, r in results.items()
+        if r.phases_ms
+    }
+    if phases:
+        print()
+        print_rows("ms by phase", phases, PHASES)

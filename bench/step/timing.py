@@ -1,0 +1,105 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The timing loop of all PyTorch workloads and peers."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from contextlib import nullcontext
+
+import scape
+import torch
+import torch.distributed as dist
+from traffic import Traffic
+
+from . import memory
+from .table import PHASES, Point, Result
+from .workload import Peer, Run, Workload
+
+
+def over_ranks(value: float, device: torch.device) -> list[float]:
+    own = torch.tensor([value], dtype=torch.float64, device=device)
+    values = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+    dist.all_gather(values, own)
+    return [float(x) for x in values]
+
+
+def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | None) -> list[float]:
+    """Wall seconds of `count` steps on the slower rank, and this rank's CPU seconds."""
+    gpu = device.type == "cuda"
+    synchronize = torch.cuda.synchronize if gpu else torch.cpu.synchronize
+    host_time = time.perf_counter if gpu else time.process_time  # NCCL's threads spin
+    run.prepare()
+    synchronize()
+    dist.barrier()
+    synchronize()
+    with traffic or nullcontext():
+        wall, cpu = time.perf_counter(), host_time()
+        for _ in range(count):
+            run.step()
+        cpu = host_time() - cpu
+        synchronize()
+        wall = time.perf_counter() - wall
+    return [max(over_ranks(wall, device)), cpu]
+
+
+def phases_ms(run: Run, device: torch.device) -> list[float]:
+    """Of scape's last step. On GPUs its report has only the times of enqueuing."""
+    sparse = isinstance(run.optimizer, (scape.SparseAdamW, scape.SparseAdamS))
+    report = run.optimizer.report() if run.optimizer and sparse and device.type == "cpu" else {}
+    return [report[f"{phase}_ms"] for phase in PHASES if report]
+
+
+def intervals(steps: int, length: int) -> list[int]:
+    return [min(length, steps - first) for first in range(0, steps, length)]
+
+
+def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
+    """Collective. Runs the warm-up and the timed steps."""
+
+    def mean(value: float) -> float:
+        return statistics.fmean(over_ranks(value, device))
+
+    torch.optim.AdamW([torch.zeros(1)])  # its lazy imports would count as the optimizer's memory
+    before = memory.used_mib(device)
+    run = workload.start(peer, device)
+    memory.reset_peak(device)
+
+    warmup, traffic = workload.warmup(peer), Traffic()
+    evaluate = run.loss if workload.has_curve else None
+    curve = [Point(0, 0, 0, mean(evaluate()))] if evaluate else []
+    steps, seconds, rows = 0, 0.0, []
+    for count in [
+        n for of in (warmup, workload.args.steps) for n in intervals(of, workload.interval)
+    ]:
+        wall, cpu = time_steps(run, count, device, traffic if evaluate else None)
+        steps, seconds = steps + count, seconds + wall
+        if evaluate:
+            curve.append(Point(steps, seconds, mean(traffic.received), mean(evaluate())))
+        if steps > warmup:
+            rows.append([1e3 * wall / count, 1e3 * cpu / count, *phases_ms(run, device)])
+            if seconds > workload.seconds:
+                break
+    step_ms, cpu_ms, *phases = (statistics.median(column) for column in zip(*rows))
+    peak = max(over_ranks(memory.peak_mib(device) - before - run.input_mib, device))
+    notes = [""] * dist.get_world_size()
+    dist.all_gather_object(notes, run.note())
+    loss = mean(run.loss()) if run.loss else None
+
+    if curve:
+        warm = next(point for point in curve if point.step == warmup)
+        received = (curve[-1].bytes - warm.bytes) / (steps - warmup)
+    else:  # in a step of its own, because counting takes time
+        time_steps(run, 1, device, traffic)
+        received = mean(traffic.received)
+    return Result(
+        step_ms=step_ms,
+        received_mb=received / 1e6,
+        cpu_ms=cpu_ms,
+        peak_mib=peak,
+        bytes_per_parameter=peak * memory.MIB / run.parameters,
+        loss=loss,
+        phases_ms=phases,
+        curve=curve,
+        notes=[f"rank {rank}: {note}" for rank, note in enumerate(notes) if note],
+    )

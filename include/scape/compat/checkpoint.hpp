@@ -77,11 +77,11 @@ class runless_folder {
   //! The newest complete set. Nothing if the folder is empty, or its first save was interrupted.
   [[nodiscard]] std::optional<checkpoint_set> newest() const {
     if (auto const all = there_.complete(); !all.empty()) return all.back();
-    // A faster rank may have begun the first save during the listing.
+    // Other ranks may have begun or removed a first save during the listing, so look again.
     std::error_code ignored;
-    bool const first_save = std::filesystem::exists(folder_ / first_save_marker, ignored);
+    if (std::filesystem::exists(folder_ / first_save_marker, ignored)) return std::nullopt;
     auto const why = there_.why_not_empty();
-    if (why.empty() || (first_save && there_.unusable.empty())) return std::nullopt;
+    if (why.empty()) return std::nullopt;
     fail("has no complete set: " + why +
          "; restore the files, or empty the folder to start from step 0");
   }

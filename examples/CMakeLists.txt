@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 add_executable(quickstart quickstart/quickstart.cpp)
-target_link_libraries(quickstart PRIVATE scape_development)
+target_link_libraries(quickstart PRIVATE scape_development scape::core)
 
 add_subdirectory(compose)
 add_subdirectory(support)
@@ -33,7 +33,7 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3
 endif()
 
 add_library(scape_gpt STATIC support/corpus.cpp support/gpt.cpp)
-target_link_libraries(scape_gpt PUBLIC scape_eigen)
+target_link_libraries(scape_gpt PUBLIC scape_eigen PRIVATE scape::core)
 target_compile_definitions(scape_gpt PUBLIC SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")
 if(SCAPE_MPI)
   target_link_libraries(scape_gpt PUBLIC scape::mpi)
@@ -43,25 +43,51 @@ endif()
 function(add_example name)
   list(TRANSFORM ARGN PREPEND ${name}/)
   add_executable(${name} ${ARGN})
-  target_link_libraries(${name} PRIVATE scape_gpt)
+  target_link_libraries(${name} PRIVATE scape_gpt scape::core)
   set_target_properties(${name} PROPERTIES
     RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/${name})
 endfunction()
+# The flags of release 0.2a are in a compat.cpp per program, built for a short compile time. Only
+# train_gpt_compat needs deprecated parts of scape. Link these libraries last: the linker keeps the
+# first copy of an inline function, which should be the optimized one.
+if(CMAKE_CXX_FLAGS_RELEASE MATCHES "-O[23]")
+  set(compat_level -O1)
+else()
+  set(compat_level -O0)
+endif()
+function(add_compat_library name)
+  add_library(${name}_compat STATIC ${name}/compat.cpp)
+  target_link_libraries(${name}_compat PRIVATE scape_gpt ${ARGN})
+  set_source_files_properties(${name}/compat.cpp PROPERTIES
+    COMPILE_OPTIONS $<$<CONFIG:Release>:${compat_level}>)
+  target_link_libraries(${name} PRIVATE ${name}_compat)
+endfunction()
+
 add_example(train_gpt report.cpp train_gpt.cpp)
 set_source_files_properties(train_gpt/report.cpp PROPERTIES COMPILE_OPTIONS -O0)
+add_compat_library(train_gpt)
+target_compile_definitions(train_gpt_compat PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
+if(SCAPE_CUDA AND TARGET scape::nccl)
+  add_library(train_gpt_cuda STATIC train_gpt/compat_cuda.cu)  # without Eigen's flags
+  target_link_libraries(train_gpt_cuda PRIVATE scape_report scape::nccl)
+  target_compile_definitions(train_gpt_cuda PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
+  target_link_libraries(train_gpt_compat PRIVATE train_gpt_cuda)
+  target_compile_definitions(train_gpt_compat PRIVATE SCAPE_EXAMPLES_CUDA)
+endif()
 
 add_library(matrix_steps STATIC basis_rotation/methods.cpp)
-target_link_libraries(matrix_steps PUBLIC scape_report PRIVATE scape_eigen)
+target_link_libraries(matrix_steps PUBLIC scape_report PRIVATE scape_eigen scape::core)
 add_library(sparse_training STATIC basis_rotation/sparse_training.cpp)
-target_link_libraries(sparse_training PUBLIC matrix_steps scape_gpt)
-target_include_directories(sparse_training PRIVATE ${PROJECT_SOURCE_DIR}/tests)  # counts bytes
+target_link_libraries(sparse_training PUBLIC matrix_steps scape_gpt PRIVATE scape::core)
 add_example(basis_rotation basis_rotation.cpp sync_experiment.cpp)
 target_link_libraries(basis_rotation PRIVATE sparse_training)
+add_compat_library(basis_rotation matrix_steps scape::core)
 if(SCAPE_CUDA AND TARGET scape::nccl)
   add_subdirectory(basis_rotation)
 endif()
 
 add_library(stage_optimizer STATIC paci/stage_optimizer.cpp)
-target_link_libraries(stage_optimizer PUBLIC matrix_steps scape_gpt)
+target_link_libraries(stage_optimizer PUBLIC matrix_steps scape_gpt PRIVATE scape::core)
 add_example(paci paci.cpp)
 target_link_libraries(paci PRIVATE stage_optimizer)
+add_compat_library(paci train_gpt_compat scape::core)

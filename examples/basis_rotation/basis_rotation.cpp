@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "basis_rotation/compat.hpp"
 #include "basis_rotation/delayed_training.hpp"
 #include "basis_rotation/sync_experiment.hpp"
 #include "support/chart.hpp"
@@ -24,12 +25,6 @@
 namespace {
 
 using namespace basis_rotation;
-
-// What c2d1980 called the methods.
-constexpr std::pair<char const*, char const*> method_aliases[] = {
-    {"stagewise-lr", "adam-stagewise-lr"}, {"nesterov", "nadam"},
-    {"1st-uni", "1st-unilateral"},         {"1st-bi", "1st-bilateral"},
-    {"2nd-uni", "2nd-unilateral"},         {"2nd-bi", "2nd-bilateral"}};
 
 struct settings {
   struct task task;
@@ -232,7 +227,7 @@ std::string run_delays(settings const& s, support::corpus const& text) {
   return s.wants("delay") ? body + figure_html(steps_chart(all)) : body;
 }
 
-void run_all(settings const& s, std::string const& command) {
+void run_all(settings const& s, support::command_line const& options, std::string const& command) {
   auto const text = support::read_corpus(s.corpus, s.task.shape.context);
   auto body = run_delays(s, text);
   if (s.wants("sync")) {
@@ -240,6 +235,7 @@ void run_all(settings const& s, std::string const& command) {
     support::write_atomically(s.out / "sync.csv", csv(table));
     fmt::print("{}\n", support::text(table));
     body += html(table);
+    body += compat::compare_bases(options, s.task, s.sync, text, s.out);
   }
   support::write_atomically(
       s.out / "report.html",
@@ -292,7 +288,6 @@ int main(int argc, char** argv) {
       "data-parallel, with sparse gradients and updates.");
   std::vector<std::string> names;
   for (auto const& m : methods) names.emplace_back(m.name);
-  for (auto const& alias : method_aliases) names.emplace_back(alias.first);
   options.add("--quick", &s.quick,
               "a tiny model and few steps, whatever other options say: figures of no meaning");
   options.add("--parts", &s.parts, "experiments to run", support::one_of(s.parts));
@@ -323,11 +318,10 @@ int main(int argc, char** argv) {
   options.add("--corpus", &s.corpus, "file or folder to learn from");
   options.add("--out", &s.out, "output folder");
   options.add("--quiet", &s.quiet, "no progress on stderr");
+  compat::add_options(options);
   return support::run_program("basis_rotation", [&] {
     options.parse(argc, argv);
-    for (auto const& [alias, name] : method_aliases) {
-      std::ranges::replace(s.methods, std::string(alias), name);
-    }
+    compat::rename_methods(s.methods);
     if (s.quick) {
       t.shape = {.layers = 2, .width = 16, .heads = 2, .context = 16, .tied = false};
       t.batch = 4;
@@ -350,7 +344,7 @@ int main(int argc, char** argv) {
       throw support::usage_error(fmt::format("--stages {}: {} layers have 1 to {} stages", p,
                                              t.shape.layers, 4 * t.shape.layers));
     }
-    run_all(s, support::command_of(argc, argv));
+    run_all(s, options, support::command_of(argc, argv));
     return 0;
   });
 }

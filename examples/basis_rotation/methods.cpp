@@ -14,7 +14,7 @@
 namespace basis_rotation {
 namespace {
 
-class rotated_adam_step final : public matrix_step {
+class rotated_adam_step final : public rotating_step {
  public:
   rotated_adam_step(support::tensor const& t, scape::rotated_adam_options const& options)
       : adam_(t.rows, t.columns, options) {}
@@ -27,6 +27,11 @@ class rotated_adam_step final : public matrix_step {
     adam_.step(weights, gradient, adam_.rotates() ? sample : gradient, lr);
   }
   [[nodiscard]] std::int64_t refreshes() const override { return adam_.refreshes(); }
+  [[nodiscard]] std::span<float const> first_moment() const override {
+    return adam_.first_moment();
+  }
+  void rotate(std::span<float> values) override { adam_.rotate(values, values); }
+  void rotate_back(std::span<float> values) override { adam_.rotate_back(values, values); }
 
  private:
   scape::rotated_adam adam_;
@@ -53,7 +58,12 @@ matrix_step_pointer make_step(method const& how, support::tensor const& tensor,
                                    .beta2 = options.beta2,
                                    .refresh = scape::refresh_order::before_update};
   if (how.kind != algorithm::rotated_adam || !is_rotated(tensor)) adam.dimension_limit = 0;
-  return std::make_unique<rotated_adam_step>(tensor, adam);
+  return make_rotated_adam(tensor, adam);
+}
+
+std::unique_ptr<rotating_step> make_rotated_adam(support::tensor const& tensor,
+                                                 scape::rotated_adam_options const& options) {
+  return std::make_unique<rotated_adam_step>(tensor, options);
 }
 
 }  // namespace basis_rotation

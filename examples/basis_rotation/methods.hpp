@@ -6,7 +6,9 @@
 
 #include <array>
 #include <cstdint>
+#include <memory>
 #include <scape/optim/rotated_adam_options.hpp>
+#include <span>
 #include <string_view>
 
 #include "basis_rotation/matrix_step.hpp"
@@ -56,5 +58,16 @@ struct step_options {
 //! The optimizer of one tensor. Rotated Adam refreshes before it updates, as in the paper.
 [[nodiscard]] matrix_step_pointer make_step(method const& how, support::tensor const& tensor,
                                             step_options const& options = {});
+
+//! scape::rotated_adam behind an interface, so that only methods.cpp compiles its matrix algebra.
+class rotating_step : public matrix_step {
+ public:
+  [[nodiscard]] virtual std::span<float const> first_moment() const = 0;
+  //! In place: into the present basis, and back.
+  virtual void rotate(std::span<float> values) = 0;
+  virtual void rotate_back(std::span<float> values) = 0;
+};
+[[nodiscard]] std::unique_ptr<rotating_step> make_rotated_adam(
+    support::tensor const& tensor, scape::rotated_adam_options const& options);
 
 }  // namespace basis_rotation

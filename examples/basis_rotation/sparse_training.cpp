@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <chrono>
 #include <cstddef>
+#include <cstdint>
 #include <scape/scape.hpp>
 #include <span>
 #include <stdexcept>
@@ -11,10 +12,32 @@
 #include <vector>
 
 #include "basis_rotation/sparse_matrix_optimizer.hpp"
-#include "support/counting_communicator.hpp"
 
 namespace basis_rotation {
 namespace {
+
+//! Forwards to a thread_communicator, and counts the bytes that this rank receives from others.
+struct counting_communicator {
+  using context_type = scape::host_context;
+  using handle_type = scape::thread_communicator::handle_type;
+
+  [[nodiscard]] int rank() const noexcept { return threads.rank(); }
+  [[nodiscard]] int size() const noexcept { return threads.size(); }
+  handle_type all_gather(context_type const& ctx, std::span<std::byte const> send,
+                         std::span<std::byte> recv, std::span<std::int64_t const> counts) {
+    bytes += std::ssize(recv) - std::ssize(send);
+    return threads.all_gather(ctx, send, recv, counts);
+  }
+  handle_type exchange(context_type const& ctx, std::span<std::byte const> send,
+                       std::span<std::int64_t const> send_counts, std::span<std::byte> recv,
+                       std::span<std::int64_t const> recv_counts) {
+    bytes += std::ssize(recv) - recv_counts[static_cast<std::size_t>(rank())];
+    return threads.exchange(ctx, send, send_counts, recv, recv_counts);
+  }
+
+  scape::thread_communicator& threads;
+  std::int64_t bytes = 0;
+};
 
 //! One rank's copy of the model.
 class replica {
@@ -60,9 +83,9 @@ sync_result train_data_parallel(sync_run const& run, support::corpus const& text
   auto const whole = layout_of(run.shape, {0, parameter_count(run.shape)}, 1);
   std::vector<sync_result> results(static_cast<std::size_t>(run.ranks));
   auto const rank_main = [&](scape::thread_communicator& threads) {
-    scape::testing::counting_communicator comm(threads);
+    counting_communicator comm{threads};
     replica model(run, text);
-    sparse_matrix_optimizer<decltype(comm)> optimizer(
+    sparse_matrix_optimizer<counting_communicator> optimizer(
         {}, comm, whole.spans(),
         [&](std::size_t i) { return make_step(run.how, tensors[i], {run.refresh_interval}); },
         {.density = run.density, .ramp_steps = run.steps / 4, .format = run.format});
@@ -72,8 +95,7 @@ sync_result train_data_parallel(sync_run const& run, support::corpus const& text
     }
     optimizer.synchronize();
     double const loss = comm.rank() == 0 ? model.validation_loss() : 0;
-    results[static_cast<std::size_t>(comm.rank())] = {
-        loss, comm.gathers.bytes + comm.exchanges.bytes, model.weights};
+    results[static_cast<std::size_t>(comm.rank())] = {loss, comm.bytes, model.weights};
   };
   scape::run_threads(run.ranks, rank_main, {.deadline = std::chrono::minutes(5)});
 

@@ -30,7 +30,7 @@ void run(scape::thread_communicator& comm) {
   auto const options = compose::options();
   scape::layout const layout(compose::parameters, comm.size(),
                              scape::layout_options{.balance = options.density});
-  compose::composed_adam<Rule, scape::thread_communicator, scape::host_buffer> composed(
+  compose::composed_adam<Rule, scape::thread_communicator> composed(
       {}, comm, layout, options.density, options.format);
   auto const weights = train(composed, comm.rank());
   auto library = scape::make_optimizer<Rule>(comm, layout, options);

@@ -5,6 +5,8 @@
 
 #include <cuda_runtime.h>
 #include <nccl.h>
+#include <thrust/copy.h>
+#include <thrust/device_vector.h>
 
 #include <cstddef>
 #include <cstdio>
@@ -41,22 +43,23 @@ __global__ void backward(float const* weights, float* gradient, int rank, int st
   if (i < compose::parameters) gradient[i] = compose::gradient_of(weights[i], i, rank, step);
 }
 
+//! Made before any collective starts, because allocating may wait for other devices.
 struct model {
-  compose::allocator<scape::device_buffer> memory;
-  std::span<float> weights = memory.zeros<float>(compose::parameters);
-  std::span<float> gradient = memory.zeros<float>(compose::parameters);
+  thrust::device_vector<float> weights = thrust::device_vector<float>(compose::parameters);
+  thrust::device_vector<float> gradient = thrust::device_vector<float>(compose::parameters);
 
   template <class Optimizer>
   std::vector<float> train(Optimizer& optimizer, int rank, cudaStream_t stream) {
     constexpr unsigned threads = 256, blocks = (compose::parameters + threads - 1) / threads;
-    check(cudaMemsetAsync(weights.data(), 0, weights.size_bytes(), stream));
+    auto const w = compose::span_of(weights), g = compose::span_of(gradient);
+    check(cudaMemsetAsync(w.data(), 0, w.size_bytes(), stream));
     for (int step = 0; step < compose::steps; ++step) {
-      backward<<<blocks, threads, 0, stream>>>(weights.data(), gradient.data(), rank, step);
-      optimizer.step(weights, gradient, {.lr = compose::lr, .weight_decay = compose::weight_decay});
+      backward<<<blocks, threads, 0, stream>>>(w.data(), g.data(), rank, step);
+      optimizer.step(w, g, {.lr = compose::lr, .weight_decay = compose::weight_decay});
     }
-    optimizer.synchronize();
+    optimizer.synchronize();  // Thrust copies on the default stream, which does not wait for ours
     std::vector<float> result(weights.size());
-    check(cudaMemcpy(result.data(), weights.data(), weights.size_bytes(), cudaMemcpyDefault));
+    thrust::copy(weights.begin(), weights.end(), result.begin());
     return result;
   }
 };
@@ -70,7 +73,7 @@ void run(ncclComm_t trainers_own) {
                              scape::layout_options{.balance = options.density});
   model net;
   auto library = scape::make_optimizer<Rule>(comm, layout, options, stream.get());
-  compose::composed_adam<Rule, scape::nccl_communicator_ref, scape::device_buffer> composed(
+  compose::composed_adam<Rule, scape::nccl_communicator_ref> composed(
       scape::cuda_context(stream.get(), {}), comm, layout, options.density, options.format);
   try {
     auto const weights = net.train(composed, comm.rank(), stream.get());

@@ -9,39 +9,47 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <span>
 #include <vector>
 
 #include <scape/scape.hpp>
 #if defined(__CUDACC__)
+#include <thrust/device_vector.h>
 #include <scape/scape.cuh>
 #endif
 
 namespace compose {
 
-//! Stands in for a trainer's allocator. Buffer is scape::host_buffer or scape::device_buffer.
-template <class Buffer>
-class allocator {
- public:
-  template <class T>
-  std::span<T> zeros(std::int64_t count) {
-    auto const n = static_cast<std::size_t>(count);
-    return {reinterpret_cast<T*>(buffers_.emplace_back(n * sizeof(T)).bytes().data()), n};
-  }
-
- private:
-  std::vector<Buffer> buffers_;
+//! The state is in std::vector on the host, and in thrust::device_vector on CUDA.
+template <class T, class Context>
+struct vector_of {
+  using type = std::vector<T>;
 };
+#if defined(__CUDACC__)
+template <class T>
+struct vector_of<T, scape::cuda_context> {
+  using type = thrust::device_vector<T>;
+};
+#endif
+
+template <class Vector>
+auto span_of(Vector& values) {
+  return std::span(std::to_address(values.data()), values.size());
+}
 
 struct below {
   std::int64_t end;
   SCAPE_HOST_DEVICE bool operator()(std::int64_t i) const { return i < end; }
 };
 
-template <scape::update_rule Rule, scape::communicator Comm, class Buffer>
+//! The third parameter has no effect; release 0.3 took a buffer type there.
+template <scape::update_rule Rule, scape::communicator Comm, class = void>
 class composed_adam {
   using context = typename Comm::context_type;
   using mask_ring = scape::lagged_mask_allgather<Comm>;
+  template <class T>
+  using vector = typename vector_of<T, context>::type;
   static constexpr int lag = 1;
 
  public:
@@ -55,25 +63,30 @@ class composed_adam {
         full_plan_(layout.plan(1)),
         sparse_plan_(layout.plan(density)),
         schedule_(layout, comm.rank()),
-        masks_(layout, comm.rank(), lag,
-               zeros<scape::mask_word>(mask_ring::storage_words(layout, lag))) {
-    auto const shard = layout.shard_size(comm.rank());
-    residual_ = zeros<float>(layout.size());
-    state_.m = zeros<float>(shard);
-    state_.v = zeros<float>(Rule::keeps_second_moment ? shard : 0);
-    state_.age = zeros<std::uint16_t>(shard);
-    state_.weight_residual = zeros<float>(format == scape::wire::float32 ? 0 : shard);
-    sums_ = zeros<float>(shard);
-    updated_ = zeros<float>(shard);
-    ctx_.scratch = zeros<std::byte>(static_cast<std::int64_t>(std::max(
-        {scape::partitioned_topk_mask_bytes<context>(layout), mask_ring::scratch_bytes(layout),
-         scape::sparse_reduce_scatter_bytes<context>(layout, full_plan_, format),
-         scape::single_buffer_moment_rebuild_bytes<context>(layout),
-         scape::sparse_all_gather_bytes<context>(layout, full_plan_, format)})));
+        shard_(static_cast<std::size_t>(layout.shard_size(comm.rank()))),
+        residual_(static_cast<std::size_t>(layout.size())),
+        m_(shard_),
+        v_(Rule::keeps_second_moment ? shard_ : 0),
+        weight_residual_(format == scape::wire::float32 ? 0 : shard_),
+        sums_(shard_),
+        updated_(shard_),
+        age_(shard_),
+        mask_words_(static_cast<std::size_t>(mask_ring::storage_words(layout, lag))),
+        scratch_(std::max({scape::partitioned_topk_mask_bytes<context>(layout),
+                           mask_ring::scratch_bytes(layout),
+                           scape::sparse_reduce_scatter_bytes<context>(layout, full_plan_, format),
+                           scape::single_buffer_moment_rebuild_bytes<context>(layout),
+                           scape::sparse_all_gather_bytes<context>(layout, full_plan_, format)})),
+        masks_(layout, comm.rank(), lag, span_of(mask_words_)) {
+    ctx_.scratch = span_of(scratch_);
+    state_.m = span_of(m_);
+    state_.v = span_of(v_);
+    state_.age = span_of(age_);
+    state_.weight_residual = span_of(weight_residual_);
 
     // There is no moment to select by yet, so the first step sends everything.
     scape::packed_bitmask::pack_if(ctx_, layout.words_per_shard() * scape::mask_word_bits,
-                                   below{shard}, masks_.local(0));
+                                   below{std::ssize(m_)}, masks_.local(0));
     masks_.start(ctx_, comm_, 0, full_plan_);
   }
 
@@ -82,13 +95,14 @@ class composed_adam {
             scape::group_arguments const& arguments) {
     auto const& plan = step_ == 0 ? full_plan_ : sparse_plan_;
     auto const k = static_cast<std::size_t>(plan.counts[static_cast<std::size_t>(comm_.rank())]);
-    auto const sums = sums_.first(k), updated = updated_.first(k);
+    auto const sums = span_of(sums_).first(k), updated = span_of(updated_).first(k);
+    auto const residual = span_of(residual_);
 
     // 1. This step's mask was gathered during the forward and backward pass.
     auto const mask = masks_.wait(ctx_, step_);
 
     // 2. The owners receive the sums under the mask. Error feedback keeps everything else.
-    scape::sparse_reduce_scatter(ctx_, comm_, layout_, plan, mask, gradient, residual_,
+    scape::sparse_reduce_scatter(ctx_, comm_, layout_, plan, mask, gradient, residual,
                                  schedule_.gradient_coefficient(), sums, format_);
 
     // 3. Each owner rebuilds its moments from that one buffer and computes new weights.
@@ -103,7 +117,7 @@ class composed_adam {
     // 5. Each owner selects its top-k, overdue coordinates first, and starts gathering that mask.
     ++step_;
     scape::partitioned_topk_mask(ctx_, layout_, sparse_plan_, comm_.rank(),
-                                 schedule_.template score<Rule>(state_, own(residual_)),
+                                 schedule_.template score<Rule>(state_, own(residual)),
                                  masks_.local(step_));
     masks_.start(ctx_, comm_, step_, sparse_plan_);
   }
@@ -115,26 +129,25 @@ class composed_adam {
   }
 
  private:
-  template <class T>
-  std::span<T> zeros(std::int64_t count) {
-    return memory_.template zeros<T>(count);
-  }
   //! This rank's shard of a vector.
   template <class T>
   [[nodiscard]] std::span<T> own(std::span<T> all) const {
-    return all.subspan(static_cast<std::size_t>(layout_.begin(comm_.rank())), state_.m.size());
+    return all.subspan(static_cast<std::size_t>(layout_.begin(comm_.rank())), shard_);
   }
 
-  allocator<Buffer> memory_;
   context ctx_;
   Comm& comm_;
   scape::layout const& layout_;
   scape::wire format_;
   scape::send_plan full_plan_, sparse_plan_;
   scape::rebuild_schedule<context> schedule_;
+  std::size_t shard_;  // parameters that this rank owns
+  vector<float> residual_, m_, v_, weight_residual_, sums_, updated_;
+  vector<std::uint16_t> age_;
+  vector<scape::mask_word> mask_words_;
+  vector<std::byte> scratch_;
   mask_ring masks_;
   scape::moment_state state_;
-  std::span<float> residual_, sums_, updated_;
   std::int64_t step_ = 0;
 };
 

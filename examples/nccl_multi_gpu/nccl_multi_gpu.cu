@@ -244,8 +244,11 @@ int main(int argc, char** argv) {
   options.needs("--id-file", "--rank");
   options.needs("--size", "--id-file");
   options.needs("--rank", "--size");
+  bool threads = false;  // release 0.2a's name for the default
+  options.add_hidden("--threads", &threads);
   return support::run_program("nccl_multi_gpu", [&] {
     options.parse(argc, argv);
+    if (threads && o.size > 0) throw support::usage_error("--threads excludes --rank");
     if (o.size == 0) return run_threads(o);
     if (o.rank >= o.size) throw support::usage_error("--rank is not less than --size");
     run_rank(o, exchange_id(o.id_file, o.rank == 0), o.rank, o.size, [] {});

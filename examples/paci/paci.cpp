@@ -20,8 +20,10 @@
 #include <utility>
 #include <vector>
 
+#include "paci/compat.hpp"
 #include "paci/gpt_stage.hpp"
 #include "paci/paci.hpp"
+#include "paci/settings.hpp"
 #include "support/chart.hpp"
 #include "support/command_line.hpp"
 #include "support/files.hpp"
@@ -34,19 +36,6 @@ using namespace paci;
 using support::point;
 
 constexpr std::chrono::minutes deadline(5);
-
-struct settings {
-  struct training training;
-  std::string comm = support::launched().size > 1 ? "mpi" : "threads";
-  int stages = 8, replicas = 1;
-  std::vector<std::int64_t> windows = {1, 4, 8}, flush_windows = {8, 16};
-  std::string schedule = "compare", budget = "uniform";
-  std::vector<double> slower;  // factors of the first stages' times
-  std::optional<double> target;
-  std::uint64_t seed = 1, seeds = 1;
-  std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS, out = "paci_out";
-  bool quick = false, quiet = false;
-};
 
 struct run {
   bool flush = false;
@@ -70,6 +59,8 @@ struct run_result {
   struct run run;
   std::vector<stage_report> stages = {};  // of all replicas
   std::vector<point> losses = {};         // of the first replica: seconds and mean of a step
+  double begin = 0;                       // on this rank's steady clock
+  std::vector<point> validation = {};     // of an old command, in place of means()
 };
 
 // Rank r of `world` is stage r % stages of replica r / stages; `replicas` connects those of its
@@ -81,27 +72,21 @@ struct place {
   stage_links<Comm> links;
 };
 
-// Collective: one run.
-template <class Comm>
-run_result train(place<Comm>& at, settings const& s, run const& r, support::corpus const& text) {
+// Collective: `steps` steps of this rank's stage, and the reports of all stages.
+template <class Comm, class Model>
+run_result run_pipeline(place<Comm>& at, settings const& s, run const& r, std::int64_t steps,
+                        Model& model) {
   auto& world = at.world;
   int const stage = world.rank() % s.stages;
-  auto t = s.training;
-  t.seed = r.seed;
-  if (stage < std::ssize(s.slower)) {
-    t.forward_ms *= s.slower[static_cast<std::size_t>(stage)];
-    t.backward_ms *= s.slower[static_cast<std::size_t>(stage)];
-  }
-  gpt_stage<Comm> model(t, text, s.stages, stage, r.window, at.replicas);
   scape::host_context const ctx;
   static_cast<void>(scape::gather(ctx, world, 0));  // all are ready
   auto const begin =
       std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
   auto const log =
-      run_stage(at.links, {s.stages, stage, r.window, t.steps * r.window, r.flush}, model);
+      run_stage(at.links, {s.stages, stage, r.window, steps * r.window, r.flush}, model);
 
   stage_report own;
-  std::vector<point> losses(static_cast<std::size_t>(t.steps));
+  std::vector<point> losses(static_cast<std::size_t>(steps));
   for (std::size_t i = 0; i < log.size(); ++i) {
     auto e = log[i];
     e.begin -= begin;
@@ -119,7 +104,8 @@ run_result train(place<Comm>& at, settings const& s, run const& r, support::corp
   own.weights_hash = support::fnv1a(std::as_bytes(std::span(model.weights())));
 
   // The last stage has the losses.
-  run_result result{.run = r, .stages = scape::gather(ctx, world, own), .losses = losses};
+  run_result result{
+      .run = r, .stages = scape::gather(ctx, world, own), .losses = losses, .begin = begin};
   std::vector<std::int64_t> counts(static_cast<std::size_t>(world.size()));
   auto const bytes = std::as_writable_bytes(std::span(result.losses));
   counts[static_cast<std::size_t>(s.stages) - 1] = std::ssize(bytes);
@@ -129,9 +115,30 @@ run_result train(place<Comm>& at, settings const& s, run const& r, support::corp
   return result;
 }
 
+// Collective: one run.
+template <class Comm>
+run_result train(place<Comm>& at, settings const& s, run const& r, support::corpus const& text) {
+  int const stage = at.world.rank() % s.stages;
+  auto t = s.training;
+  t.seed = r.seed;
+  if (stage < std::ssize(s.slower)) {
+    t.forward_ms *= s.slower[static_cast<std::size_t>(stage)];
+    t.backward_ms *= s.slower[static_cast<std::size_t>(stage)];
+  }
+  if (s.compat.old_command) {
+    auto const old = compat::make_stage(s, t, text, r.window, at.world, at.replicas);
+    auto result = run_pipeline(at, s, r, s.compat.micro_batches / r.window, *old);
+    result.validation = old->validation(result.begin);
+    return result;
+  }
+  gpt_stage<Comm> model(t, text, s.stages, stage, r.window, at.replicas);
+  return run_pipeline(at, s, r, t.steps, model);
+}
+
 // The mean training loss of the tenth of a run that ends at each of its steps. Nothing is learned
 // from twice but by chance, so that it says what a held-out loss would.
 std::vector<point> means(run_result const& r) {
+  if (!r.validation.empty()) return r.validation;
   auto const width = std::max<std::size_t>(1, r.losses.size() / 10);
   std::vector<point> result;
   double sum = 0;
@@ -252,7 +259,7 @@ std::string timeline_html(settings const& s, run_result const& r, double seconds
 
 void write_report(settings const& s, std::vector<run_result> const& all,
                   std::string const& command) {
-  auto const table = make_table(s, all);
+  auto const table = compat::adapted(s, make_table(s, all));
   support::chart loss{.title = "Loss by time",
                       .x_label = "seconds",
                       .y_label = "nats per byte",
@@ -270,11 +277,12 @@ void write_report(settings const& s, std::vector<run_result> const& all,
     loss.curves.push_back({r.run.name(), loss.curves.size(), support::smooth(r.losses)});
     timelines += timeline_html(s, r, shown);
   }
+  auto const figure = compat::has_losses(s) ? figure_html(loss) : "";
   fmt::print("{}\n", text(table));
   support::write_atomically(s.out / "report.html",
                             html(support::page{.program = "paci",
                                                .heading = "Pipelines with and without a flush",
-                                               .body = html(table) + figure_html(loss) + timelines,
+                                               .body = html(table) + figure + timelines,
                                                .command = command}));
   fmt::print("Report: {}\n", (s.out / "report.html").string());
 }
@@ -292,10 +300,12 @@ void train_all(place<Comm> at, settings const& s, support::corpus const& text,
   std::vector<run_result> results;
   for (auto const& r : runs) {
     results.push_back(train(at, s, r, text));
-    progress.update(std::ssize(results), fmt::format("{}, seed {}: loss {:.4f}", r.name(), r.seed,
-                                                     means(results.back()).back().y));
+    auto status = fmt::format("{}, seed {}", r.name(), r.seed);
+    if (compat::has_losses(s))
+      status += fmt::format(": loss {:.4f}", means(results.back()).back().y);
+    progress.update(std::ssize(results), status);
     if (at.world.rank() > 0) continue;
-    support::write_atomically(s.out / "summary.csv", csv(make_csv(s, results)));
+    support::write_atomically(s.out / "summary.csv", csv(compat::adapted(s, make_csv(s, results))));
   }
   if (at.world.rank() == 0) write_report(s, results, command);
 }
@@ -349,11 +359,12 @@ void check(settings const& s) {
     throw support::usage_error("--slower has more factors than there are stages");
   }
   support::check(s.training.shape);
-  if (s.stages > s.training.shape.layers + 2) {
+  if (compat::has_losses(s) && s.stages > s.training.shape.layers + 2) {
     throw support::usage_error(fmt::format("--stages is {}; {} blocks, embedding and head are {}",
                                            s.stages, s.training.shape.layers,
                                            s.training.shape.layers + 2));
   }
+  if (s.compat.old_command) return compat::check(s);
   for (auto const* windows : {&s.windows, &s.flush_windows}) {
     for (auto const window : *windows) {
       if (std::ranges::count(*windows, window) > 1) {
@@ -371,7 +382,7 @@ void check(settings const& s) {
 
 int main(int argc, char** argv) {
   using support::count, support::one_of, support::positive, support::range;
-  settings s;
+  settings s{.corpus = SCAPE_EXAMPLES_CORPUS};
   auto& t = s.training;
   support::command_line options(
       "Trains a small GPT cut into pipeline stages, threads or processes over MPI: with a flush, "
@@ -420,11 +431,13 @@ int main(int argc, char** argv) {
   options.add("--corpus", &s.corpus, "file or folder to learn from");
   options.add("--out", &s.out, "output folder");
   options.add("--quiet", &s.quiet, "no progress on stderr");
+  compat::add_options(options, s);
 #ifdef SCAPE_EXAMPLES_MPI
   std::optional<scape::mpi_environment> mpi;  // ends after run_program has told what was wrong
 #endif
   return support::run_program("paci", [&] {
     options.parse(argc, argv);
+    compat::apply(options, s);
     if (s.quick) {
       t.shape = {.layers = 2, .width = 16, .heads = 2, .context = 16, .tied = false};
       t.steps = 40;

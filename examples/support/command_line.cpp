@@ -52,10 +52,25 @@ void command_line::add(std::string const& option, setting const& to, std::string
           if constexpr (requires { value->push_back({}); } && !std::same_as<type, std::string>) {
             added->delimiter(',')->take_all();
           }
-          if (argument.wrong) added->check(CLI::Validator(argument.wrong, argument.what));
+          if (!argument.wrong) return;
+          auto const wrong = [this, option, argument](std::string const& text) {
+            auto const also = also_accepted_.find(option);
+            bool const accepted = also != also_accepted_.end() && also->second.wrong(text).empty();
+            return accepted ? std::string() : argument.wrong(text);
+          };
+          added->check(CLI::Validator(wrong, argument.what));
         }
       },
       to);
+}
+
+void command_line::add_hidden(std::string const& option, setting const& to,
+                              expected const& argument) {
+  add(option, to, "", argument);
+  app_->get_option(option)->group("");
+}
+void command_line::also_accept(std::string const& option, expected const& argument) {
+  also_accepted_[option] = argument;
 }
 
 void command_line::needs(std::string const& option, std::string const& other) {

@@ -8,6 +8,7 @@
 #include <cstdlib>
 #include <filesystem>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -52,6 +53,10 @@ class command_line {
   //! The setting's value is the default, which --help shows.
   void add(std::string const& option, setting const& to, std::string const& about,
            expected const& argument = {});
+  //! An option of an earlier release, which --help leaves out.
+  void add_hidden(std::string const& option, setting const& to, expected const& argument = {});
+  //! Arguments of an earlier release for an option that has an `expected`. --help leaves them out.
+  void also_accept(std::string const& option, expected const& argument);
   //! `option` is nothing without `other`, or with it.
   void needs(std::string const& option, std::string const& other);
   void excludes(std::string const& option, std::string const& other);
@@ -66,6 +71,7 @@ class command_line {
 
  private:
   std::unique_ptr<CLI::App> app_;
+  std::map<std::string, expected> also_accepted_;  // by option
 };
 
 inline void add_shape_options(command_line& options, gpt_shape& shape) {

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Reads the file "<run>-seed<n>.checkpoint" in which c2d1980's train_gpt kept a whole run.
+//! Reads the file "<run>-seed<n>.checkpoint" in which 0.2a's train_gpt kept a whole run.
 
 #include <algorithm>
 #include <cstdint>
@@ -16,9 +16,10 @@
 #include <string_view>
 #include <vector>
 
-#include "report.hpp"
 #include "support/corpus.hpp"
 #include "support/files.hpp"
+#include "train_gpt/optimizer.hpp"
+#include "train_gpt/report.hpp"
 
 namespace train_gpt {
 
@@ -62,14 +63,12 @@ class old_checkpoint {
   }
 
   //! Restores optimizer and weights on any number of ranks, and returns the curve so far.
-  template <class Optimizer>
-  std::vector<step_record> restore(scape::host_context const& ctx, Optimizer& opt,
-                                   std::span<float> weights) const {
+  std::vector<step_record> restore(rank_optimizer& opt, std::span<float> weights) const {
     require(weights.size() == weights_.size(), "it has another number of weights");
     std::vector<std::istringstream> streams(states_.begin(), states_.end());
     std::vector<std::istream*> files(streams.size());
     std::ranges::transform(streams, files.begin(), [](auto& in) { return &in; });
-    opt.load(ctx, std::span(files));
+    opt.load(files);
     require(opt.calls() == std::ssize(curve_),
             "its curve and its optimizer are of different steps");
     std::ranges::copy(weights_, weights.begin());

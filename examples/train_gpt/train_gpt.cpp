@@ -2,18 +2,18 @@
 
 //! @file
 //! Trains a small byte-level GPT with data-parallel ranks that send each other a part of their
-//! gradients and weights. From top to bottom: what can be set, a run on one rank, the runs that are
-//! compared, the command line.
+//! gradients and weights. From top to bottom: a run on one rank, the runs that are compared, the
+//! command line.
 
 #include <fmt/format.h>
 
 #include <atomic>
 #include <cmath>
-#include <concepts>
 #include <csignal>
 #include <cstdint>
 #include <filesystem>
 #include <limits>
+#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -24,95 +24,41 @@
 #include <scape/comm/mpi.hpp>
 #endif
 
-#include "old_checkpoint.hpp"
-#include "report.hpp"
 #include "support/command_line.hpp"
 #include "support/corpus.hpp"
 #include "support/files.hpp"
 #include "support/gpt.hpp"
 #include "support/progress.hpp"
+#include "train_gpt/compat.hpp"
+#include "train_gpt/optimizer.hpp"
+#include "train_gpt/report.hpp"
+#include "train_gpt/settings.hpp"
 
 namespace {
 
 using namespace train_gpt;
 
-struct settings {
-  std::string suite = "default";
-  std::string optimizer = {};  // a single run instead of a suite
-  std::string wire = "float4";
-  std::optional<std::int64_t> ramp = {};
-  std::optional<double> lr = {};
-  double warmup = 0.08, beta1 = 0.9, beta2 = 0.95, weight_decay = 0.1, clip = 1;
-  std::string preset = {}, device = "host";
-  std::uint64_t seed = 1, seeds = 1;
-
-  std::string comm = support::launched().size > 1 ? "mpi" : "threads";
-  std::optional<int> ranks = {};
-  std::int64_t steps = 750;
-  std::int64_t batch = 4;
-  scape::sparse_optimizer_options sync = {};  // of the sparse runs
-  int block_length = 1;
-  support::gpt_shape shape = {};
-
-  std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS;
-  std::filesystem::path out = "train_gpt_out";
-  std::int64_t checkpoint_every = 0;
-  bool resume = false, quiet = false;
-};
-
-struct run {
-  std::string name, optimizer;
-  std::string number = {};  // among all
-  scape::sparse_optimizer_options sync;
-  double lr = 0;
-  std::uint64_t seed = 1;
-};
-
 std::atomic<bool> stop_requested = false;
 
-// Where c2d1980 kept this run. It named sparse runs by their sparsity.
-std::filesystem::path old_checkpoint_path(settings const& s, run const& r) {
-  auto name = r.optimizer;
-  if (name.starts_with("scape")) {
-    name += fmt::format("-{:g}{}", std::round((1 - r.sync.density) * 1e8) / 1e6,
-                        s.preset == "literal" ? "-literal" : "");
-  }
-  return s.out / fmt::format("{}-seed{}.checkpoint", name, r.seed);
-}
-
-// Continues from that file and returns its curve. Defaults have changed since c2d1980, so the same
-// command may ask for another training; then the error names the flags to add.
-template <class Optimizer>
-std::vector<step_record> resume_old(scape::host_context const& ctx, Optimizer& opt,
-                                    std::span<float> weights, settings const& s, run const& r) {
-  auto const path = old_checkpoint_path(s, r);
-  try {
-    old_checkpoint const old(path);
-    old.expect_settings(
-        fmt::format("lr={}\nlag={}\nbatch={}\nsteps={}\nwarmup={}\nbeta1={}\nbeta2={}\nweight-"
-                    "decay={}\nclip={}\n"
-                    "layers={}\nwidth={}\nheads={}\ncontext={}\n",
-                    r.lr, r.sync.lag, s.batch, s.steps, s.warmup, s.beta1, s.beta2, s.weight_decay,
-                    s.clip, s.shape.layers, s.shape.width, s.shape.heads, s.shape.context));
-    return old.restore(ctx, opt, weights);
-  } catch (std::exception const& e) {
-    throw support::usage_error(fmt::format("cannot resume from '{}': {}", path.string(), e.what()));
-  }
+template <class Comm>
+std::unique_ptr<rank_optimizer> make_optimizer(Comm& comm, settings const& s, run const& r) {
+  bool const published = r.optimizer.ends_with("published");
+  auto const layout = support::layout_of(
+      s.shape, {0, parameter_count(s.shape)}, comm.size(), r.balanced ? r.sync.density : 1,
+      published ? scape::topk_scope::tensor : scape::topk_scope::shard, s.block_length);
+  if (r.sync.legacy_recipe) return compat::make_optimizer(comm, layout, s, r);
+  auto const with = [&]<class Rule>(Rule) -> std::unique_ptr<rank_optimizer> {
+    using optimizer = scape::sparse_optimizer<Rule, Comm>;
+    return std::make_unique<host_optimizer<optimizer>>(comm, layout, r.sync);
+  };
+  if (published) return with(scape::published_adams());
+  return r.optimizer.ends_with("adamw") ? with(scape::adamw()) : with(scape::adams());
 }
 
 // One run. Every rank calls it, and all end with the same weights. Rank 0 returns the curve.
-template <class Rule, class Comm>
+template <class Comm>
 run_result train(Comm& comm, settings const& s, run const& r, support::corpus const& text) {
-  using optimizer = scape::sparse_optimizer<Rule, Comm>;
-  bool const published = std::same_as<Rule, scape::published_adams>;
-  auto const layout = support::layout_of(
-      s.shape, {0, parameter_count(s.shape)}, comm.size(), r.sync.density,
-      published ? scape::topk_scope::tensor : scape::topk_scope::shard, s.block_length);
-  scape::host_buffer const storage(optimizer::storage_bytes(layout, r.sync));
-  scape::host_buffer const scratch(optimizer::scratch_bytes(layout, r.sync));
-  scape::host_context const ctx{scratch.bytes()};
-  optimizer opt(comm, layout, r.sync, storage.bytes());
-
+  auto const opt = make_optimizer(comm, s, r);
   support::gpt<float> model(s.shape, s.batch);
   support::batch batch(s.batch, s.shape.context);
   auto weights = support::initial_parameters(s.shape, r.seed);
@@ -124,12 +70,12 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
   scape::checkpoint_directory checkpoints(files);
   run_result result{.name = r.name, .seed = r.seed};
   if (s.resume) {
-    auto const loaded = checkpoints.load(ctx, opt, std::span(weights));
+    auto const loaded = opt->load(checkpoints, weights);
     if (loaded && first) {
-      result.steps = read_curve(curve, opt.calls());
+      result.steps = read_curve(curve, opt->calls());
       if (!loaded->passed_over.empty()) fmt::print(stderr, "{}\n", loaded->passed_over);
-    } else if (!loaded && std::filesystem::exists(old_checkpoint_path(s, r))) {
-      result.steps = resume_old(ctx, opt, weights, s, r);
+    } else if (!loaded) {
+      result.steps = compat::resume(*opt, weights, s, r);
     }
   } else if (first && std::filesystem::exists(files)) {  // of an earlier training
     auto const old = std::filesystem::path(files) += ".old";
@@ -137,9 +83,9 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     std::filesystem::rename(files, old);
   }
 
-  support::progress progress{opt.calls(), s.steps, s.quiet || !first};
+  support::progress progress{opt->calls(), s.steps, s.quiet || !first};
   bool stopping = false;
-  for (auto step = opt.calls(); step < s.steps && !stopping; ++step) {
+  for (auto step = opt->calls(); step < s.steps && !stopping; ++step) {
     support::sample(batch, text.training, r.seed, step, comm.rank());
     float const own_loss = model.forward(weights, batch);
     model.backward(weights, batch, gradient);
@@ -147,15 +93,15 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     scape::group_arguments const group{static_cast<float>(lr), static_cast<float>(s.weight_decay)};
     // Here this rank's gradient becomes bytes for the others (by `encode` in
     // scape/detail/host/value_codec.hpp), and the weights follow theirs.
-    auto const& sync =
-        opt.step(ctx, std::span(weights), std::span(gradient), {.groups = {&group, 1}});
+    auto const sync = opt->step(weights, gradient, group);
 
     struct status {
       float loss;
       int stop;
     };
     double loss = 0;
-    for (auto const& rank : scape::gather(ctx, comm, status{own_loss, stop_requested})) {
+    for (auto const& rank :
+         scape::gather(scape::host_context{}, comm, status{own_loss, stop_requested})) {
       loss += double{rank.loss} / comm.size();
       stopping |= rank.stop != 0;
     }
@@ -169,11 +115,11 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     bool const due = s.checkpoint_every > 0 && (step + 1) % s.checkpoint_every == 0;
     if (last || due || stopping) {
       if (first) write_curve(curve, result.steps);  // before the checkpoint that goes on from it
-      checkpoints.save(ctx, opt, weights);
+      opt->save(checkpoints, weights);
     }
   }
   result.weights_hash = support::fnv1a(std::as_bytes(std::span(weights)));
-  result.finished = opt.calls() >= s.steps;
+  result.finished = opt->calls() >= s.steps;
   return result;
 }
 
@@ -191,15 +137,6 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
   }
   r.name += fmt::format("-{:g}", 100 * density);
   r.sync.density = density;
-  r.sync.legacy_recipe = !s.preset.empty();
-  if (s.preset == "literal") {
-    r.name += "-literal";
-    r.lr = s.lr.value_or(4e-3);
-    r.sync.statistic = scape::statistic_kind::literal;
-    r.sync.moment_scaling = r.sync.step_scaling = scape::age_scaling::none;
-  } else if (r.sync.legacy_recipe) {
-    r.lr = s.lr.value_or(2e-3);
-  }
   r.sync.ramp_steps = s.ramp.value_or(optimizer.ends_with("published") ? s.steps
                                       : density >= 0.03                ? s.steps / 4
                                                                        : s.steps / 2);
@@ -222,6 +159,7 @@ std::vector<run> make_runs(settings const& s) {
     }
     if (s.suite == "quality") runs.push_back(make_run(s, "scape-published", 0.1, seed));
   }
+  compat::adapt_runs(s, runs);
   for (std::size_t i = 0; i < runs.size(); ++i) {
     runs[i].number = fmt::format(" ({} of {})", i + 1, runs.size());
   }
@@ -246,11 +184,7 @@ int train_all(Comm& comm, settings const& s, support::corpus const& text,
   std::string table;
   std::vector<run_result> results;
   for (auto const& r : make_runs(s)) {
-    auto const train_with = r.optimizer.ends_with("adamw") ? train<scape::adamw, Comm>
-                            : r.optimizer.ends_with("published")
-                                ? train<scape::published_adams, Comm>
-                                : train<scape::adams, Comm>;
-    results.push_back(train_with(comm, s, r, text));
+    results.push_back(train(comm, s, r, text));
     if (comm.rank() == 0) table = write_report(s.out, results, about, command);
     if (!results.back().finished) break;
   }
@@ -289,15 +223,10 @@ void add_options(support::command_line& options, settings& s) {
   options.add("--lr", &s.lr, "peak learning rate [AdamS 2e-3, AdamW 8e-3, in the demo 1.1e-2]",
               positive());
   options.add("--wire", &s.wire, "of the values and weights that sparse runs send",
-              one_of({"float32", "bfloat16", "float8", "float4", "fp32", "bf16"}));
+              one_of({"float32", "bfloat16", "float8", "float4"}));
   options.add("--block-length", &s.block_length, "neighbours that are selected together",
               support::one_of({"1", "8", "16"}));
   options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));
-  options.add("--preset", &s.preset, "a sparse update formula of release c2d1980",
-              one_of({"staleness_aware", "literal"}));
-  options.needs("--preset", "--optimizer");
-  options.add("--device", &s.device, "where the optimizers run; for GPUs see nccl_multi_gpu",
-              one_of({"host"}));
   support::add_seed_option(options, s.seed);
   support::add_adam_options(options, s);
   support::add_shape_options(options, s.shape);
@@ -314,23 +243,23 @@ void add_options(support::command_line& options, settings& s) {
 
 int main(int argc, char** argv) {
   constexpr std::chrono::hours deadline(24);  // ranks may be suspended
-  settings s;
+  settings s{.corpus = SCAPE_EXAMPLES_CORPUS};
   support::command_line options(
       "Trains a small byte-level GPT with data-parallel ranks: threads, or processes over MPI.\n"
       "Without --optimizer it compares dense and sparse sync, and leaves report.html, summary.csv "
       "and the curves of all runs in the output folder.");
   add_options(options, s);
+  compat::add_options(options, s);
 #ifdef SCAPE_EXAMPLES_MPI
   std::optional<scape::mpi_environment> mpi;  // ends after run_program has told what was wrong
 #endif
   return support::run_program("train_gpt", [&] {
     options.parse(argc, argv);
+    compat::apply(options, s);
     support::check(s.shape);
     s.sync.beta1 = static_cast<float>(s.beta1);
     s.sync.beta2 = static_cast<float>(s.beta2);
     s.sync.max_norm = static_cast<float>(s.clip);
-    if (s.wire == "fp32") s.wire = "float32";
-    if (s.wire == "bf16") s.wire = "bfloat16";
     for (auto const format : {scape::wire::float32, scape::wire::bfloat16, scape::wire::float8}) {
       if (scape::wire_name(format) == s.wire) s.sync.format = format;
     }

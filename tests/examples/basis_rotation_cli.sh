@@ -26,9 +26,11 @@ grep -q '^30/30 ' stderr || fail "quick: no progress"
 grep -q '</html>' all/report.html || fail "quick: report.html"
 grep -q -E 'nan|(src|href)=' all/report.html && fail "quick: report.html has nan or links"
 
-"$program" $quick --methods adam,nadam --jobs 2 --quiet --out two > stdout 2> stderr || fail "two methods"
-[ -s stderr ] && fail "two methods: not quiet"
-grep -v -E '^(1st|2nd|adam-|muon)' all/runs.csv | cmp -s - two/runs.csv || fail "two methods: other results"
+if [ "${SCAPE_TEST_ALL:-1}" = 1 ]; then
+  "$program" $quick --methods adam,nadam --jobs 2 --quiet --out two > stdout 2> stderr || fail "two methods"
+  [ -s stderr ] && fail "two methods: not quiet"
+  grep -v -E '^(1st|2nd|adam-|muon)' all/runs.csv | cmp -s - two/runs.csv || fail "two methods: other results"
+fi
 
 # 3 methods with 2 seeds: on one rank, dense, and at 2 densities.
 [ "$(wc -l < all/sync.csv)" -eq $((1 + 3 * 2 * 4)) ] || fail "quick: sync.csv"
@@ -46,5 +48,17 @@ grep -q 'for 8 steps' stdout || fail "--sync-steps"
 grep -q '^2nd-bilateral,1,yes,uniform,4,[^,]*,7,' old/runs.csv || fail "--interval, --seed"
 grep -q '^2nd-bilateral,8,yes,inverse,10,[^,]*,8,' old/runs.csv || fail "--budget-interval"
 grep -q 'inverse' stdout || fail "old flags: no table of refreshes"
+"$program" --help | grep -E 'nesterov|2nd-bi[^l]' && fail "old names in --help"
+
+# Its part sync: 4 methods' energy and 13 runs with masks, each looked at after steps 3 and 6.
+[ -e sync/energy.csv ] && fail "the old study beside --density"
+"$program" $quick --parts sync --methods adam --ranks 2 --sync-steps 6 --validate-every 3 \
+  --sync-lr 0.01 --interval 2 --out bases > stdout 2> stderr || fail "old sync"
+grep -q "momentum's energy" stdout || fail "old sync: no table of energy"
+awk -F, 'NR > 1 { bad += !(0.01 < $3 && $3 < $4 && $4 < $6 && $5 < $6 && $6 <= 1) }
+         END { exit bad || NR != 9 }' bases/energy.csv || fail "the rotation does not concentrate energy"
+[ "$(wc -l < bases/masks.csv)" -eq 27 ] || fail "old sync: masks.csv"
+[ "$(grep '^2nd-bilateral,.*,6,' bases/masks.csv | cut -d, -f7 | sort -u | wc -l)" -eq 5 ] ||
+  fail "the density or the basis of the masks has no effect"
 
 finish

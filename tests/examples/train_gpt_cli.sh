@@ -64,13 +64,32 @@ cmp -s parts/scape-adams-10-seed1.csv whole/scape-adams-10-seed1.csv ||
 
 # Flags of c2d1980: each one shows in the weights.
 old="$sparse --ranks 2 --width 4 --context 8 --lr 0.02"
-for flag in '--device host' '--seed 5' '--warmup 1' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' \
-  '--clip 0.01' '--lag 2' '--wire fp32' '--wire bf16' '--preset staleness_aware' '--preset literal'; do
-  "$program" $old --steps 4 $flag --out flag > stdout 2> stderr || fail "$flag"
-  column weights_hash flag/summary.csv >> hashes
-done
-[ "$(sort -u hashes | wc -l)" -eq 12 ] || fail "a flag has no effect"
-refuse '--device' $old --device cuda --out out
+if [ "${SCAPE_TEST_ALL:-1}" = 1 ]; then
+  for flag in '--device host' '--seed 5' '--warmup 1' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' \
+    '--clip 0.01' '--lag 2' '--wire fp32' '--wire bf16' '--preset staleness_aware' '--preset literal'; do
+    "$program" $old --steps 4 $flag --out flag > stdout 2> stderr || fail "$flag"
+    column weights_hash flag/summary.csv >> hashes
+  done
+  [ "$(sort -u hashes | wc -l)" -eq 12 ] || fail "a flag has no effect"
+fi
+refuse '--device cuda' $old --device cuda --ranks 1024 --out out
+refuse 'cannot end at --density 0' $old --density 0 --ramp 2 --out out
+refuse 'do not work with' $small --suite demo --wire fp16 --out out
+"$program" --help | grep -E -e '--preset|--device|fp32|bf16|fp16|c2d1980' && fail "old flags in --help"
+
+# What only c2d1980 accepted gives its training: the same losses, up to the rounding to float16.
+"$program" $old --steps 100 --wire fp16 --out fp16 > stdout 2> stderr || fail "--wire fp16"
+paste -d, "$fixture/losses.csv" fp16/scape-adams-10-seed1.csv |
+  awk -F, 'NR > 1 { d = ($2 - $4) ^ 2; moved += d > 1e-12; bad += d > ($1 <= 10 ? 0.005 : 0.2) ^ 2 }
+           END { exit bad || !moved || NR != 101 }' || fail "the losses with --wire fp16"
+"$program" $old --steps 4 --density 0 --out none > stdout 2> stderr || fail "--density 0"
+# The first step is dense; then only norms and biases are sent, 60 of 1308 parameters.
+column density none/scape-adams-0-seed1.csv | grep -q '^0\.0458' || fail "--density 0 sends matrices"
+tiny="$small --ranks 2 --width 4 --context 8 --lr 0.02"
+"$program" $tiny --steps 2 --suite quality --wire fp16 --out quality > stdout 2> stderr ||
+  fail "the old suite"
+[ "$(cut -d, -f1 quality/summary.csv | xargs)" = \
+  'run dense-adams scape-adams-10 scape-adams-1 scape-adams-10-literal' ] || fail "the old suite's runs"
 
 # A run of c2d1980 continues: its curve stays, and later losses are close to that release's.
 mkdir old corrupt
@@ -82,5 +101,15 @@ refuse 'add --steps=100$' $old --resume --out old
 paste -d, "$fixture/losses.csv" old/scape-adams-10-seed1.csv |
   awk -F, 'NR > 1 && ($1 != $3 || ($2 - $4) ^ 2 > ($1 <= 40 ? 0 : 0.2 ^ 2)) { bad = 1 }
            END { exit bad || NR != 101 }' || fail "the losses after resuming c2d1980"
+
+# Its suite "quality" had a literal run. The same state stands in for that run's checkpoint.
+mkdir literal
+cp old/*.checkpoint literal/scape-adams-90-literal-seed1.checkpoint
+"$program" $tiny --steps 100 --suite quality --resume --out literal > stdout 2> stderr ||
+  fail "resuming the literal run"
+[ "$(column run literal/summary.csv)" = scape-adams-10-literal ] || fail "no literal run"
+[ "$(column steps literal/summary.csv)" = 100 ] || fail "the literal run's steps"
+[ "$(head -n 41 literal/scape-adams-10-literal-seed1.csv)" = \
+  "$(head -n 41 old/scape-adams-10-seed1.csv)" ] || fail "the literal run's curve was lost"
 
 finish

@@ -1,0 +1,42 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The flags, update formulas and checkpoints of release 0.2a.
+//!
+//! Only 0.2a accepted `--device cuda`, `--wire fp16` and a density below 1e-6. A command with one
+//! of them gets that release's suites, defaults and formula, and `--clip` limits each rank's own
+//! gradient. Run names and reports are today's.
+
+#include <memory>
+#include <scape/layout.hpp>
+#include <span>
+#include <vector>
+
+#include "support/command_line.hpp"
+#include "train_gpt/optimizer.hpp"
+#include "train_gpt/report.hpp"
+#include "train_gpt/settings.hpp"
+
+namespace train_gpt::compat {
+
+//! Call after the current options have been added.
+void add_options(support::command_line& options, settings& s);
+//! Call after parsing. Throws usage_error.
+void apply(support::command_line const& options, settings& s);
+//! Changes the runs as the old flags ask, and adds those that only an old checkpoint calls for.
+void adapt_runs(settings const& s, std::vector<run>& runs);
+
+//! Collective, over threads or MPI: the optimizer of a run with sync.legacy_recipe.
+template <class Comm>
+[[nodiscard]] std::unique_ptr<rank_optimizer> make_optimizer(Comm& comm,
+                                                             scape::layout const& layout,
+                                                             settings const& s, run const& r);
+
+//! Continues from 0.2a's checkpoint of this run, if there is one, and returns its curve. Defaults
+//! have changed, so the same command may ask for another training; then a usage_error names the
+//! flags to add.
+[[nodiscard]] std::vector<step_record> resume(rank_optimizer& optimizer, std::span<float> weights,
+                                              settings const& s, run const& r);
+
+}  // namespace train_gpt::compat

@@ -1,0 +1,56 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What the command line sets, and the runs that follow from it.
+
+#include <cstdint>
+#include <filesystem>
+#include <optional>
+#include <scape/optim/options.hpp>
+#include <string>
+
+#include "support/command_line.hpp"
+#include "support/gpt.hpp"
+
+namespace train_gpt {
+
+struct settings {
+  std::string suite = "default";
+  std::string optimizer = {};  // a single run instead of a suite
+  std::string wire = "float4";
+  std::optional<std::int64_t> ramp = {};
+  std::optional<double> lr = {};
+  double warmup = 0.08, beta1 = 0.9, beta2 = 0.95, weight_decay = 0.1, clip = 1;
+  std::uint64_t seed = 1, seeds = 1;
+
+  std::string comm = support::launched().size > 1 ? "mpi" : "threads";
+  std::optional<int> ranks = {};
+  std::int64_t steps = 750;
+  std::int64_t batch = 4;
+  scape::sparse_optimizer_options sync = {};  // of the sparse runs
+  int block_length = 1;
+  support::gpt_shape shape = {};
+
+  std::filesystem::path corpus = {};
+  std::filesystem::path out = "train_gpt_out";
+  std::int64_t checkpoint_every = 0;
+  bool resume = false, quiet = false;
+
+  //! Only compat.cpp reads these.
+  struct {
+    std::string preset = {}, device = "host";
+    bool old_command = false, wire_given = false;
+  } compat = {};
+};
+
+struct run {
+  std::string name, optimizer;
+  std::string number = {};  // among all
+  scape::sparse_optimizer_options sync;
+  double lr = 0;
+  std::uint64_t seed = 1;
+  bool balanced = true;  // the shards' messages are equally long at the run's density
+};
+
+}  // namespace train_gpt

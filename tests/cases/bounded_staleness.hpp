@@ -15,21 +15,13 @@
 #include "support/backends.hpp"
 #include "support/optimizer_rig.hpp"
 #include "support/rank_data.hpp"
+#include "support/starved.hpp"
 
 namespace scape::testing {
 
 //! The bound of docs/update.md on the steps from one transfer of a coordinate to the next.
 inline std::int64_t longest_wait(std::int64_t k, std::int64_t length, int lag) {
   return (5 * length + 2 * k - 1) / (2 * k) + std::max(lag, 1);
-}
-
-//! Two thirds of it are tiny or zero, and would never be selected by their score.
-inline std::vector<float> starving_gradient(int rank, int step, std::int64_t n, float scale) {
-  auto gradient = normal_gradient(13, rank, step, n);
-  for (std::size_t j = 0; j < gradient.size(); ++j) {
-    gradient[j] *= j % 3 == 0 ? scale : static_cast<float>(j % 3 - 1) * 1e-6F * scale;
-  }
-  return gradient;
 }
 
 //! Checks in every step that each selection group sends exactly k and keeps its own bound.

@@ -62,11 +62,6 @@ void check_all_reduce(collective_rig<Backend>& r, wire format) {
   }
 }
 
-template <class T>
-std::vector<T> converted(floats const& values) {
-  return make_vector(std::ssize(values), [&](auto i) { return static_cast<T>(values[at(i)]); });
-}
-
 //! `residual` is dense: that of every owner.
 template <class T>
 void reference_all_gather(collective_problem const& p, floats const& values, std::vector<T>& vector,
@@ -120,52 +115,6 @@ void check_all_gather(collective_rig<Backend>& r, wire format) {
   CHECK(same_bits(vector, expected));
 }
 
-//! The all-reduce on any number of shards, and the reduce-scatter if each rank has one.
-template <class Wire, class Backend>
-void check_typed_feedback(collective_rig<Backend>& r, wire format) {
-  auto const ctx = r.template with_typed_scratch<Wire>();
-  auto residual = r.filled(r.p.l.size());
-  reference_reduction reference(r.p, format, r.comm.size());
-  for (int step = 0; step < 4; ++step) {
-    bool const scatters = step >= 2;
-    if (scatters && r.p.l.shards() != r.comm.size()) break;
-    auto input = r.upload(r.p.input(r.rank, step));
-    std::ranges::replace_if(
-        input, [](float x) { return std::isnan(x); }, 0.0F);
-    std::span<float const> const gradient(input);
-    auto expected = converted<Wire>(reference.reduce(step, 0.5F));
-    if (scatters) expected = r.p.packed_part(expected, r.rank);
-    auto sums = r.upload(std::vector<Wire>(expected.size()));
-    r.run(step % 2 == 1, [&] {
-      scatters ? sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual,
-                                       0.5F, std::span(sums))
-               : sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual, 0.5F,
-                                   std::span(sums));
-    });
-    CHECK(same_bits(sums, expected));
-    CHECK(same_bits(residual, reference.residuals[at(r.rank)]));
-  }
-}
-
-template <class Backend>
-void check_typed_integers(collective_rig<Backend>& r, bool as_graph) {
-  auto const ctx = r.template with_typed_scratch<std::uint64_t>();
-  auto expected = make_vector(r.p.l.size(), [&](auto i) { return scramble(at(r.rank), at(i)); });
-  auto vector = r.upload(expected), sums = r.upload(std::vector<std::uint64_t>(at(r.own_count())));
-  r.run(as_graph, [&] {
-    sparse_reduce_scatter(ctx, r.comm, r.p.l, r.p.plan, r.mask,
-                          std::span<std::uint64_t const>(vector), std::span(sums));
-    sparse_all_gather(ctx, r.comm, r.p.l, r.p.plan, r.mask, std::span(vector));
-  });
-  std::vector<std::uint64_t> all(r.p.selected.size());
-  for (std::size_t k = 0; k < all.size(); ++k) {
-    for (int rank = 0; rank < r.comm.size(); ++rank) all[k] += scramble(at(rank), r.p.selected[k]);
-    expected[r.p.selected[k]] = scramble(at(r.p.owner[k]), r.p.selected[k]);
-  }
-  CHECK(same_bits(sums, r.p.packed_part(all, r.rank)));
-  CHECK(same_bits(vector, expected));
-}
-
 TEST_CASE_TEMPLATE("sparse_reduce_scatter equals the serial reference", Backend, COMMUNICATORS) {
   for_each_problem<Backend>(check_reduce_scatter<Backend>);
 }
@@ -178,46 +127,6 @@ TEST_CASE_TEMPLATE("sparse_all_gather equals the serial reference", Backend, COM
   for_each_problem<Backend>(check_all_gather<float, Backend>);
   with_rigs<Backend>(2, {random_layout(1, 2, 2000), 0.3}, [](auto& r) {
     for (auto const format : all_wires) check_all_gather<bfloat16>(r, format);
-  });
-}
-
-TEST_CASE_TEMPLATE("the typed collectives equal the serial reference", Backend, COMMUNICATORS) {
-  for_each_problem<Backend>([](auto& r, wire format) {
-    if (format == wire::float32) return check_typed_feedback<float>(r, format);
-    if (format == wire::bfloat16) return check_typed_feedback<bfloat16>(r, format);
-    check_typed_integers(r, format == wire::float4);
-  });
-  auto const check = [](auto& r) { check_typed_feedback<bfloat16>(r, wire::bfloat16); };
-  // More shards than one kernel launch covers; one shard; an owner of everything, who needs rounds.
-  with_rigs<Backend>(2, {random_layout(2, 70, 3000), 0.3}, check);
-  with_rigs<Backend>(3, {{1000, 1}, 0.3}, check);
-  with_rigs<Backend>(3, {{1200, 3, layout_options{.boundaries = {0, 0, 1200, 1200}}}, 1}, check);
-}
-
-TEST_CASE_TEMPLATE("float16 sums stay finite, and the residual keeps the excess", Backend,
-                   COMMUNICATORS) {
-  with_rigs<Backend>(3, {{3, 1}, 1}, [](auto& r) {
-    auto const gradient = r.upload(floats{-60000, 1e30F, 1});
-    auto residual = r.filled(3);
-    auto sums = r.upload(std::vector<float16>(3));
-    sparse_all_reduce(r.template with_typed_scratch<float16>(), r.comm, r.p.l, r.p.plan, r.mask,
-                      std::span<float const>(gradient), residual, 1, std::span(sums));
-    r.synchronize();
-    CHECK(same_bits(sums, converted<float16>({-3 * 16384, 0, 3})));
-    CHECK(same_bits(residual, floats{16384 - 60000, 1e30F, 0}));
-  });
-}
-
-TEST_CASE_TEMPLATE("bfloat16 sums stay finite too", Backend, COMMUNICATORS) {
-  with_rigs<Backend>(2, {{2, 1}, 1}, [](auto& r) {
-    auto const gradient = r.upload(floats{0x1.ffp126F, 1});
-    auto residual = r.filled(2);
-    auto sums = r.upload(std::vector<bfloat16>(2));
-    sparse_all_reduce(r.template with_typed_scratch<bfloat16>(), r.comm, r.p.l, r.p.plan, r.mask,
-                      std::span<float const>(gradient), residual, 1, std::span(sums));
-    r.synchronize();
-    CHECK(same_bits(sums, converted<bfloat16>({0x1p127F, 2})));
-    CHECK(same_bits(residual, floats{0x1.fep125F, 0}));
   });
 }
 

@@ -67,7 +67,7 @@ int lstat(char const* name, struct stat* status) noexcept {
   return struck(reads_left) ? -1 : next(lstat, "lstat")(name, status);
 }
 ssize_t write(int file, void const* from, std::size_t count) {
-  return struck(writes_left) ? -1 : next(write, "write")(file, from, count);
+  return struck(writes_left) ? -1 : next(::write, "write")(file, from, count);
 }
 int fsync(int file) { return struck(writes_left) ? -1 : next(fsync, "fsync")(file); }
 int rename(char const* from, char const* to) noexcept {

@@ -14,21 +14,12 @@
 #include <scape/checkpoint.hpp>
 #include <scape/scape.hpp>
 
-#include "fixtures/problem.hpp"
 #include "support/raises.hpp"
-#include "support/temporary_folder.hpp"
+#include "support/released_checkpoint.hpp"
 
-namespace scape::testing {
+namespace scape::testing::released {
 namespace {
 
-using namespace fixtures;
-namespace fs = std::filesystem;
-
-std::string content_of(fs::path const& file) {
-  std::ostringstream content;
-  content << std::ifstream(file, std::ios::binary).rdbuf();
-  return content.str();
-}
 void write(fs::path const& file, std::string const& content) {
   fs::remove(file);
   std::ofstream(file, std::ios::binary) << content;
@@ -36,78 +27,6 @@ void write(fs::path const& file, std::string const& content) {
 template <class T>
 bool bitwise_equal(T const& a, T const& b) {
   return std::ranges::equal(std::as_bytes(std::span(&a, 1)), std::as_bytes(std::span(&b, 1)));
-}
-
-//! A fixture, with a private copy of its folder.
-struct fixture : recipe {
-  report want{};
-  std::vector<std::string> streams;
-  temporary_folder copy;
-  sparse_optimizer_options options{.ramp_steps = 0, .format = wire::float32, .lag = lag};
-
-  explicit fixture(recipe const& r) : recipe(r) {
-    auto const source = fs::path(__FILE__).parent_path() / "../fixtures" / name;
-    auto const reported = content_of(source / "reported");
-    REQUIRE(reported.size() == sizeof(want));
-    std::memcpy(&want, reported.data(), sizeof(want));
-    for (int p = 0; p < savers; ++p) streams.push_back(content_of(stream_path(source, p)));
-    if (!is("cuda")) fs::copy(source / "folder", copy.path);
-    if (is("dense")) options.ramp_steps = 1 << 30;  // overrides own densities too
-    if (is("ea9d5b1")) options.format = wire::float4;
-    options.master_weights = is("master");
-  }
-  [[nodiscard]] bool is(char const* word) const { return std::strstr(name, word) != nullptr; }
-};
-
-template <class Rule>
-struct trainer {
-  using optimizer = sparse_optimizer<Rule, thread_communicator>;
-  thread_communicator& comm;
-  fixture const& f;
-  layout l = make_layout(comm.size());
-  host_buffer storage{optimizer::storage_bytes(l, f.options)};
-  host_buffer scratch{optimizer::scratch_bytes(l, f.options)};
-  host_context ctx{scratch.bytes()};
-  optimizer opt{comm, l, f.options, storage.bytes()};
-  checkpoint_directory folder{f.copy.path};
-  row weights{};
-
-  void load_streams(std::vector<std::string> const& contents) {
-    std::vector<std::istringstream> files(contents.begin(), contents.end());
-    std::vector<std::istream*> all(files.size());
-    std::ranges::transform(files, all.begin(), [](auto& in) { return &in; });
-    comm.size() == std::ssize(all) ? opt.load(ctx, files[rank()]) : opt.load(ctx, std::span(all));
-    weights = f.want.weights;
-  }
-  std::string saved() {
-    std::ostringstream out;
-    opt.save(ctx, out);
-    return out.str();
-  }
-  auto load() { return folder.load(ctx, opt, weights); }
-  void step() {
-    auto const g = gradient(f, weights, static_cast<int>(opt.calls()), comm.rank());
-    opt.step(ctx, weights, g, {.lr = lr});
-  }
-  void step_and_save(int times) {
-    for (int i = 0; i < times; ++i) {
-      step();
-      folder.save(ctx, opt, weights);
-    }
-  }
-  template <class Shard>
-  void put(Shard shard, row& all) const {
-    std::ranges::copy(shard, all.begin() + l.begin(comm.rank()));
-  }
-  [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(comm.rank()); }
-};
-
-template <class Rule = adamw, class Body>
-void on_ranks(int ranks, fixture const& f, Body const& body) {
-  run_threads(ranks, [&](thread_communicator& comm) {
-    trainer<Rule> t{comm, f};
-    body(t);
-  });
 }
 
 double mean_at(std::span<row const> rows, std::size_t j) {
@@ -133,8 +52,8 @@ float largest_change_without_load(fixture const& f, int ranks) {
 //! The masks that were in flight are used in their order, and no weight jumps.
 void check_continuation(fixture const& f, report const& got, float usual_change) {
   for (std::size_t i = 0; std::cmp_less(i, f.lag); ++i) {
-    CHECK(std::ranges::equal(std::span(got.later_ages[i]).first(trained),
-                             std::span(f.want.later_ages[i]).first(trained)));
+    CHECK(std::ranges::equal(std::span(got.later_ages[i]).first(fixtures::trained),
+                             std::span(f.want.later_ages[i]).first(fixtures::trained)));
   }
   auto const progress = [](report const& r) {
     return std::reduce(r.final_weights.begin(), r.final_weights.end()) -
@@ -187,29 +106,13 @@ void check_load(fixture const& f, int ranks, bool from_folder) {
                                       largest_change_without_load<Rule>(f, ranks)));
 }
 
-//! A user's rule made of a built-in one, which keeps the results of ea9d5b1.
-template <class Rule>
-struct derived : Rule {};
-
 template <class Rule>
 void check_fixture(recipe const& r) {
-  fixture f(r);
+  fixture const f(r);
   for (int const ranks : {3, 1, 2, 4}) {
     check_load<Rule>(f, ranks, false);
     if (!f.is("cuda")) check_load<Rule>(f, ranks, true);
   }
-  // A skip among the first `lag` steps adds a dense mask in flight, which affects later selections.
-  if (f.is("early")) return;
-  // With the release's formula and number of ranks, the whole trajectory is the release's.
-  f.options.legacy_recipe = f.is("c2d1980");
-  auto const follows_release = [&](auto& t) {
-    t.load_streams(f.streams);
-    for (int i = 0; i < later_steps; ++i) t.step();
-    auto const near = [](float a, float b) { return std::abs(a - b) < 1e-5F; };
-    CHECK_MESSAGE(std::ranges::equal(t.weights, f.want.final_weights, near), std::string(f.name));
-  };
-  if (f.options.legacy_recipe) on_ranks<Rule>(savers, f, follows_release);
-  on_ranks<derived<Rule>>(savers, f, follows_release);
 }
 
 TEST_CASE("released checkpoints load into balanced shards") {
@@ -235,8 +138,8 @@ TEST_CASE("released checkpoints load into balanced shards") {
     CHECK(bitwise_equal(got.first_moment, f.want.first_moment));
     CHECK(bitwise_equal(got.second_moment, f.want.second_moment));
     CHECK(bitwise_equal(got.ages, f.want.ages));
-    CHECK(std::ranges::equal(std::span(got.later_ages[0]).first(trained),
-                             std::span(f.want.later_ages[0]).first(trained)));
+    CHECK(std::ranges::equal(std::span(got.later_ages[0]).first(fixtures::trained),
+                             std::span(f.want.later_ages[0]).first(fixtures::trained)));
   }
 }
 
@@ -433,4 +336,4 @@ TEST_CASE("load() returns what programs of either release expect") {
 }
 
 }  // namespace
-}  // namespace scape::testing
+}  // namespace scape::testing::released

@@ -11,14 +11,13 @@
 #include <scape/agreement.hpp>
 #include <scape/optim/published_adams.hpp>
 
-#include "cases/compat_optimizer.hpp"
+#include "compat/cases/compat_optimizer.hpp"
 #include "support/raises.hpp"
 #include "support/thread_backend.hpp"
 
+namespace scape::testing::released_api {
 namespace {
 
-using namespace scape;
-using namespace scape::testing;
 using options = sparse_optimizer_options;
 using optimizer = sparse_optimizer<adamw, thread_communicator>;
 using rig = compat_rig<thread_backend, optimizer>;
@@ -180,3 +179,5 @@ TEST_CASE("what cannot be honoured is refused") {
     CHECK(rejects([&] { decayed.optimizer.set_arguments(r.ctx, {.weight_decay = 1}); }, {"both"}));
   });
 }
+
+}  // namespace scape::testing::released_api

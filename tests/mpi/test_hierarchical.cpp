@@ -2,7 +2,6 @@
 #include <scape/hierarchy/mpi.hpp>
 
 #include "cases/hierarchical.hpp"
-#include "cases/hierarchical_communicator.hpp"
 #include "support/killed_save.hpp"
 
 namespace scape::testing {

@@ -15,12 +15,11 @@
 #include <scape/optim/published_adams.hpp>
 #include <scape/scape.hpp>
 
+#include "support/starved.hpp"
 #include "support/thread_backend.hpp"
 
 namespace scape::testing {
 namespace {
-
-struct derived_adamw : adamw {};
 
 TEST_CASE("the bound holds for random layouts, densities, lags, warm-ups and gradient scales") {
   for (unsigned seed = 0; seed < 40; ++seed) {
@@ -53,39 +52,13 @@ TEST_CASE("overdue coordinates rank by age above every number, and below NaN") {
   CHECK(detail::overdue_age(1, std::int64_t{1} << 33) == 65535);
 }
 
-//! After 1000 steps from weights of 1. The last element has no gradient in any of them.
-template <class Rule>
-optimizer_state starved(sparse_optimizer_options const& o) {
-  group_arguments const group{.lr = 4e-3F, .weight_decay = 0.1F};
-  optimizer_state result;
-  thread_backend::ranks(1, [&](auto& comm) {
-    optimizer_rig<thread_backend, Rule> r(comm, {200, 1}, o);
-    r.set_weights(std::vector<float>(200, 1));
-    for (int step = 0; step < 1000; ++step) {
-      r.step(starving_gradient(0, step, 200, 1), {.groups = {&group, 1}});
-    }
-    result = r.state();
-  });
-  return result;
+TEST_CASE_TEMPLATE("weight decay reaches coordinates without a gradient", Rule, adamw, adams) {
+  check_starved_decay<Rule>();
 }
 
-TEST_CASE_TEMPLATE("weight decay reaches coordinates without a gradient", Rule, adamw, adams,
-                   with_bounded_staleness<observing_adamw>) {
-  for (double const density : {0.1, 0.02}) {
-    auto const state = starved<Rule>({.density = density, .ramp_steps = 0});
-    // The decay of the steps since the last transfer is still to come.
-    auto const steps = 1000 - state.age.back();
-    CHECK(state.age.back() <= 2.5 / density);
-    CHECK(std::abs(double{state.weights.back()} - std::pow(1 - 4e-4, steps)) < 0.01);
-  }
-}
-
-TEST_CASE("published_adams, derived rules and the legacy recipe select without a bound") {
-  sparse_optimizer_options o{.density = 0.1, .ramp_steps = 0};
+TEST_CASE("published_adams selects without a bound") {
+  sparse_optimizer_options const o{.density = 0.1, .ramp_steps = 0};
   CHECK(starved<published_adams>(o).age.back() == detail::longest_silence);
-  CHECK(starved<derived_adamw>(o).age.back() == detail::longest_silence);
-  o.legacy_recipe = true;
-  CHECK(starved<adamw>(o).age.back() == detail::longest_silence);
 }
 
 }  // namespace

@@ -15,7 +15,7 @@
 #include "support/optimizer_rig.hpp"
 #include "support/rank_data.hpp"
 
-namespace scape::testing {
+namespace scape::testing::group_scalars {
 namespace {
 
 using rig = optimizer_rig<host_backend, adams, self_communicator>;
@@ -78,4 +78,4 @@ TEST_CASE("set_max_norm and gradient_divisor act like the option and the argumen
 }
 
 }  // namespace
-}  // namespace scape::testing
+}  // namespace scape::testing::group_scalars

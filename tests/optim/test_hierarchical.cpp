@@ -12,7 +12,6 @@
 #include <scape/scape.hpp>
 
 #include "cases/hierarchical.hpp"
-#include "cases/hierarchical_communicator.hpp"
 #include "support/allocation_counter.hpp"
 #include "support/killed_save.hpp"
 #include "support/temporary_folder.hpp"
@@ -123,7 +122,6 @@ TEST_CASE("wrong arguments are refused, and training goes on") {
   on_rigs(2, 2, 0.1, [](rig& r) {
     CHECK(rejects([&] { rig const x(r.ranks, layout(99, 1), {}); }, {"shards is 1, expected 4"}));
     CHECK(rejects([&] { rig const x(r.ranks, layout(99, 4), {}); }, {"ramp_steps"}));
-    CHECK(rejects([&] { rig const x(r.ranks, layout(99, 4), {.clip_norm = 1}); }, {"max_norm"}));
     CHECK(rejects([&] { r.opt.step(r.weights.first(9), r.gradient); }, {"weights is 9"}));
     CHECK(rejects([&] { r.opt.step(host_context{}, r.weights, r.gradient); }, {"scratch"}));
     if (r.ranks.rank() == 3) r.weights[0] += 1;  // outside of its part
@@ -147,21 +145,6 @@ TEST_CASE("a failure reaches the ranks that share no communicator with it") {
   };
   CHECK_THROWS_WITH(on_rigs(2, 2, 0.1, train), "out of data");
   CHECK(told == 3);
-}
-
-TEST_CASE("hierarchical_communicator: barrier, refusals and a lost rank") {
-  on_joined_levels<thread_backend>(2, 2, [](auto& comm) {
-    std::vector<float> data(4000);
-    std::vector<std::int64_t> const counts(4, 1000);
-    CHECK(rejects([&] { (void)comm.broadcast({}, std::span(data), 4); }, {"root is 4"}));
-    auto const own = std::span(data).subspan(at(comm.rank()) * 1000, 1000);
-    CHECK(rejects([&] { (void)comm.reduce_scatter({}, data, own, counts); }, {"workspace"}));
-    comm.barrier({}).wait({});
-  });
-  on_joined_levels<thread_backend>(2, 2, [](auto& comm) {
-    if (comm.rank() == 3) return comm.abort("out of data");
-    CHECK(raises<peer_error>([&] { comm.barrier({}).wait({}); }, {" of 4]", "out of data"}));
-  });
 }
 
 TEST_CASE("a job that is killed during a save resumes exactly") {

@@ -11,7 +11,7 @@
 #include <scape/optim/published_adams.hpp>
 #include <scape/optim/rule.hpp>
 
-#include "support/rank_data.hpp"
+#include "support/single_coordinates.hpp"
 
 namespace scape::testing {
 namespace {
@@ -39,65 +39,14 @@ TEST_CASE("decays over many steps keep their precision where they are near 1") {
   }
 }
 
-constexpr int coordinates = 200, steps = 3000;
-
-//! Gradients with noise of its own on every rank.
-struct noise {
-  explicit noise(int n, float mean = 0) : ranks(n) {
-    auto const others = static_cast<float>(n - 1);
-    for (int j = 0; j < coordinates; ++j) {
-      for (int t = 0; t < steps; ++t) {
-        own.push_back(mean + normal(3, 0, t, j));
-        sum.push_back(own.back() + others * mean + std::sqrt(others) * normal(3, 1, t, j));
-      }
-    }
-  }
-  int ranks;
-  std::vector<float> own, sum;
-};
-
-//! Root mean square of weights that start at 0 and are sent every `tau` steps, after a ramp.
-template <class Rule>
-double noise_moves(noise const& g, int tau, float beta2, int ramp = 0) {
-  rule_scalars c(0.9F, beta2, 1e-8F);
-  c.own_share = 1.0F / static_cast<float>(g.ranks);
-  double square = 0;
-  std::size_t i = 0;
-  for (int j = 0; j < coordinates; ++j) {
-    float unsent = 0, m = 0, v = 0, w = 0;
-    int age = 0;
-    for (int t = 0; t < steps; ++t) {
-      auto const own = g.own[i], sum = g.sum[i++];
-      unsent += 0.1F * c.own_share * sum;
-      ++age;
-      bool const arrives = t < ramp || (t + j) % tau == 0;
-      if constexpr (detail::observing_rule<Rule>) {
-        if (!arrives || age > 1) Rule::observe(c, own, v);
-      }
-      if (!arrives) continue;
-      c.correct(t + 1);
-      Rule::update(c, {.lr = 1e-3F}, unsent, static_cast<float>(age), m, v, w);
-      unsent = 0;
-      age = 0;
-    }
-    square += static_cast<double>(w) * static_cast<double>(w);
-  }
-  return std::sqrt(square / coordinates);
-}
-
 TEST_CASE("pure noise moves weights as far as in the dense run, however seldom they are sent") {
   for (int const ranks : {1, 4}) {
     noise const g(ranks);
     for (float const beta2 : {0.95F, 0.999F}) {
-      auto const dense_adamw = noise_moves<observing_adamw>(g, 1, beta2),
-                 dense_adams = noise_moves<adams>(g, 1, beta2);
+      auto const dense = noise_moves<adams>(g, 1, beta2);
       for (int const tau : {3, 10, 30, 100}) {
-        auto const w = noise_moves<observing_adamw>(g, tau, beta2) / dense_adamw;
-        auto const s = noise_moves<adams>(g, tau, beta2) / dense_adams;
-        MESSAGE(ranks, " ranks, beta2 ", beta2, " tau ", tau, ": observing_adamw ", w, " AdamS ",
-                s);
-        CHECK(w > 0.95);
-        CHECK(w < 1.05);
+        auto const s = noise_moves<adams>(g, tau, beta2) / dense;
+        MESSAGE(ranks, " ranks, beta2 ", beta2, " tau ", tau, ": AdamS ", s);
         CHECK(s > 0.85);
         CHECK(s < 1.4);
       }
@@ -105,49 +54,10 @@ TEST_CASE("pure noise moves weights as far as in the dense run, however seldom t
   }
 }
 
-TEST_CASE("a steady gradient with noise moves AdamW's weights as far, with many ranks too") {
-  for (int const ranks : {4, 64}) {
-    noise const g(ranks, 0.5F);
-    for (float const beta2 : {0.95F, 0.999F}) {
-      for (int const tau : {3, 10, 30, 100}) {
-        CAPTURE(ranks);
-        CAPTURE(beta2);
-        CAPTURE(tau);
-        auto const ratio = noise_moves<observing_adamw>(g, tau, beta2, 20) /
-                           noise_moves<observing_adamw>(g, 1, beta2);
-        CHECK(ratio == doctest::Approx(1).epsilon(0.025));
-      }
-    }
-  }
-}
-
-TEST_CASE("a constant gradient moves AdamW's weights as far as in the dense run") {
-  auto const distance = []<class Rule>(Rule, int tau, float own_share = 1, float beta2 = 0.95F) {
-    rule_scalars c(0.9F, beta2, 1e-8F);
-    c.own_share = own_share;
-    float m = 0, v = 0, w = 0;
-    for (int t = tau; t <= 600; t += tau) {
-      if constexpr (detail::observing_rule<Rule>) {
-        for (int i = 0; i < tau && tau > 1; ++i) Rule::observe(c, 1, v);
-      }
-      c.correct(t);
-      Rule::update(c, {.lr = 1e-3F}, 0.1F * static_cast<float>(tau), static_cast<float>(tau), m, v,
-                   w);
-    }
-    return static_cast<double>(w);
-  };
+TEST_CASE("a constant gradient moves AdamS's weights") {
   for (int const tau : {1, 3, 10, 30}) {
-    for (float const own_share : {1.0F, 0.25F}) {
-      for (float const beta2 : {0.95F, 0.999F}) {
-        CAPTURE(tau);
-        CAPTURE(own_share);
-        CAPTURE(beta2);
-        CHECK(distance(observing_adamw(), tau, own_share, beta2) ==
-              doctest::Approx(-0.6).epsilon(1e-3));
-      }
-    }
     // AdamS takes the sum for one of gradients whose signs change.
-    CHECK(-distance(adams(), tau) > 0.6 / std::sqrt(tau) * 0.9);
+    CHECK(-constant_moves<adams>(tau) > 0.6 / std::sqrt(tau) * 0.9);
   }
 }
 
@@ -187,16 +97,7 @@ TEST_CASE("AdamW after two steps by hand") {
   CHECK(v == 4.5F);  // unless a dense step takes more
 }
 
-TEST_CASE_TEMPLATE("AdamW in one step by hand", Rule, single_buffer_adamw, observing_adamw) {
-  // g = 2, beta1 = 1/2, beta2 = 3/4 in the first step: m = 1, m c1 = 2, v = 1, v c2 = 4.
-  rule_scalars c(0.5F, 0.75F, 1e-8F);
-  c.correct(1);
-  float m = 0, v = 0, w = 4;
-  Rule::update(c, {.lr = 0.125F, .weight_decay = 0.5F}, 1, 1, m, v, w);
-  CHECK(m == 1);
-  CHECK(v == 1);
-  CHECK(w == doctest::Approx(4 - 0.125 * (2.0 / 2.0 + 0.5 * 4)).epsilon(1e-6));
-}
+TEST_CASE("AdamW in one step by hand") { check_one_adamw_step<single_buffer_adamw>(); }
 
 TEST_CASE(
     "the published rule is AdamS where everything is sent, and its score the moment to come") {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-// Limits of layouts and optimizers. tests/compat/CMakeLists.txt also runs this under a memory cap.
+// Limits of layouts and optimizers. tests/host.cmake also runs this under a memory cap.
 #include <doctest/doctest.h>
 
 #include <climits>
@@ -14,10 +14,9 @@
 
 #include "support/raises.hpp"
 
+namespace scape::testing::size_limits {
 namespace {
 
-using namespace scape;
-using testing::rejects;
 using optimizer = sparse_optimizer<adams, self_communicator>;
 
 void check_refused(sparse_optimizer_options const& o, std::string const& text) {
@@ -70,3 +69,5 @@ TEST_CASE("layouts of many tensors and shards") {
     CHECK(l.plan(0.5).total() == tensors / 2 + tensors);
   }
 }
+
+}  // namespace scape::testing::size_limits

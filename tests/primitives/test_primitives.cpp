@@ -15,7 +15,6 @@
 #include <scape/comm/threads.hpp>
 #include <scape/gather.hpp>
 #include <scape/scape.hpp>
-#include <scape/step_memory.hpp>
 
 #include "support/optimizer_rig.hpp"
 #include "support/thread_backend.hpp"
@@ -23,23 +22,6 @@
 namespace {
 
 using namespace scape::testing;
-
-constexpr int steps = 20;
-
-std::vector<float> train(
-    scape::thread_communicator& comm, scape::layout const& layout, double density,
-    std::vector<float> weights,
-    std::function<void(std::span<float>, std::span<float>)> const& forward_and_backward) {
-  std::vector<float> gradient(weights.size());
-  scape::host_buffer const scratch(
-      std::max({scape::partitioned_topk_mask_bytes<scape::host_context>(layout),
-                scape::lagged_mask_allgather<scape::thread_communicator>::scratch_bytes(layout),
-                scape::step_memory<scape::host_context>::scratch_bytes(layout)}));
-  scape::host_context const ctx{scratch.bytes()};
-#include "own_optimizer_3.inc"
-  CHECK(std::ranges::count(std::span(residual).subspan(1400), 0.0F) == 100);  // frozen
-  return weights;
-}
 
 namespace manual {
 #include "own_optimizer_1.inc"  // its headers are included above
@@ -107,40 +89,4 @@ TEST_CASE("the collectives of the documentation") {
 #include "collectives_3.inc"
     for (auto const& b : buckets) CHECK(b.sums == std::vector<float>(own.size(), 8));
   });
-}
-
-TEST_CASE("an optimizer made of the primitives") {
-  for (int const ranks : {1, 3}) {
-    scape::layout const layout(
-        1500, ranks,
-        {{.offset = 0, .length = 1400},
-         {.offset = 1400, .length = 100, .policy = scape::span_policy::frozen}});
-    scape::run_threads(ranks, [&](scape::thread_communicator& comm) {
-      auto const gradient_at = [&](int t) {
-        auto gradient = normal_gradient(4, comm.rank(), t, 1500);
-        std::fill(gradient.begin() + 1400, gradient.end(), std::numeric_limits<float>::quiet_NaN());
-        return gradient;
-      };
-      for (double const density : {1.0, 0.1}) {
-        int t = 0;
-        auto const weights = train(comm, layout, density, initial_weights(1500), [&](auto, auto g) {
-          std::ranges::copy(gradient_at(t++), g.begin());
-        });
-        auto const hash =
-            scape::detail::hash_of<scape::host_context>("test", std::as_bytes(std::span(weights)));
-        auto const hashes = scape::gather(scape::host_context{}, comm, hash);
-        CHECK(std::ranges::count(hashes, hash) == ranks);
-        if (density < 1) continue;
-        scape::sparse_optimizer_options o;
-        o.density = 1;
-        o.ramp_steps = 0;
-        o.lag = 0;
-        optimizer_rig<thread_backend, scape::adamw> r(comm, layout, o);
-        for (int s = 0; s < steps; ++s) {
-          r.step(gradient_at(s), {.lr = 1e-3F, .weight_decay = 0.1F});
-        }
-        CHECK(same_bits(r.current_weights(), weights));
-      }
-    });
-  }
 }

@@ -13,10 +13,8 @@
 namespace scape::testing {
 
 TEST_CASE("a thread pool gives the same bits") {
-  with_rigs<pooled_backend<3>>(2, {{210'001, 2}, 0.05}, [](auto& r) {
-    check_all_reduce(r, wire::float4);
-    check_typed_integers(r, false);
-  });
+  with_rigs<pooled_backend<3>>(2, {{210'001, 2}, 0.05},
+                               [](auto& r) { check_all_reduce(r, wire::float4); });
 }
 
 TEST_CASE("after its first call a collective allocates nothing") {
@@ -30,8 +28,6 @@ TEST_CASE("after its first call a collective allocates nothing") {
       sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, gradient, residual, 1, sums,
                         wire::float4);
       sparse_all_gather(ctx, r.comm, r.p.l, r.p.plan, r.mask, sums, gradient, wire::float4);
-      sparse_all_reduce(ctx, r.comm, r.p.l, r.p.plan, r.mask, std::span<float const>(gradient),
-                        residual, 1, std::span(sums));
     }
     std::int64_t const after = allocation_count;
     CHECK(after == before);

@@ -51,14 +51,6 @@ struct collective_rig {
   context with_scratch(std::size_t bytes) {
     return place.with(std::span(scratches.emplace_back(bytes + 1, std::byte{0xcb})).subspan(1));
   }
-  template <class T>
-  context with_typed_scratch() {
-#if defined(__CUDACC__)
-    return with_scratch(sparse_collective_bytes<T>(p.l, p.plan.total()));
-#else
-    return with_scratch(sparse_collective_bytes<T>(p.plan.total()));
-#endif
-  }
   void synchronize() { scape::synchronize(place.with({}), comm); }
 
   //! Calls f and waits for its work. On CUDA, `as_graph` captures the work and launches the graph.

@@ -150,4 +150,9 @@ struct reference_reduction {
   }
 };
 
+template <class T>
+std::vector<T> converted(floats const& values) {
+  return make_vector(std::ssize(values), [&](auto i) { return static_cast<T>(values[at(i)]); });
+}
+
 }  // namespace scape::testing

@@ -34,7 +34,7 @@ void on_joined_levels(int nodes, int width, F const& f) {
 }
 
 TEST_CASE_TEMPLATE("hierarchical_communicator: dense collectives in flight", B, COMMUNICATORS) {
-  using floats = typename B::template vector<float>;
+  using reachable = typename B::template vector<float>;
   for (int const width : {2, 4}) {
     on_joined_levels<B>(2, width, [](auto& comm) {
       int const rank = comm.rank(), size = comm.size();
@@ -45,8 +45,8 @@ TEST_CASE_TEMPLATE("hierarchical_communicator: dense collectives in flight", B, 
       for (int r = 0; r < size; ++r)
         std::ranges::transform(sums, values(r), sums.begin(), std::plus());
       auto const own = values(rank);
-      floats const send(own.begin(), own.end());
-      floats reduced = send, copied = send, gathered(at(n)), block(at(rank));
+      reachable const send(own.begin(), own.end());
+      reachable reduced = send, copied = send, gathered(at(n)), block(at(rank));
       B::run(0, [&](auto const& ctx) {
         auto a = comm.all_reduce(ctx, reduced, std::span(reduced));
         auto b = comm.broadcast(ctx, std::span(copied), 3);

@@ -7,8 +7,12 @@
 #include <vector>
 
 #include <scape/comm/mpi.hpp>
+#include <scape/hierarchy/mpi.hpp>
 
 #include "cases/typed_host_operations.hpp"
+#include "compat/cases/hierarchical_communicator.hpp"
+#include "compat/cases/observing_adamw.hpp"
+#include "compat/cases/sparse_collectives.hpp"
 #include "support/allocation_counter.hpp"
 
 namespace scape::testing {

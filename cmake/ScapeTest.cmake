@@ -1,5 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-option(SCAPE_MERGE_TESTS "Compile host tests that share templates as unity builds" OFF)
+option(SCAPE_TEST_ALL "Also build and run the long tests: sweeps, repeats, studies, packaging" ON)
+option(SCAPE_MERGE_TESTS "Compile the host tests of a folder as one translation unit" ON)
+
+# The flags of the host tests. GCC compiles -Og about as fast as -O0, and the tests run much faster.
+add_library(scape_test_flags INTERFACE)
+target_compile_options(scape_test_flags INTERFACE
+  $<$<AND:$<COMPILE_LANGUAGE:CXX>,$<CONFIG:Release>>:-Og>)
 
 # scape_add_test_program(<program> <source>...)
 function(scape_add_test_program program)
@@ -37,22 +43,58 @@ function(scape_add_test name)
   scape_register_test(${name} "${arg_LABELS}" ${arg_TIMEOUT} ${name} ${arg_ARGUMENTS})
 endfunction()
 
-# Compiles <name>.cpp of several tests as one translation unit (a unity build), so that the
-# templates they share are instantiated once. Each name stays a target and a ctest entry, which runs
-# its own cases in a process of its own. The files must not define the same name, and a file with
-# using-directives or global variables comes last.
-# Usage: scape_merge_tests(<program> <name>...)
-function(scape_merge_tests program)
-  set(source "#include <doctest/doctest.h>\n")
-  foreach(name IN LISTS ARGN)
-    string(APPEND source "TEST_SUITE_BEGIN(\"${name}\");\n#include \"${name}.cpp\"\n")
-    add_custom_target(${name})
-    add_dependencies(${name} ${program})
-    scape_register_test(${name} unit 120 ${program} --test-suite=${name})
-    set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION "test cases: +0 ")
+# Builds the files <folder>/test_*.cpp.
+# Usage: scape_add_test_folder(<program> <folder> LIBRARIES <target>... [PREFIX <prefix>]
+#                              [ONLY <name>...] [ALONE <name>...] [SKIP <name>...])
+#
+# <program> is a unity build, so that the templates which the files share are instantiated once. The
+# files must therefore not define the same name. It leaves out the files in ALONE, and those not in
+# ONLY if that is given. Each file is also a target of its own, named as the file or with <prefix>
+# in place of `test`, which is built on request unless it was left out. SKIP ignores files.
+#
+# Sets `names` to the files' targets. For each, <name>_command runs its cases, and <name>_program
+# is the target that this needs.
+function(scape_add_test_folder program folder)
+  cmake_parse_arguments(arg "" "PREFIX" "LIBRARIES;ONLY;ALONE;SKIP" ${ARGN})
+  file(GLOB sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/tests/${folder}/test_*.cpp)
+  set(names "")
+  set(unity "")
+  foreach(source IN LISTS sources)
+    cmake_path(GET source STEM name)
+    if(arg_PREFIX)
+      string(REGEX REPLACE "^test" ${arg_PREFIX} name ${name})
+    endif()
+    if(name IN_LIST arg_SKIP)
+      continue()
+    endif()
+    list(APPEND names ${name})
+    add_executable(${name} ${source})
+    target_link_libraries(${name} PRIVATE ${arg_LIBRARIES})
+    if(NOT SCAPE_MERGE_TESTS OR name IN_LIST arg_ALONE OR (arg_ONLY AND NOT name IN_LIST arg_ONLY))
+      set(${name}_program ${name} PARENT_SCOPE)
+      set(${name}_command $<TARGET_FILE:${name}> PARENT_SCOPE)
+    else()
+      set_target_properties(${name} PROPERTIES EXCLUDE_FROM_ALL ON)
+      string(APPEND unity "TEST_SUITE_BEGIN(\"${name}\");\n#include \"${source}\"\n")
+      set(${name}_program ${program} PARENT_SCOPE)
+      set(${name}_command $<TARGET_FILE:${program}> --test-suite=${name} PARENT_SCOPE)
+    endif()
   endforeach()
-  file(CONFIGURE OUTPUT ${program}.cpp CONTENT "${source}")
-  scape_add_test_program(${program} ${CMAKE_CURRENT_BINARY_DIR}/${program}.cpp)
-  # GCC warns of types from anonymous namespaces in any file but the main one.
-  target_compile_options(${program} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
+  set(names ${names} PARENT_SCOPE)
+  if(NOT unity STREQUAL "")
+    file(CONFIGURE OUTPUT ${program}.cpp CONTENT "#include <doctest/doctest.h>\n${unity}")
+    add_executable(${program} ${CMAKE_CURRENT_BINARY_DIR}/${program}.cpp)
+    target_link_libraries(${program} PRIVATE ${arg_LIBRARIES})
+    # GCC warns of types from anonymous namespaces in any file but the main one.
+    target_compile_options(${program} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
+  endif()
+endfunction()
+
+# Makes a test part of a subset, which is a label and the target <subset>_tests.
+function(scape_add_to_subset subset test program)
+  if(NOT TARGET ${subset}_tests)
+    add_custom_target(${subset}_tests)
+  endif()
+  add_dependencies(${subset}_tests ${program})
+  set_property(TEST ${test} APPEND PROPERTY LABELS ${subset})
 endfunction()

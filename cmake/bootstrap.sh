@@ -2,7 +2,8 @@
 # SPDX-License-Identifier: Apache-2.0
 #
 #   sh cmake/bootstrap.sh demo    build the example train_gpt, train, write scape-demo/report.html
-#   sh cmake/bootstrap.sh test    build everything, with MPI where it is installed, and run the tests
+#   sh cmake/bootstrap.sh test    build and run the tests, with MPI where it is installed
+#   sh cmake/bootstrap.sh test-all     the same with the long ones: sweeps, studies, each header, packaging
 #   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
 #   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
@@ -86,6 +87,7 @@ demo() {
   say "done: $(cd "$out" && pwd)/report.html"
 }
 
+# run_tests <ON, to include the long ones>
 run_tests() {
   # shellcheck disable=SC2086
   install_packages $build_tools $example_libraries doctest-dev
@@ -93,7 +95,8 @@ run_tests() {
   if command -v mpicxx >/dev/null; then mpi=ON; fi
   # shellcheck disable=SC2086
   configure "$source/build/test" -DSCAPE_BUILD_BENCH=OFF -DSCAPE_MPI=$mpi \
-    -DCMAKE_CXX_FLAGS_RELEASE=-O1 ${SCAPE_CMAKE_OPTIONS:-}
+    -DSCAPE_TEST_ALL="$1" -DSCAPE_MERGE_TESTS=ON -DCMAKE_CXX_FLAGS_RELEASE=-Og \
+    ${SCAPE_CMAKE_OPTIONS:-}
   build "$source/build/test"
   say 'running the tests'
   ctest --test-dir "$source/build/test" --output-on-failure --parallel $((jobs + 1)) ||
@@ -113,8 +116,9 @@ source=$(CDPATH='' cd -- "$(dirname -- "$0")/.." && pwd -P)
 jobs=${SCAPE_JOBS:-$(nproc 2>/dev/null || echo 2)}
 case $#:${1:-} in
   1:demo) demo ;;
-  1:test) run_tests ;;
+  1:test) run_tests OFF ;;
+  1:test-all) run_tests ON ;;
   1:gpu-test | 1:gpu-bench) . "$source/cmake/gpu.sh" && gpu_command "$1" ;;
   *:install) shift && install_packages "$@" ;;
-  *) fail 'usage: sh cmake/bootstrap.sh demo|test|gpu-test|gpu-bench' ;;
+  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench' ;;
 esac

@@ -1,28 +1,45 @@
 # SPDX-License-Identifier: Apache-2.0
-# Every public header compiles alone and without warnings. Each is part of two translation units of
-# one program (its own and all.cpp), so a function that is not inline fails to link.
+# The public headers compile without warnings in both modes: together, and with SCAPE_TEST_ALL each
+# alone. All these translation units make one program, so a function that is not inline fails to link.
 file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPENDS
      ${PROJECT_SOURCE_DIR}/include/scape/*.hpp)
-list(FILTER headers EXCLUDE REGEX "^scape/detail/")
+list(FILTER headers EXCLUDE REGEX "^scape/(compat/)?detail/")
 list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/mpi.hpp
      scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp
      scape/optim/rotated_adam.hpp)  # needs Eigen; test_rotated_adam.cpp includes it first
 
-set(sources)
-set(all "")
+set(core_headers "")
 foreach(header IN LISTS headers)
-  string(APPEND all "#include <${header}>\n")
-  string(REPLACE "/" "_" source "${header}.cpp")
-  set(source ${CMAKE_CURRENT_BINARY_DIR}/${source})
-  file(CONFIGURE OUTPUT ${source} CONTENT "#include <${header}>\n")
-  list(APPEND sources ${source})
+  file(STRINGS ${PROJECT_SOURCE_DIR}/include/${header} refusal REGEX "^#include .*not_in_core")
+  if(NOT refusal AND NOT header MATCHES "^scape/compat/")
+    list(APPEND core_headers ${header})
+  endif()
 endforeach()
-file(CONFIGURE OUTPUT ${CMAKE_CURRENT_BINARY_DIR}/all.cpp CONTENT "${all}int main() {}\n")
-list(APPEND sources ${CMAKE_CURRENT_BINARY_DIR}/all.cpp)
 
-add_executable(headers ${sources})
-target_link_libraries(headers PRIVATE scape_development)
-target_compile_options(headers PRIVATE -Werror -O0)
+function(scape_add_header_units mode)
+  set(all "")
+  set(sources ${mode}/all.cpp)
+  foreach(header IN LISTS ARGN)
+    string(APPEND all "#include <${header}>\n")
+    if(SCAPE_TEST_ALL)
+      string(REPLACE "/" "_" source "${header}.cpp")
+      file(CONFIGURE OUTPUT ${mode}/${source} CONTENT "#include <${header}>\n")
+      list(APPEND sources ${mode}/${source})
+    endif()
+  endforeach()
+  file(CONFIGURE OUTPUT ${mode}/all.cpp CONTENT "${all}")
+  list(TRANSFORM sources PREPEND ${CMAKE_CURRENT_BINARY_DIR}/)
+  add_library(headers_${mode} OBJECT ${sources})
+  target_link_libraries(headers_${mode} PRIVATE scape_development)
+  target_compile_options(headers_${mode} PRIVATE -Werror -O0)
+endfunction()
+scape_add_header_units(default ${headers})
+scape_add_header_units(core ${core_headers})
+target_link_libraries(headers_core PRIVATE scape::core)
+
+file(CONFIGURE OUTPUT main.cpp CONTENT "int main() {}\n")
+add_executable(headers ${CMAKE_CURRENT_BINARY_DIR}/main.cpp)
+target_link_libraries(headers PRIVATE scape_development headers_default headers_core)
 add_test(NAME headers.link_twice COMMAND headers)
 
 add_test(NAME headers.macros
@@ -37,8 +54,18 @@ add_test(NAME headers.old_standard
 set_tests_properties(headers.link_twice headers.macros headers.no_backend headers.old_standard
                      PROPERTIES LABELS headers TIMEOUT 120)
 
+if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/check_layers.py)
+  scape_register_test(headers.layers headers 120
+    env python3 ${CMAKE_CURRENT_SOURCE_DIR}/check_layers.py ${PROJECT_SOURCE_DIR}/include)
+  set_tests_properties(headers.layers PROPERTIES SKIP_RETURN_CODE 127)  # no python3
+endif()
+
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
-  foreach(rule IN ITEMS adams adamw observing_adamw)
+  set(rules adamw)
+  if(SCAPE_TEST_ALL)
+    list(APPEND rules adams observing_adamw)
+  endif()
+  foreach(rule IN LISTS rules)
     add_test(NAME headers.vectorised_${rule}
              COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/check_vectorised.sh ${CMAKE_CXX_COMPILER}
                      ${PROJECT_SOURCE_DIR}/include ${rule})

@@ -1,0 +1,40 @@
+# SPDX-License-Identifier: Apache-2.0
+# A run of each example. The scripts keep it short unless SCAPE_TEST_ALL is 1.
+foreach(example train_gpt paci basis_rotation)
+  if(TARGET ${example})
+    add_test(NAME ${example}_cli
+             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/${example}_cli.sh $<TARGET_FILE:${example}>
+                     $<IF:$<BOOL:${SCAPE_MPI}>,ON,OFF>)
+    set_tests_properties(${example}_cli PROPERTIES
+      LABELS ${example} TIMEOUT 600 ENVIRONMENT SCAPE_TEST_ALL=$<BOOL:${SCAPE_TEST_ALL}>)
+  endif()
+endforeach()
+if(TARGET quickstart)
+  add_test(NAME quickstart COMMAND quickstart)
+  add_test(NAME compose COMMAND compose)
+  set_tests_properties(quickstart compose PROPERTIES LABELS unit TIMEOUT 600)
+endif()
+
+# Where the build is only for the tests, the matrix products are still worth optimizing.
+if(TARGET scape_gpt AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
+  foreach(library scape_gpt matrix_steps)
+    target_compile_options(${library} PRIVATE $<$<CONFIG:Release>:-O1>)
+  endforeach()
+endif()
+
+# The unit tests of the studies. Without SCAPE_TEST_ALL they are built on request.
+if(TARGET scape_gpt AND TARGET scape_doctest_main)
+  file(GLOB sources CONFIGURE_DEPENDS test_*.cpp)
+  foreach(source IN LISTS sources)
+    cmake_path(GET source STEM name)
+    add_executable(${name} ${source})
+    target_link_libraries(${name} PRIVATE
+      scape_doctest_main scape_core_test sparse_training stage_optimizer)
+    set_target_properties(${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/tests)
+    if(SCAPE_TEST_ALL)
+      scape_register_test(${name} train_gpt 300 ${name})
+    else()
+      set_target_properties(${name} PROPERTIES EXCLUDE_FROM_ALL ON)
+    endif()
+  endforeach()
+endif()

@@ -1,0 +1,159 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Builds the optimizer from its groups, and follows a script's changes to them."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import wraps
+from typing import Any, Callable, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+
+from . import topology
+from .audit import Audit, listed
+from .communicator import Communicator, expect_agreement, expect_backend
+from .engine import expect_kernels
+from .groups import Settings, settings_of, unsupported
+from .listing import Listing
+from .local_optimizer import LocalOptimizer
+from .local_state import OverwriteWarning
+from .parallel import ModelParts
+from .parameters import local, with_placeholders
+from .rank_local import RankLocal
+from .state import KEY
+from .survey import Survey
+from .sync import Sync
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def on_own_device(method: Method) -> Method:
+    """Kernels and NCCL use the current GPU, which a script may have changed."""
+
+    @wraps(method)
+    def guarded(self: OptimizerBase, *args: Any, **kwargs: Any) -> Any:
+        device = self._survey.device
+        with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
+            return method(self, *args, **kwargs)
+
+    return cast(Method, guarded)
+
+
+class OptimizerBase(torch.optim.Optimizer):
+    """What the step and the state dict of `SparseOptimizer` share."""
+
+    # Set by SparseOptimizer, from its arguments.
+    max_grad_norm: float | None
+    _rule: str
+    _options: dict[str, Any]
+    _rank_local: RankLocal
+    _process_group: dist.ProcessGroup | None
+    _pipeline_group: dist.ProcessGroup | None
+    _ranks_per_node: int | str
+    _overlap_masks: bool | None
+    _overwrite_warning: OverwriteWarning | None
+
+    def _build(self, error: Exception | None = None) -> None:
+        """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
+        group, ranks_per_node = self._process_group, self._ranks_per_node
+        facts = {**self._options, "max_grad_norm": self.max_grad_norm or 0.0}
+        facts["ranks_per_node"] = ranks_per_node
+        try:
+            if error is not None:
+                raise error
+            facts["broadcast_buffers"] = not self._rank_local.all_buffers
+            for g, values in enumerate(self._settings()):
+                facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
+            survey = Survey(self.param_groups, self._rank_local, group)
+            expect_backend(group, survey.device)
+            if survey.device.type == "cuda":
+                expect_kernels()
+            topology.check_request(ranks_per_node, group, bool(survey.split))
+            facts.update(survey.facts())
+            parts = ModelParts(group, self._pipeline_group)
+            parts.include(p.tensor for p in survey.synced)
+        except (TypeError, ValueError) as e:
+            error = e
+        expect_agreement([group], facts, error)
+        if parts.pipeline is not None:
+            expect_agreement([parts.pipeline], {"max_grad_norm": self.max_grad_norm})
+
+        replicas = Communicator(group, survey.device)
+        self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
+        own = LocalOptimizer(survey.local, self._rank_local, self._rule, replicas)
+        self._start(replicas, parts, own, placeholders=False)
+        for tensor in survey.others.values():
+            replicas.broadcast(local(tensor))
+        self._warn_of_ignored_options()
+        if unknown := self._rank_local.unknown_marks():
+            self._audit.warn(
+                f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
+                "buffer and has no effect; rank_local also takes modules and patterns"
+            )
+        self._has_state, self._removed_entries = False, 0
+        self._consolidated: dict[str, Any] | None = None
+        self.state.clear()
+        # The moments are sharded, so these are placeholders. Removing one resets a parameter.
+        self.state.update({p.tensor: {KEY: 0} for p in self._parameters})
+
+    def _start(
+        self, replicas: Communicator, parts: ModelParts, own: LocalOptimizer, placeholders: bool
+    ) -> None:
+        """Collective. Makes the buckets, with a state before the first step."""
+        survey = self._survey
+        synced = with_placeholders(survey.entries, survey.synced) if placeholders else survey.synced
+        audit = Audit(replicas, parts, synced, self._rank_local)
+        sync = Sync(synced, own, replicas, parts, audit, self._node_size, self._overlap_masks)
+        sync.start({**self._options, "max_norm": self.max_grad_norm or 0.0}, self._settings())
+        for second in self._sync.second if hasattr(self, "_sync") else ():
+            sync.add_second(second)
+        self._sync: Sync = sync
+        self._audit, self._placeholders = audit, placeholders
+        self._parameters = [p for p in (*synced, *own.parameters) if not p.placeholder]
+        self._listing = Listing(self.param_groups, sync.buckets, own.parameters)
+
+    def _settings(self) -> list[Settings]:
+        return [settings_of(group, self._options["density"]) for group in self.param_groups]
+
+    def _follow_listing(self) -> None:
+        if (unknown := self._listing.follow(self.param_groups)) is not None:
+            if self._has_state:
+                raise RuntimeError(
+                    f"scape: {unknown} is new, or has another shape, dtype or sharding; make a new "
+                    "optimizer with it"
+                )
+            self._build()
+
+    def _follow_changes(self) -> None:
+        """Of the groups' lists of parameters, and of `state`."""
+        self._follow_listing()
+        for bucket in self._sync.buckets:
+            for i, p in enumerate(bucket.parameters):
+                if p.listed and not self.state.get(p.tensor):
+                    bucket.forget(i)
+                    self.state[p.tensor] = {KEY: 0}
+                    self._removed_entries += 1
+                    self._consolidated = None
+        for p in self._sync.local.parameters:
+            if p.listed and not self.state.get(p.tensor):
+                self._sync.local.load(p, {})
+                self.state[p.tensor] = {KEY: 0}
+                self._consolidated = None
+
+    def _warn_of_ignored_options(self) -> None:
+        for g, group in enumerate(self.param_groups):
+            for option in unsupported(group):
+                names = listed([p.name for p in self._parameters if p.group == g])
+                self._audit.warn(f"group {g} ({names}) is trained without its {option}")
+        parts = self._sync.parts
+        if self.max_grad_norm and parts.pipeline is None and parts.has_other_stages():
+            self._audit.warn(
+                "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "
+                "hold other pipeline stages of this model, pass pipeline_group"
+            )
+
+    def _replace_overwrite_warning(self, warning: OverwriteWarning | None) -> None:
+        if self._overwrite_warning is not None:
+            self._overwrite_warning.remove()
+        self._overwrite_warning = warning

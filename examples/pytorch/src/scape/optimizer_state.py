@@ -1,0 +1,140 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The optimizer's methods that save and load its state. state.py has the format."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from .adamw_state import AdamWState, is_adamw_state
+from .communicator import expect_agreement
+from .groups import settings_of
+from .optimizer_base import OptimizerBase, on_own_device
+from .state import (
+    KEY,
+    Part,
+    SavedState,
+    find_parts,
+    gather_parts,
+    has_placeholders,
+    own_parts,
+    plain_options,
+)
+
+
+class OptimizerWithState(OptimizerBase):
+    @on_own_device
+    def consolidate_state_dict(self, to: int = 0) -> None:
+        """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
+        whole one, until the next step. Every rank calls it."""
+        comm = self._sync.replicas
+        if self._sync.parts.meshes:
+            raise RuntimeError(
+                "scape: these ranks have different parts of the model, which one file cannot hold; "
+                "use torch.distributed.checkpoint"
+            )
+        if not 0 <= to < comm.size:
+            raise ValueError(f"scape: to is {to}, expected a rank from 0 to {comm.size - 1}")
+        self._follow_changes()
+        self._consolidated = None
+        self._consolidated = gather_parts(self._own_parts(), comm, to)
+
+    def release_consolidated_state(self) -> None:
+        """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
+        self._consolidated = None
+
+    @on_own_device
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
+        rank; on one that `consolidate_state_dict` chose, the whole state."""
+        self._follow_changes()
+        packed = super().state_dict()
+        indices = sorted(i for i in packed["state"] if isinstance(i, int))
+        state: dict[int, Any] = {i: {KEY: torch.tensor(0, device="cpu")} for i in indices}
+        own = dict if self._sync.replicas.size == 1 else Part
+        parts = {**self._consolidated} if self._consolidated else own(self._own_parts())
+        state[indices[0]][KEY] = parts
+        return {"state": state, "param_groups": packed["param_groups"]}
+
+    @on_own_device
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restores what `state_dict` gave: this rank's part, or the whole state, which may be of
+        another number of ranks with the same `ranks_per_node`. Also takes the state of a
+        torch.optim.AdamW, after which the sparsity warm-up begins anew.
+
+        Every rank calls it, after loading the model's weights, since it restores this rank's own
+        values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
+        go on as they were."""
+        self._follow_changes()
+        before, sync = dict(vars(self)), self._sync
+        if self._survey.has_unsynced_entries():
+            placeholders = has_placeholders(state_dict, len(self._survey.entries))
+            expect_agreement([sync.replicas.group], {"the state's layout": int(placeholders)})
+            if placeholders != self._placeholders:
+                self._start(sync.replicas, sync.parts, sync.local, placeholders)
+        try:
+            self._load(state_dict)
+        except ValueError:
+            vars(self).update(before)
+            raise
+
+    def _load(self, state_dict: dict[str, Any]) -> None:
+        groups, state = self.param_groups, self.state
+        self._consolidated, facts, error = None, {}, None
+        try:
+            saved = self._read(state_dict or {})
+            packed = self._own_groups(state_dict["param_groups"], saved.groups)
+            super().load_state_dict({"state": {}, "param_groups": packed})
+            loaded = [{**old, **new} for old, new in zip(groups, self.param_groups)]
+            for group in loaded:
+                settings_of(group, self._options["density"])
+            facts["the state"] = "AdamW's" if isinstance(saved, AdamWState) else "scape's"
+            facts["the step of the state"] = saved.step
+        except Exception as e:  # the others are to hear of it, whatever it is
+            error = e
+        self.param_groups, self.state = groups, state
+        expect_agreement([self._sync.replicas.group, *self._sync.parts.groups], facts, error)
+        self._replace_overwrite_warning(saved.restore())
+        for group, options in zip(groups, loaded):
+            group.update(options)
+        # `step` does not count for rank-local parameters, whose moments a rebuild would lose.
+        self._has_state = self._has_state or saved.step > 0 or bool(self._survey.local)
+        self._removed_entries = 0
+        self._audit.restart()
+
+    def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
+        if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
+            if (parts := find_parts(state_dict["state"])) is not None:
+                return SavedState(parts, self._sync)
+            if is_adamw_state(state_dict):
+                return AdamWState(state_dict, self.param_groups, self._sync)
+            entries = state_dict["state"].values()
+            if any(isinstance(entry, dict) and KEY in entry for entry in entries):
+                raise ValueError(
+                    f"the state lacks the entry of '{self._parameters[0].name}', which holds it; "
+                    "set_state_dict leaves out frozen parameters, so freeze that one after loading"
+                )
+        raise ValueError("this is not a state of scape's optimizers or of torch.optim.AdamW")
+
+    def _own_groups(
+        self, given: list[dict[str, Any]], own: list[dict[str, Any]] | None
+    ) -> list[dict[str, Any]]:
+        """torch.distributed.checkpoint keeps one value per key, so `given` may mix the groups of
+        several pipeline stages. Those that this rank saved with its part are `own`."""
+        if own is None or not self._sync.parts.has_other_stages():
+            return given
+        groups = []
+        for g, (current, theirs, ours) in enumerate(zip(self.param_groups, given, own)):
+            ours = {k: tuple(v) if k == "betas" else v for k, v in ours.items()}
+            groups.append({**theirs, **ours, "params": range(len(current["params"]))})
+            replaced = plain_options(theirs) != plain_options(groups[-1])
+            if replaced and self._sync.parts.pipeline is None:
+                self._audit.warn(
+                    f"the state's options of group {g} are not those that this rank saved, and are "
+                    "taken for another pipeline stage's; to change options, set them after loading"
+                )
+        return groups if len(given) == len(own) == len(self.param_groups) else given
+
+    def _own_parts(self) -> dict[str, Any]:
+        return own_parts(self._sync, self.param_groups, self._placeholders)

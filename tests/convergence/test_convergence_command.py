@@ -17,6 +17,7 @@ from bench.convergence.suites import select
 from bench.convergence.table import gap_to_dense, sections_of
 
 
+@pytest.mark.slow
 def test_a_command_resumes_and_new_headers_invalidate_only_scapes_runs(tmp_path):
     def command(*arguments):
         common = ["--out", tmp_path, "--set", "workload=regression steps=4", "--jobs", "2"]

@@ -62,7 +62,12 @@ def compare(folder, script, variant):
     }
 
 
-@pytest.mark.parametrize("variant", ["float32", "lora", "bf16-autocast", "bf16-weights"])
+FURTHER = [
+    pytest.param(v, marks=pytest.mark.slow) for v in ("lora", "bf16-autocast", "bf16-weights")
+]
+
+
+@pytest.mark.parametrize("variant", ["float32", *FURTHER])
 @pytest.mark.parametrize("framework", SCRIPTS)
 def test_bytes_weights_and_resume(launch, record_property, framework, variant):
     ranks = launch(compare, SCRIPTS[framework], variant)
@@ -100,6 +105,7 @@ def overflow_on_one_rank(folder, script):
     assert relative_distance(dense, ddp) <= 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", SCRIPTS)
 def test_float16_overflow_skips_the_step_on_all_ranks(launch, framework):
     launch(overflow_on_one_rank, SCRIPTS[framework])

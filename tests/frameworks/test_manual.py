@@ -308,6 +308,7 @@ def test_every_scenario_has_a_fragment():
     assert [s.pattern for s in SCENARIOS if s not in used] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [b for b in BLOCKS if b.script], ids=str)
 def test_a_trainer_script_runs_under_torchrun(block, tmp_path, device_type):
     """In new processes and without conftest's settings, which would hide a missing `use_cpu`."""

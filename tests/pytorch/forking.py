@@ -138,6 +138,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "gloo_only(reason): the test has no case on GPUs",
         "gpu_only: the test has no case on CPUs",
         "gpu: is set on every case on GPUs, for -m",
+        "slow: a long case or a repeat, which CI runs only in `.ci/run all`",
     ):
         config.addinivalue_line("markers", mark)
 

@@ -118,7 +118,7 @@ def tensor_parallel(folder, fsdp):
     assert gap(model, twin) == 0 and equal_on_all_ranks(model)
 
 
-@pytest.mark.parametrize("fsdp", [1, 2])
+@pytest.mark.parametrize("fsdp", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_tensor_and_sequence_parallelism_have_one_norm_and_skip(ranks, tmp_path, fsdp):
     ranks(4 * fsdp, tensor_parallel, tmp_path, fsdp)
 

@@ -205,6 +205,7 @@ def gradients_in_some_steps():
         assert 1 - 26 / 81 < moved.min() <= moved.max() < 1.05  # the staleness bound, of 81 steps
 
 
+@pytest.mark.slow
 def test_steps_without_a_gradient_do_not_count(ranks):
     ranks(2, gradients_in_some_steps)
 

@@ -40,6 +40,7 @@ def run_script(*options: str) -> None:
     runpy.run_path(script, run_name="__main__")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["scape-adams", "ddp-adamw"])
 def test_it_does_with_other_options(ranks, tmp_path, optimizer):
     log = tmp_path / "log.csv"
@@ -47,6 +48,7 @@ def test_it_does_with_other_options(ranks, tmp_path, optimizer):
     expect_learned(log)
 
 
+@pytest.mark.slow
 def test_it_does_with_two_nodes_and_blocks(ranks, tmp_path):
     log = tmp_path / "log.csv"
     ranks(4, run_script, "--out", str(log), "--ranks-per-node", "2", "--block-length", "8")

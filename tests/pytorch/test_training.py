@@ -176,6 +176,7 @@ def train_compiled(what: str) -> list[float]:
     return model.weight.flatten().tolist()
 
 
+@pytest.mark.slow
 def test_steps_can_be_compiled(ranks):
     plain = ranks(2, train_compiled, "nothing")
     assert ranks(2, train_compiled, "step") == plain

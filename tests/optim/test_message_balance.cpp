@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <initializer_list>
+#include <numeric>
 #include <random>
 #include <string>
 #include <vector>
@@ -52,14 +53,16 @@ model_spans llama_7b() {
       .add(span_policy::always, 65, {d});
 }
 
-detail::messages messages_of(layout const& l, double density, bool padded = false) {
-  detail::messages messages(l, 0, padded);
-  messages.plan(l, l.plan(density), wire::float4);
-  return messages;
+detail::transfer_sizes messages_of(layout const& l, double density, bool padded = false) {
+  auto const plan = l.plan(density);
+  return {{&l, 0, plan.counts, nullptr}, wire::float4, 0, 0, padded};
+}
+double longest_over_mean(detail::transfer_sizes const& sizes) {
+  return static_cast<double>(sizes.longest * sizes.ranks) / static_cast<double>(sizes.total);
 }
 double longest_over_mean(std::span<std::int64_t const> sizes) {
   return static_cast<double>(std::ranges::max(sizes) * std::ssize(sizes)) /
-         static_cast<double>(detail::messages::total(sizes));
+         static_cast<double>(std::reduce(sizes.begin(), sizes.end()));
 }
 
 TEST_CASE("balanced shards of large models have messages and masks of about one length") {
@@ -68,8 +71,8 @@ TEST_CASE("balanced shards of large models have messages and masks of about one 
       for (double const density : {0.1, 0.01}) {
         layout const l(model.n, ranks, model.spans, {.balance = density});
         for (double const now : {density, 0.3, 1.0}) {  // also during the warm-up
-          CHECK(longest_over_mean(messages_of(l, now).all()) <= 1.05);
-          auto const stride = messages_of(l, now, true).stride();
+          CHECK(longest_over_mean(messages_of(l, now)) <= 1.05);
+          auto const stride = messages_of(l, now, true).stride;
           CHECK((stride > 0 && stride % 16 == 0));
         }
         auto words = l.plan(density).counts;
@@ -85,8 +88,8 @@ TEST_CASE("balanced shards of large models have messages and masks of about one 
 TEST_CASE("very unequal messages are not padded") {
   auto const model = gpt_1_8b();
   auto const messages = messages_of({model.n, 1024, model.spans}, 0.01, true);
-  CHECK(longest_over_mean(messages.all()) > 30);
-  CHECK(messages.stride() == 0);
+  CHECK(longest_over_mean(messages) > 30);
+  CHECK(messages.stride == 0);
 }
 
 TEST_CASE("balanced shards cover any model, are aligned and grow by at most an eighth") {

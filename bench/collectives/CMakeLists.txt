@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 # One program per communicator. ../cuda builds NCCL's, beside the other programs that need a device.
 add_library(collectives_sweep STATIC sweep.cpp)
-target_link_libraries(collectives_sweep PUBLIC scape_development PRIVATE benchmark::benchmark)
+target_link_libraries(collectives_sweep PUBLIC scape_development scape::core
+                                        PRIVATE benchmark::benchmark)
 target_include_directories(collectives_sweep PUBLIC .. ${PROJECT_SOURCE_DIR}/tests)
 
 add_executable(collectives_threads threads.cpp)

@@ -11,9 +11,9 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/collective/chunked_exchange.hpp>
+#include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/mask/block_mask.hpp>
 #include <scape/detail/mask/mask_code.hpp>
-#include <scape/detail/messages.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 
@@ -79,9 +79,9 @@ struct step_prediction {
                                              scape::sparse_optimizer_options const& o) {
   auto const ranks = layout.shards();
   auto const plan = layout.plan(o.density);
-  scape::detail::messages messages(layout, 0);
-  messages.plan(layout, plan, o.format);
-  auto const own = messages.shape(0).bytes(), all = messages.total(messages.all());
+  scape::detail::transfer_sizes const sizes({&layout, 0, plan.counts, nullptr}, o.format, 0, 0,
+                                            false);
+  auto const own = sizes.own, all = sizes.total;
   auto const bits = [&](std::int64_t elements) {
     return scape::detail::block_count(elements, plan.whole_blocks ? layout.block_length() : 1);
   };

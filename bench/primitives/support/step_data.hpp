@@ -15,13 +15,14 @@
 
 #include <benchmark/benchmark.h>
 
+#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/host/norm.hpp>
+#include <scape/detail/host/update.hpp>
 #include <scape/detail/mask/mask_ranges.hpp>
-#include <scape/detail/step_norms.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/single_buffer_moment_rebuild.hpp>
-#include <scape/step_plan.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::bench {
@@ -37,11 +38,12 @@ class step_data {
 
   step_data(Context const& ctx, std::int64_t n, wire format, double density)
       : layout_(n, 2),
-        messages_(layout_, 1),
+        plan_(layout_.plan(1)),
         format_(format),
         density_(density),
-        memory_(static_cast<std::int64_t>(message_buffers::bytes(layout_, format))),
-        scratch_(static_cast<std::int64_t>(detail::fused_scratch_bytes<Context>(layout_))),
+        memory_(static_cast<std::int64_t>(
+            detail::transfer_buffers::most_shared_bytes(layout_, format))),
+        scratch_(static_cast<std::int64_t>(scratch_bytes(layout_))),
         gradient_(n),
         residual_(n),
         weights_(n),
@@ -61,11 +63,10 @@ class step_data {
     }
     std::vector<float> gradient(gradient_.span().size());
     for (auto& g : gradient) g = static_cast<float>(random()) * 0x1p-30F - 1;
-    auto plan = layout_.plan(1);
-    detail::count_into_plan(layout_, mask, plan);
-    messages_.plan(layout_, plan, format);
+    detail::count_into_plan(layout_, mask, plan_);
+    detail::transfer_sizes const sizes(shards(), format, 0, 1, false);
     arena memory(memory_.span(), op);
-    buffers_ = message_buffers(memory, messages_, 1);
+    buffers_ = detail::transfer_buffers::shared(memory, sizes);
 
     runtime::finish(op, ctx);
     runtime::copy(op, mask_.data(), mask.data(), mask_.span().size_bytes());
@@ -83,48 +84,39 @@ class step_data {
 
   void run(step_pass pass, Context ctx) {
     ctx.scratch = scratch_.span();
-    step_plan const plan{layout_,
-                         messages_,
-                         format_,
-                         1,
-                         mask_.data(),
-                         nullptr,
-                         ranges_.data(),
-                         state_.data(),
-                         &state_.data()->skipped,
-                         &state_.data()->coefficient};
-    auto const shards = [&] {
-      return indexed(op, ctx, detail::shards_of(plan), detail::mask_origin::topk);
+    arena scratch(ctx.scratch, op);
+    auto const indexed = [&](detail::masked_shards some) {
+      detail::mask_index<Context>::build(op, ctx, some, scratch);
+      return some;
     };
-    received_messages const received{buffers_.own.data(), buffers_.received.data(), 1, 2,
-                                     messages_.shape(1).bytes()};
+    detail::received_messages const received{buffers_.own.data(), buffers_.received.data(), 1, 2,
+                                             std::ssize(buffers_.own)};
     switch (pass) {
       case step_pass::accumulate:
         return pack_with_feedback(
-            op, ctx, shards(),
+            op, ctx, indexed(shards()),
             {.format = format_,
              .data = buffers_.others.data(),
              .own = 1,
              .apart = buffers_.own.data()},
             detail::error_feedback<float, detail::grow_older>{
-                gradient_.data(), residual_.data(), 0, plan.coefficient, {age_.data()}});
+                gradient_.data(), residual_.data(), 0, &state_.data()->coefficient, {age_.data()}});
       case step_pass::measure: {
-        arena scratch(ctx.scratch, op);
-        auto all = detail::shards_of(plan);
-        detail::mask_index<Context>::build(op, ctx, all, scratch);
-        auto scanned = plan;
-        scanned.prefix = all.prefix;
-        sum_and_measure(op, ctx, scanned, received, age_.data(), square_.data(), scratch);
+        auto const own = indexed(shards()).only(1);
+        detail::measure_job const job{state_.data(), format_, received, age_.data(),
+                                      square_.data()};
+        sum_and_measure(op, ctx, own, job, scratch);
         return;
       }
       case step_pass::update:
-        return update<adams>(ctx, plan, received, nullptr);
+        return update<adams>(ctx, indexed(shards().only(1)), received, nullptr);
       case step_pass::update_adamw:
-        return update<adamw>(ctx, plan, received, v_.data());
+        return update<adamw>(ctx, indexed(shards().only(1)), received, v_.data());
       case step_pass::apply:  // the message to rank 0 stands for the one from there
-        return unpack(op, ctx, shards(),
-                      {.format = format_, .data = buffers_.all.data(), .own = 1, .omit_own = true},
-                      detail::apply_to<float>{weights_.data(), !keeps_weights()});
+        return unpack(
+            op, ctx, indexed(shards()),
+            {.format = format_, .data = buffers_.gathered.data(), .own = 1, .omit_own = true},
+            detail::apply_to<float>{weights_.data(), !keeps_weights()});
     }
   }
 
@@ -163,22 +155,36 @@ class step_data {
  private:
   static constexpr detail::caller op = "benchmark";
 
+  [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) {
+    return workspace_size()
+        .add_bytes(detail::mask_index<Context>::bytes(layout, layout.shards()))
+        .template add<double>(detail::window_count(layout.max_shard_size()))
+        .bytes();
+  }
+  [[nodiscard]] detail::masked_shards shards() {
+    return {&layout_, 0, plan_.counts, mask_.data(), nullptr, &state_.data()->skipped};
+  }
   template <class Rule>
-  void update(Context const& ctx, step_plan const& plan, received_messages const& received,
-              float* v) {
-    detail::fused_rebuild<detail::rule_of<Rule>>(
-        ctx, plan, received, groups_.data(),
-        {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
-        gradient_.data() + layout_.begin(1), weights_.data() + layout_.begin(1),
-        buffers_.returned.data());
+  void update(Context const& ctx, detail::masked_shards const& own,
+              detail::received_messages const& received, float* v) {
+    detail::update_job<float, float> const job{
+        .state = state_.data(),
+        .ranges = ranges_.data(),
+        .groups = groups_.data(),
+        .own = {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
+        .gradient = gradient_.data() + layout_.begin(1),
+        .weights = weights_.data() + layout_.begin(1)};
+    auto* const message = buffers_.gathered.last(buffers_.own.size()).data();
+    update_shard<detail::rule_of<Rule>>(op, ctx, own, job,
+                                        detail::encoded_values{received, format_, message});
   }
   [[nodiscard]] bool keeps_weights() const noexcept { return format_ != wire::float32; }
   layout layout_;
-  detail::messages messages_;
+  send_plan plan_;
   wire format_;
   double density_;
   Array<std::byte> memory_, scratch_;
-  message_buffers buffers_;
+  detail::transfer_buffers buffers_;
   Array<float> gradient_, residual_, weights_, m_, v_, w_;
   Array<std::uint16_t> age_;
   Array<mask_word> mask_;

@@ -30,6 +30,7 @@
 #include "support/collective_checks.hpp"
 #include "support/raises.hpp"
 #include "support/temporary_folder.hpp"
+#include "support/thread_backend.hpp"
 #include "support/trainee.hpp"
 
 namespace scape::testing {
@@ -81,7 +82,7 @@ TEST_CASE("the newest complete set continues the training, with any number of ra
   std::vector<optimizer_state> at_six(3), at_nine(3);
   CHECK(folder.sets().empty());
   CHECK_FALSE(folder.newest());
-  run_threads(3, [&](thread_communicator& comm) {
+  thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, path);
     CHECK_FALSE(r.load());
     r.train_and_save(6);
@@ -94,7 +95,7 @@ TEST_CASE("the newest complete set continues the training, with any number of ra
   CHECK(newest.run == 1);
   CHECK(newest.ranks == 3);
 
-  run_threads(3, [&](thread_communicator& comm) {
+  thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, path);
     auto const loaded = r.load();
     REQUIRE(loaded);
@@ -106,14 +107,14 @@ TEST_CASE("the newest complete set continues the training, with any number of ra
   });
   layout const uneven(300, 3, layout_options{.boundaries = {0, 1, 90, 300}});
   for (auto const& l : {layout(300, 1), layout(300, 2), layout(300, 5), uneven}) {
-    run_threads(l.shards(), [&](thread_communicator& comm) {
+    thread_backend::ranks(l.shards(), [&](thread_communicator& comm) {
       thread_trainee<adamw> r(comm, l, path);
       CHECK(r.load()->set == newest);
       CHECK(same_bits(r.weights, at_six[0].weights));
       r.train(9);
     });
   }
-  run_threads(2, [&](thread_communicator& comm) {  // and goes on saving
+  thread_backend::ranks(2, [&](thread_communicator& comm) {  // and goes on saving
     thread_trainee<adamw> r(comm, {300, 2}, path);
     REQUIRE(r.load());
     r.train_and_save(9);
@@ -128,7 +129,7 @@ TEST_CASE("a training goes back to a step that others have too") {
   checkpoint_directory const folder(place.path);
   optimizer_state at_five[2];
   auto const run = [&](auto const& body) {
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adams> r(comm, {100, 2}, place.path);
       body(r);
     });
@@ -152,7 +153,7 @@ TEST_CASE("a training goes back to a step that others have too") {
 
 TEST_CASE("what is being saved can be loaded") {
   temporary_folder const place;
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {100, 2}, place.path);
     r.train_and_save(2);
     r.train(3);
@@ -165,7 +166,7 @@ TEST_CASE("what is being saved can be loaded") {
 TEST_CASE("a rank that saves alone is an error, not a set that nobody can load") {
   temporary_folder const place;
   auto const alone = [&] {
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adams> r(comm, {100, 2}, place.path);
       CHECK_FALSE(r.load());
       for (int t = 1; t < 4; ++t) {
@@ -179,14 +180,14 @@ TEST_CASE("a rank that saves alone is an error, not a set that nobody can load")
 
 TEST_CASE("what a rank that died has left of a set is no checkpoint, and goes in time") {
   temporary_folder const place;
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {100, 2}, place.path);
     r.train_and_save(3);
     r.train(4);
     save_without(1, r, place.path);
   });
   auto const before = files_in(place.path);
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {100, 2}, place.path);
     CHECK(r.load()->set.step == 3);
     CHECK(files_in(place.path) == before);
@@ -194,7 +195,7 @@ TEST_CASE("what a rank that died has left of a set is no checkpoint, and goes in
     save_without(0, r, place.path);  // does not complete the other run's set
   });
   CHECK(steps_in(checkpoint_directory(place.path)) == std::vector<std::int64_t>{3});
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {100, 2}, place.path);
     REQUIRE(r.load());
     r.train_and_save(6);
@@ -237,13 +238,13 @@ void damage(std::string& content, std::mt19937& random) {
 template <class Rule>
 void check_damages(int ranks, int ranks_before, int count) {
   temporary_folder const place;
-  run_threads(ranks_before, [&](thread_communicator& comm) {
+  thread_backend::ranks(ranks_before, [&](thread_communicator& comm) {
     thread_trainee<Rule> r(comm, {300, ranks_before}, place.path);
     r.train(4);
     r.save();
   });
   auto const good = files_in(place.path);
-  run_threads(ranks, [&](thread_communicator& comm) {
+  thread_backend::ranks(ranks, [&](thread_communicator& comm) {
     thread_trainee<Rule> r(comm, {300, ranks}, place.path);
     r.train(2);
     auto const before = r.state();
@@ -277,7 +278,7 @@ TEST_CASE("2000 random damages are refused and change nothing") {
 TEST_CASE("a damaged set is passed over for an older one, on all ranks, and said so") {
   temporary_folder const place;
   std::vector<optimizer_state> at_five(3);
-  run_threads(3, [&](thread_communicator& comm) {
+  thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, place.path);
     r.train_and_save(5);
     at_five[at(comm.rank())] = r.state();
@@ -289,7 +290,7 @@ TEST_CASE("a damaged set is passed over for an older one, on all ranks, and said
   auto content = content_of(name);
   content[content.size() - 100] ^= '\x80';
   write(name, content);
-  run_threads(3, [&](thread_communicator& comm) {
+  thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, place.path);
     auto const loaded = r.load();
     REQUIRE(loaded);
@@ -303,7 +304,7 @@ TEST_CASE("a damaged set is passed over for an older one, on all ranks, and said
     CHECK(fs::exists(folder.path(loaded->set, comm.rank())));
   });
   CHECK(steps_in(folder) == std::vector<std::int64_t>{5, 6, 6});
-  run_threads(3, [&](thread_communicator& comm) {
+  thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, place.path);
     CHECK(r.load()->set.run == 2);
     r.train_and_save(8);
@@ -317,7 +318,7 @@ TEST_CASE("ranks that see different folders are told so") {
   lone_trainee alone(self, {100, 1}, place.path);
   alone.train_and_save(1);
   for (int const seeing : {0, 1}) {
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adamw> r(comm, {100, 2}, comm.rank() == seeing ? place.path : other.path);
       CHECK(raises<checkpoint_error>(
           [&] { return r.load(); },
@@ -353,7 +354,7 @@ TEST_CASE("two trainings in one folder make no common set, and lose none") {
   temporary_folder const shared;
   std::map<std::string, std::string> files;
   for (int const saving : {0, 1}) {
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adams> r(comm, {100, 2}, shared.path);
       CHECK_FALSE(r.load());
       r.train(1);
@@ -369,7 +370,7 @@ TEST_CASE("two trainings in one folder make no common set, and lose none") {
 
 TEST_CASE("every rank finds the whole set as soon as its save returns") {
   temporary_folder const place;
-  run_threads(8, [&](thread_communicator& comm) {
+  thread_backend::ranks(8, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {800, 8}, place.path);
     for (int step = 1; step <= 5; ++step) {
       r.train_and_save(step);
@@ -380,7 +381,7 @@ TEST_CASE("every rank finds the whole set as soon as its save returns") {
 
 TEST_CASE("a set that others complete after a load is theirs") {
   temporary_folder const place;
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {100, 2}, place.path);
     r.train_and_save(1);
   });
@@ -401,7 +402,7 @@ TEST_CASE("a set that others complete after a load is theirs") {
 TEST_CASE("a failed first save leaves an empty folder, a lost file does not") {
   temporary_folder const place;
   auto const run = [&](auto const& body) {
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adams> r(comm, {100, 2}, place.path);
       body(r);
     });
@@ -462,7 +463,7 @@ TEST_CASE("a training goes on saving after a load that failed") {
 TEST_CASE("ranks with empty folders of their own are told so before they train") {
   temporary_folder const place;
   for (bool const load_first : {true, false}) {
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adamw> r(comm, {100, 2}, place.path / std::to_string(comm.rank()));
       CHECK(raises<checkpoint_error>(
           [&] { load_first ? static_cast<void>(r.load()) : r.save(); },
@@ -475,7 +476,7 @@ TEST_CASE("ranks with empty folders of their own are told so before they train")
 TEST_CASE("ranks with folders of their own are told so also after rank 0 could not write") {
   temporary_folder const place;
   fs::create_symlink(place.path / "nowhere" / "run", place.path / "0");
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {100, 2}, place.path / std::to_string(comm.rank()));
     CHECK(raises<checkpoint_error>([&] { r.save(); }, {(place.path / "0").string()}));
     if (comm.rank() == 0) fs::remove(place.path / "0");
@@ -486,7 +487,7 @@ TEST_CASE("ranks with folders of their own are told so also after rank 0 could n
 TEST_CASE("a training that goes back begins a new run, also where a rank's last save failed") {
   for (bool const fails : {false, true}) {
     temporary_folder const place;
-    run_threads(2, [&](thread_communicator& comm) {
+    thread_backend::ranks(2, [&](thread_communicator& comm) {
       thread_trainee<adamw> r(comm, {100, 2}, place.path);
       r.train_and_save(4);
       auto const four = r.saved();
@@ -507,7 +508,7 @@ TEST_CASE("a training that goes back begins a new run, also where a rank's last 
     auto const newest = *checkpoint_directory(place.path).newest();
     CHECK(newest.run == 3);
     CHECK(newest.step == 5);
-    run_threads(1, [&](thread_communicator& comm) {
+    thread_backend::ranks(1, [&](thread_communicator& comm) {
       thread_trainee<adamw> r(comm, {100, 1}, place.path);
       CHECK(r.load()->set == newest);
     });
@@ -527,7 +528,7 @@ TEST_CASE("a skipped step between two saves makes two sets") {
 
 TEST_CASE("what cannot become a set any more goes before the next file is written") {
   temporary_folder const place;
-  run_threads(2, [&](thread_communicator& comm) {
+  thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {100, 2}, place.path);
     r.train_and_save(2);
     auto now = r.folder.newest().value();

@@ -17,6 +17,7 @@
 #include <scape/error.hpp>
 
 #include "backend.hpp"
+#include "function_ref.hpp"
 
 namespace scape::testing {
 
@@ -96,6 +97,10 @@ struct mpi_backend : host_backend {
   static void ranks(int size, F const& f,
                     std::chrono::milliseconds deadline = std::chrono::seconds(60)) {
     if (!has_ranks(size)) return;
+    on_all_ranks(function_ref<mpi_communicator&>([&](mpi_communicator& comm) { f(comm); }),
+                 deadline);
+  }
+  static void on_all_ranks(function_ref<mpi_communicator&> f, std::chrono::milliseconds deadline) {
     in_all_processes([&] {
       mpi_communicator comm(MPI_COMM_WORLD, {.deadline = deadline});
       try {

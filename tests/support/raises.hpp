@@ -13,11 +13,13 @@
 
 #include <scape/error.hpp>
 
+#include "function_ref.hpp"
+
 namespace scape::testing {
 
 //! The message of the Error that f() throws; "" if it throws nothing. Anything else fails the test.
-template <class Error, class F>
-std::string message_of(F&& f) {
+template <class Error>
+std::string message_of_call(function_ref<> f) {
   try {
     f();
   } catch (Error const& e) {
@@ -27,15 +29,23 @@ std::string message_of(F&& f) {
   }
   return {};
 }
+template <class Error, class F>
+std::string message_of(F&& f) {
+  return message_of_call<Error>(function_ref<>([&] { f(); }));
+}
 
 //! True if f() throws an Error whose message contains all of `parts`.
-template <class Error, class F>
-bool raises(F&& f, std::initializer_list<std::string_view> parts) {
-  auto const message = message_of<Error>(f);
+template <class Error>
+bool call_raises(function_ref<> f, std::initializer_list<std::string_view> parts) {
+  auto const message = message_of_call<Error>(f);
   for (auto const part : parts) {
     if (message.find(part) == std::string::npos) return false;
   }
   return !message.empty();
+}
+template <class Error, class F>
+bool raises(F&& f, std::initializer_list<std::string_view> parts) {
+  return call_raises<Error>(function_ref<>([&] { f(); }), parts);
 }
 
 //! True if f() throws a peer_error that names rank `peer` and whose message contains all of

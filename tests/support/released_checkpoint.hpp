@@ -19,6 +19,7 @@
 
 #include "fixtures/problem.hpp"
 #include "temporary_folder.hpp"
+#include "thread_backend.hpp"
 
 namespace scape::testing::released {
 
@@ -96,7 +97,7 @@ struct trainer {
 
 template <class Rule = adamw, class Body>
 void on_ranks(int ranks, fixture const& f, Body const& body) {
-  run_threads(ranks, [&](thread_communicator& comm) {
+  thread_backend::ranks(ranks, [&](thread_communicator& comm) {
     trainer<Rule> t{comm, f};
     body(t);
   });

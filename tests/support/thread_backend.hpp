@@ -13,8 +13,11 @@
 #include <scape/comm/threads.hpp>
 
 #include "backend.hpp"
+#include "function_ref.hpp"
 
 namespace scape::testing {
+
+using rank_body = function_ref<thread_communicator&>;
 
 struct thread_backend : host_backend {
   using communicator = thread_communicator;
@@ -28,7 +31,7 @@ struct thread_backend : host_backend {
   static void ranks(int size, F const& f,
                     std::chrono::milliseconds deadline = std::chrono::seconds(60)) {
     thread_group group(size, {.deadline = deadline});
-    run_threads(group, [&](thread_communicator& comm) { f(comm); });
+    run_threads(group, rank_body([&](thread_communicator& comm) { f(comm); }));
   }
 };
 

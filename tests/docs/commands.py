@@ -22,6 +22,12 @@ SOURCE_FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests
 SOURCE_SUFFIXES = (".cpp", ".cu", ".cuh", ".hpp", ".py", ".sh")
 EXTERNAL_MODULES = ("pip", "pytest", "venv")
 GOOGLE_BENCHMARK = ("counters_tabular", "filter", "min_time", "out")
+# Source folders whose programs are built in a folder of another name.
+OUTPUT_FOLDERS = {
+    ROOT / "bench/primitives": ROOT / "bench",
+    ROOT / "bench/primitives/cuda": ROOT / "bench/cuda",
+    ROOT / "bench/step/mpi": ROOT / "bench/network",
+}
 
 
 def files(*folders: str) -> list[Path]:
@@ -49,16 +55,16 @@ PRESETS = {
 
 
 def find_targets() -> dict[str, Path]:
-    """Maps each target to the folder that it is built in, relative to the build folder."""
+    """Maps each target to the folder of its sources."""
     targets = {}
     for path in CMAKE_FILES:
         text = read([path])
         for kind, name in re.findall(r"add_(executable|custom_target|docs|example)\((\w+)", text):
             targets[name] = path.parent / name if kind == "example" else path.parent
     for pattern, prefix in (  # one target per file
-        ("bench/bench_*.cpp", ""),
-        ("bench/cuda/bench_*.cu", "cuda_"),
-        ("tests/test_*.cpp", ""),
+        ("bench/primitives/bench_*.cpp", ""),
+        ("bench/primitives/cuda/bench_*.cu", "cuda_"),
+        ("tests/*/test_*.cpp", ""),
     ):
         targets.update({prefix + path.stem: path.parent for path in ROOT.glob(pattern)})
     return targets
@@ -99,10 +105,11 @@ def check_built_program(word: str, arguments: list[str]) -> Iterator[str]:
         yield f"no preset or bootstrap command makes build/{build}"
     if rest:
         program = ROOT.joinpath(*rest)
-        if TARGETS.get(program.name) != program.parent:
+        folder = TARGETS.get(program.name)
+        if OUTPUT_FOLDERS.get(folder, folder) != program.parent:
             yield f"no target builds {word}"
         else:
-            own = [*program.parent.iterdir(), ROOT / "examples/support/command_line.hpp"]
+            own = [*folder.iterdir(), ROOT / "examples/support/command_line.hpp"]
             yield from missing_flags(program.name, arguments, sources(own))
 
 
@@ -119,17 +126,19 @@ def check_source(word: str, arguments: list[str]) -> Iterator[str]:
         if not (arguments and re.search(rf"[1*]:{arguments[0]}[ )]", BOOTSTRAP)):
             yield f"bootstrap.sh has no command {arguments[:1]}"
     elif name == ".ci/run":
-        stages = re.findall(r"^(\w+)\(\) {", read([path]), re.M)
+        script = read([path, *path.parent.glob("*.sh")])
+        stages = re.findall(r"^(\w+)\(\) {", script, re.M)
+        stages += [*re.findall(r"^  \[(\w+)\]='", script, re.M), "all", "extras"]  # and groups
         yield from (f".ci/run has no stage {stage}" for stage in arguments if stage not in stages)
     elif path.suffix == ".py":
-        passed_on = [path.with_name("train.py")] if path.name == "compare.py" else []
-        yield from missing_flags(name, arguments, read([path, *passed_on]))
+        yield from missing_flags(name, arguments, read([path]))
 
 
 def check_module(module: str, arguments: list[str]) -> Iterator[str]:
     main = ROOT.joinpath(*module.split("."), "__main__.py")
     if main.exists():
-        yield from missing_flags(module, arguments, read([main]))
+        passed_on = [ROOT / "examples/pytorch/train.py"] if "gpt" in arguments else []
+        yield from missing_flags(module, arguments, read([*main.parent.glob("*.py"), *passed_on]))
     elif module not in EXTERNAL_MODULES:
         yield f"there is no module {module}"
 
@@ -190,6 +199,7 @@ def check_the_checks() -> Iterator[str]:
         "torchrun --nproc_per_node=2 examples/pytorch/train.py --missing",
         "python -m bench.missing",
         "python -m bench.convergence smoke --missing",
+        "python -m bench.step --layers 2",
         "pip install './examples/pytorch[missing]'",
     ):
         if len(problems := check_block(command)) != 1:
@@ -198,7 +208,7 @@ def check_the_checks() -> Iterator[str]:
 
 def main() -> int:
     problems, count = list(check_the_checks()), 0
-    for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("bench/*/*.md")]:
+    for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("bench/*/*/*.md")]:
         text = read([page])
         for match in re.finditer(r"^ *```(?:sh|bash|shell)\n(.*?)^ *```", text, re.M | re.S):
             count += 1

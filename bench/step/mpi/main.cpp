@@ -35,6 +35,7 @@ int main(int argc, char** argv) {
   options.add("--steps", &s.steps, "timed steps of a run, at most", range(1, 10000));
   options.add("--seconds", &s.seconds, "of a run, after which fewer steps will do", range(0, 1e6));
   options.add("--out", &out, "output folder");
+  s.old.add_to(options);
   return support::run_program("network", [&] {
     options.parse(argc, argv);
     scape::mpi_environment const mpi(argc, argv, MPI_THREAD_MULTIPLE);

@@ -23,6 +23,7 @@
 #include <scape/optim/sparse_optimizer.hpp>
 
 #include "scaling/cost_model.hpp"
+#include "step_function.hpp"
 
 namespace network {
 namespace {
@@ -61,44 +62,53 @@ class trainer {
   void run(std::function<void(measurement const&)> const& done) {
     auto on = calibrated();
     scape::layout const layout(s_.elements, comm_->size());
-    auto const time = [&](std::string name, double density, scape::wire format) {
-      scape::sparse_optimizer_options const options{
-          .density = density, .ramp_steps = 0, .format = format};
+    auto const time = [&](std::string name, scape::sparse_optimizer_options const& options,
+                          bool masks = true) {
       on.compute = s_.compute / 1e3;
-      auto m = steps(layout, options);
+      auto m = steps(masks ? make_step(*comm_, layout, options)
+                           : make_step_without_masks(*comm_, layout, options),
+                     options.lag);
       m.link = s_.link;
       m.hosts = comm_->size();
       m.elements = s_.elements;
       m.run = std::move(name);
-      m.density = density;
+      m.density = options.density;
       m.compute = s_.compute;
       m.predicted = predict(on, layout, options).total();
       m.latency = on.network.link.latency;
       m.bandwidth = 1 / on.network.link.inverse_bandwidth;
       return m;
     };
-    done(time("dense fp32", 1, scape::wire::float32));
-    done(time("dense bf16", 1, scape::wire::bfloat16));
+    scape::sparse_optimizer_options dense{
+        .density = 1, .ramp_steps = 0, .format = scape::wire::float32};
+    if (auto const share = s_.old.compute_share; share > 0) {
+      // Step = compute + rest, and compute is to be that share of it.
+      s_.compute = time("", dense).step * share / (1 - share);
+    }
+    done(time("dense fp32", dense));
+    dense.format = scape::wire::bfloat16;
+    done(time("dense bf16", dense));
     for (auto const density : s_.densities) {
-      done(time(fmt::format("SCAPE {:.6g} %", 100 * density), density, scape::wire::float4));
+      scape::sparse_optimizer_options sparse{
+          .density = density, .ramp_steps = 0, .format = scape::wire::float4};
+      s_.old.apply(sparse);
+      bool const masks = s_.old.gathers_masks();
+      auto const* const suffix = masks ? "" : " without mask gather";
+      done(time(fmt::format("SCAPE {:.6g} %{}", 100 * density, suffix), sparse, masks));
     }
   }
 
  private:
-  measurement steps(scape::layout const& layout, scape::sparse_optimizer_options const& options) {
-    using optimizer = scape::sparse_optimizer<scape::adams, scape::mpi_communicator>;
-    scape::host_buffer const storage(optimizer::storage_bytes(layout, options));
-    scape::host_buffer const scratch(optimizer::scratch_bytes(layout, options));
-    host_context const ctx{scratch.bytes()};
-    optimizer opt(*comm_, layout, options, storage.bytes());
-    auto const step = [&]() -> scape::step_report const& {
+  measurement steps(step_function const& optimizer_step, int lag) {
+    host_context const ctx;
+    auto const step = [&] {
       if (s_.compute > 0) {
         std::this_thread::sleep_for(std::chrono::duration<double, std::milli>(s_.compute));
       }
-      return opt.step(ctx, std::span(weights_), std::span(gradient_), {.lr = 1e-3F});
+      return optimizer_step(weights_, gradient_);
     };
     // The first steps are dense; the one after the next finds out how many the time allows.
-    for (int t = 0; t <= 1; ++t) step();
+    for (int t = 0; t <= std::max(lag, 1); ++t) step();
     auto const one = clock::now();
     step();
     auto const slowest = std::ranges::max(scape::gather(ctx, *comm_, milliseconds_since(one)));

@@ -11,6 +11,7 @@
 
 #include <scape/comm/mpi.hpp>
 
+#include "old_flags.hpp"
 #include "results.hpp"
 
 namespace network {
@@ -22,6 +23,7 @@ struct settings {
   double compute = 0;  //!< milliseconds of a sleep that stands for forward and backward
   int steps = 8;
   double seconds = 20;  //!< of one run, after which fewer steps will do
+  old_flags old = {};
 };
 
 //! Collective. Calls done() after each run.

@@ -32,7 +32,7 @@ if(SCAPE_SANITIZE)
   list(APPEND alone test_checkpoint_faults)  # replaces system calls that sanitizers intercept
 endif()
 
-if(NOT TARGET scape_eigen)
+if(NOT (SCAPE_TEST_ALL AND TARGET scape_eigen))  # a short run of basis_rotation uses it too
   set(skipped test_rotated_adam)
 endif()
 

@@ -171,8 +171,9 @@ TEST_CASE("what cannot be honoured is refused") {
     auto const o = options::staleness_aware(0.1);
     rig r(comm, o);
     CHECK(rejects([&] { r.optimizer.set_arguments(r.ctx, {0.1F, 8}); }, {"gradient_divisor"}));
-    using half = sparse_optimizer<adamw, thread_communicator, float16>;
-    CHECK(rejects([&] { return half::storage_bytes(r.model, o); }, {"wire::bfloat16"}));
+    using wide = sparse_optimizer<adamw, thread_communicator, double>;
+    CHECK(rejects([&] { return wide::storage_bytes(r.model, o); },
+                  {"must be float, bfloat16 or float16"}));
     using published = sparse_optimizer<published_adams, thread_communicator>;
     CHECK(rejects([&] { return published::storage_bytes(r.model, o); }, {"second_moment"}));
     rig decayed(comm, options{.ramp_steps = 0, .weight_decay = 1});

@@ -8,10 +8,12 @@ list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/m
      scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp
      scape/optim/rotated_adam.hpp)  # needs Eigen; test_rotated_adam.cpp includes it first
 
+# Core mode refuses compat/, and the headers that only forward to it.
 set(core_headers "")
 foreach(header IN LISTS headers)
-  file(STRINGS ${PROJECT_SOURCE_DIR}/include/${header} refusal REGEX "^#include .*not_in_core")
-  if(NOT refusal AND NOT header MATCHES "^scape/compat/")
+  file(STRINGS ${PROJECT_SOURCE_DIR}/include/${header} directives REGEX "^#i(nclude|fndef) ")
+  if(NOT header MATCHES "^scape/compat/" AND
+     NOT directives MATCHES "^(#include <scape/compat/[^;]*;?)+$")
     list(APPEND core_headers ${header})
   endif()
 endforeach()

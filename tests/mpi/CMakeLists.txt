@@ -48,7 +48,9 @@ function(scape_add_mpi_folder program folder mode)
   return(PROPAGATE mpi_hierarchical_program)
 endfunction()
 scape_add_mpi_folder(tests_mpi mpi scape_core_test)
-scape_add_mpi_folder(tests_compat_mpi compat/mpi scape_compat_test)
+if(SCAPE_TEST_ALL)  # mostly the cases of compat/ once more
+  scape_add_mpi_folder(tests_compat_mpi compat/mpi scape_compat_test)
+endif()
 
 # What a process may do once only: start MPI, end it, die.
 add_executable(mpi_process process.cpp)
@@ -100,6 +102,10 @@ foreach(example train_gpt paci)
       LABELS mpi TIMEOUT 600 PROCESSORS 2 ENVIRONMENT "${mpi_environment}")
   endif()
 endforeach()
+
+if(NOT SCAPE_TEST_ALL)
+  return()
+endif()
 
 # The header alone, twice in one program.
 file(CONFIGURE OUTPUT first.cpp CONTENT "#include <scape/comm/mpi.hpp>\n")

@@ -6,6 +6,7 @@
 
 #include <cuda_runtime.h>
 #include <nccl.h>
+#include <thrust/device_vector.h>
 
 #include <algorithm>
 #include <cmath>
@@ -26,6 +27,7 @@
 #include "basis_rotation/methods.hpp"
 #include "basis_rotation/sparse_matrix_optimizer.hpp"
 #include "support/command_line.hpp"
+#include "support/device.cuh"
 
 namespace {
 
@@ -72,9 +74,9 @@ double squared_error(std::span<float const> weights) {
 }
 
 //! Collective. backward(step) fills `gradient`.
-template <class Memory, class Comm, class Backward>
-void train(settings const& s, typename Comm::context_type const& ctx, Comm& comm,
-           std::span<float> weights, std::span<float const> gradient, Backward const& backward) {
+template <class Memory, class Comm, class Vector, class Backward>
+void train(settings const& s, typename Comm::context_type const& ctx, Comm& comm, Vector& weights,
+           Vector const& gradient, Backward const& backward) {
   std::vector<scape::parameter_span> tensors;
   for (std::int64_t offset = 0; offset < parameters; offset += matrix_size) {
     tensors.push_back({"block" + std::to_string(tensors.size()), offset, matrix_size});
@@ -108,19 +110,17 @@ std::vector<float> train_on_host(settings const& s, int ranks) {
 void train_on_gpu(settings const& s, ncclUniqueId id, int rank, int ranks,
                   std::span<float const> expected) try {
   constexpr unsigned threads = 256, blocks = (parameters + threads - 1) / threads;
-  check(cudaSetDevice(rank));
-  scape::device_buffer const storage(sizeof(float) * 2 * parameters);  // starts as zeros
-  std::span const weights(reinterpret_cast<float*>(storage.bytes().data()), parameters);
-  std::span const gradient(weights.data() + parameters, parameters);
+  support::check_cuda(cudaSetDevice(rank), "cudaSetDevice");
+  thrust::device_vector<float> weights(parameters), gradient(parameters);
   scape::cuda_stream const stream;
   scape::cuda_context const ctx(stream.get(), {});
   scape::nccl_communicator comm(id, rank, ranks);
   train<device_memory>(s, ctx, comm, weights, gradient, [&](int step) {
-    backward<<<blocks, threads, 0, ctx.stream>>>(weights.data(), gradient.data(), rank, step);
+    backward<<<blocks, threads, 0, ctx.stream>>>(weights.data().get(), gradient.data().get(), rank,
+                                                 step);
   });
-  device_memory memory;
-  auto const found = memory.download(ctx, comm, std::span<float const>(weights));
-  if (!std::ranges::equal(std::as_bytes(found), std::as_bytes(expected))) {
+  auto const found = support::to_host(weights);  // train() has synchronized
+  if (!std::ranges::equal(std::as_bytes(std::span(found)), std::as_bytes(expected))) {
     throw std::runtime_error("the weights differ from the host's");
   }
 } catch (std::exception const& error) {

@@ -10,19 +10,17 @@
 #include <map>
 #include <scape/scape.cuh>
 #include <span>
-#include <stdexcept>
 #include <type_traits>
 #include <vector>
 
-namespace basis_rotation {
+#include "support/device.cuh"
 
-inline void check(cudaError_t code) {
-  if (code != cudaSuccess) throw std::runtime_error(cudaGetErrorString(code));
-}
+namespace basis_rotation {
 
 class device_memory {
  public:
-  using buffer = scape::device_buffer;
+  template <class T>
+  using vector = thrust::device_vector<T>;
 
   //! Waits for the stream and returns a host copy, valid until the next download from there.
   template <class Comm, class T>
@@ -44,8 +42,9 @@ class device_memory {
  private:
   static void copy(scape::cuda_context const& ctx, void* to, void const* from, std::size_t bytes) {
     if (bytes == 0) return;
-    check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, ctx.stream));
-    check(cudaStreamSynchronize(ctx.stream));
+    support::check_cuda(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, ctx.stream),
+                        "cudaMemcpyAsync");
+    support::check_cuda(cudaStreamSynchronize(ctx.stream), "cudaStreamSynchronize");
   }
 
   std::map<void const*, std::vector<std::byte>> mirrors_;

@@ -6,14 +6,15 @@
 
 #include <algorithm>
 #include <scape/context/host.hpp>
-#include <scape/workspace.hpp>
 #include <span>
 #include <type_traits>
+#include <vector>
 
 namespace basis_rotation {
 
 struct host_memory {
-  using buffer = scape::host_buffer;
+  template <class T>
+  using vector = std::vector<T>;
 
   template <class Comm, class T>
   std::span<T const> download(scape::host_context const&, Comm&, std::span<T const> values) {

@@ -17,10 +17,12 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstdio>
+#include <deque>
 #include <numeric>
 #include <scape/scape.hpp>
 #include <span>
 #include <stdexcept>
+#include <tuple>
 #include <vector>
 
 #include "basis_rotation/host_memory.hpp"
@@ -64,6 +66,8 @@ template <scape::communicator Comm, class Memory = host_memory>
 class sparse_matrix_optimizer {
   using context = typename Comm::context_type;
   using mask_ring = scape::lagged_mask_allgather<Comm>;
+  template <class T>
+  using owned = std::deque<typename Memory::template vector<T>>;
 
  public:
   //! Collective. `tensors` cover the flat vector, and make(i) is the optimizer of tensors[i].
@@ -111,8 +115,8 @@ class sparse_matrix_optimizer {
   //! equal on all ranks and are changed by nothing else. If any rank's gradient is unusable, all
   //! return false and nothing changes. Throws std::invalid_argument before anything changes, and
   //! scape::peer_error if a rank has failed.
-  bool step(std::span<float> weights, std::span<float const> gradient,
-            step_arguments const& arguments) {
+  bool step(scape::context_span<context, float> weights,
+            scape::context_span<context, float const> gradient, step_arguments const& arguments) {
     expect_valid(weights, gradient, arguments);
     auto const gradient_mask = gradient_masks_.wait(ctx_, step_);
     if (any_rank_has_unusable(gradient)) return false;
@@ -205,8 +209,8 @@ class sparse_matrix_optimizer {
   }
   template <class T>
   std::span<T> zeros(std::int64_t count) {
-    auto const n = static_cast<std::size_t>(count);
-    return {reinterpret_cast<T*>(buffers_.emplace_back(n * sizeof(T)).bytes().data()), n};
+    auto& vectors = std::get<owned<T>>(vectors_);
+    return scape::context_span<context, T>(vectors.emplace_back(static_cast<std::size_t>(count)));
   }
   template <class T>
   std::span<T const> to_host(std::span<T> values) {
@@ -220,7 +224,7 @@ class sparse_matrix_optimizer {
   [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(comm_.rank()); }
 
   Memory memory_;
-  std::vector<typename Memory::buffer> buffers_;
+  std::tuple<owned<float>, owned<double>, owned<scape::mask_word>, owned<std::byte>> vectors_;
   context ctx_;
   Comm& comm_;
   sync_options options_;

@@ -12,7 +12,6 @@
 #include <cstdio>
 #include <cstdlib>
 #include <exception>
-#include <span>
 #include <stdexcept>
 #include <thread>
 #include <vector>
@@ -51,11 +50,11 @@ struct model {
   template <class Optimizer>
   std::vector<float> train(Optimizer& optimizer, int rank, cudaStream_t stream) {
     constexpr unsigned threads = 256, blocks = (compose::parameters + threads - 1) / threads;
-    auto const w = compose::span_of(weights), g = compose::span_of(gradient);
-    check(cudaMemsetAsync(w.data(), 0, w.size_bytes(), stream));
+    check(cudaMemsetAsync(weights.data().get(), 0, weights.size() * sizeof(float), stream));
     for (int step = 0; step < compose::steps; ++step) {
-      backward<<<blocks, threads, 0, stream>>>(w.data(), g.data(), rank, step);
-      optimizer.step(w, g, {.lr = compose::lr, .weight_decay = compose::weight_decay});
+      backward<<<blocks, threads, 0, stream>>>(weights.data().get(), gradient.data().get(), rank,
+                                               step);
+      optimizer.step(weights, gradient, {.lr = compose::lr, .weight_decay = compose::weight_decay});
     }
     optimizer.synchronize();  // Thrust copies on the default stream, which does not wait for ours
     std::vector<float> result(weights.size());

@@ -9,7 +9,6 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <memory>
 #include <span>
 #include <vector>
 
@@ -33,11 +32,6 @@ struct vector_of<T, scape::cuda_context> {
 };
 #endif
 
-template <class Vector>
-auto span_of(Vector& values) {
-  return std::span(std::to_address(values.data()), values.size());
-}
-
 struct below {
   std::int64_t end;
   SCAPE_HOST_DEVICE bool operator()(std::int64_t i) const { return i < end; }
@@ -50,6 +44,8 @@ class composed_adam {
   using mask_ring = scape::lagged_mask_allgather<Comm>;
   template <class T>
   using vector = typename vector_of<T, context>::type;
+  template <class T>
+  using span = scape::context_span<context, T>;  // std::span on the host
   static constexpr int lag = 1;
 
  public:
@@ -77,12 +73,12 @@ class composed_adam {
                            scape::sparse_reduce_scatter_bytes<context>(layout, full_plan_, format),
                            scape::single_buffer_moment_rebuild_bytes<context>(layout),
                            scape::sparse_all_gather_bytes<context>(layout, full_plan_, format)})),
-        masks_(layout, comm.rank(), lag, span_of(mask_words_)) {
-    ctx_.scratch = span_of(scratch_);
-    state_.m = span_of(m_);
-    state_.v = span_of(v_);
-    state_.age = span_of(age_);
-    state_.weight_residual = span_of(weight_residual_);
+        masks_(layout, comm.rank(), lag, mask_words_) {
+    ctx_.scratch = span<std::byte>(scratch_);
+    state_.m = span<float>(m_);
+    state_.v = span<float>(v_);
+    state_.age = span<std::uint16_t>(age_);
+    state_.weight_residual = span<float>(weight_residual_);
 
     // There is no moment to select by yet, so the first step sends everything.
     scape::packed_bitmask::pack_if(ctx_, layout.words_per_shard() * scape::mask_word_bits,
@@ -91,18 +87,17 @@ class composed_adam {
   }
 
   //! Collective. Takes this rank's own gradient, and updates its copy of all weights.
-  void step(std::span<float> weights, std::span<float const> gradient,
+  void step(span<float> weights, span<float const> gradient,
             scape::group_arguments const& arguments) {
     auto const& plan = step_ == 0 ? full_plan_ : sparse_plan_;
     auto const k = static_cast<std::size_t>(plan.counts[static_cast<std::size_t>(comm_.rank())]);
-    auto const sums = span_of(sums_).first(k), updated = span_of(updated_).first(k);
-    auto const residual = span_of(residual_);
+    auto const sums = span<float>(sums_).first(k), updated = span<float>(updated_).first(k);
 
     // 1. This step's mask was gathered during the forward and backward pass.
     auto const mask = masks_.wait(ctx_, step_);
 
     // 2. The owners receive the sums under the mask. Error feedback keeps everything else.
-    scape::sparse_reduce_scatter(ctx_, comm_, layout_, plan, mask, gradient, residual,
+    scape::sparse_reduce_scatter(ctx_, comm_, layout_, plan, mask, gradient, residual_,
                                  schedule_.gradient_coefficient(), sums, format_);
 
     // 3. Each owner rebuilds its moments from that one buffer and computes new weights.
@@ -116,9 +111,9 @@ class composed_adam {
 
     // 5. Each owner selects its top-k, overdue coordinates first, and starts gathering that mask.
     ++step_;
-    scape::partitioned_topk_mask(ctx_, layout_, sparse_plan_, comm_.rank(),
-                                 schedule_.template score<Rule>(state_, own(residual)),
-                                 masks_.local(step_));
+    scape::partitioned_topk_mask(
+        ctx_, layout_, sparse_plan_, comm_.rank(),
+        schedule_.template score<Rule>(state_, own(span<float>(residual_))), masks_.local(step_));
     masks_.start(ctx_, comm_, step_, sparse_plan_);
   }
 

@@ -2,11 +2,13 @@
 // GPUs fit a noisy quadratic together: dense, then sending 10 % and 4 % of all gradients and
 // weights in each step.
 #include <cuda_runtime.h>
+#include <thrust/device_vector.h>
 
 #include <algorithm>
 #include <atomic>
 #include <barrier>
 #include <chrono>
+#include <cstddef>
 #include <cstdint>
 #include <cstdio>
 #include <cstdlib>
@@ -15,7 +17,6 @@
 #include <fstream>
 #include <functional>
 #include <memory>
-#include <span>
 #include <stdexcept>
 #include <string>
 #include <thread>
@@ -27,6 +28,7 @@
 #include <scape/optim/sparse_optimizer.cuh>
 
 #include "support/command_line.hpp"
+#include "support/device.cuh"
 #include "support/files.hpp"
 
 namespace {
@@ -57,10 +59,8 @@ __global__ void draw_gradient(float const* weights, float* gradient, std::int64_
   }
 }
 
-double loss(std::span<float const> weights) {
-  std::vector<float> host(weights.size());
-  check(cudaMemcpy(host.data(), weights.data(), weights.size_bytes(), cudaMemcpyDeviceToHost),
-        "cudaMemcpy");
+double loss(thrust::device_vector<float> const& weights) {
+  auto const host = support::to_host(weights);
   double sum = 0;
   for (double const w : host) sum += (w - 1) * (w - 1) / 2;
   return sum / static_cast<double>(host.size());
@@ -93,17 +93,14 @@ void train(scape::nccl_communicator& comm, settings const& o, barrier_wait const
   using optimizer = scape::sparse_optimizer<scape::adams, scape::nccl_communicator>;
   auto const layout =
       scape::layout(o.n, comm.size(), scape::layout_options{.balance = options.density});
-  scape::device_buffer const storage(optimizer::storage_bytes(layout, options));
-  scape::device_buffer const scratch(optimizer::scratch_bytes(layout, options));
+  thrust::device_vector<std::byte> storage(optimizer::storage_bytes(layout, options));
+  thrust::device_vector<std::byte> scratch(optimizer::scratch_bytes(layout, options));
   scape::pinned_buffer const residual(o.offload ? optimizer::residual_bytes(layout) : 0);
-  scape::device_buffer const model(scape::workspace_size().add<float>(o.n).add<float>(o.n).bytes());
-  scape::arena memory(model.bytes(), "nccl_multi_gpu");
-  auto const weights = memory.take<float>(o.n);
-  auto const gradient = memory.take<float>(o.n);
+  thrust::device_vector<float> weights(static_cast<std::size_t>(o.n)), gradient(weights.size());
 
   scape::cuda_stream const stream;
-  scape::cuda_context const ctx(stream.get(), scratch.bytes());
-  optimizer opt(comm, layout, options, storage.bytes(), residual.bytes());
+  scape::cuda_context const ctx(stream.get(), scratch);
+  optimizer opt(comm, layout, options, storage, residual.bytes());
   auto const enqueue_step = [&] { opt.step(ctx, weights, gradient); };
   std::vector<shared_graph> graphs;
   wait();
@@ -111,7 +108,8 @@ void train(scape::nccl_communicator& comm, settings const& o, barrier_wait const
   if (comm.rank() == 0) std::printf("%-6s", name);
   for (std::int64_t step = 0; step < o.steps; ++step) {
     auto const seed = static_cast<std::uint64_t>(step * comm.size() + comm.rank());
-    draw_gradient<<<512, 256, 0, ctx.stream>>>(weights.data(), gradient.data(), o.n, seed);
+    draw_gradient<<<512, 256, 0, ctx.stream>>>(weights.data().get(), gradient.data().get(), o.n,
+                                               seed);
     check(cudaGetLastError(), "draw_gradient");
     auto const left = 1.0F - static_cast<float>(step) / static_cast<float>(o.steps);
     opt.set_arguments(ctx, {.lr = 1e-2F * left});

@@ -8,7 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "paci/device_array.cuh"
+#include "paci/launch.cuh"
 
 namespace paci {
 
@@ -31,23 +31,26 @@ static __global__ void note_step(drift_record* record, double const* nonfinite) 
 //! Call each member when the pass or step has been enqueued on `stream`.
 class drift_meter {
  public:
-  drift_meter(std::int64_t slots, cudaStream_t stream) : versions_(slots), stream_(stream) {}
+  drift_meter(std::int64_t slots, cudaStream_t stream)
+      : record_(1), versions_(static_cast<std::size_t>(slots)), stream_(stream) {}
 
   void forward(std::size_t slot) {
-    launch(note_forward, 1, stream_, record_.data(), versions_.data() + slot);
+    launch(note_forward, 1, stream_, record_.data().get(), versions_.data().get() + slot);
   }
   void backward(std::size_t slot) {
-    launch(note_backward, 1, stream_, record_.data(), versions_.data() + slot);
+    launch(note_backward, 1, stream_, record_.data().get(), versions_.data().get() + slot);
   }
   //! `nonfinite` is the optimizer's sums().nonfinite.
-  void step(double const* nonfinite) { launch(note_step, 1, stream_, record_.data(), nonfinite); }
+  void step(double const* nonfinite) {
+    launch(note_step, 1, stream_, record_.data().get(), nonfinite);
+  }
 
   //! Synchronize the stream first.
-  [[nodiscard]] drift_record result() const { return record_.to_host().front(); }
+  [[nodiscard]] drift_record result() const { return support::to_host(record_).front(); }
 
  private:
-  device_array<drift_record> record_{1};
-  device_array<std::int64_t> versions_;  // at the forward pass, by slot
+  thrust::device_vector<drift_record> record_;
+  thrust::device_vector<std::int64_t> versions_;  // at the forward pass, by slot
   cudaStream_t stream_;
 };
 

@@ -18,7 +18,7 @@
 #include <thread>
 #include <vector>
 
-#include "paci/device_array.cuh"
+#include "paci/launch.cuh"
 
 namespace paci {
 

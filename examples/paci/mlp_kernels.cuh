@@ -7,7 +7,7 @@
 
 #include <cstdint>
 
-#include "paci/device_array.cuh"
+#include "paci/launch.cuh"
 #include "paci/mlp_task.hpp"
 
 namespace paci {

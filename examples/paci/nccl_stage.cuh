@@ -20,9 +20,9 @@
 #include <span>
 #include <vector>
 
-#include "paci/device_array.cuh"
 #include "paci/drift_meter.cuh"
 #include "paci/fixed_order.hpp"
+#include "paci/launch.cuh"
 #include "paci/mlp_kernels.cuh"
 #include "paci/mlp_task.hpp"
 
@@ -86,7 +86,7 @@ class nccl_stage {
   }
   void connect_replicas() {
     std::vector<std::int64_t> const counts(static_cast<std::size_t>(replicas_.size()), 1);
-    auto const all = greetings_.span();
+    auto const all = std::span<std::byte>(scape::device_span(greetings_));
     auto const send = all.first(counts.size()), receive = all.last(counts.size());
     replicas_.all_gather(context(), send.first(1), receive, counts).wait(context());
     replicas_.exchange(context(), send, counts, receive, counts).wait(context());
@@ -98,33 +98,36 @@ class nccl_stage {
 
   void forward(std::int64_t micro_batch, std::size_t slot) {
     int const replica = replicas_.rank();
-    if (is_first()) for_values(draw_inputs, replica, micro_batch, x_.data());
-    for_values(layer_forward, weights_.data(), x_.data(), y_.data(), saved(slot));
+    if (is_first()) for_values(draw_inputs, replica, micro_batch, x_.data().get());
+    for_values(layer_forward, weights_.data().get(), x_.data().get(), y_.data().get(), saved(slot));
     if (is_last()) {
-      for_values(loss_gradient, replica, micro_batch, y_.data(), dy_.data(), squares(micro_batch));
+      for_values(loss_gradient, replica, micro_batch, y_.data().get(), dy_.data().get(),
+                 squares(micro_batch));
     }
     drift_.forward(slot);
   }
   void backward(std::int64_t micro_batch, std::size_t slot) {
-    launch(weight_gradient, task_.parameters(), stream_.get(), task_, saved(slot), dy_.data(),
-           micro_batch % options_.window != 0, gradient_.data());
+    launch(weight_gradient, task_.parameters(), stream_.get(), task_, saved(slot), dy_.data().get(),
+           micro_batch % options_.window != 0, gradient_.data().get());
     if (!is_first()) {
-      for_values(input_gradient, weights_.data(), saved(slot), dy_.data(), dx_.data());
+      for_values(input_gradient, weights_.data().get(), saved(slot), dy_.data().get(),
+                 dx_.data().get());
     }
     drift_.backward(slot);
   }
   //! All replicas skip the step if one has an Inf or a NaN in its gradient.
   void step() {
-    optimizer_.step(weights_.span(), gradient_.span());
+    optimizer_.step(weights_, gradient_);
     drift_.step(optimizer_.sums().nonfinite);
   }
   void exchange(transfer const& t) {
     optimizer_.wait_for_masks();
     bool const downstream = t.peer > options_.stage;
-    auto const out = (downstream ? y_ : dx_).span(), in = (downstream ? dy_ : x_).span();
+    scape::device_span const out(downstream ? y_ : dx_), in(downstream ? dy_ : x_);
     scape::nccl_group group;
     auto const sent = t.send ? pipeline_.send<float>(context(), out, t.peer) : scape::nccl_handle();
-    auto const received = t.receive ? pipeline_.recv(context(), in, t.peer) : scape::nccl_handle();
+    auto const received =
+        t.receive ? pipeline_.recv<float>(context(), in, t.peer) : scape::nccl_handle();
     group.end();
     sent.wait(context());
     received.wait(context());
@@ -132,7 +135,7 @@ class nccl_stage {
 
   //! For fault injection: enqueues a NaN into the window's gradient.
   void poison_gradient() {
-    check_cuda(cudaMemsetAsync(gradient_.data(), 0xff, sizeof(float), stream_.get()),
+    check_cuda(cudaMemsetAsync(gradient_.data().get(), 0xff, sizeof(float), stream_.get()),
                "cudaMemsetAsync");
   }
 
@@ -143,15 +146,19 @@ class nccl_stage {
   }
   //! Call synchronize() first.
   [[nodiscard]] stage_result result() const {
-    auto const loss = [&](device_array<float> const& sums) {
-      auto const values = sums.to_host();
+    auto const loss = [&](thrust::device_vector<float> const& sums) {
+      auto const values = support::to_host(sums);
       return std::accumulate(values.begin(), values.end(), 0.0) /
              static_cast<double>(task_.values() * options_.window);
     };
-    return {weights_.to_host(), drift_.result(), loss(first_squares_), loss(last_squares_)};
+    return {support::to_host(weights_), drift_.result(), loss(first_squares_), loss(last_squares_)};
   }
 
  private:
+  template <class T = float>
+  static thrust::device_vector<T> zeros(std::int64_t count) {
+    return thrust::device_vector<T>(static_cast<std::size_t>(count));
+  }
   [[nodiscard]] bool is_first() const { return options_.stage == 0; }
   [[nodiscard]] bool is_last() const { return options_.stage + 1 == options_.stages; }
   [[nodiscard]] scape::cuda_context context() const { return {stream_.get(), {}}; }
@@ -160,13 +167,14 @@ class nccl_stage {
   void for_values(Kernel kernel, Arguments... arguments) {
     launch(kernel, task_.values(), stream_.get(), task_, arguments...);
   }
-  [[nodiscard]] saved_activations saved(std::size_t slot) const {
+  [[nodiscard]] saved_activations saved(std::size_t slot) {
     auto const offset = slot * static_cast<std::size_t>(task_.values());
-    return {inputs_.data() + offset, slopes_.data() + offset};
+    return {inputs_.data().get() + offset, slopes_.data().get() + offset};
   }
-  [[nodiscard]] float* squares(std::int64_t micro_batch) const {
-    if (micro_batch < options_.window) return first_squares_.data();
-    return micro_batch >= options_.micro_batches - options_.window ? last_squares_.data() : nullptr;
+  [[nodiscard]] float* squares(std::int64_t micro_batch) {
+    if (micro_batch < options_.window) return first_squares_.data().get();
+    return micro_batch >= options_.micro_batches - options_.window ? last_squares_.data().get()
+                                                                   : nullptr;
   }
 
   mlp_task task_;
@@ -175,14 +183,13 @@ class nccl_stage {
   scape::nccl_communicator& pipeline_;
   scape::nccl_communicator& replicas_;
   scape::cuda_stream stream_;
-  device_array<float> weights_, gradient_{task_.parameters()};
+  thrust::device_vector<float> weights_, gradient_ = zeros(task_.parameters());
   // The layer's input and output, and their gradients. Stream order makes one buffer of each
   // enough.
-  device_array<float> x_{task_.values()}, y_{task_.values()};
-  device_array<float> dx_{task_.values()}, dy_{task_.values()};
-  device_array<float> inputs_{slots_ * task_.values()}, slopes_{slots_ * task_.values()};
-  device_array<float> first_squares_{task_.values()}, last_squares_{task_.values()};
-  device_array<std::byte> greetings_{2 * std::int64_t{replicas_.size()}};
+  thrust::device_vector<float> x_ = zeros(task_.values()), y_ = x_, dx_ = x_, dy_ = x_;
+  thrust::device_vector<float> inputs_ = zeros(slots_ * task_.values()), slopes_ = inputs_;
+  thrust::device_vector<float> first_squares_ = x_, last_squares_ = x_;
+  thrust::device_vector<std::byte> greetings_ = zeros<std::byte>(2 * replicas_.size());
   drift_meter drift_{slots_, stream_.get()};
   scape::owning_optimizer<scape::adamw, scape::nccl_communicator> optimizer_;
 };

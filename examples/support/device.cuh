@@ -12,19 +12,12 @@
 #include <thrust/device_vector.h>
 
 #include <scape/context/cuda.hpp>
-#include <span>
 #include <vector>
 
 namespace support {
 
 inline void check_cuda(cudaError_t code, char const* call) {
   if (code != cudaSuccess) throw scape::cuda_error(call, code, cudaGetErrorString(code));
-}
-
-//! For kernels, and for parts of a vector.
-template <class Vector>
-[[nodiscard]] auto span_of(Vector& values) {
-  return std::span(thrust::raw_pointer_cast(values.data()), values.size());
 }
 
 template <class T>

@@ -22,7 +22,7 @@
 namespace train_gpt::compat {
 namespace {
 
-using support::check_cuda, support::span_of;
+using support::check_cuda;
 
 scape::nccl_communicator join(scape::thread_communicator& threads) {
   check_cuda(cudaSetDevice(threads.rank()), "cudaSetDevice");
@@ -41,36 +41,37 @@ class cuda_optimizer final : public rank_optimizer {
         scratch_(Optimizer::scratch_bytes(layout, options)),
         weights_(static_cast<std::size_t>(layout.size())),
         gradient_(weights_.size()),
-        ctx_(stream_.get(), span_of(scratch_)),
-        optimizer_(comm_, layout, options, span_of(storage_)) {
+        ctx_(stream_.get(), scratch_),
+        optimizer_(comm_, layout, options, storage_) {
     // Allocating may wait for devices that run a collective, so all ranks allocate first.
     static_cast<void>(scape::gather(scape::host_context{}, threads, 0));
   }
 
   scape::step_report step(std::span<float> weights, std::span<float const> gradient,
                           scape::group_arguments const& arguments) override {
-    copy(span_of(weights_), weights);
-    copy(span_of(gradient_), gradient);
-    optimizer_.step(ctx_, span_of(weights_), span_of(gradient_), {.groups = {&arguments, 1}});
+    copy(weights_, weights);
+    copy(gradient_, gradient);
+    optimizer_.step(ctx_, weights_, gradient_, {.groups = {&arguments, 1}});
     optimizer_.synchronize(ctx_);  // an error if a peer is gone, never a hang
-    copy(weights, span_of(weights_));
+    copy(weights, weights_);
     return optimizer_.report(ctx_);
   }
   [[nodiscard]] std::int64_t calls() const override { return optimizer_.calls(); }
   void save(scape::checkpoint_directory& to, std::span<float const> weights) override {
-    copy(span_of(weights_), weights);
-    to.save(ctx_, optimizer_, span_of(weights_));
+    copy(weights_, weights);
+    to.save(ctx_, optimizer_, weights_);
   }
   std::optional<scape::loaded_checkpoint> load(scape::checkpoint_directory& from,
                                                std::span<float> weights) override {
-    auto loaded = from.load(ctx_, optimizer_, span_of(weights_));
-    if (loaded) copy(weights, span_of(weights_));
+    auto loaded = from.load(ctx_, optimizer_, weights_);
+    if (loaded) copy(weights, weights_);
     return loaded;
   }
   void load(std::span<std::istream* const> files) override { optimizer_.load(ctx_, files); }
 
  private:
-  void copy(std::span<float> to, std::span<float const> from) const {
+  // Either side may be host memory.
+  void copy(scape::device_span<float> to, scape::device_span<float const> from) const {
     check_cuda(
         cudaMemcpyAsync(to.data(), from.data(), from.size_bytes(), cudaMemcpyDefault, ctx_.stream),
         "cudaMemcpyAsync");

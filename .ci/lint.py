@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from pathlib import Path
 
-from lint_units import INCLUDE_FOLDERS, Unit, plan_units
+from lint_units import INCLUDE_FOLDERS, Unit, outermost, plan_units
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
@@ -30,10 +30,10 @@ WORK = Path("build/lint")
 PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0")
 CLANG_FOR_CUDA_13 = 22
 NOT_PARSED = {
-    "tests/compat/quickstart_c2d1980.cpp": "a frozen copy of a released program",
     "tests/compat/c2d1980/*": "a frozen copy of a released program",
     "tests/compat/ea9d5b1/*": "a frozen copy of a released program",
     "tests/compat/90aeb4c/*": "a frozen copy of a released program",
+    "tests/compile_fail/*": "must not compile",
     "tests/fixtures/*": "compiles only against an earlier release",
 }
 # Exempt sources that instantiate the library's templates for the host and for CUDA.
@@ -77,7 +77,7 @@ class ClangTidy:
         self.cuda = toolkit[1] if toolkit else None
         self.mpi = re.findall(r"(?<!\S)-I(\S+)", output_of("mpicxx", "-show"))
         self.files = files
-        self.included: set[str] = set()
+        self.seen: set[str] = set()
 
     def obstacle(self, file: str) -> str | None:
         for pattern, reason in NOT_PARSED.items():
@@ -104,6 +104,8 @@ class ClangTidy:
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
         if backend := re.match(r"tests/(?:compat/)?(mpi|nccl)/(?!examples/)", file):
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
+        elif file.startswith("tests/oldest_cuda/"):  # so that it joins a unit
+            macros.append("SCAPE_TEST_NCCL")
         if file.startswith("tests/") and "compat" not in file:
             macros.append("SCAPE_NO_DEPRECATED")
         return [
@@ -120,6 +122,7 @@ class ClangTidy:
         by_flags = defaultdict(list)
         for file in files:
             if reason := self.obstacle(file):
+                self.seen.add(file)
                 print(f"clang-tidy: not parsed: {file}: {reason}")
             else:
                 by_flags[tuple(self.flags(file))].append(file)
@@ -136,7 +139,8 @@ class ClangTidy:
         command = [self.program, *options, str(unit.path), "--", "-H", *self.flags(unit.files[0])]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         header = re.compile(r"^\.+ (.*)\n", re.MULTILINE)  # what -H prints
-        self.included.update(relative(path) for path in set(header.findall(done.stderr)))
+        self.seen.update(unit.files)
+        self.seen.update(relative(path) for path in set(header.findall(done.stderr)))
         return done.returncode == 0, unit.locate(done.stdout or header.sub("", done.stderr))
 
     def check(self, files: list[str]) -> bool:
@@ -167,7 +171,9 @@ def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool
     print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
     with ThreadPoolExecutor(jobs) as pool:
         results = list(pool.map(tidy.check, tidy.units([*more_sources, *sources])))
-        unseen = [file for file in headers if file not in tidy.included]
+        unseen = [file for file in headers if file not in tidy.seen]
+        results += pool.map(tidy.check, tidy.units(outermost(unseen)))
+        unseen = [file for file in unseen if file not in tidy.seen]
         results += pool.map(tidy.check, tidy.units(unseen))
     return all(results)
 

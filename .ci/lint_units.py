@@ -49,6 +49,13 @@ def with_headers(file: Path) -> frozenset[Path]:
     return frozenset({file}).union(*(with_headers(header) for header in headers if header))
 
 
+def outermost(files: list[str]) -> list[str]:
+    """Those that none of the others includes."""
+    paths = [Path(file).resolve() for file in files]
+    inner = {header for path in paths for header in with_headers(path) - {path}}
+    return [file for file, path in zip(files, paths) if path not in inner]
+
+
 def start_of_program(file: Path) -> int | None:
     """Where the code of a source begins, if a namespace of its own can enclose all of it."""
     text = text_of(file)

@@ -232,11 +232,11 @@ pytorch_test() {
 
 pytorch_bench() {
   prepare_pytorch
-  say 'running bench/step_time.py'
+  say 'running bench.step'
   size=$(((${SCAPE_BENCH_ELEMENTS:-268435456} + 1048575) / 1048576))
   # shellcheck disable=SC2086 # a list of options
-  "$python" "$source/bench/step_time.py" --device cuda --ranks "${SCAPE_BENCH_RANKS:-$gpus}" \
-    --size "$size" ${SCAPE_STEP_OPTIONS:-} || fail 'bench/step_time.py failed'
+  PYTHONPATH=$source${PYTHONPATH:+:$PYTHONPATH} "$python" -m bench.step --device cuda --size "$size" \
+    --ranks "${SCAPE_BENCH_RANKS:-$gpus}" ${SCAPE_STEP_OPTIONS:-} || fail 'bench.step failed'
 }
 
 # attempt <command>...: in a subshell, so that a failure does not keep the next part from running,

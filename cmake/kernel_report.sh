@@ -3,7 +3,7 @@
 #
 #   sh cmake/kernel_report.sh [sm_80 sm_90...]
 #
-# Compiles bench/cuda/kernels.cu for real architectures, without a device, and writes a table of
+# Compiles bench/primitives/cuda/kernels.cu for real architectures, without a device, and writes a table of
 # its kernels: registers / bytes of spill stores / bytes of spill loads / bytes of shared memory.
 # With nvdisasm (or NVDISASM), a fifth number counts the 128-bit loads a thread has in flight.
 # Fails on a warning. NVCC names another compiler, SCAPE_KEEP a folder for ptxas' own output.
@@ -19,8 +19,8 @@ disassembler=$(command -v "${NVDISASM:-nvdisasm}") ||
 
 for arch in "$@"; do
   if ! "${NVCC:-nvcc}" -std=c++20 -O3 -cubin -arch="$arch" -Xptxas -v -Werror all-warnings \
-    -I "$source/include" -I "$source/bench/cuda" -o "$folder/$arch.cubin" \
-    "$source/bench/cuda/kernels.cu" 2>"$folder/$arch.txt"; then
+    -I "$source/include" -I "$source/bench/primitives/cuda" -o "$folder/$arch.cubin" \
+    "$source/bench/primitives/cuda/kernels.cu" 2>"$folder/$arch.txt"; then
     cat "$folder/$arch.txt" >&2
     exit 1
   fi

@@ -14,7 +14,14 @@ from functools import cache
 from itertools import accumulate
 from pathlib import Path
 
-INCLUDE_FOLDERS = ("include", "tests", "examples", "bench", "bench/primitives", "bench/primitives/cuda")
+INCLUDE_FOLDERS = (
+    "include",
+    "tests",
+    "examples",
+    "bench",
+    "bench/primitives",
+    "bench/primitives/cuda",
+)
 QUOTED_INCLUDE = re.compile(r'^#include "(.*?)"', re.MULTILINE)
 HEADER_INCLUDE = re.compile(r'^#include (?!".*\.inc")', re.MULTILINE)
 # The blank line before the first code and its comment.

@@ -149,11 +149,13 @@ table reference_table(settings const& o, std::vector<solution> const& solutions)
 }
 
 std::vector<std::string> notes(settings const& o, solution const& s) {
-  auto const ratio = sparse_efficiency / dense_efficiency;
-  return {
+  constexpr char const* method =
       "Two parameters, the compute of the batch and the rate at which the offloaded residual "
       "streams, are solved for so that the two efficiencies come out as in the paper; the speedup "
-      "per step is then a prediction.",
+      "per step is then a prediction.";
+  auto const ratio = sparse_efficiency / dense_efficiency;
+  return {
+      method,
       fmt::format(
           "The efficiencies differ by {:.2f}x, the steps by {:.2f}x (the paper says: up to). Each "
           "efficiency is T(P0) P0 / (T({}) {}) of its own run, so the speedup is their ratio times "

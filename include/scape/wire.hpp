@@ -10,6 +10,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <stdexcept>
+#include <string>
 #include <string_view>
 
 #include <scape/config.hpp>
@@ -21,9 +22,25 @@ namespace scape {
 //! 5 exponent and 2 fraction bits; both count down from the largest value of a window.
 enum class wire : std::uint8_t { float32, bfloat16, float8, float4 };
 
+namespace detail {
+
+//! In the order of the enumerators.
+inline constexpr auto wire_names =
+    std::to_array<std::string_view>({"float32", "bfloat16", "float8", "float4"});
+
+//! "float32, ... or float4", for error messages.
+[[nodiscard]] inline std::string wire_list() {
+  std::string list(wire_names.front());
+  for (std::size_t i = 1; i < wire_names.size(); ++i) {
+    list.append(i + 1 < wire_names.size() ? ", " : " or ").append(wire_names[i]);
+  }
+  return list;
+}
+
+}  // namespace detail
+
 [[nodiscard]] constexpr std::string_view wire_name(wire format) noexcept {
-  constexpr std::array<std::string_view, 4> names = {"float32", "bfloat16", "float8", "float4"};
-  return names[static_cast<std::size_t>(format)];
+  return detail::wire_names[static_cast<std::size_t>(format)];
 }
 
 namespace detail {
@@ -53,10 +70,16 @@ inline constexpr std::uint32_t infinity_bits = 0x7f800000U;
 //! so that rounding does not make a sum overflow either.
 inline constexpr std::uint32_t truncated_exponent = 127 + 103;
 
+// A code says how a wire format stores one value, on the host and on the device:
+//   type, bits         4, 8, 16 or 32; only float32 has 32, and only scaled codes have 4
+//   shift              fraction bits of a float that are not sent
+//   scaled             whether a window's values share a scale byte; then it is a scaled_code
+//   encode, decode     u - decode(encode(u)) must be exact in float, and Inf and NaN must arrive
+
 struct float32_code {
   using type = float;
   static constexpr int bits = 32;
-  static constexpr int shift = 0;  //!< fraction bits of a float that are not sent
+  static constexpr int shift = 0;
   static constexpr bool scaled = false;
   SCAPE_HOST_DEVICE static constexpr std::uint32_t scale_of(std::uint32_t) noexcept { return 0; }
   SCAPE_HOST_DEVICE static float encode(float x, std::uint32_t) noexcept { return x; }

@@ -33,12 +33,11 @@ std::string_view view(bytes const& b) {
 }
 
 scape::wire wire_of(std::string const& name) {
-  using enum scape::wire;
-  for (auto const format : {float32, bfloat16, float8, float4}) {
-    if (scape::wire_name(format) == name) return format;
+  auto const& names = scape::detail::wire_names;
+  for (std::size_t i = 0; i < names.size(); ++i) {
+    if (names[i] == name) return static_cast<scape::wire>(i);
   }
-  throw std::invalid_argument("wire is '" + name +
-                              "', expected float32, bfloat16, float8 or float4");
+  throw std::invalid_argument("wire is '" + name + "', expected " + scape::detail::wire_list());
 }
 
 nb::tuple addresses(auto const*... pointers) {

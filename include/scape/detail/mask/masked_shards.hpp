@@ -121,9 +121,9 @@ inline int expect_shard(caller who, layout const& layout, int shard) {
 
 //! Returns `format` if it is one of the enumerators.
 inline wire expect_wire(caller who, wire format) {
-  expect(format <= wire::float4, who, [&] {
-    return "the wire format is " + std::to_string(static_cast<int>(format)) +
-           ", expected float32, bfloat16, float8 or float4";
+  expect(static_cast<std::size_t>(format) < wire_names.size(), who, [&] {
+    return "the wire format is " + std::to_string(static_cast<int>(format)) + ", expected " +
+           wire_list();
   });
   return format;
 }

@@ -49,7 +49,7 @@ template <class Context>
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm),
           {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
-           o.chunks, o.register_memory, o.bias_correction},
+           o.chunks, o.register_memory, o.bias_correction, static_cast<std::int32_t>(o.format)},
           {hash_of<host_context>(who, std::as_bytes(std::span(config.rule))), l.fingerprint(),
            hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
            config.fingerprint}};
@@ -77,7 +77,7 @@ inline void expect_same_records(caller who, start_record const& own,
                      "epsilon", "max_norm"},
           &start_record::numbers, true);
   compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory",
-                     "bias_correction"},
+                     "bias_correction", "format"},
           &start_record::settings, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},

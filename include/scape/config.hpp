@@ -23,12 +23,17 @@
 #if defined(__GNUC__) || defined(__clang__)
 #define SCAPE_RESTRICT __restrict__
 #define SCAPE_ALWAYS_INLINE inline __attribute__((always_inline))
+//! For error paths and first steps: compiled once and for size, which is quicker. Never for a
+//! function that is called unconditionally, as all code after that call would count as cold too.
+#define SCAPE_COLD __attribute__((cold, noinline))
 #elif defined(_MSC_VER)
 #define SCAPE_RESTRICT __restrict
 #define SCAPE_ALWAYS_INLINE __forceinline
+#define SCAPE_COLD __declspec(noinline)
 #else
 #define SCAPE_RESTRICT
 #define SCAPE_ALWAYS_INLINE inline
+#define SCAPE_COLD
 #endif
 
 //! Marks a name that stays for programs written against an earlier release (docs/upgrading.md).

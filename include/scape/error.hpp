@@ -44,8 +44,8 @@ class error : public std::runtime_error {
   [[nodiscard]] source_location where() const noexcept { return where_; }
 
  private:
-  static std::string compose(std::string_view operation, std::string_view what, int rank,
-                             int size) {
+  SCAPE_COLD static std::string compose(std::string_view operation, std::string_view what, int rank,
+                                        int size) {
     std::string text = "scape::";
     text += operation;
     if (rank >= 0) text += " [rank " + std::to_string(rank) + " of " + std::to_string(size) + "]";
@@ -109,43 +109,56 @@ struct caller {
   constexpr caller(std::string_view op, int rank_of_size, int of) noexcept
       : operation(op), rank(rank_of_size), size(of) {}
 
-  [[noreturn]] void fail(std::string const& what,
-                         source_location where = source_location::current()) const {
+  [[noreturn]] SCAPE_COLD void fail(std::string const& what,
+                                    source_location where = source_location::current()) const {
     throw argument_error(std::string(operation), what, rank, size, where);
   }
 };
 
-//! Throws argument_error "<name> is <got>, expected <want>; <advice>" unless got == want.
-inline void expect_equal(caller who, std::string_view name, std::int64_t got, std::int64_t want,
-                         std::string_view advice = {},
-                         source_location where = source_location::current()) {
-  if (got == want) return;
-  std::string text(name);
-  text += " is " + std::to_string(got) + ", expected " + std::to_string(want);
-  if (!advice.empty()) (text += "; ") += advice;
-  who.fail(text, where);
-}
-
-//! Throws argument_error with both numbers when the scratch memory is too short.
-inline void expect_scratch(caller who, std::size_t got, std::size_t want,
-                           source_location where = source_location::current()) {
-  if (got >= want) return;
-  who.fail("the scratch memory has " + std::to_string(got) + " bytes, " + std::to_string(want) +
-               " are needed; see the *_bytes() function",
-           where);
+//! Keeps the making of a message out of the function that checks.
+template <class Text>
+[[noreturn]] SCAPE_COLD void fail_with(caller const& who, Text const& what, source_location where) {
+  if constexpr (std::invocable<Text>) {
+    who.fail(what(), where);
+  } else {
+    who.fail(std::string(what), where);
+  }
 }
 
 //! Throws argument_error with `what` unless `ok`.
 inline void expect(bool ok, caller who, std::string_view what,
                    source_location where = source_location::current()) {
-  if (!ok) who.fail(std::string(what), where);
+  if (!ok) fail_with(who, what, where);
 }
 
 //! Throws argument_error with what() unless `ok`: checks of a step compose no text in vain.
 template <std::invocable Text>
 void expect(bool ok, caller who, Text const& what,
             source_location where = source_location::current()) {
-  if (!ok) who.fail(what(), where);
+  if (!ok) fail_with(who, what, where);
+}
+
+//! Throws argument_error "<name> is <got>, expected <want>; <advice>" unless got == want.
+inline void expect_equal(caller who, std::string_view name, std::int64_t got, std::int64_t want,
+                         std::string_view advice = {},
+                         source_location where = source_location::current()) {
+  auto const what = [=] {
+    std::string text(name);
+    text += " is " + std::to_string(got) + ", expected " + std::to_string(want);
+    if (!advice.empty()) (text += "; ") += advice;
+    return text;
+  };
+  expect(got == want, who, what, where);
+}
+
+//! Throws argument_error with both numbers when the scratch memory is too short.
+inline void expect_scratch(caller who, std::size_t got, std::size_t want,
+                           source_location where = source_location::current()) {
+  auto const what = [=] {
+    return "the scratch memory has " + std::to_string(got) + " bytes, " + std::to_string(want) +
+           " are needed; see the *_bytes() function";
+  };
+  expect(got >= want, who, what, where);
 }
 
 }  // namespace detail

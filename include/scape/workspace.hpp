@@ -84,11 +84,7 @@ class arena {
   [[nodiscard]] std::span<T> take(std::int64_t count) {
     auto const bytes = detail::saturated_bytes(count, sizeof(T));
     if (bytes == 0) return {};
-    if (used_ > size_ || bytes > size_ - used_) {
-      who_.fail("the workspace has " + std::to_string(size_) + " bytes, at least " +
-                std::to_string(detail::saturated_sum(used_, bytes)) +
-                " are needed; ask the matching *_bytes() function for the size");
-    }
+    if (used_ > size_ || bytes > size_ - used_) refuse(bytes);
     auto* piece = begin_ + used_;
     used_ += detail::align_up(bytes);
     return {reinterpret_cast<T*>(piece), static_cast<std::size_t>(count)};
@@ -100,6 +96,12 @@ class arena {
   }
 
  private:
+  [[noreturn]] SCAPE_COLD void refuse(std::size_t bytes) const {
+    who_.fail("the workspace has " + std::to_string(size_) + " bytes, at least " +
+              std::to_string(detail::saturated_sum(used_, bytes)) +
+              " are needed; ask the matching *_bytes() function for the size");
+  }
+
   detail::caller who_;
   std::byte* begin_;
   std::size_t size_;

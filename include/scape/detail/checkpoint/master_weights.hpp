@@ -17,7 +17,7 @@ namespace scape::detail {
 //! master[i] -= weights[i] in the context's memory, which is exact where the weights are the
 //! rounded master weights. The context must be idle. Allocates host copies and blocks.
 template <class Context, class Weight>
-void subtract_model_weights(caller who, std::span<float> master, Weight const* weights) {
+SCAPE_COLD void subtract_model_weights(caller who, std::span<float> master, Weight const* weights) {
   std::vector<float> rest(master.size());
   std::vector<Weight> model(master.size());
   runtime<Context>::copy(who, rest.data(), master.data(), master.size_bytes());

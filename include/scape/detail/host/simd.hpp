@@ -10,8 +10,10 @@
 #include <cstring>
 #include <span>
 
-#if defined(__SSE2__)
+#if defined(__SSE3__) || defined(__BMI2__)
 #include <immintrin.h>
+#elif defined(__SSE2__)
+#include <emmintrin.h>  // a fraction of the former
 #endif
 
 #include <scape/config.hpp>

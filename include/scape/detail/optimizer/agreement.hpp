@@ -17,8 +17,8 @@ namespace scape::detail {
 
 //! options.check_agreement, on the host.
 template <communicator C>
-void expect_same_step(caller op, host_context const& ctx, optimizer_state<C>& s,
-                      std::span<std::byte const> weights) {
+SCAPE_COLD void expect_same_step(caller op, host_context const& ctx, optimizer_state<C>& s,
+                                 std::span<std::byte const> weights) {
   auto const call = s.slots.calls();
   agreement own{.operation = op.operation,
                 .element = wire_name(s.config.options.format),
@@ -34,19 +34,24 @@ void expect_same_step(caller op, host_context const& ctx, optimizer_state<C>& s,
   scape::expect_agreement(ctx, *s.comm, own);
 }
 
-//! Collective. Throws argument_error on every rank if two differ.
 template <communicator C>
-void expect_ranks_alike(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                        std::span<std::byte const> weights) {
+SCAPE_COLD void expect_same_first_step(caller op, typename C::context_type const& ctx,
+                                       optimizer_state<C>& s, std::span<std::byte const> weights) {
   using context_type = typename C::context_type;
-  if constexpr (optimizer_state<C>::on_host) {
-    if (s.config.options.check_agreement) expect_same_step(op, ctx, s, weights);
-  }
-  if (s.slots.started()) return;
   runtime<context_type>::synchronize(op, ctx, *s.comm);
   auto const own = start_record_of(op, s.layout, s.config, s.arguments.staged(), s.slots.calls(),
                                    s.loaded.masks_hash, hash_of<context_type>(op, weights));
   expect_same_start(op, ctx, *s.comm, own, std::as_writable_bytes(s.arrays.exchanged));
+}
+
+//! Collective. Throws argument_error on every rank if two differ.
+template <communicator C>
+void expect_ranks_alike(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
+                        std::span<std::byte const> weights) {
+  if constexpr (optimizer_state<C>::on_host) {
+    if (s.config.options.check_agreement) expect_same_step(op, ctx, s, weights);
+  }
+  if (!s.slots.started()) expect_same_first_step(op, ctx, s, weights);
 }
 
 }  // namespace scape::detail

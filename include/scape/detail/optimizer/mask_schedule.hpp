@@ -118,7 +118,8 @@ class mask_schedule {
   [[nodiscard]] int lag() const noexcept { return config_->options.lag; }
 
   //! Until the first mask can have arrived.
-  std::span<mask_word const> everything(caller op, context_type const& ctx, std::int64_t call) {
+  SCAPE_COLD std::span<mask_word const> everything(caller op, context_type const& ctx,
+                                                   std::int64_t call) {
     auto const all = trained_mask(*layout_);
     auto const mask = ring_.global(call);
     runtime::synchronize(op, ctx, *comm_);  // with a deadline, which the copy has not

@@ -6,6 +6,7 @@
 
 #include <string>
 #include <type_traits>
+#include <utility>
 
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/update/score.hpp>
@@ -16,26 +17,26 @@ namespace scape::detail {
 
 //! Throws argument_error, naming the field, if a deprecated option is not at its default.
 inline void expect_no_deprecated(caller op, sparse_optimizer_options const& o) {
-  using options = sparse_optimizer_options;
-  auto const refuse = [&](auto options::*field, char const* name) {
-    expect(o.*field == options{}.*field, op, [&] {
-      return std::string(name) +
-             " is deprecated, and SCAPE_NO_DEPRECATED is defined; see docs/upgrading.md";
-    });
-  };
-  refuse(&options::legacy_recipe, "legacy_recipe");
-  refuse(&options::weight_decay, "weight_decay");
-  refuse(&options::clip_norm, "clip_norm");
-  refuse(&options::clip, "clip");
-  refuse(&options::density_ramp_steps, "density_ramp_steps");
-  refuse(&options::statistic, "statistic");
-  refuse(&options::seed, "seed");
-  refuse(&options::first, "first");
-  refuse(&options::moment_scaling, "moment_scaling");
-  refuse(&options::step_scaling, "step_scaling");
-  refuse(&options::tau_max, "tau_max");
-  refuse(&options::unmasked, "unmasked");
-  refuse(&options::offload_chunk, "offload_chunk");
+  sparse_optimizer_options const defaults;
+  std::pair<char const*, bool> const fields[] = {
+      {"legacy_recipe", o.legacy_recipe == defaults.legacy_recipe},
+      {"weight_decay", o.weight_decay == defaults.weight_decay},
+      {"clip_norm", o.clip_norm == defaults.clip_norm},
+      {"clip", o.clip == defaults.clip},
+      {"density_ramp_steps", o.density_ramp_steps == defaults.density_ramp_steps},
+      {"statistic", o.statistic == defaults.statistic},
+      {"seed", o.seed == defaults.seed},
+      {"first", o.first == defaults.first},
+      {"moment_scaling", o.moment_scaling == defaults.moment_scaling},
+      {"step_scaling", o.step_scaling == defaults.step_scaling},
+      {"tau_max", o.tau_max == defaults.tau_max},
+      {"unmasked", o.unmasked == defaults.unmasked},
+      {"offload_chunk", o.offload_chunk == defaults.offload_chunk}};
+  for (auto const& [name, unchanged] : fields) {
+    if (unchanged) continue;
+    op.fail(std::string(name) +
+            " is deprecated, and SCAPE_NO_DEPRECATED is defined; see docs/upgrading.md");
+  }
 }
 
 template <class Rule>

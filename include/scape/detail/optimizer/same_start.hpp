@@ -40,11 +40,9 @@ template <class Context>
   return hash.value();
 }
 
-[[nodiscard]] inline start_record start_record_of(caller who, layout const& l,
-                                                  step_config const& config,
-                                                  std::span<group_arguments const> groups,
-                                                  std::int64_t call, std::uint64_t masks_hash,
-                                                  std::uint64_t weights_hash) {
+[[nodiscard]] SCAPE_COLD inline start_record start_record_of(
+    caller who, layout const& l, step_config const& config, std::span<group_arguments const> groups,
+    std::int64_t call, std::uint64_t masks_hash, std::uint64_t weights_hash) {
   auto const& o = config.options;
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm),
@@ -56,8 +54,8 @@ template <class Context>
 }
 
 //! Throws argument_error, naming the field and the rank, if one of `all` differs from `own`.
-inline void expect_same_records(caller who, start_record const& own,
-                                std::span<start_record const> all) {
+SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
+                                           std::span<start_record const> all) {
   auto const compare = [&](auto const& names, auto const values, bool tell) {
     for (std::size_t i = 0; i < names.size(); ++i) {
       for (std::size_t r = 0; r < all.size(); ++r) {
@@ -87,8 +85,8 @@ inline void expect_same_records(caller who, start_record const& own,
 //! Collective, and waits. Throws argument_error on every rank if two differ. `memory`, the
 //! context's, has room for the records of all ranks.
 template <communicator C>
-void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
-                       start_record const& own, std::span<std::byte> memory) {
+SCAPE_COLD void expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
+                                  start_record const& own, std::span<std::byte> memory) {
   using runtime = runtime<typename C::context_type>;
   std::vector<start_record> all(static_cast<std::size_t>(who.size), own);
   std::vector<std::int64_t> const counts(all.size(), sizeof(own));

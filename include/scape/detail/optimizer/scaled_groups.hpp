@@ -89,7 +89,7 @@ class scaled_groups {
     return to;
   }
 
-  std::vector<group_scale> regroup(layout const& l) {
+  SCAPE_COLD std::vector<group_scale> regroup(layout const& l) {
     std::vector<group_scale> scales;
     std::map<std::tuple<int, float, float>, int> numbers;
     std::vector<parameter_span> spans(l.spans().begin(), l.spans().end());

@@ -6,7 +6,7 @@
 
 #include <cstddef>
 #include <exception>
-#include <future>
+#include <mutex>
 #include <thread>
 #include <utility>
 #include <vector>
@@ -22,9 +22,11 @@ namespace scape::detail {
 template <class Communicator, class F>
 void run_ranks(thread_engine& engine, std::vector<Communicator> ranks, F& fn) {
   std::vector<std::exception_ptr> exceptions(ranks.size());
-  std::promise<bool> all_started;
-  auto const run = [&, go = all_started.get_future().share()](std::size_t r) noexcept {
-    if (!go.get()) return;
+  std::mutex gate;  // held while the threads start
+  std::unique_lock starting(gate);
+  bool all_started = false;
+  auto const run = [&](std::size_t r) noexcept {
+    if (std::lock_guard const passed(gate); !all_started) return;
     auto comm = std::move(ranks[r]);
     int const rank = comm.rank();
     try {
@@ -42,11 +44,12 @@ void run_ranks(thread_engine& engine, std::vector<Communicator> ranks, F& fn) {
     threads.reserve(ranks.size());
     for (std::size_t r = 0; r < ranks.size(); ++r) threads.emplace_back(run, r);
   } catch (...) {
-    all_started.set_value(false);
+    starting.unlock();
     for (auto& thread : threads) thread.join();
     rethrow_as_resource_error("run_threads", engine.size(), "threads");
   }
-  all_started.set_value(true);
+  all_started = true;
+  starting.unlock();
   for (auto& thread : threads) thread.join();
 
   if (auto const cause = engine.cause()) std::rethrow_exception(cause);

@@ -98,14 +98,15 @@ class thread_engine {
   }
 
   //! Ends the group: `rank` failed because of `what`.
-  void fail(int rank, std::string const& what) {
+  SCAPE_COLD void fail(int rank, std::string const& what) {
     std::lock_guard const lock(mutex_);
     blame(rank, -1, "rank " + std::to_string(rank) + " failed: " + what);
   }
 
   //! Ends the group for an exception out of the rank's function, unless the group's failure was
   //! its cause. `consequence`: it tells of a failure elsewhere, which another rank may explain.
-  void fail(int rank, std::string const& what, std::exception_ptr exception, bool consequence) {
+  SCAPE_COLD void fail(int rank, std::string const& what, std::exception_ptr exception,
+                       bool consequence) {
     std::lock_guard const lock(mutex_);
     if (state(rank).told) return;
     if (!cause_ || (consequence_ && !consequence)) {
@@ -402,7 +403,7 @@ class thread_engine {
   }
 
   //! The group's failure is the first one. `other` is the peer to name to `rank` itself.
-  void blame(int rank, int other, std::string message) {
+  SCAPE_COLD void blame(int rank, int other, std::string message) {
     if (failure_) return;
     failure_ = thread_failure{rank, std::move(message)};
     other_ = other;
@@ -433,7 +434,7 @@ class thread_engine {
   }
 
   //! Ends the group if a rank that has not started the slot's operation never will or is too late.
-  void blame_absent(slot const& s, int rank, bool late) {
+  SCAPE_COLD void blame_absent(slot const& s, int rank, bool late) {
     std::string names;
     int first = -1, absent = 0;  // the one that is behind the others
     bool any_left = false;
@@ -456,7 +457,7 @@ class thread_engine {
   }
 
   //! Ends the group if the other side of a message will never be started or is too late.
-  void blame_absent(thread_message const& message, bool late) {
+  SCAPE_COLD void blame_absent(thread_message const& message, bool late) {
     int const peer = message.call.root;
     bool const left = has_left(state(peer), message.rank);
     if (!left && !late) return;
@@ -478,7 +479,7 @@ class thread_engine {
   }
 
   //! Blames `absent`, or the rank that holds it up.
-  void blame_cause(int absent, int rank, std::string text) {
+  SCAPE_COLD void blame_cause(int absent, int rank, std::string text) {
     int const cause = cause_of(absent, rank);
     if (cause != absent) {
       text += "; rank " + std::to_string(absent) + " waits for rank " + std::to_string(cause);
@@ -508,8 +509,8 @@ class thread_engine {
 
   //! A rank that unwinds reports its exception after it has abandoned its operations, which is
   //! worth a moment's wait.
-  [[noreturn]] void throw_failure(std::unique_lock<std::mutex>& lock, int rank,
-                                  std::string_view operation) {
+  [[noreturn]] SCAPE_COLD void throw_failure(std::unique_lock<std::mutex>& lock, int rank,
+                                             std::string_view operation) {
     auto const until = clock::now() + std::min(deadline_, std::chrono::milliseconds(1000));
     while (unexplained_ && failure_->rank != rank && clock::now() < until) {
       pause(lock, slots_[0].state, until);

@@ -83,7 +83,7 @@ struct legacy_policy {
     config.counts_step_last = uses_statistic<Statistic>(o);  // it must see the old count
     config.own_norm_limit = o.clip_norm;
     config.fingerprint = legacy_options_hash(o, has_half_range<Wire>);
-    config.legacy_scalars = {
+    config.legacy_scalars = rebuild_scalars{
         .beta1 = o.beta1,
         .inverse_one_minus_beta1 = static_cast<float>(1 / (1 - static_cast<double>(o.beta1))),
         .beta2 = o.beta2,

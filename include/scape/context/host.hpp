@@ -44,20 +44,25 @@ class host_pool {
   //! Calls f(0) ... f(threads-1), one on each thread, and returns when all have. f must not throw.
   template <class F>
   void run(F& f) {
+    dispatch([](void* callee, int i) { (*static_cast<F*>(callee))(i); }, &f);
+  }
+
+ private:
+  //! noexcept, as an exception must not leave while the workers use `callee`.
+  void dispatch(void (*call)(void*, int), void* callee) noexcept {
     {
       std::lock_guard const lock(mutex_);
-      call_ = [](void* callee, int i) { (*static_cast<F*>(callee))(i); };
-      callee_ = &f;
+      call_ = call;
+      callee_ = callee;
       pending_ = threads_ - 1;
       ++round_;
     }
     start_.notify_all();
-    [&]() noexcept { f(0); }();  // an exception must not leave while workers use f
+    call_(callee_, 0);
     std::unique_lock lock(mutex_);
     done_.wait(lock, [this] { return pending_ == 0; });
   }
 
- private:
   void stop() noexcept {
     {
       std::lock_guard const lock(mutex_);
@@ -118,9 +123,10 @@ struct host_context {
     auto const parts = static_cast<int>(
         std::clamp<std::int64_t>(elements >> 15, 1, std::min(threads(), most_parts)));
     if (parts == 1) return f(0, 1);
-    parallel([&](int part, int) {
+    auto call = [&](int part) {
       if (part < parts) f(part, parts);
-    });
+    };
+    pool->run(call);
   }
   static constexpr int most_parts = 128;
 };

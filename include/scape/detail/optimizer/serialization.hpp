@@ -67,7 +67,7 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
   s.masks.adopt(op, s.slots.calls(), loader.masks());
-  s.loaded = {loader.masks_hash(), header.whole_master_weights};
+  s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights};
   s.order.next = step_part::check;
 }
 

@@ -153,6 +153,9 @@ std::vector<std::string> notes(settings const& o, solution const& s) {
       "Two parameters, the compute of the batch and the rate at which the offloaded residual "
       "streams, are solved for so that the two efficiencies come out as in the paper; the speedup "
       "per step is then a prediction.";
+  constexpr char const* assumed =
+      "Assumed: 99 % sparsity, nothing overlaps but the mask's all-gather, the network gives its "
+      "data-sheet bandwidth. Other sets of parameters give the same figures.";
   auto const ratio = sparse_efficiency / dense_efficiency;
   return {
       method,
@@ -175,8 +178,7 @@ std::vector<std::string> notes(settings const& o, solution const& s) {
                   s.cost.compute / token_compute(o), 1e-12 * o.flops,
                   1e-9 * s.cost.offload_bandwidth, to_device, to_host,
                   2 / (1 / to_device + 1 / to_host), to_device + to_host),
-      "Assumed: 99 % sparsity, nothing overlaps but the mask's all-gather, the network gives its "
-      "data-sheet bandwidth. Other sets of parameters give the same figures."};
+      assumed};
 }
 
 // Solves for the compute of the batch and the bandwidth of the offloaded residual that give the

@@ -116,7 +116,10 @@ void check_node_mean(typename B::communicator& job, std::int64_t n, int offset) 
   typename B::template vector<T> gradient(at(n + offset));
   for (std::int64_t i = 0; i < n; ++i) gradient[at(i + offset)] = value(job.rank(), i);
   auto const own = parts[job.rank()];
-  typename B::template vector<float> mean(at(own.size()));
+  // Aligned to the eight floats that are stored at once, as an optimizer's storage is.
+  typename B::template vector<float> room(at(own.size()) + 8);
+  auto const misaligned = reinterpret_cast<std::uintptr_t>(room.data()) / sizeof(float) % 8;
+  std::span<float> const mean(room.data() + 8 - misaligned, at(own.size()));
   typename B::buffer const storage(collectives::storage_bytes(parts));
   arena memory(storage.bytes(), "test");
   counted_level comm(job);

@@ -151,7 +151,9 @@ TEST_CASE("ranks that disagree are told on every rank") {
     if (odd) checked.weights[0] = 1;
     CHECK(names_peer(1, [&] { checked.step(0); }, {"weights"}));
     rig unchecked(comm, options{.ramp_steps = 0, .bias_correction = odd});
-    CHECK(rejects([&] { unchecked.step(0); }, {"deprecated options", "differ"}));
+    CHECK(rejects([&] { unchecked.step(0); }, {"bias_correction", "differ"}));
+    rig legacy(comm, options{.ramp_steps = 0, .legacy_recipe = odd});
+    CHECK(rejects([&] { legacy.step(0); }, {"deprecated options", "differ"}));
   });
 }
 

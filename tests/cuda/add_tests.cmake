@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Read by ctest. Registers up to five tests for a program, and none that would run no case:
+# Read by ctest. Registers up to five tests for a source file, and none that would run no case:
 #   <name>, <name>.more  the first 15 cases and the rest, which can run in parallel
 #   <name>.kernels       the cases of step_kernels.cuh, which need to run for one device count only
 #   <name>.failure       cases with "failure" in their name. They provoke errors of the device or of
@@ -28,11 +28,13 @@ function(scape_add_device_test name program labels)
   endif()
 endfunction()
 
+# scape_add_device_tests(<name> <program> <label> [<filter for the file's cases>])
 function(scape_add_device_tests name program label)
-  set(rest "--test-case-exclude=*failure*,old driver*" --source-file-exclude=*step_kernels*)
+  set(rest ${ARGN} "--test-case-exclude=*failure*,old driver*" --source-file-exclude=*step_kernels*)
   scape_add_device_test(${name} ${program} ${label} ${rest} --last=15)
   scape_add_device_test(${name}.more ${program} ${label} ${rest} --first=16)
-  scape_add_device_test(${name}.kernels ${program} "${label};cuda" --source-file=*step_kernels*)
-  scape_add_device_test(${name}.failure ${program} "${label};failure" --test-case=*failure*)
-  scape_add_device_test(${name}.old_driver ${program} ${label} "--test-case=old driver*")
+  scape_add_device_test(${name}.kernels ${program} "${label};cuda" ${ARGN}
+                        --source-file=*step_kernels*)
+  scape_add_device_test(${name}.failure ${program} "${label};failure" ${ARGN} --test-case=*failure*)
+  scape_add_device_test(${name}.old_driver ${program} ${label} ${ARGN} "--test-case=old driver*")
 endfunction()

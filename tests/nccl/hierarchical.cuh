@@ -12,7 +12,6 @@
 #include <scape/scape.cuh>
 
 #include "cases/hierarchical.hpp"
-#include "cases/hierarchical_communicator.hpp"
 #include "nccl/nccl_probe.hpp"
 #include "nccl/rank_processes.hpp"
 #include "support/captured_graph.cuh"

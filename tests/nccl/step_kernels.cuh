@@ -17,7 +17,7 @@
 
 #include <scape/optim/sparse_optimizer.cuh>
 
-#include "../../bench/cuda/support/mirror_communicator.cuh"
+#include "../../bench/primitives/cuda/support/mirror_communicator.cuh"
 #include "support/counting_communicator.hpp"
 #include "support/nccl_backend.cuh"
 #include "support/optimizer_rig.hpp"

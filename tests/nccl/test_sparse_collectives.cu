@@ -37,9 +37,9 @@ TEST_CASE("after a wrong mask a device writes nothing until the error is reporte
   with_rigs<nccl_backend>(1, {{1000, 1}, 0.1}, [](collective_rig<nccl_backend>& r) {
     misuse_rig<nccl_backend> m{r};
     ++m.plan.counts[0];
-    m.enqueue(m.gather_in_place);
+    m.enqueue(m, m.gather_in_place);
     --m.plan.counts[0];
-    for (int f = 0; f < m.forms; ++f) m.enqueue(f);
+    for (int f = 0; f < m.forms; ++f) m.enqueue(m, f);
     detail::runtime<cuda_context>::drain("load", m.ctx, r.comm);  // must not swallow the error
     CHECK(rejects([&] { r.place.stream.synchronize(); }, {"sparse_all_gather"}));
     CHECK(m.untouched());

@@ -15,7 +15,6 @@
 
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
-#include <scape/step_memory.hpp>
 
 #include "cases/checkpoint.hpp"
 #include "cases/lagged_mask_allgather.hpp"
@@ -27,7 +26,10 @@
 #include "support/runtime_calls.hpp"
 #include "support/thread_backend.hpp"
 
+#include "hierarchical.cuh"
+#include "owned_memory.cuh"
 #include "pytorch.cuh"
+#include "ranges.cuh"
 #include "readme.cuh"  // a function with the README's code, to see that it compiles
 #include "step_kernels.cuh"
 
@@ -156,42 +158,6 @@ TEST_CASE("captured steps replay with the bits of enqueued ones") {
       for (auto const graph : captured) cudaGraphExecDestroy(graph);
     });
   }
-}
-
-TEST_CASE("the primitives compose on streams") {
-  if (!nccl_backend::has_ranks(2)) return;
-  layout const l(n, 2, layout_options{.balance = 1});
-  auto const plan = l.plan(1);
-  auto const words = detail::trained_mask(l);
-  nccl_backend::ranks(2, [&](auto& comm) {
-    auto o = exact_options(1);
-    o.lag = 0;
-    optimizer_rig<nccl_backend, adamw> whole(comm, l, o);
-    auto const& ctx = whole.ctx;
-    using memory_type = step_memory<cuda_context>;
-    device_buffer const memory(memory_type::bytes(l, comm.rank(), o.format));
-    memory_type step(l, comm.rank(), o.format, {o.beta1, o.beta2, o.epsilon}, memory.bytes());
-    auto const first = l.begin(comm.rank()), own = l.shard_size(comm.rank());
-    nccl_backend::vector<float> residual(at(n)), m(at(own)), v(at(own)), rest(at(own));
-    nccl_backend::vector<std::uint16_t> age(at(own));
-    nccl_backend::vector<group_arguments> const group(1);
-    nccl_backend::vector<mask_word> const mask(words.begin(), words.end());
-    nccl_backend::vector<float> weights(whole.weights), gradient(at(n));
-    for (int t = 0; t < 5; ++t) {
-      auto const values = normal_gradient(5, comm.rank(), t, n);
-      std::ranges::copy(values, gradient.begin());
-      auto const now = step.next(ctx, mask.data(), plan);
-      auto const received = sparse_reduce_scatter(ctx, comm, now, gradient.data(), residual.data(),
-                                                  age.data(), step.buffers());
-      single_buffer_moment_rebuild<adamw>(
-          ctx, now, received, group.data(), {m.data(), v.data(), age.data(), rest.data()},
-          gradient.data() + first, weights.data() + first, step.buffers().returned.data());
-      sparse_all_gather(ctx, comm, now, step.buffers(), weights.data());
-      comm.synchronize(ctx);
-      whole.step(values);
-      CHECK(same_bits(whole.weights, weights));
-    }
-  });
 }
 
 TEST_CASE("after the first steps a step neither allocates nor waits nor reads device memory") {

@@ -6,6 +6,6 @@ project(scape_oldest_cuda LANGUAGES CXX CUDA)
 add_subdirectory(../.. scape)
 
 add_executable(trainer trainer.cu)
-target_link_libraries(trainer PRIVATE scape::nccl)
+target_link_libraries(trainer PRIVATE scape::core scape::nccl)
 target_compile_definitions(trainer PRIVATE SCAPE_TEST_OLDEST)
 target_compile_options(trainer PRIVATE -Werror=all-warnings -Xcompiler=-Wall,-Wextra,-Werror)

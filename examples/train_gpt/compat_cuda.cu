@@ -26,8 +26,9 @@ using support::check_cuda;
 
 scape::nccl_communicator join(scape::thread_communicator& threads) {
   check_cuda(cudaSetDevice(threads.rank()), "cudaSetDevice");
-  auto const own = threads.rank() == 0 ? scape::nccl_unique_id() : ncclUniqueId{};
-  auto const id = scape::gather(scape::host_context{}, threads, own).front();
+  auto id = threads.rank() == 0 ? scape::nccl_unique_id() : ncclUniqueId{};
+  scape::host_context const host;  // not scape::gather: nvcc crashes on a vector of ncclUniqueId
+  threads.broadcast(host, std::span(&id, 1), 0).wait(host);
   return {id, threads.rank(), threads.size()};
 }
 

@@ -27,8 +27,8 @@ std::unique_ptr<rank_optimizer> make_chosen(Ranks& ranks, scape::layout const& l
                                             optimizer_choice const& choice) {
   auto const with = [&]<class Rule>(Rule) -> std::unique_ptr<rank_optimizer> {
     using plain = Holder<scape::sparse_optimizer<Rule, Comm>>;
-    using half = Holder<scape::sparse_optimizer<Rule, Comm, scape::float16>>;
-    if (choice.fp16) return std::make_unique<half>(ranks, layout, choice.options);
+    using fp16 = Holder<scape::sparse_optimizer<Rule, Comm, scape::float16>>;
+    if (choice.fp16) return std::make_unique<fp16>(ranks, layout, choice.options);
     return std::make_unique<plain>(ranks, layout, choice.options);
   };
   return choice.adamw ? with(scape::adamw()) : with(scape::adams());

@@ -28,7 +28,7 @@ class stored_arguments {
   stored_arguments(caller op, layout const& l, float weight_decay, arena& memory)
       : scaled(op, l, op.rank, memory),
         stored_(memory.take<group_arguments>(l.parameter_groups())),
-        staged_(stored_.size(), {.weight_decay = weight_decay}) {
+        staged_(stored_.size(), group_arguments{.weight_decay = weight_decay}) {
     runtime<Context>::copy(op, stored_.data(), staged_.data(), stored_.size_bytes());
   }
 

@@ -14,7 +14,14 @@ from functools import cache
 from itertools import accumulate
 from pathlib import Path
 
-INCLUDE_FOLDERS = ("include", "tests", "examples", "bench", "bench/primitives", "bench/primitives/cuda")
+INCLUDE_FOLDERS = (
+    "include",
+    "tests",
+    "examples",
+    "bench",
+    "bench/primitives",
+    "bench/primitives/cuda",
+)
 QUOTED_INCLUDE = re.compile(r'^#include "(.*?)"', re.MULTILINE)
 HEADER_INCLUDE = re.compile(r'^#include (?!".*\.inc")', re.MULTILINE)
 # The blank line before the first code and its comment.
@@ -47,6 +54,13 @@ def with_headers(file: Path) -> frozenset[Path]:
     """The file and what it includes with quotes, which leaves out the library."""
     headers = (find_header(name, file) for name in QUOTED_INCLUDE.findall(text_of(file)))
     return frozenset({file}).union(*(with_headers(header) for header in headers if header))
+
+
+def outermost(files: list[str]) -> list[str]:
+    """Those that none of the others includes."""
+    paths = [Path(file).resolve() for file in files]
+    inner = {header for path in paths for header in with_headers(path) - {path}}
+    return [file for file, path in zip(files, paths) if path not in inner]
 
 
 def start_of_program(file: Path) -> int | None:

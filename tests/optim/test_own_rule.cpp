@@ -17,7 +17,7 @@
 namespace {
 
 namespace manual {
-#include "rules_1.inc"  // its headers are included above
+#include "extending_1.inc"  // its headers are included above
 }
 using manual::momentum_sgd;
 static_assert(scape::update_rule<momentum_sgd>);
@@ -26,7 +26,7 @@ using namespace scape::testing;
 
 }  // namespace
 
-TEST_CASE("the program of docs/rules.md converges") { CHECK(manual::main() == 0); }
+TEST_CASE("the program of docs/extending.md converges") { CHECK(manual::main() == 0); }
 
 TEST_CASE("an optimizer with a rule made from scratch follows it") {
   constexpr int n = 100;

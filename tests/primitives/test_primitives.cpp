@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Runs the examples of docs/primitives.md, docs/collectives.md and docs/own_optimizer.md.
+//! Runs the examples of docs/primitives.md and docs/extending.md.
 #include <doctest/doctest.h>
 
 #include <algorithm>
@@ -24,7 +24,7 @@ namespace {
 using namespace scape::testing;
 
 namespace manual {
-#include "own_optimizer_1.inc"  // its headers are included above
+#include "extending_2.inc"  // its headers are included above
 }
 
 }  // namespace
@@ -32,7 +32,7 @@ namespace manual {
 TEST_CASE("the documentation's optimizer of one's own converges") { CHECK(manual::main() == 0); }
 
 TEST_CASE("the documentation's whole-tensor shards") {
-#include "own_optimizer_2.inc"
+#include "extending_3.inc"
   CHECK(layout.begin(1) == 600);
 }
 
@@ -64,12 +64,12 @@ TEST_CASE("the documentation's step through the five primitives") {
 TEST_CASE("the collectives of the documentation") {
   scape::run_threads(2, [](scape::thread_communicator& comm) {
     std::vector<float> gradient(1000, 1);
-#include "collectives_1.inc"
+#include "primitives_7.inc"
     CHECK(std::ranges::count(gradient, 2.0F) == 100);
     CHECK(gradient[990] == 2);
 
     std::vector<float> weights(1000);
-#include "collectives_2.inc"
+#include "primitives_8.inc"
     CHECK(std::ranges::count(weights, -0.3125F) == 100);
     CHECK(std::ranges::count(weights, 0.0F) == 900);
     CHECK(error[comm.rank() == 0 ? 0 : 8] == -0.3F + 0.3125F);  // shard 1 starts at 512
@@ -86,7 +86,7 @@ TEST_CASE("the collectives of the documentation") {
     std::vector<float> const own(at(plan.counts[at(comm.rank())]));
     bucket buckets[] = {{layout, plan, mask, own}, {layout, plan, mask, own}};
     auto const backward = [](auto& g) { std::ranges::fill(g, 4.0F); };
-#include "collectives_3.inc"
+#include "primitives_9.inc"
     for (auto const& b : buckets) CHECK(b.sums == std::vector<float>(own.size(), 8));
   });
 }

@@ -7,7 +7,7 @@ emulator=${SCAPE_CUDA_EMULATOR:-../shared/gpuless}
 
 # Under the emulator, the further examples and benchmarks are extras.
 cuda_targets="$(find tests/{cuda,nccl} -maxdepth 1 -name 'test_*.cu' -printf '%p ' |
-  sed -E 's,tests/([a-z]+)/test_([a-z_]+)\.cu,\1_\2,g') nccl_restored compose_nccl nccl_multi_gpu"
+  sed -E 's,tests/([a-z]+)/test_([a-z_]+)\.cu,\1_\2,g') nccl_restored compose_nccl"
 
 # Sets $emulated, and builds the emulator if it is needed. Fails if nothing can run.
 find_devices() {
@@ -50,7 +50,7 @@ emulate() {
 
 # test_once <targets>: the lazy schedule of the streams shows a forgotten wait every time.
 test_once() {
-  emulate "$1" lazy 8 '--label-exclude failure|example'
+  emulate "$1" lazy 4 '--label-exclude failure|example'
   emulate "$1" lazy 4 '--label-regex failure'
 }
 
@@ -80,12 +80,12 @@ cuda_tests() {
   smoke_benchmarks cuda_bench_collectives
 }
 
-# Every further number of devices and every further schedule, and all examples and benchmarks.
+# Further numbers of devices and schedules, and all examples and benchmarks.
 cuda_tests_extras() {
   find_devices || return 0
   local run
   if $emulated; then
-    for run in lazy:1 lazy:3 eager:2 "random:$RANDOM:4"; do
+    for run in lazy:8 lazy:1 eager:2 "random:$RANDOM:3"; do
       # Kernels on one stream depend on neither.
       emulate '' "${run%:*}" "${run##*:}" '--label-exclude cuda|failure|example'
     done

@@ -4,7 +4,9 @@
 #include <random>
 #include <vector>
 
-#include <scape/scape.hpp>
+#include <scape/comm/threads.hpp>
+#include <scape/optim/adams.hpp>
+#include <scape/optim/make_optimizer.hpp>
 
 int main() {
   constexpr int ranks = 4, steps = 400;

@@ -67,7 +67,7 @@ void command_line::add(std::string const& option, setting const& to, std::string
 void command_line::add_hidden(std::string const& option, setting const& to,
                               expected const& argument) {
   add(option, to, "", argument);
-  app_->get_option(option)->group("");
+  hidden_.push_back(option);
 }
 void command_line::also_accept(std::string const& option, expected const& argument) {
   also_accepted_[option] = argument;
@@ -84,6 +84,7 @@ void command_line::parse(int argc, char const* const* argv) {
   try {
     app_->parse(argc, argv);
   } catch (CLI::CallForHelp const&) {
+    for (auto const& option : hidden_) app_->get_option(option)->group("");  // it loses its name
     if (launched().rank == 0) fmt::print("{}", app_->help());
     std::exit(0);
   } catch (CLI::ParseError const& e) {

@@ -72,6 +72,7 @@ class command_line {
  private:
   std::unique_ptr<CLI::App> app_;
   std::map<std::string, expected> also_accepted_;  // by option
+  std::vector<std::string> hidden_;
 };
 
 inline void add_shape_options(command_line& options, gpt_shape& shape) {

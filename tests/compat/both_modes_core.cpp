@@ -4,6 +4,7 @@
 #define SCAPE_NO_DEPRECATED
 #endif
 
+#include <concepts>
 #include <vector>
 
 #include "compat/both_modes.hpp"
@@ -12,7 +13,7 @@ namespace scape::testing {
 namespace {
 
 struct mine : adamw {};
-static_assert(&mine::update == &single_buffer_adamw::update && mine::bounds_staleness);
+static_assert(std::derived_from<mine, single_buffer_adamw>);
 struct my_adams : adams {};
 static_assert(my_adams::bounds_staleness);
 

@@ -20,6 +20,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <exception>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -217,7 +218,7 @@ void run_threads(thread_group& group, F&& fn) {
   std::vector<thread_communicator> ranks;
   ranks.reserve(static_cast<std::size_t>(group.size()));
   for (int r = 0; r < group.size(); ++r) ranks.push_back(group.communicator(r));
-  detail::run_ranks(group.engine_, std::move(ranks), fn);
+  detail::run_ranks<thread_communicator>(group.engine_, std::move(ranks), std::ref(fn));
 }
 
 //! Runs fn(thread_communicator&) on `size` ranks of a group of its own.

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <exception>
+#include <functional>
 #include <mutex>
 #include <thread>
 #include <utility>
@@ -19,8 +20,9 @@ namespace scape::detail {
 
 //! Calls fn(ranks[r]) on thread r; ranks[r] is gone when its thread ends. Calls none, and throws
 //! resource_error, unless all threads can be started.
-template <class Communicator, class F>
-void run_ranks(thread_engine& engine, std::vector<Communicator> ranks, F& fn) {
+template <class Communicator>
+void run_ranks(thread_engine& engine, std::vector<Communicator> ranks,
+               std::function<void(Communicator&)> const& fn) {
   std::vector<std::exception_ptr> exceptions(ranks.size());
   std::mutex gate;  // held while the threads start
   std::unique_lock starting(gate);

@@ -29,10 +29,8 @@ struct device_span : std::span<T> {
   requires std::constructible_from<std::span<T>, First, Last>
   constexpr device_span(First first, Last last) : std::span<T>(first, last) {}
 
-  template <class Memory>
-  requires(!std::same_as<std::remove_cvref_t<Memory>, device_span> &&
-           (std::convertible_to<Memory, std::span<T>> ||
-            detail::viewable_as<Memory, T>)) constexpr device_span(Memory&& memory)
+  template <detail::span_source<T, device_span> Memory>
+  constexpr device_span(Memory&& memory)  // NOLINT(*-forwarding-reference-overload): constrained
       : std::span<T>(view(std::forward<Memory>(memory))) {}
 
  private:

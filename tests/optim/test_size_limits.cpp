@@ -50,8 +50,10 @@ TEST_CASE("an optimizer's lag is at most max_lag") {
 }
 
 TEST_CASE("an invalid wire format is an argument_error") {
+  constexpr auto formats = detail::wire_names.size();
   // NOLINTNEXTLINE(clang-analyzer-optin.core.EnumCastOutOfRange): the input under test
-  check_refused({.ramp_steps = 0, .format = wire{4}}, "format is 4");
+  auto const past_last = static_cast<wire>(formats);
+  check_refused({.ramp_steps = 0, .format = past_last}, "format is " + std::to_string(formats));
 }
 
 // A constructor that is quadratic in either way needs 10^10 operations for these.

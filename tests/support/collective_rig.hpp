@@ -93,7 +93,8 @@ void for_each_problem(Body const& body) {
     Backend::ranks(ranks, [&](auto& comm) {
       for (std::size_t problem = 0; problem < problems.size(); ++problem) {
         for (auto const format : all_wires) {
-          if (Backend::cuda && format != all_wires[(problem + at(ranks)) % 4]) continue;
+          if (Backend::cuda && format != all_wires[(problem + at(ranks)) % std::size(all_wires)])
+            continue;
           INFO("ranks ", ranks, ", problem ", problem, ", format ", static_cast<int>(format));
           collective_rig<Backend> rig{comm, problems[problem]};
           body(rig, format);

@@ -63,6 +63,11 @@ concept viewable_as = array_like<R> &&
     std::convertible_to<std::span<element_of<R>>, std::span<T>> &&
     (std::is_lvalue_reference_v<R> || foreign_span<R> || std::is_const_v<T>);
 
+//! What Span, a span of T, converts from.
+template <class R, class T, class Span>
+concept span_source = !std::same_as<std::remove_cvref_t<R>, Span> &&
+                      (std::convertible_to<R, std::span<T>> || viewable_as<R, T>);
+
 template <class R>
 [[nodiscard]] constexpr std::span<value_of<R const> const> const_span(R const& array) {
   return span_of(array);

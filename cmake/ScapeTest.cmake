@@ -4,10 +4,10 @@ option(SCAPE_MERGE_TESTS "Compile the host tests of a folder as one translation 
 
 # The flags of the host tests. GCC compiles -Og about as fast as -O0, and the tests run much faster.
 add_library(scape_test_flags INTERFACE)
+# GCC collects garbage only above 1 GB, which saves time and changes no code.
+set(SCAPE_LESS_GC $<$<COMPILE_LANG_AND_ID:CXX,GNU>:--param=ggc-min-heapsize=1000000>)
 target_compile_options(scape_test_flags INTERFACE
-  $<$<AND:$<COMPILE_LANGUAGE:CXX>,$<CONFIG:Release>>:-Og>
-  # GCC collects garbage only above 1 GB, which saves time and changes no code.
-  $<$<COMPILE_LANG_AND_ID:CXX,GNU>:--param=ggc-min-heapsize=1000000>)
+  $<$<AND:$<COMPILE_LANGUAGE:CXX>,$<CONFIG:Release>>:-Og> ${SCAPE_LESS_GC})
 
 # scape_add_test_program(<program> <source>...)
 function(scape_add_test_program program)

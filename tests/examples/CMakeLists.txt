@@ -17,6 +17,7 @@ endif()
 
 # Where the build is only for the tests, the matrix products are still worth optimizing.
 if(TARGET scape_gpt AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
+  target_compile_options(scape_development INTERFACE ${SCAPE_LESS_GC})
   foreach(library scape_gpt matrix_steps)
     target_compile_options(${library} PRIVATE $<$<CONFIG:Release>:-O1>)
   endforeach()

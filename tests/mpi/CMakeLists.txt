@@ -71,19 +71,19 @@ foreach(mode lifetime funneled killed throws)
 endforeach()
 
 # A training whose ranks are killed; SCAPE_KILLS: how often.
-set(SCAPE_KILLS "" CACHE STRING
-    "Trainings over MPI in which a rank is killed; if empty, 3 with SCAPE_TEST_ALL and else 1")
-if(SCAPE_KILLS STREQUAL "")
-  set(SCAPE_KILLS $<IF:$<BOOL:${SCAPE_TEST_ALL}>,3,1>)
-endif()
+set(SCAPE_KILLS 3 CACHE STRING "Trainings over MPI in which a rank is killed")
 add_executable(mpi_training training.cpp)
 target_link_libraries(mpi_training PRIVATE scape_core_test scape::mpi)
-add_dependencies(mpi_tests mpi_training)
-add_test(NAME mpi_training.killed
-         COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/killed_training.sh $<TARGET_FILE:mpi_training>
-                 ${SCAPE_KILLS} ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
-set_tests_properties(mpi_training.killed PROPERTIES
-  LABELS mpi TIMEOUT 900 COST 1 ENVIRONMENT "${mpi_environment}")
+if(SCAPE_TEST_ALL)
+  add_dependencies(mpi_tests mpi_training)
+  add_test(NAME mpi_training.killed
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/killed_training.sh $<TARGET_FILE:mpi_training>
+                   ${SCAPE_KILLS} ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
+  set_tests_properties(mpi_training.killed PROPERTIES
+    LABELS mpi TIMEOUT 900 COST 1 ENVIRONMENT "${mpi_environment}")
+else()
+  set_target_properties(mpi_training PROPERTIES EXCLUDE_FROM_ALL ON)
+endif()
 
 add_test(NAME mpi_hierarchical.killed
          COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/killed_hierarchy.sh

@@ -23,8 +23,9 @@ LAYERS = {
     "update": "detail/update/*",
     "passes": "detail/host/* detail/cuda/*",
     "collectives": "detail/collective/*",
-    "primitives": "packed_bitmask bitmask/* global_mask partitioned_topk_mask sparse_* moment_state "
-    "lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* detail/primitives/*",
+    "primitives": "packed_bitmask bitmask/* global_mask partitioned_topk_mask sparse_* "
+    "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
+    "detail/primitives/*",
     "optimizer": "optim/* detail/optimizer/* detail/checkpoint/* checkpoint_set",
     "checkpoint directory": "checkpoint",
     "umbrella": "scape",
@@ -32,9 +33,14 @@ LAYERS = {
 }
 # Released paths whose whole content is in compat/.
 FORWARDERS = (
-    "comm/hierarchical cost_model step_memory step_plan optim/dense_optimizer "
-    "optim/observing_adamw optim/statistics"
-).split()
+    "comm/hierarchical",
+    "cost_model",
+    "step_memory",
+    "step_plan",
+    "optim/dense_optimizer",
+    "optim/observing_adamw",
+    "optim/statistics",
+)
 GUARDED = re.compile(r"^#ifndef SCAPE_NO_DEPRECATED\n(#include <scape/compat/.*\n)+#endif", re.M)
 
 

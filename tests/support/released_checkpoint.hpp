@@ -26,7 +26,7 @@ namespace scape::testing::released {
 using namespace fixtures;
 namespace fs = std::filesystem;
 
-std::string content_of(fs::path const& file) {
+inline std::string content_of(fs::path const& file) {
   std::ostringstream content;
   content << std::ifstream(file, std::ios::binary).rdbuf();
   return content.str();

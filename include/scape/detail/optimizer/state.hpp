@@ -71,8 +71,7 @@ struct optimizer_state {
     return std::max({messages.bytes(), norm.bytes(), mask_schedule<C>::scratch_bytes(l)});
   }
   //! Returns `config` if it fits the communicator and the layout.
-  static step_config const& checked(C const& comm, scape::layout const& l,
-                                    step_config const& config) {
+  static step_config checked(C const& comm, scape::layout const& l, step_config const& config) {
     caller const op{"sparse_optimizer", comm.rank(), comm.size()};
     expect_equal(op, "the communicator's size", comm.size(), l.shards(),
                  "a layout has one shard per rank");

@@ -189,7 +189,8 @@ class nccl_stage {
   thrust::device_vector<float> x_ = zeros(task_.values()), y_ = x_, dx_ = x_, dy_ = x_;
   thrust::device_vector<float> inputs_ = zeros(slots_ * task_.values()), slopes_ = inputs_;
   thrust::device_vector<float> first_squares_ = x_, last_squares_ = x_;
-  thrust::device_vector<std::byte> greetings_ = zeros<std::byte>(2 * replicas_.size());
+  thrust::device_vector<std::byte> greetings_ =
+      zeros<std::byte>(std::int64_t{2} * replicas_.size());
   drift_meter drift_{slots_, stream_.get()};
   scape::owning_optimizer<scape::adamw, scape::nccl_communicator> optimizer_;
 };

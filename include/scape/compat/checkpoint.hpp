@@ -13,9 +13,7 @@
 //! nor on passing over a corrupt set. The files therefore have the names and the weights section of
 //! format 2, followed by what the class writes. A folder with files of a run is refused.
 
-#ifdef SCAPE_NO_DEPRECATED
-#error "scape/compat/checkpoint.hpp is deprecated, and SCAPE_NO_DEPRECATED is defined"
-#endif
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <algorithm>
 #include <array>

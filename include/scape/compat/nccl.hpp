@@ -4,9 +4,7 @@
 //! @file
 //! The deprecated names of comm/nccl.hpp, which includes this file.
 
-#ifdef SCAPE_NO_DEPRECATED
-#error "scape/compat/nccl.hpp is deprecated, and SCAPE_NO_DEPRECATED is defined"
-#endif
+#include <scape/compat/detail/not_in_core.hpp>  // first: it tells what is wrong
 
 #include <scape/comm/nccl.hpp>
 #include <scape/config.hpp>

@@ -4,6 +4,7 @@
 //! @file
 //! Where the messages of a step lie, and how long they are: all of it follows from the plan.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <numeric>
@@ -15,6 +16,16 @@
 #include <scape/wire.hpp>
 
 namespace scape::detail {
+
+//! Makes the counts of an all-gather equal and returns that count, unless this adds more than half
+//! of their bytes; then it returns 0.
+inline std::int64_t pad_blocks(std::span<std::int64_t> counts) noexcept {
+  auto const longest = std::ranges::max(counts), ranks = std::ssize(counts);
+  auto const total = std::accumulate(counts.begin(), counts.end(), std::int64_t{0});
+  if (padded_total(total, longest, ranks) < ranks * longest) return 0;
+  std::ranges::fill(counts, longest);
+  return longest;
+}
 
 //! The messages with the values of each shard, as one rank sends them. Storage is used again.
 class messages {

@@ -45,7 +45,8 @@ struct exchange_overlap {
 //! Messages without trailers, among ranks that are known to use the same mask.
 struct no_signature {};
 
-//! Checks nothing: see checked_transfer. The scratch memory of every context is the communicator's.
+//! Checks no argument; checked_transfer adds that. The communicator may overwrite the scratch
+//! memory of every context passed in, so the buffers must lie outside it.
 //!
 //! @tparam Codes      the wire formats to compile: see wire_codes
 //! @tparam Signature  `signature` appends a trailer to each message, and allows one round only

@@ -7,8 +7,6 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <numeric>
-#include <span>
 
 #include <scape/config.hpp>
 #include <scape/detail/mask/masked_shards.hpp>
@@ -62,19 +60,11 @@ void for_each_message(masked_shards const& shards, message_set const& messages, 
   }
 }
 
-//! The most bytes that pad_blocks() makes of `ranks` blocks.
+//! The most bytes of `ranks` blocks in an all-gather. They are padded to the longest, unless that
+//! adds more than half of their total.
 constexpr std::int64_t padded_total(std::int64_t total, std::int64_t longest,
                                     std::int64_t ranks) noexcept {
   return std::min(ranks * longest, total + total / 2);
-}
-//! Makes the counts of an all-gather equal and returns that count, unless this adds more than half
-//! of their bytes; then it returns 0.
-inline std::int64_t pad_blocks(std::span<std::int64_t> counts) noexcept {
-  auto const longest = std::ranges::max(counts), ranks = std::ssize(counts);
-  auto const total = std::accumulate(counts.begin(), counts.end(), std::int64_t{0});
-  if (padded_total(total, longest, ranks) < ranks * longest) return 0;
-  std::ranges::fill(counts, longest);
-  return longest;
 }
 
 //! For passes that touch no message.

@@ -5,9 +5,10 @@
 : "${jobs:?}"
 emulator=${SCAPE_CUDA_EMULATOR:-../shared/gpuless}
 
-# Under the emulator, the further examples and benchmarks are extras.
-cuda_targets="$(find tests/{cuda,nccl} -maxdepth 1 -name 'test_*.cu' -printf '%p ' |
-  sed -E 's,tests/([a-z]+)/test_([a-z_]+)\.cu,\1_\2,g') nccl_restored compose_nccl"
+# Under the emulator, the further examples and benchmarks are extras, and so are the cases of
+# tests/compat on CUDA.
+cuda_targets="$(find tests/{cuda,nccl} -maxdepth 1 -name 'test_*.cu' -not -name '*_compat_*' \
+  -printf '%p ' | sed -E 's,tests/([a-z]+)/test_([a-z_]+)\.cu,\1_\2,g') nccl_restored compose_nccl"
 
 # Sets $emulated, and builds the emulator if it is needed. Fails if nothing can run.
 find_devices() {
@@ -72,7 +73,7 @@ cuda_extras_build() {
 cuda_tests() {
   find_devices || return 0
   if $emulated; then
-    test_once "$cuda_targets"
+    SCAPE_TEST_SAMPLE=4 test_once "$cuda_targets"
     emulate "$cuda_targets" lazy 4 '--label-regex example'
   else
     gpu gpu-test ''
@@ -80,11 +81,12 @@ cuda_tests() {
   smoke_benchmarks cuda_bench_collectives
 }
 
-# Further numbers of devices and schedules, and all examples and benchmarks.
+# Whole sweeps, further numbers of devices and schedules, and all examples and benchmarks.
 cuda_tests_extras() {
   find_devices || return 0
   local run
   if $emulated; then
+    emulate '' lazy 4 '--label-regex cuda'
     for run in lazy:8 lazy:1 eager:2 "random:$RANDOM:3"; do
       # Kernels on one stream depend on neither.
       emulate '' "${run%:*}" "${run##*:}" '--label-exclude cuda|failure|example'
@@ -95,7 +97,7 @@ cuda_tests_extras() {
   smoke_benchmarks ''
 }
 
-# Only the tests of earlier releases' names. cuda_tests has them too.
+# Only the tests of earlier releases' names. cuda_tests and its extras have them too.
 cuda_compat() {
   find_devices || return 0
   local targets='nccl_compat nccl_restored'

@@ -106,7 +106,7 @@ class ClangTidy:
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
         elif file.startswith("tests/oldest_cuda/"):  # so that it joins a unit
             macros.append("SCAPE_TEST_NCCL")
-        if file.startswith("tests/") and "compat" not in file:
+        if file.startswith("tests/") and ("compat" not in file or file.endswith("_core.cpp")):
             macros.append("SCAPE_NO_DEPRECATED")
         return [
             *language,

@@ -33,8 +33,8 @@ DECLARATION = re.compile(
     r"(?:(?:struct|class|enum class|enum) (\w+)|[\w\[].*?(?<![\w:])(\w+)(?:[({;\[]| =))",
     re.MULTILINE,
 )
-# It counts as used if any later code names its target, so its file must end the unit.
-USING_DECLARATION = re.compile(r"^using [\w:]+::\w+[,;]", re.MULTILINE)
+USING_DECLARATION = re.compile(r"^using [\w:]+::\w+(?:,\s+[\w:]+)*;", re.MULTILINE)
+COMMENT_OR_STRING = re.compile(r'//.*|"(?:\\.|[^"\\\n])*"')
 # A macro that precedes an #include may configure that header, so its file stays alone.
 MACRO_FOR_HEADER = re.compile(r"^#(?:define|undef) .*^#include", re.MULTILINE | re.DOTALL)
 
@@ -97,11 +97,18 @@ def may_clash(a: Path, b: Path) -> bool:
     return any(share_a_name(x, y) for x in of_a - of_b for y in of_b - of_a)
 
 
+def may_have_unused_using(file: Path) -> bool:
+    """Such a file must end its unit: clang-tidy would count a later file's use of the name."""
+    code = COMMENT_OR_STRING.sub("", text_of(file))
+    names = re.findall(r"(\w+)[,;]", " ".join(USING_DECLARATION.findall(code)))
+    return any(not re.search(rf"(?<![\w:.]){name}\b", code) for name in names)
+
+
 def plan_units(files: list[str]) -> list[list[str]]:
     """Divides files that take the same flags into few units."""
     paths = {file: Path(file).resolve() for file in files}
     alone = [file for file in files if MACRO_FOR_HEADER.search(text_of(paths[file]))]
-    last = {file for file in files if USING_DECLARATION.search(text_of(paths[file]))}
+    last = {file for file in files if may_have_unused_using(paths[file])}
     units: list[list[str]] = []
     for file in sorted(set(files) - set(alone), key=lambda file: (file in last, file)):
         for unit in units:

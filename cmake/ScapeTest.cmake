@@ -45,8 +45,8 @@ function(scape_add_test name)
   scape_register_test(${name} "${arg_LABELS}" ${arg_TIMEOUT} ${name} ${arg_ARGUMENTS})
 endfunction()
 
-# Builds the files <folder>/test_*.cpp.
-# Usage: scape_add_test_folder(<program> <folder> LIBRARIES <target>... [PREFIX <prefix>]
+# Builds the files test_*.cpp of a list of folders.
+# Usage: scape_add_test_folder(<program> <folders> LIBRARIES <target>... [PREFIX <prefix>]
 #                              [ONLY <name>...] [ALONE <name>...] [SKIP <name>...])
 #
 # <program> is a unity build, so that the templates which the files share are instantiated once. The
@@ -56,9 +56,13 @@ endfunction()
 #
 # Sets `names` to the files' targets. For each, <name>_command runs its cases, and <name>_program
 # is the target that this needs.
-function(scape_add_test_folder program folder)
+function(scape_add_test_folder program folders)
   cmake_parse_arguments(arg "" "PREFIX" "LIBRARIES;ONLY;ALONE;SKIP" ${ARGN})
-  file(GLOB sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/tests/${folder}/test_*.cpp)
+  set(sources "")
+  foreach(folder IN LISTS folders)
+    file(GLOB found CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/tests/${folder}/test_*.cpp)
+    list(APPEND sources ${found})
+  endforeach()
   set(names "")
   set(unity "")
   foreach(source IN LISTS sources)

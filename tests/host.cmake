@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# The unit tests of the host backend: one program per folder, and one ctest entry per file.
+# The unit tests of the host backend: one program per mode, and one ctest entry per file.
 
 # What a test links, by its mode. The build folder has the documentation's blocks.
 add_library(scape_host_test INTERFACE)
@@ -36,9 +36,9 @@ if(NOT (SCAPE_TEST_ALL AND TARGET scape_eigen))  # a short run of basis_rotation
   set(skipped test_rotated_adam)
 endif()
 
-macro(scape_add_host_folder folder mode)
-  scape_add_test_folder(tests_${folder} ${folder} ONLY ${sanitized} ALONE ${alone} SKIP ${skipped}
-                        LIBRARIES scape_doctest_main ${mode})
+macro(scape_add_host_tests mode)
+  scape_add_test_folder(tests_${mode} "${ARGN}" ONLY ${sanitized} ALONE ${alone} SKIP ${skipped}
+                        LIBRARIES scape_doctest_main scape_${mode}_test)
   foreach(name IN LISTS names)
     scape_register_test(${name} unit 300 ${${name}_command})
     set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION "test cases: +0 ")
@@ -47,10 +47,8 @@ macro(scape_add_host_folder folder mode)
     endif()
   endforeach()
 endmacro()
-foreach(folder optim primitives checkpoint comm)
-  scape_add_host_folder(${folder} scape_core_test)
-endforeach()
-scape_add_host_folder(compat scape_compat_test)
+scape_add_host_tests(core primitives optim checkpoint comm)
+scape_add_host_tests(compat compat)
 
 target_compile_options(test_fast_math PRIVATE -ffast-math)
 if(TARGET test_rotated_adam)

@@ -49,9 +49,9 @@ struct study {
 };
 
 //! The GPT with the optimizers of all its tensors.
-class replica {
+class rank_model {
  public:
-  replica(study const& s, method const& how, double lr, int ranks)
+  rank_model(study const& s, method const& how, double lr, int ranks)
       : tensors(parameter_tensors(s.base.shape)),
         weights(initial_parameters(s.base.shape, s.base.seed)),
         gradient(weights.size()),
@@ -117,7 +117,7 @@ class replica {
 };
 
 //! Of the rotated matrices' sum of squares, the fraction in the largest `top` of their elements.
-double energy_in(double top, replica const& model, support::floats& values) {
+double energy_in(double top, rank_model const& model, support::floats& values) {
   std::vector<double> squares;
   for (std::size_t i = 0; i < model.tensors.size(); ++i) {
     if (!is_rotated(model.tensors[i])) continue;
@@ -135,7 +135,7 @@ struct tables {
 };
 
 void measure_energy(study const& s, method const& how, tables& out) {
-  replica model(s, how, s.rates.front(), 1);
+  rank_model model(s, how, s.rates.front(), 1);
   std::array<double, 4> sums = {};
   double count = 0;
   for (std::int64_t step = 0; step < s.base.steps; ++step) {
@@ -171,7 +171,7 @@ using loss_curve = std::vector<std::pair<std::int64_t, double>>;
 loss_curve train_with_masks(study const& s, mask_run const& run, scape::thread_communicator& comm) {
   using mask_ring = scape::lagged_mask_allgather<scape::thread_communicator>;
   constexpr auto format = scape::wire::float32;
-  replica model(s, run.how, run.lr, comm.size());
+  rank_model model(s, run.how, run.lr, comm.size());
   auto const layout = layout_of(s.base.shape, {0, std::ssize(model.weights)}, comm.size());
   auto const dense = layout.plan(1), sparse = layout.plan(run.density);
   scape::host_buffer const scratch(

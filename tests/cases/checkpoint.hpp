@@ -33,6 +33,7 @@
 #include "support/optimizer_rig.hpp"
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
+#include "support/sweep.hpp"
 
 namespace scape::testing {
 
@@ -91,7 +92,9 @@ void check_resume(layout const& l, sparse_optimizer_options const& o) {
 
 TEST_CASE_TEMPLATE("saving and resuming equals the uninterrupted run, masks in flight included",
                    Backend, COMMUNICATORS) {
+  sweep points;
   for (int const lag : lags<Backend>) {
+    if (points.skips()) continue;
     check_resume<Backend, adams>({300, 3}, checkpoint_options(lag));
     check_resume<Backend, adamw>({300, 4, layout_options{.boundaries = {0, 10, 10, 200, 300}}},
                                  checkpoint_options(lag, wire::bfloat16));
@@ -143,7 +146,9 @@ TEST_CASE_TEMPLATE("skipped steps are counted across a restart", Backend, COMMUN
 
 TEST_CASE_TEMPLATE("scalars and densities may change at a restart", Backend, COMMUNICATORS) {
   layout const l(400, 2);
+  sweep points;
   for (int const lag : {0, 1, 2, 4}) {
+    if (points.skips()) continue;
     CAPTURE(lag);
     Backend::ranks(2, [&](auto& comm) {
       auto changed = checkpoint_options(lag);
@@ -220,7 +225,9 @@ TEST_CASE_TEMPLATE("a cut or altered file is refused and changes nothing", Backe
       train(undisturbed, comm.rank(), 0, 8);
       auto const state = r.state();
       bool cuts_refused = true, flips_refused = true, unchanged = true;
+      sweep points;
       for (std::size_t i = 0; i < good.size(); i += Backend::cuda ? 7 : 1) {  // an emulator is slow
+        if (points.skips()) continue;
         auto const cut = good.substr(0, i);
         cuts_refused = cuts_refused && raises<checkpoint_error>([&] { r.load(cut); }, {"load"});
         auto flipped = good;
@@ -489,7 +496,9 @@ TEST_CASE_TEMPLATE(
     "unsent",
     Backend, COMMUNICATORS) {
   layout_options const tight{.alignment = 1};
+  sweep points;
   for (int const lag : lags<Backend>) {
+    if (points.skips()) continue;
     check_reshard<Backend, adamw>(
         {300, 4, tight},
         {{300, 3, tight}, {300, 6, tight}, {300, 1}, {300, 4}, {300, 2, layout_options{}}}, lag);
@@ -534,7 +543,9 @@ TEST_CASE_TEMPLATE("sets of files that do not belong together are refused", Back
     CHECK(refused(r, later, "the step in the file is 1, expected 6"));
     CHECK(refused(longer, alone, "'parameters' of 60 elements, expected 'parameters' of 61"));
     bool all = true;
+    sweep points;
     for (std::size_t i = 0; i < files[1].size(); i += 3) {
+      if (points.skips()) continue;
       auto flipped = files[1];
       flipped[i] = static_cast<char>(flipped[i] ^ (1 << (i % 8)));
       all = all && refused(r, {files[0], flipped}, "load");
@@ -542,6 +553,7 @@ TEST_CASE_TEMPLATE("sets of files that do not belong together are refused", Back
     }
     for (auto i = files[0].size() / 2; i < files[0].size();
          ++i) {  // masks beyond a shard's end too
+      if (points.skips()) continue;
       auto flipped = files[0];
       flipped[i] = static_cast<char>(~flipped[i]);
       all = all && refused(r, {flipped, files[1]}, "load");

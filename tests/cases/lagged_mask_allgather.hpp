@@ -29,6 +29,7 @@
 #include "support/masked_problem.hpp"
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
+#include "support/sweep.hpp"
 
 namespace scape::testing {
 
@@ -69,10 +70,12 @@ void with_mask_scratch(layout const& l, F const& f) {
 TEST_CASE_TEMPLATE("masks of any density arrive, lag steps after they were made", Backend,
                    COMMUNICATORS) {
   constexpr double densities[] = {0.1, 0, 0.01, 1, 0.5, 0.03, 0.9};
+  sweep points;
   for (int const ranks : {1, 2, 3, 5, 8}) {
     if (!Backend::has_ranks(ranks)) continue;
     for (auto const& l : some_layouts(ranks)) {
       if (Backend::cuda && l.size() != 0 && l.size() != 65 && l.size() < 700) continue;
+      if (points.skips()) continue;
       std::vector<masked_problem> problems;
       for (int t = 0; t < 12; ++t) problems.emplace_back(l, densities[t % 7], t);
       Backend::ranks(ranks, [&](auto& comm) {

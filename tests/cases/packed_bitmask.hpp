@@ -24,6 +24,7 @@
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
 #include "support/reference_bitmask.hpp"
+#include "support/sweep.hpp"
 
 namespace scape::testing {
 
@@ -73,9 +74,11 @@ void put(std::int64_t& number, F const& f) {
 template <class Backend, class F>
 void for_each_mask(F const& f) {
   constexpr std::int64_t sizes[] = {0, 1, 63, 64, 65, 1000, 100003, 128, 4096, 8191};
+  sweep points;
   for (auto const n : std::span(sizes).first(Backend::cuda ? 7 : std::size(sizes))) {
     for (auto const pattern : mask_patterns) {
       if (Backend::cuda && n > 10000 && pattern != "0.01" && pattern != "few and many") continue;
+      if (points.skips()) continue;
       CAPTURE(n);
       CAPTURE(pattern);
       f(make_mask(pattern, n), n);

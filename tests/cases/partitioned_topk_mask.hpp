@@ -23,6 +23,7 @@
 
 #include "support/backends.hpp"
 #include "support/reference_topk.hpp"
+#include "support/sweep.hpp"
 
 namespace topk_cases {
 
@@ -197,9 +198,11 @@ inline std::vector<std::int64_t> all_of(std::int64_t n) {
 TEST_CASE_TEMPLATE("a single group equals the sorted reference, with and without a hint", Backend,
                    CONTEXTS) {
   int turn = 0;
+  sweep points;
   for (auto const& entry : patterns) {
     auto const& name = entry.first;
     for (auto const n : sizes<Backend>) {
+      if (points.skips()) continue;
       auto const scores = make<Backend>(entry.second, n);
       fixture<Backend> select(scape::layout(n, 1));
       auto const order =
@@ -228,6 +231,7 @@ TEST_CASE_TEMPLATE("hints are only hints", Backend, CONTEXTS) {
   auto const narrow = [](std::int64_t, std::int64_t, std::mt19937& r) {
     return 1 + normal(r) / 64;
   };
+  sweep points;
   for (std::uint32_t seed = 0; seed < (Backend::cuda ? 1 : 3); ++seed) {
     for (auto const& scores :
          {make<Backend>(patterns.at("normal"), n, seed),
@@ -245,6 +249,7 @@ TEST_CASE_TEMPLATE("hints are only hints", Backend, CONTEXTS) {
             scape::topk_hint{1, 0}, scape::topk_hint{2, 1}, scape::topk_hint{max, max},
             scape::topk_hint{-max, max}, scape::topk_hint{0x7f800003, 1},
             scape::topk_hint{0x7f800003, max}, scape::topk_hint{1, max}}) {
+        if (points.skips()) continue;
         hint_vector<Backend> hints{hint};
         CAPTURE(hint.key);
         CAPTURE(hint.width);
@@ -263,7 +268,9 @@ TEST_CASE_TEMPLATE("a hint follows drifting, vanishing and returning scores", Ba
   hint_vector<Backend> hints(1);
   float const scales[] = {1, 1.01F, 1.02F, 1.5F, 1e-30F, 1e-44F, 0, 0, 1e30F, 1e30F, 1};
   std::uint32_t seed = 0;
+  sweep points;
   for (auto const scale : scales) {
+    if (points.skips()) continue;
     auto scores = make<Backend>(patterns.at("normal"), n, ++seed);
     for (auto& s : scores) s *= scale;
     CHECK(select({k}, scores, {.hints = hints}) == expected(layout, {k}, scores));
@@ -277,7 +284,9 @@ TEST_CASE_TEMPLATE("more equal values at the threshold than can be collected", B
   fixture<Backend> one(layout, 1), three(layout, 3);
   auto const scores = make<Backend>(patterns.at("twenty values"), n);
   auto const order = reference::topk_order(all_of(n), scores, [](std::int64_t) { return false; });
+  sweep points;
   for (auto const k : {n / 20, n / 10, n / 10 + 1, n / 2}) {
+    if (points.skips()) continue;
     auto const want = first_of(order, k, n);
     CHECK(one({k}, scores) == want);
     CHECK(three({k}, scores) == want);
@@ -286,6 +295,7 @@ TEST_CASE_TEMPLATE("more equal values at the threshold than can be collected", B
 
 TEST_CASE_TEMPLATE("excluded elements come last", Backend, CONTEXTS) {
   int turn = 0;
+  sweep points;
   for (auto const n : sizes<Backend>) {
     if (n == 0) continue;
     scape::layout const layout(n, 1);
@@ -296,6 +306,7 @@ TEST_CASE_TEMPLATE("excluded elements come last", Backend, CONTEXTS) {
       for (auto const& exclude :
            {random_exclude<Backend>(n, 0xffffffffU, 4), all, random_exclude<Backend>(n, 2, 5),
             random_exclude<Backend>(n, 50, 6)}) {
+        if (points.skips()) continue;
         auto const order = reference::topk_order(all_of(n), scores,
                                                  [&](std::int64_t i) { return test(exclude, i); });
         hint_vector<Backend> hints(1);
@@ -312,7 +323,9 @@ TEST_CASE_TEMPLATE("excluded elements come last", Backend, CONTEXTS) {
 
 TEST_CASE_TEMPLATE("several groups of several ranges, on any border", Backend, CONTEXTS) {
   std::mt19937 random(7);
+  sweep points;
   for (int repeat = 0; repeat < (Backend::cuda ? 12 : 30); ++repeat) {
+    if (points.skips()) continue;
     std::vector<scape::parameter_span> spans;
     std::int64_t n = 0;
     auto const longest = repeat % 10 == 0 ? (Backend::cuda ? 10000U : 60000U)
@@ -368,10 +381,12 @@ TEST_CASE_TEMPLATE("a group of hundreds of ranges", Backend, CONTEXTS) {
   scape::layout const layout(n, 1, spans);
   fixture<Backend> select(layout, 2);
   hint_vector<Backend> hints(layout.groups(0).size());
+  sweep points;
   for (auto const& name : {"normal", "equal"}) {
     auto const scores = make<Backend>(patterns.at(name), n);
     auto const exclude = random_exclude<Backend>(n, 5, 9);
     for (auto const density : {0.01, 0.3, 0.9}) {
+      if (points.skips()) continue;
       auto const ks = layout.plan(density).group_k;
       for (auto const& o : {scape::topk_options{}, scape::topk_options{.hints = hints},
                             scape::topk_options{.exclude = exclude, .hints = hints}}) {
@@ -384,11 +399,13 @@ TEST_CASE_TEMPLATE("a group of hundreds of ranges", Backend, CONTEXTS) {
 TEST_CASE_TEMPLATE("repeats give the same mask", Backend, CONTEXTS) {
   std::int64_t const n = large<Backend>;
   fixture<Backend> select(scape::layout(n, 1), 3);
+  sweep points;
   for (auto const& name : {"equal", "three values", "zero"}) {
     auto const scores = make<Backend>(patterns.at(name), n);
     hint_vector<Backend> hints(1);
     auto const first = select({n / 7}, scores);
     for (int repeat = 0; repeat < (Backend::cuda ? 5 : 100); ++repeat) {
+      if (points.skips()) continue;
       CHECK(select({n / 7}, scores, {.hints = hints}) == first);
     }
   }

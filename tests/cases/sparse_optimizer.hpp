@@ -26,6 +26,7 @@
 #include "support/optimizer_rig.hpp"
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
+#include "support/sweep.hpp"
 #include "support/thread_backend.hpp"
 #include "support/trained.hpp"
 
@@ -76,10 +77,12 @@ TEST_CASE_TEMPLATE("all backends have the same bits, wherever the residual is", 
                    ALL_COMMUNICATORS) {
   sparse_optimizer_options o{.density = 0.1, .ramp_steps = 5, .max_norm = 1};
   bool first = true;
+  sweep points;
   for (int const ranks : {1, 2, 3, 4, 7, 8}) {
     if (Backend::cuda && ranks == 7) continue;  // an emulator is slow: one of the rules each time
     layout const l(1031, ranks, layout_options{.alignment = 1});
     for (auto const format : {wire::float32, wire::float8, wire::float4}) {
+      if (points.skips()) continue;
       o.format = format;
       o.lag = 1;
       if (!Backend::cuda || first) check_bits<Backend, adamw>(l, o);

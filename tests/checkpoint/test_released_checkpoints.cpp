@@ -16,6 +16,7 @@
 
 #include "support/raises.hpp"
 #include "support/released_checkpoint.hpp"
+#include "support/sweep.hpp"
 
 namespace scape::testing::released {
 namespace {
@@ -39,7 +40,7 @@ double mean_at(std::span<row const> rows, std::size_t j) {
 template <class Rule>
 float largest_change_without_load(fixture const& f, int ranks) {
   report got{};
-  on_ranks<Rule>(ranks, f, [&](auto& t) {
+  on_fixture<Rule>(ranks, f, [&](auto& t) {
     for (int call = 0; call < f.calls + later_steps; ++call) {
       auto const before = t.weights;
       t.step();
@@ -69,7 +70,7 @@ void check_load(fixture const& f, int ranks, bool from_folder) {
   INFO(std::string(f.name), " on ", ranks, " ranks, from the folder: ", from_folder);
   report got{};
   std::vector<row> residuals(static_cast<std::size_t>(ranks));
-  on_ranks<Rule>(ranks, f, [&](auto& t) {
+  on_fixture<Rule>(ranks, f, [&](auto& t) {
     if (from_folder) {
       CHECK(t.load().value().passed_over.empty());
     } else {
@@ -109,7 +110,9 @@ void check_load(fixture const& f, int ranks, bool from_folder) {
 template <class Rule>
 void check_fixture(recipe const& r) {
   fixture const f(r);
+  sweep points;
   for (int const ranks : {3, 1, 2, 4}) {
+    if (points.skips()) continue;
     check_load<Rule>(f, ranks, false);
     if (!f.is("cuda")) check_load<Rule>(f, ranks, true);
   }
@@ -172,7 +175,7 @@ TEST_CASE("master weights of c2d1980 keep their bits, also through a save before
   for (int const ranks : {3, 1, 4, 2}) {  // each loads what the one before has saved
     std::vector<std::string> saved(static_cast<std::size_t>(ranks));
     row master{};
-    on_ranks(ranks, f, [&](auto& t) {
+    on_fixture(ranks, f, [&](auto& t) {
       t.load_streams(f.streams);
       saved[t.rank()] = t.saved();
       std::vector<bfloat16> weights(t.weights.begin(), t.weights.end());
@@ -191,7 +194,7 @@ TEST_CASE("master weights of c2d1980 keep their bits, also through a save before
 
 TEST_CASE("a temporary checkpoint_directory for each call continues the optimizer's run") {
   fixture const f(format2_adamw);
-  on_ranks(3, f, [&](auto& t) {
+  on_fixture(3, f, [&](auto& t) {
     checkpoint_directory(f.copy.path).load(t.ctx, t.opt, t.weights);
     for (int i = 0; i < 4; ++i) {
       t.step();
@@ -206,7 +209,7 @@ TEST_CASE("a temporary checkpoint_directory for each call continues the optimize
 TEST_CASE("master weights are not dropped silently") {
   fixture f(format2_master);
   f.options.master_weights = false;
-  on_ranks(1, f, [&](auto& t) {
+  on_fixture(1, f, [&](auto& t) {
     CHECK(raises<checkpoint_error>([&] { t.load_streams(f.streams); }, {"master weights"}));
   });
 }
@@ -217,16 +220,16 @@ TEST_CASE("format 2 files of another rule, lag, model or run are refused") {
     return raises<checkpoint_error>([&] { t.load(); }, {why}) &&
            raises<checkpoint_error>([&] { t.load_streams(f.streams); }, {why});
   };
-  on_ranks<adams>(3, f, [&](auto& t) { CHECK(refused(t, "update rule")); });
-  on_ranks(3, f, [&](auto& t) {
+  on_fixture<adams>(3, f, [&](auto& t) { CHECK(refused(t, "update rule")); });
+  on_fixture(3, f, [&](auto& t) {
     trainer<adamw> other{t.comm, f, layout(n, 3)};
     CHECK(refused(other, "fingerprint"));
   });
   f.options.lag = 2;
-  on_ranks(2, f, [&](auto& t) { CHECK(refused(t, "the lag in the file is 1")); });
+  on_fixture(2, f, [&](auto& t) { CHECK(refused(t, "the lag in the file is 1")); });
   f.streams = fixture({"ea9d5b1/adamw-lag2", 2, 31}).streams;
   f.streams[1] = fixture({"c2d1980/cuda-adamw-lag2", 2, 7}).streams[1];
-  on_ranks(1, f, [&](auto& t) {
+  on_fixture(1, f, [&](auto& t) {
     CHECK(raises<checkpoint_error>([&] { t.load_streams(f.streams); },
                                    {"different format versions"}));
   });
@@ -234,7 +237,7 @@ TEST_CASE("format 2 files of another rule, lag, model or run are refused") {
 
 TEST_CASE("a corrupt or truncated format 2 file is refused and changes nothing") {
   fixture const f(format2_adamw);
-  on_ranks(1, f, [&](auto& t) {
+  on_fixture(1, f, [&](auto& t) {
     t.step();
     auto const before = std::pair(t.saved(), t.weights);
     auto const name = t.folder.path(format2_set, 0);
@@ -267,7 +270,7 @@ TEST_CASE("an inconsistent format 2 file with a valid checksum is refused") {
     std::memcpy(&bytes[prefix + word * last], &sum, word);
     return streams;
   };
-  on_ranks(3, f, [&](auto& t) {
+  on_fixture(3, f, [&](auto& t) {
     if (t.rank() != 0) return;
     CHECK_NOTHROW(t.load_streams(with_word(6, 1001)));   // another step is consistent
     for (std::size_t index = 2; index <= 13; ++index) {  // the rule to the first section's size
@@ -282,7 +285,7 @@ TEST_CASE("an inconsistent format 2 file with a valid checksum is refused") {
 
 TEST_CASE("a training that continues a format 2 folder prunes it like its own sets") {
   fixture const f(format2_adamw);
-  on_ranks(2, f, [&](auto& t) {
+  on_fixture(2, f, [&](auto& t) {
     CHECK(raises<checkpoint_error>([&] { t.step_and_save(1); }, {"another training"}));
     t.load();
     t.step_and_save(1);
@@ -296,7 +299,7 @@ TEST_CASE("a training that continues a format 2 folder prunes it like its own se
 TEST_CASE("format 2 sets beside a training that restarted from step 0 are kept and reported") {
   fixture const old(format2_adamw), f({"ea9d5b1/adamw-lag2", 2, 31});
   fs::copy(old.copy.path, f.copy.path);
-  on_ranks(3, f, [&](auto& t) {
+  on_fixture(3, f, [&](auto& t) {
     auto const [set, passed_over] = t.load().value();
     CHECK(set.step == 31);
     CHECK(passed_over.find("step-59.rank-0-of-3.scape") != std::string::npos);
@@ -311,17 +314,17 @@ TEST_CASE("a corrupt newer set falls back on format 2, and an incomplete one is 
   checkpoint_directory const folder(f.copy.path);
   auto const newer = folder.path({1, 70, 5, 1}, 0);
   write(newer, "corrupt");
-  on_ranks(2, f, [&](auto& t) { CHECK(t.load() == format2_set); });
+  on_fixture(2, f, [&](auto& t) { CHECK(t.load() == format2_set); });
   fs::remove(newer);
   fs::remove(folder.path(format2_set, 1));
-  on_ranks(2, f, [&](auto& t) {
+  on_fixture(2, f, [&](auto& t) {
     CHECK(raises<checkpoint_error>([&] { t.load(); }, {"step-59.rank-1-of-3.scape' is missing"}));
   });
 }
 
 TEST_CASE("load() returns what programs of either release expect") {
   fixture const f(format2_adamw);
-  on_ranks(1, f, [&](auto& t) {
+  on_fixture(1, f, [&](auto& t) {
     std::optional<checkpoint_set> const as_set = t.load();
     CHECK(as_set == format2_set);
     std::optional<loaded_checkpoint> loaded = t.load();

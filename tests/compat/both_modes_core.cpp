@@ -1,9 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
 // The half of test_both_modes.cpp that is compiled in core mode.
-#ifndef SCAPE_NO_DEPRECATED
-#define SCAPE_NO_DEPRECATED
-#endif
-
 #include <concepts>
 #include <vector>
 

@@ -93,8 +93,8 @@ void check_trajectory(fixtures::recipe const& r) {
     auto const near = [](float a, float b) { return std::abs(a - b) < 1e-5F; };
     CHECK_MESSAGE(std::ranges::equal(t.weights, f.want.final_weights, near), std::string(f.name));
   };
-  if (f.options.legacy_recipe) released::on_ranks<Rule>(fixtures::savers, f, follows_release);
-  released::on_ranks<derived<Rule>>(fixtures::savers, f, follows_release);
+  if (f.options.legacy_recipe) released::on_fixture<Rule>(fixtures::savers, f, follows_release);
+  released::on_fixture<derived<Rule>>(fixtures::savers, f, follows_release);
 }
 
 TEST_CASE("checkpoints of c2d1980 continue as in that release") {

@@ -16,13 +16,16 @@
 #include <scape/scape.hpp>
 
 #include "support/starved.hpp"
+#include "support/sweep.hpp"
 #include "support/thread_backend.hpp"
 
 namespace scape::testing {
 namespace {
 
 TEST_CASE("the bound holds for random layouts, densities, lags, warm-ups and gradient scales") {
+  sweep points;
   for (unsigned seed = 0; seed < 40; ++seed) {
+    if (points.skips()) continue;
     CAPTURE(seed);
     std::mt19937 random(seed);
     auto const below = [&](unsigned n) { return static_cast<int>(random() % n); };

@@ -18,7 +18,7 @@
 namespace scape::testing::group_scalars {
 namespace {
 
-using rig = optimizer_rig<host_backend, adams, self_communicator>;
+using one_rank = optimizer_rig<host_backend, adams, self_communicator>;
 constexpr std::int64_t half = 300, n = 2 * half;
 
 layout two_groups(float lr_scale = 1) {
@@ -36,8 +36,9 @@ TEST_CASE("a group with its own scalars gets the bits of an optimizer with these
   second.beta2 = 0.5F;
   second.epsilon = 0.125F;
   self_communicator comm;
-  rig both(comm, two_groups(), first);
-  std::array<rig, 2> each = {rig(comm, two_groups(), first), rig(comm, two_groups(), second)};
+  one_rank both(comm, two_groups(), first);
+  std::array<one_rank, 2> each = {one_rank(comm, two_groups(), first),
+                                  one_rank(comm, two_groups(), second)};
   std::vector<rule_scalars> scalars = {{first.beta1, first.beta2, first.epsilon},
                                        {second.beta1, second.beta2, second.epsilon}};
   both.optimizer.use_group_scalars(scalars);
@@ -52,7 +53,7 @@ TEST_CASE("a group with its own scalars gets the bits of an optimizer with these
   CHECK(same_bits(both.current_weights(), expected));
   CHECK_FALSE(same_bits(each[0].current_weights(), expected));
 
-  rig scaled(comm, two_groups(2), first);
+  one_rank scaled(comm, two_groups(2), first);
   CHECK_THROWS_AS(scaled.optimizer.use_group_scalars(scalars), argument_error);
   scalars.pop_back();
   CHECK_THROWS_AS(both.optimizer.use_group_scalars(scalars), argument_error);
@@ -61,9 +62,9 @@ TEST_CASE("a group with its own scalars gets the bits of an optimizer with these
 TEST_CASE("set_max_norm and gradient_divisor act like the option and the argument") {
   auto options = exact_options(0.25);
   self_communicator comm;
-  rig changed(comm, two_groups(), options);
+  one_rank changed(comm, two_groups(), options);
   options.max_norm = 0.5F;
-  rig constructed(comm, two_groups(), options);
+  one_rank constructed(comm, two_groups(), options);
   changed.optimizer.set_max_norm(0.5F);
   CHECK_THROWS_AS(changed.optimizer.set_max_norm(-1), argument_error);
   for (int t = 0; t < 5; ++t) {

@@ -164,7 +164,7 @@ TEST_CASE("a job that is killed during a save resumes exactly") {
 }
 
 //! Weights and first moments of the whole vector.
-struct whole_state {
+struct joined_state {
   std::vector<float> weights, m = std::vector<float>(5000);
   void add(rig const& r) {
     auto const& part = r.opt.part_optimizer();
@@ -176,7 +176,7 @@ struct whole_state {
 
 TEST_CASE("a checkpoint loads with another density and number of nodes") {
   temporary_folder const folder;
-  whole_state saved;
+  joined_state saved;
   std::vector<std::string> streams(4);
   on_rigs(2, 2, 0.1, [&](rig& r) {
     r.train_until(3);
@@ -185,7 +185,7 @@ TEST_CASE("a checkpoint loads with another density and number of nodes") {
     streams[at(r.ranks.rank())] = r.saved();
   });
   for (int const nodes : {1, 2, 3}) {
-    whole_state loaded;
+    joined_state loaded;
     on_rigs(nodes, 2, 0.9, [&](rig& r) {
       std::vector<std::istringstream> files(streams.begin(), streams.end());
       r.opt.load(make_vector(4, [&](auto i) -> std::istream* { return &files[at(i)]; }));

@@ -16,17 +16,17 @@
 
 namespace {
 
-namespace manual {
+namespace own_rule_page {
 #include "extending_1.inc"  // its headers are included above
 }
-using manual::momentum_sgd;
+using own_rule_page::momentum_sgd;
 static_assert(scape::update_rule<momentum_sgd>);
 
 using namespace scape::testing;
 
 }  // namespace
 
-TEST_CASE("the program of docs/extending.md converges") { CHECK(manual::main() == 0); }
+TEST_CASE("the program of docs/extending.md converges") { CHECK(own_rule_page::main() == 0); }
 
 TEST_CASE("an optimizer with a rule made from scratch follows it") {
   constexpr int n = 100;

@@ -23,6 +23,7 @@
 #include "support/optimizer_rig.hpp"
 #include "support/rank_data.hpp"
 #include "support/reference_step.hpp"
+#include "support/sweep.hpp"
 #include "support/thread_backend.hpp"
 
 namespace scape::testing {
@@ -194,8 +195,10 @@ TEST_CASE("a step's messages, bytes, allocations and scratch memory are what the
   struct limit {
     double density, bytes;
   };
+  sweep points;
   for (auto const& want : {limit{0.1, 0.18}, limit{0.04, 0.085}, limit{0.01, 0.03}}) {
     for (bool const checks : {false, true}) {
+      if (points.skips()) continue;
       CAPTURE(want.density);
       sparse_optimizer_options const o{
           .density = want.density, .ramp_steps = 0, .max_norm = 1, .skip_nonfinite = checks};

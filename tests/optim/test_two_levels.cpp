@@ -14,6 +14,7 @@
 #include "support/optimizer_rig.hpp"
 #include "support/thread_backend.hpp"
 
+namespace two_level_cases {
 namespace {
 
 using namespace scape::testing;
@@ -81,3 +82,5 @@ TEST_CASE("two levels of ranks clip and skip like one") {
     }
   });
 }
+
+}  // namespace two_level_cases

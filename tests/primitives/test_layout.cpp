@@ -24,6 +24,7 @@ using scape::topk_scope;
 using scape::testing::at;
 using scape::testing::rejects;
 
+namespace layout_cases {
 namespace {
 
 using counts = std::vector<std::int64_t>;
@@ -315,3 +316,5 @@ TEST_CASE("two thousand million elements and more") {
   CHECK(rejects([] { layout const alone(n, 1); },
                 {"the longest shard has 8589934597 elements", "8589934591"}));
 }
+
+}  // namespace layout_cases

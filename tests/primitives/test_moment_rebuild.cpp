@@ -8,6 +8,7 @@
 
 #include "../examples/compose/composed_adam.hpp"
 #include "cases/moment_rebuild.hpp"
+#include "support/sweep.hpp"
 
 namespace scape::testing {
 
@@ -16,7 +17,9 @@ TEST_CASE_TEMPLATE("the composed primitives give bitwise the weights of sparse_o
   for (int const ranks : {1, 2, 3, 4, 8}) {
     auto const l = random_layout(static_cast<unsigned>(2 * ranks), ranks, 2000);
     run_threads(ranks, [&](thread_communicator& comm) {
+      sweep points;
       for (auto const format : all_wires) {
+        if (points.skips()) continue;
         compose::composed_adam<Rule, thread_communicator, host_buffer> composed({}, comm, l, 0.1,
                                                                                 format);
         auto library =

@@ -20,6 +20,7 @@ using namespace topk_cases;
 
 TEST_CASE("the number of threads does not matter") {
   auto const n = large<host_backend>;
+  sweep points;
   for (auto const& entry : patterns) {
     auto const& name = entry.first;
     CAPTURE(name);
@@ -29,6 +30,7 @@ TEST_CASE("the number of threads does not matter") {
     auto const exclude = random_exclude<host_backend>(n, 3, 3);
     for (auto const k : ks_of(n)) {
       for (auto const& options : {scape::topk_options{}, scape::topk_options{.exclude = exclude}}) {
+        if (points.skips()) continue;
         auto const mask = one({k}, scores, options);
         CHECK(two({k}, scores, options) == mask);
         CHECK(three({k}, scores, options) == mask);

@@ -16,7 +16,7 @@
 
 #include "support/rank_data.hpp"
 
-namespace scape::testing {
+namespace scape::testing::wire_cases {
 namespace {
 
 using namespace scape::detail;
@@ -190,4 +190,4 @@ TEST_CASE("messages are as long as their values, with little more") {
 }
 
 }  // namespace
-}  // namespace scape::testing
+}  // namespace scape::testing::wire_cases

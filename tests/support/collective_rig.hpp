@@ -16,6 +16,7 @@
 
 #include "backends.hpp"
 #include "reference_collectives.hpp"
+#include "sweep.hpp"
 
 #if defined(__CUDACC__)
 #include <scape/scape.cuh>
@@ -91,10 +92,12 @@ void for_each_problem(Body const& body) {
       problems.emplace_back(random_layout(seed, ranks, 3000), density, seed);
     }
     Backend::ranks(ranks, [&](auto& comm) {
+      sweep points;
       for (std::size_t problem = 0; problem < problems.size(); ++problem) {
         for (auto const format : all_wires) {
           if (Backend::cuda && format != all_wires[(problem + at(ranks)) % std::size(all_wires)])
             continue;
+          if (!Backend::cuda && points.skips()) continue;
           INFO("ranks ", ranks, ", problem ", problem, ", format ", static_cast<int>(format));
           collective_rig<Backend> rig{comm, problems[problem]};
           body(rig, format);

@@ -96,7 +96,7 @@ struct trainer {
 };
 
 template <class Rule = adamw, class Body>
-void on_ranks(int ranks, fixture const& f, Body const& body) {
+void on_fixture(int ranks, fixture const& f, Body const& body) {
   thread_backend::ranks(ranks, [&](thread_communicator& comm) {
     trainer<Rule> t{comm, f};
     body(t);

@@ -24,7 +24,7 @@ namespace {
 namespace fs = std::filesystem;
 
 std::string rest_of(std::istream& in) { return {std::istreambuf_iterator<char>(in), {}}; }
-std::string content_of(fs::path const& file) {
+std::string bytes_of(fs::path const& file) {
   std::ifstream in(file, std::ios::binary);
   return rest_of(in);
 }
@@ -104,7 +104,7 @@ TEST_CASE("a custom optimizer reads and writes the files of release 0.2a byte fo
     o.step = 28;
     checkpoint_directory(to.path).save({}, o, o.weights);
     auto const name = checkpoint_directory(to.path).path({28, 3}, rank);
-    CHECK(content_of(name) == content_of(released / name.filename()));
+    CHECK(bytes_of(name) == bytes_of(released / name.filename()));
   }
 }
 

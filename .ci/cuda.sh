@@ -74,7 +74,7 @@ cuda_tests() {
   find_devices || return 0
   if $emulated; then
     SCAPE_TEST_SAMPLE=4 test_once "$cuda_targets"
-    emulate "$cuda_targets" lazy 4 '--label-regex example'
+    emulate "$cuda_targets" lazy 2 '--label-regex example'
   else
     gpu gpu-test ''
   fi

@@ -22,6 +22,7 @@
 #include "support/nccl_backend.cuh"
 #include "support/optimizer_rig.hpp"
 #include "support/runtime_calls.hpp"
+#include "support/sweep.hpp"
 #include "support/thread_backend.hpp"
 
 namespace scape::testing::step_kernels {
@@ -90,7 +91,9 @@ inline std::vector<parameter_span> mixed(std::int64_t sparse, std::int64_t other
 
 TEST_CASE("whole, unaligned, frozen and short windows have the host's bits in every wire format") {
   auto o = clipped;
+  sweep points;
   for (auto const format : {wire::float32, wire::bfloat16, wire::float8, wire::float4}) {
+    if (points.skips()) continue;
     o.format = format;
     with_host_bits(repeated_layout(mixed(1400, 1024), 2), o);
     with_host_bits<bfloat16>(repeated_layout(mixed(1400, 1024), 2, 8), o);

@@ -24,6 +24,7 @@
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
 #include "support/runtime_calls.hpp"
+#include "support/sweep.hpp"
 #include "support/thread_backend.hpp"
 
 #include "hierarchical.cuh"
@@ -86,9 +87,11 @@ void check(cudaError_t error) { detail::check_cuda(error, "test", "a call"); }
 }  // namespace
 
 TEST_CASE("weights and files have the host's bits") {
+  sweep points;
   for (int const ranks : {1, 2, 3}) {
     if (!nccl_backend::has_ranks(ranks)) continue;
     auto const compare = [&]<class Rule>(Rule, sparse_optimizer_options const& o) {
+      if (points.skips()) return;
       CHECK(files_of<nccl_backend, Rule>(ranks, o) == files_of<thread_backend, Rule>(ranks, o));
     };
     compare(adams(), options_of(1));

@@ -231,11 +231,12 @@ TEST_CASE_TEMPLATE("hints are only hints", Backend, CONTEXTS) {
   auto const narrow = [](std::int64_t, std::int64_t, std::mt19937& r) {
     return 1 + normal(r) / 64;
   };
-  sweep points;
+  sweep inputs, points;
   for (std::uint32_t seed = 0; seed < (Backend::cuda ? 1 : 3); ++seed) {
     for (auto const& scores :
          {make<Backend>(patterns.at("normal"), n, seed),
           make<Backend>(patterns.at("three values"), n, seed), make<Backend>(narrow, n, seed)}) {
+      if (inputs.skips()) continue;
       auto const want = expected(layout, {k}, scores);
       hint_vector<Backend> good(1);
       select({k}, scores, {.hints = good});

@@ -32,6 +32,7 @@
 #include <scape/detail/comm/gather_values.hpp>
 #include <scape/detail/optimizer/internals.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
+#include <scape/detail/optimizer/tensor_tables.hpp>
 #include <scape/error.hpp>
 #include <scape/float16.hpp>
 #include <scape/gather.hpp>
@@ -60,9 +61,11 @@ class custom_optimizer_checkpoints;
 //! Files "step-<s>.rank-<p>-of-<P>.scape" of release 0.2a load too, and count as older than
 //! every run. Only a training that has loaded them prunes them.
 //!
-//! Weights are float or 16-bit, in the memory of the optimizer's context. Files hold them as
-//! floats; loading rounds those that the type cannot represent. On CUDA, save() and load() wait for
-//! the stream, use the scratch memory, and throw argument_error during a capture.
+//! Weights are float or 16-bit, in the memory of the optimizer's context. They are flat or,
+//! for a sparse_optimizer, a table of tensors as its step() takes. Files hold them as floats, and
+//! do not depend on that choice; loading rounds those that the type cannot represent. On CUDA,
+//! save() and load() wait for the stream, use the scratch memory, and throw argument_error during a
+//! capture.
 class checkpoint_directory {
  public:
   //! For load(): the newest set, whatever its step.
@@ -82,11 +85,11 @@ class checkpoint_directory {
   //! file cannot be written; and before that, if the folder cannot be read, or has a complete set
   //! of a run that began no earlier than this one: then two trainings save there, or a newer one
   //! has taken over.
-  template <detail::library_optimizer Optimizer, real_range Weights>
+  template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
             Weights const& weights) {
-    auto const who =
-        checked_caller("checkpoint_directory::save", ctx, optimizer, detail::const_span(weights));
+    auto const who = caller_of("checkpoint_directory::save", optimizer);
+    auto const all = checked_weights<false>(who, ctx, optimizer, weights);
     auto const own = share_of(optimizer);
     gather_reports(who, ctx, optimizer, {});  // a set without all ranks' files is of no use
     if (run_.number == 0) run_ = run_of(optimizer);
@@ -114,7 +117,7 @@ class checkpoint_directory {
     listing there;
     std::exception_ptr failure;
     try {
-      there = write_file(who, ctx, own, detail::const_span(weights), now);
+      there = write_file(who, ctx, own, detail::runs_of(all) + own.elements.begin, now);
     } catch (peer_error const&) {
       throw;
     } catch (...) {  // of this rank alone; the others are waiting for it
@@ -141,14 +144,13 @@ class checkpoint_directory {
   //! `last`, for a training that goes back: only sets up to this step count, and once one is
   //! loaded, later ones are deleted.
   //! A hierarchical optimizer needs the number of ranks per node that saved the set.
-  template <detail::library_optimizer Optimizer, real_range Weights>
+  template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
                                         std::int64_t last = any_step) {
-    auto const all = detail::mutable_span(weights);
-    auto const who = checked_caller("checkpoint_directory::load", ctx, optimizer, all);
+    auto const who = caller_of("checkpoint_directory::load", optimizer);
+    auto const all = checked_weights<true>(who, ctx, optimizer, weights);
     auto const local = share_of(optimizer);
-    auto const part = local.of(all);
     gather_reports(who, ctx, optimizer, {});  // so no rank is still saving
     listing there;
     auto const first = gather_reports(who, ctx, optimizer, scan(who, there, last));
@@ -157,10 +159,10 @@ class checkpoint_directory {
     loaded_checkpoint result;
     while (ranks[0].next.ranks > 0) {  // rank 0 chooses
       result.set = ranks[0].next;
-      std::vector<std::ranges::range_value_t<Weights>> staged;
+      std::vector<typename decltype(all)::value_type> staged;
       std::optional<typename decltype(local)::loaded_state> state;
       auto own = attempt(outcome::damaged, [&](report&) {
-        staged.resize(part.size());
+        staged.resize(static_cast<std::size_t>(local.elements.size()));
         state.emplace(local.optimizer.start_load(ctx));
         detail::read_checkpoint_set(who, folder_, result.set, local.part, std::span(staged),
                                     state->loader_);
@@ -171,7 +173,12 @@ class checkpoint_directory {
       auto const bad = std::ranges::find(ranks, outcome::damaged, &report::result);
       if (bad == ranks.end()) {
         local.optimizer.restore(*state);
-        runtime_of<Optimizer>::copy(who, part.data(), staged.data(), part.size_bytes());
+        detail::for_each_run(detail::runs_of(all) + local.elements.begin, std::ssize(staged),
+                             [&](std::int64_t offset, auto* run, std::int64_t n) {
+                               if (run == nullptr) return;
+                               auto const bytes = static_cast<std::size_t>(n) * sizeof(*run);
+                               runtime_of<Optimizer>::copy(who, run, staged.data() + offset, bytes);
+                             });
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
@@ -270,20 +277,29 @@ class checkpoint_directory {
       return detail::saved_share<Optimizer>{optimizer, {}, {0, optimizer.parameters().size()}};
     }
   }
-  //! Checks the weights. The result's rank is the number of this rank's file.
-  template <class Optimizer, class Weight>
-  static detail::caller checked_caller(char const* operation,
-                                       typename Optimizer::context_type const& ctx,
-                                       Optimizer& optimizer, std::span<Weight> weights) {
+  //! Its rank is the number of this rank's file.
+  template <class Optimizer>
+  static detail::caller caller_of(char const* operation, Optimizer& optimizer) {
     auto const own = share_of(optimizer);
-    auto const& l = optimizer.parameters();
-    detail::caller const who{operation, own.part.file_of(own.optimizer.rank()), l.shards()};
-    detail::expect_equal(who, "the length of weights", std::ssize(weights), l.size());
-    detail::named_buffer const memory("weights", weights);
-    runtime_of<Optimizer>::expect_reachable(who, ctx, {memory});
+    return {operation, own.part.file_of(own.optimizer.rank()), optimizer.parameters().shards()};
+  }
+  //! Returns a std::span or a tensor_list.
+  template <bool Writes, class Optimizer, class Weights>
+  static auto checked_weights(detail::caller who, typename Optimizer::context_type const& ctx,
+                              Optimizer& optimizer, Weights& weights) {
+    static_assert(real_range<Weights> || !detail::has_parts<Optimizer>,
+                  "scape: a hierarchical optimizer takes flat weights, not a table of tensors");
     detail::expect(!runtime_of<Optimizer>::is_capturing(who, ctx), who,
                    "the stream is being captured; end the capture first");
-    return who;
+    auto& tables = detail::internals::of(share_of(optimizer).optimizer).tables;
+    auto const all = tables.template weights<Writes>(who, ctx, weights);
+    auto const n = optimizer.parameters().size();
+    detail::expect_equal(who, "the length of weights", std::ssize(all), n);
+    detail::for_each_run(detail::runs_of(all), n, [&](std::int64_t, auto* run, std::int64_t count) {
+      detail::named_buffer const memory("weights", run, count);
+      runtime_of<Optimizer>::expect_reachable(who, ctx, {memory});
+    });
+    return all;
   }
   template <class Optimizer>
   detail::checkpoint_run& run_of(Optimizer& optimizer) const {
@@ -322,9 +338,9 @@ class checkpoint_directory {
   }
   //! Writes this rank's file of `now`. Returns what the folder had before, and whether it has the
   //! marker of a first save.
-  template <class Context, class Share, class Weight>
+  template <class Context, class Share, class Weights>
   listing write_file(detail::caller who, Context const& ctx, Share const& own,
-                     std::span<Weight const> weights, checkpoint_set const& now) const {
+                     Weights const& weights, checkpoint_set const& now) const {
     auto there = list(who);
     for (auto const& [set, ranks] : there.sets) {
       if (detail::is_complete(set, ranks) && set.run >= run_.number) expect_own(who, set);
@@ -338,7 +354,7 @@ class checkpoint_directory {
       detail::write_durably(name, [&](std::ostream& out) {
         own.part.write(who, out);
         detail::write_weights(who, out, now, own.optimizer.parameters(), own.optimizer.rank(),
-                              own.of(weights), detail::runtime<Context>::copy);
+                              weights, detail::runtime<Context>::copy);
         own.optimizer.save(ctx, out);
       });
     } catch (std::system_error const& e) {

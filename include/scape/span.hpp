@@ -88,10 +88,11 @@ concept real_output = is_real_input<Context, R> && !std::is_const_v<element_of<R
 
 template <class Context, class R>
 [[nodiscard]] std::span<real_of<R const> const> read_reals(R const& values) {
-  static_assert(is_real_input<Context, R const>,
-                "scape: pass a std::span, std::vector or array of float, scape::float16 or "
-                "scape::bfloat16; on CUDA also a thrust::device_vector or cuda::std::span, and "
-                "elements of __half or __nv_bfloat16");
+  static_assert(
+      is_real_input<Context, R const>,
+      "scape: pass a std::span, std::vector or array of float, scape::float16 or "
+      "scape::bfloat16; on CUDA also a thrust::device_vector or cuda::std::span, and "
+      "elements of __half or __nv_bfloat16. Only sparse_optimizer takes a table of these");
   if constexpr (is_real_input<Context, R const>) {
     return span_of(values);
   } else {
@@ -101,10 +102,11 @@ template <class Context, class R>
 
 template <class Context, class R>
 [[nodiscard]] std::span<real_of<R>> written_reals(R& values) {
-  static_assert(real_output<Context, R>,
-                "scape: pass a std::span, std::vector or array of non-const float, scape::float16 "
-                "or scape::bfloat16; on CUDA also a thrust::device_vector or cuda::std::span, and "
-                "elements of __half or __nv_bfloat16");
+  static_assert(
+      real_output<Context, R>,
+      "scape: pass a std::span, std::vector or array of non-const float, scape::float16 "
+      "or scape::bfloat16; on CUDA also a thrust::device_vector or cuda::std::span, and "
+      "elements of __half or __nv_bfloat16. Only sparse_optimizer takes a table of these");
   if constexpr (real_output<Context, R>) {
     return span_of(values);
   } else {

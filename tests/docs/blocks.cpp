@@ -21,7 +21,12 @@
 void forward_and_backward(std::span<float const> weights, std::span<float> gradient);
 float learning_rate(std::int64_t step);
 
-void from_adamw(scape::thread_communicator& comm, std::int64_t steps) {
+struct network {
+  std::vector<float> w1, b1, w2, b2, dw1, db1, dw2, db2;
+  void forward_and_backward();
+};
+
+void from_adamw(scape::thread_communicator& comm, network& net, std::int64_t steps) {
 #include "optimizer_2.inc"
 #include "optimizer_3.inc"
 #include "optimizer_5.inc"

@@ -99,7 +99,7 @@ class step_data {
              .data = buffers_.others.data(),
              .own = 1,
              .apart = buffers_.own.data()},
-            detail::error_feedback<float, detail::grow_older>{
+            detail::error_feedback<float const*, detail::grow_older>{
                 gradient_.data(), residual_.data(), 0, &state_.data()->coefficient, {age_.data()}});
       case step_pass::measure: {
         auto const own = indexed(shards()).only(1);
@@ -116,7 +116,7 @@ class step_data {
         return unpack(
             op, ctx, indexed(shards()),
             {.format = format_, .data = buffers_.gathered.data(), .own = 1, .omit_own = true},
-            detail::apply_to<float>{weights_.data(), !keeps_weights()});
+            detail::apply_to<float*>{weights_.data(), !keeps_weights()});
     }
   }
 
@@ -167,7 +167,7 @@ class step_data {
   template <class Rule>
   void update(Context const& ctx, detail::masked_shards const& own,
               detail::received_messages const& received, float* v) {
-    detail::update_job<float, float> const job{
+    detail::update_job<float const*, float*> const job{
         .state = state_.data(),
         .ranges = ranges_.data(),
         .groups = groups_.data(),

@@ -51,9 +51,9 @@ struct decay_unsent_moment {
   }
 };
 
-template <class Weight>
+template <class Weights>
 struct add_weight_residual {
-  Weight const* weights;
+  Weights weights;
   float const* rest;
   float* master;
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const {
@@ -104,7 +104,7 @@ struct legacy_policy {
 
   template <class C, class Gradient>
   static bool clips(caller op, Context const& ctx, optimizer_state<C>& s,
-                    Gradient const* gradient) {
+                    Gradient const& gradient) {
     auto const& o = s.config.options;
     if (o.clip_norm <= 0 || o.clip != clip_scope::mean_square) return false;
     auto* const state = s.arrays.state;
@@ -124,18 +124,18 @@ struct legacy_policy {
   static void with_rule(step_config const& config, F const& f) {
     detail::with_rule<Rule>(config.options.legacy_recipe, f);
   }
-  template <class C, class Weight>
+  template <class C, class Weights>
   void after_update(caller op, Context const& ctx, optimizer_state<C> const& s,
-                    Weight const* weights) const {
+                    Weights const& weights) const {
     auto const& a = s.arrays;
     if (s.config.options.unmasked == unmasked_moment::decay) {
       runtime<Context>::for_each_index(op, ctx, std::ssize(a.m),
                                        decay_unsent_moment{a.state, a.age.data(), a.m.data()});
     }
     if (master.empty()) return;
-    runtime<Context>::for_each_index(
-        op, ctx, std::ssize(master),
-        add_weight_residual<Weight>{weights, a.rest.data(), master.data()});
+    runtime<Context>::for_each_index(op, ctx, std::ssize(master),
+                                     add_weight_residual<decltype(read_only(weights))>{
+                                         read_only(weights), a.rest.data(), master.data()});
   }
   static void amend_report(step_report& report, step_config const& config,
                            step_state const& state) noexcept {

@@ -51,8 +51,8 @@ void single_buffer_moment_rebuild(Context const& ctx, step_plan const& plan,
        non_null(who, "groups", groups, layout.parameter_groups()),
        non_null(who, "mask", plan.mask, layout.mask_words())});
   update_shard<rule>(who, ctx, detail::indexed(who, ctx, detail::shards_of(plan).only(plan.rank)),
-                     detail::update_job<Gradient, Weight>{plan.state, plan.ranges, groups, state,
-                                                          gradient, weights},
+                     detail::update_job<Gradient const*, Weight*>{plan.state, plan.ranges, groups,
+                                                                  state, gradient, weights},
                      detail::encoded_values{received, plan.format, message, plan.sums});
 }
 

@@ -52,7 +52,7 @@ void sparse_all_gather(typename C::context_type const& ctx, C& comm, step_plan c
   auto messages = transfer.finish_gather(ctx);
   messages.omit_own = true;
   unpack(who, ctx, detail::indexed(who, ctx, shards), messages,
-         detail::apply_to<Weight>{weights, plan.format == wire::float32});
+         detail::apply_to<Weight*>{weights, plan.format == wire::float32});
 }
 
 }  // namespace scape

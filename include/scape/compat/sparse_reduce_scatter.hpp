@@ -88,7 +88,7 @@ received_messages
   detail::transfer<C> transfer(who, comm, detail::indexed(who, ctx, detail::shards_of(plan)),
                                plan.format);
   transfer.start_exchange(ctx, {buffers.own, buffers.others, buffers.received, buffers.all},
-                          detail::error_feedback<Gradient, detail::grow_older>{
+                          detail::error_feedback<Gradient const*, detail::grow_older>{
                               gradient, residual, 0, plan.coefficient, {age}});
   return transfer.finish_exchange(ctx);
 }

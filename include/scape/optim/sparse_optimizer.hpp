@@ -84,17 +84,21 @@ class sparse_optimizer {
   sparse_optimizer(sparse_optimizer const&) = delete;
   sparse_optimizer& operator=(sparse_optimizer const&) = delete;
 
-  //! One step. Every rank passes its own gradient and its copy of the weights, n elements each:
-  //! any real_range. The copies must be equal: at the start, after load(), and if you change them
-  //! between steps. Throws argument_error before anything is changed. After a peer_error the
-  //! communicator is of no more use: make it (over MPI, the processes) and the optimizer anew, and
-  //! load().
+  //! One step. Every rank passes its own gradient and its copy of the weights, n elements each.
+  //! The copies must be equal: at the start, after load(), and if you change them between steps.
+  //! Throws argument_error before anything is changed. After a peer_error the communicator is of no
+  //! more use: make it (over MPI, the processes) and the optimizer anew, and load().
+  //!
+  //! Each of the two is a flat real_range, or a table of tensors: a range in host memory with one
+  //! real_range per span of the layout. The results are bitwise the same. Tensors may move between
+  //! steps, and trained weights must not overlap. An empty gradient tensor stands for zeros; a
+  //! frozen span's weights may be empty too. The table itself is read only during the call.
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient,
                           step_arguments const& arguments) {
     auto const op = state_.who("sparse_optimizer::step");
-    auto const w = detail::written_reals<C>(weights);
-    auto const g = detail::read_reals<C>(gradient);
+    auto const w = state_.tables.weights(op, ctx, weights);
+    auto const g = state_.tables.gradient(op, ctx, gradient);
     state_.expect_lengths(op, w.size(), g.size());
     state_.expect_ready(op, ctx);
     set_arguments(ctx, arguments);
@@ -103,7 +107,9 @@ class sparse_optimizer {
   //! One step with the arguments that were set last, at first step_arguments{}.
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
-    return on(ctx).run(detail::written_reals<C>(weights), detail::read_reals<C>(gradient));
+    auto const op = state_.who("sparse_optimizer::step");
+    auto const w = state_.tables.weights(op, ctx, weights);
+    return on(ctx).run(w, state_.tables.gradient(op, ctx, gradient));
   }
 
   //! The three parts of a step, for a trainer whose model is split over further groups of ranks. It
@@ -112,12 +118,15 @@ class sparse_optimizer {
   //! done.
   template <class Weights, class Gradient>
   void check(context_type const& ctx, Weights const& weights, Gradient const& gradient) {
-    auto const w = detail::read_reals<C>(weights);
-    detail::add_now(state_, ctx, on(ctx).check_gradient(w, detail::read_reals<C>(gradient)));
+    auto const op = state_.who("sparse_optimizer::check");
+    auto const w = state_.tables.template weights<false>(op, ctx, weights);
+    auto const g = state_.tables.gradient(op, ctx, gradient);
+    detail::add_now(state_, ctx, on(ctx).check_gradient(w, g));
   }
   template <class Gradient>
   void reduce(context_type const& ctx, Gradient const& gradient) {
-    detail::add_now(state_, ctx, on(ctx).reduce_gradient(detail::read_reals<C>(gradient), {}));
+    auto const g = state_.tables.gradient(state_.who("sparse_optimizer::reduce"), ctx, gradient);
+    detail::add_now(state_, ctx, on(ctx).reduce_gradient(g, {}));
   }
   template <class Weights, class Gradient>
   step_report const& update(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
@@ -129,8 +138,9 @@ class sparse_optimizer {
   template <class Weights, class Gradient, std::invocable Then>
   step_report const& update(context_type const& ctx, Weights&& weights, Gradient const& gradient,
                             Then const& after_weights) {
-    return on(ctx).update_weights(detail::written_reals<C>(weights),
-                                  detail::read_reals<C>(gradient), {}, after_weights);
+    auto const op = state_.who("sparse_optimizer::update");
+    auto const w = state_.tables.weights(op, ctx, weights);
+    return on(ctx).update_weights(w, state_.tables.gradient(op, ctx, gradient), {}, after_weights);
   }
 
   //! Learning rate and weight decay of the steps to come, in the order of the context's work.

@@ -63,9 +63,8 @@ struct statistic_score {
   Statistic statistic;
   shard_view<Gradient> s;
   SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {
-    auto const e = s.gradient == nullptr
-                       ? s.residual[i]
-                       : accumulated<Gradient>{s.residual, s.gradient, s.state}(i);
+    auto const e =
+        s.adds_gradient ? accumulated<Gradient>{s.residual, s.gradient, s.state}(i) : s.residual[i];
     return statistic(
         {s.m[i], e, static_cast<float>(s.age[i]), s.begin + i, s.state->steps + s.steps_ahead});
   }

@@ -19,6 +19,7 @@
 #include <vector>
 
 #include <scape/checkpoint_set.hpp>
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/checkpoint/format2.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/listing.hpp>
@@ -50,12 +51,6 @@ struct saved_share {
   Optimizer& optimizer;
   checkpoint_part part;
   index_range elements;
-
-  template <class Weight>
-  [[nodiscard]] std::span<Weight> of(std::span<Weight> all) const noexcept {
-    return all.subspan(static_cast<std::size_t>(elements.begin),
-                       static_cast<std::size_t>(elements.size()));
-  }
 };
 
 //! What a file of weights belongs to.
@@ -64,10 +59,11 @@ inline std::array<std::int64_t, 7> weights_identity(checkpoint_set const& set, i
   return {set.run, set.id, set.step, set.ranks, rank, n, begin};
 }
 
-//! Files hold floats, which represent 16-bit weights exactly.
-template <class Weight>
+//! Files hold floats, which represent 16-bit weights exactly. `weights` is an argument of
+//! for_each_run(); an absent tensor is written as zeros.
+template <class Weights>
 void write_weights(caller who, std::ostream& out, checkpoint_set const& set, layout const& l,
-                   int shard, std::span<Weight const> weights, copy_function copy) {
+                   int shard, Weights const& weights, copy_function copy) {
   auto const begin = l.begin(shard), count = l.shard_size(shard);
   hashing_writer to(who, out);
   to.write(weights_magic);
@@ -75,13 +71,21 @@ void write_weights(caller who, std::ostream& out, checkpoint_set const& set, lay
   to.write(weights_identity(set, who.rank, l.size(), begin));
   to.value(count);
   to.hash();
-  auto const own =
-      weights.subspan(static_cast<std::size_t>(begin), static_cast<std::size_t>(count));
   std::vector<float> floats;
-  for_each_piece(who, copy, own, [&](auto const& piece) {
-    floats.resize(piece.size());
-    std::ranges::transform(piece, floats.begin(), [](Weight x) { return static_cast<float>(x); });
-    to.write(floats);
+  for_each_run(weights + begin, count, [&](std::int64_t, auto const* run, std::int64_t n) {
+    auto const length = static_cast<std::size_t>(n);
+    if (run == nullptr) {
+      for (std::size_t done = 0; done < length; done += floats.size()) {
+        floats.assign(std::min(length - done, piece_length<float>), 0.0F);
+        to.write(floats);
+      }
+      return;
+    }
+    for_each_piece(who, copy, std::span(run, length), [&](auto const& piece) {
+      floats.resize(piece.size());
+      std::ranges::transform(piece, floats.begin(), [](auto x) { return static_cast<float>(x); });
+      to.write(floats);
+    });
   });
   to.hash();
 }

@@ -178,7 +178,7 @@ class checked_transfer {
   void give_back(context_type const& ctx, bool const* unless) const {
     auto const& sent = transfer_.sent();
     if (residual_ == nullptr || sent.own < 0) return;
-    unpack(who_, ctx, shards_.unless(unless), sent, apply_to<float>{residual_, false});
+    unpack(who_, ctx, shards_.unless(unless), sent, apply_to<float*>{residual_, false});
   }
   void end() noexcept {
     transfer_.drop();

@@ -149,10 +149,10 @@ class transfer {
                    from_dense<T> const& source) const {
     pack(who_, ctx, some, messages, from_dense<T>{source.dense + shards_.begin(some.first)});
   }
-  template <class T, class Visitor>
+  template <class Gradient, class Visitor>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
-                   error_feedback<T, Visitor> source) const {
-    source.gradient += shards_.begin(some.first);
+                   error_feedback<Gradient, Visitor> source) const {
+    source.gradient = source.gradient + shards_.begin(some.first);
     source.residual += shards_.begin(some.first);
     pack_with_feedback<Codes>(who_, ctx, some, messages, source);
   }

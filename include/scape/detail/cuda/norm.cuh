@@ -67,14 +67,15 @@ struct norm_ranges {
 };
 
 //! Adds the squares of a window's elements to N of its 32 lane sums, those from `column` on.
-template <class Gradient, int N>
-__device__ void add_columns(Gradient const* gradient, int length, mask_word const* trained,
+template <class Window, int N>
+__device__ void add_columns(Window const& gradient, int length, mask_word const* trained,
                             int column, double (&sums)[N]) {
-  auto const add = [&](int k, Gradient g) {
+  using element = pointee<Window>;
+  auto const add = [&](int k, element g) {
     auto const x = static_cast<double>(static_cast<float>(g));
     sums[k] = fmadd(x, x, sums[k]);
   };
-  bool whole = length == window_length && are_vector_aligned(gradient);
+  bool whole = length == window_length && takes_vectors(gradient);
   if (trained != nullptr && length == window_length) {
     mask_word all = ~mask_word{0}, any = 0;
 #pragma unroll
@@ -89,9 +90,10 @@ __device__ void add_columns(Gradient const* gradient, int length, mask_word cons
     constexpr int batch = 8;
 #pragma unroll 1
     for (int first = 0; first < window_rows; first += batch) {
-      packed_vector<Gradient> rows[batch];
+      packed_vector<element> rows[batch];
 #pragma unroll
-      for (int r = 0; r < batch; ++r) rows[r].load(gradient + ((first + r) * warp_size + column));
+      for (int r = 0; r < batch; ++r)
+        rows[r].load(address_of(gradient) + ((first + r) * warp_size + column));
 #pragma unroll
       for (int i = 0; i < batch * N; ++i) add(i % N, rows[i / N][i % N]);
     }
@@ -101,10 +103,10 @@ __device__ void add_columns(Gradient const* gradient, int length, mask_word cons
   for (int i = column; i < length; i += warp_size) {
     auto const bits =
         trained == nullptr ? ~mask_word{0} : trained[i / mask_word_bits] >> (i % mask_word_bits);
-    Gradient row[N];
+    element row[N];
 #pragma unroll
     for (int k = 0; k < N; ++k)
-      row[k] = i + k < length && (bits >> k & 1) != 0 ? gradient[i + k] : Gradient(0.0F);
+      row[k] = i + k < length && (bits >> k & 1) != 0 ? gradient[i + k] : element(0.0F);
 #pragma unroll
     for (int k = 0; k < N; ++k) add(k, row[k]);
   }
@@ -114,9 +116,10 @@ __device__ void add_columns(Gradient const* gradient, int length, mask_word cons
 //! team of 8 or 4 threads takes a window.
 template <class Gradient>
 __global__ void __launch_bounds__(window_threads, 3)
-    squared_norm(norm_ranges const __grid_constant__ ranges, Gradient const* gradient,
-                 tile_sums out, bound_gradient bound) {
-  constexpr int length = vector_length<Gradient>, team = warp_size / length, teams = length;
+    squared_norm(norm_ranges const __grid_constant__ ranges, Gradient gradient, tile_sums out,
+                 bound_gradient bound) {
+  constexpr int length = vector_length<pointee<Gradient>>, team = warp_size / length,
+                teams = length;
   auto const lane = lane_index();
   auto const tile = std::int64_t{blockIdx.x} * window_warps + warp_index();
   auto const windows = std::int64_t{ranges.count} * ranges.windows - tile * tile_windows;
@@ -133,8 +136,8 @@ __global__ void __launch_bounds__(window_threads, 3)
         auto const* const trained = ranges.trained == nullptr
                                         ? nullptr
                                         : ranges.trained + r * ranges.words + index * window_words;
-        add_columns(gradient + begin, static_cast<int>(min(left, window_length)), trained,
-                    lane % team * length, sums);
+        auto const count = static_cast<int>(min(left, window_length));
+        add_columns(window_at(gradient, begin, count), count, trained, lane % team * length, sums);
       }
     }
 #pragma unroll
@@ -195,7 +198,7 @@ __global__ void __launch_bounds__(window_threads, 4)
 
 template <class Gradient>
 void own_norm(caller who, cuda_context const& ctx, layout const& layout, mask_word const* trained,
-              Gradient const* gradient, step_state const* state, bound_gradient const& bound) {
+              Gradient const& gradient, step_state const* state, bound_gradient const& bound) {
   cuda::norm_ranges ranges;
   int left = trained == nullptr ? 1 : layout.shards();
   auto const windows = window_count(trained == nullptr ? layout.size() : layout.max_shard_size());

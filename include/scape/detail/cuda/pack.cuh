@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>
@@ -47,20 +48,21 @@ __device__ void visit_vector(Visitor const& visit, std::int64_t i,
 }
 
 //! Writes u = coefficient * gradient + residual for a whole, aligned window without frozen
-//! elements. `in` starts at the shard. All loads are issued before the first is used.
+//! elements. `in` starts at the shard, `gradient` at the window. All loads are issued before the
+//! first is used.
 template <class Gradient, class Visitor>
 __device__ void add_vectors(warp_window const& w, error_feedback<Gradient, Visitor> const& in,
-                            bool owns, float* u) {
-  constexpr int length = vector_length<Gradient>, vectors = window_rows / length;
+                            pointee<Gradient> const* gradient, bool owns, float* u) {
+  constexpr int length = vector_length<pointee<Gradient>>, vectors = window_rows / length;
   constexpr int floats = vector_length<float>, parts = length / floats;
   auto const offset = [&](int v, int part) {
     return (v * warp_size + w.lane) * length + part * floats;
   };
-  packed_vector<Gradient> g[vectors];
+  packed_vector<pointee<Gradient>> g[vectors];
   packed_vector<float> e[vectors][parts];
 #pragma unroll
   for (int v = 0; v < vectors; ++v) {
-    g[v].load(in.gradient + w.begin + offset(v, 0));
+    g[v].load(gradient + offset(v, 0));
 #pragma unroll
     for (int p = 0; p < parts; ++p) e[v][p].load(in.residual + w.begin + offset(v, p));
   }
@@ -83,18 +85,19 @@ __device__ void add_vectors(warp_window const& w, error_feedback<Gradient, Visit
 //! The same for any window, four rows at a time. `trained` is its lane_bits().
 template <class Gradient, class Visitor>
 __device__ void add_rows(warp_window const& w, error_feedback<Gradient, Visitor> const& in,
-                         bool owns, unsigned trained, float* u) {
+                         window_of<Gradient> const& gradient, bool owns, unsigned trained,
+                         float* u) {
   constexpr int rows = 4;
 #pragma unroll 1
   for (int first = 0; first * warp_size < w.length; first += rows) {
-    Gradient g[rows];
+    pointee<Gradient> g[rows];
     float e[rows];
     bool changes[rows];
 #pragma unroll
     for (int r = 0; r < rows; ++r) {
       auto const bits = __shfl_sync(~0U, trained, 2 * (first + r) + (w.lane >> 4));
       changes[r] = w.inside(first + r) && (bits >> (w.lane & 15) & 1U) != 0;
-      g[r] = changes[r] ? in.gradient[w.element(first + r)] : Gradient();
+      g[r] = changes[r] ? gradient[(first + r) * warp_size + w.lane] : pointee<Gradient>();
       e[r] = w.inside(first + r) ? in.residual[w.element(first + r)] : 0.0F;
     }
 #pragma unroll
@@ -115,21 +118,23 @@ __global__ void __launch_bounds__(window_threads, 3)
   auto const shard = shards.current();
   bool const owns = shard.number == shards.own;
   in.coefficient = in.factor();
-  in.gradient += shard.begin;
+  in.gradient = in.gradient + shard.begin;
   in.residual += shard.begin;
-  bool aligned = are_vector_aligned(in.gradient, in.residual);
+  bool aligned = are_vector_aligned(in.residual);
   if constexpr (age_visitor<Visitor>) aligned = aligned && are_vector_aligned(in.visit_own.age);
   for_each_window(shard, ranks, [&](warp_window const& w) {
     constexpr unsigned all = 0xffff;
     auto changing = all;
-    bool whole = aligned && w.length == window_length;
+    auto const gradient = window_at(in.gradient, w.begin, w.length);
+    bool whole = aligned && w.length == window_length && takes_vectors(gradient);
     if (trained != nullptr) {
       changing = lane_bits(trained + shard.number * ranks.words_per_shard, shard.length, w.index);
       if (__all_sync(~0U, (changing | w.bits) == 0)) return;
       whole = __all_sync(~0U, whole && changing == all);
     }
     auto* const u = window_room<float>();
-    whole ? add_vectors(w, in, owns, u) : add_rows(w, in, owns, changing, u);
+    whole ? add_vectors(w, in, address_of(gradient), owns, u)
+          : add_rows(w, in, gradient, owns, changing, u);
     if (w.count > 0) {
       auto const* const at = w.list();
       encode_window<Code>(

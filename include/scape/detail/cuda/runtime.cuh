@@ -4,11 +4,13 @@
 //! @file
 //! Copies, fills, synchronization and capture on a stream; host/runtime.hpp documents the members.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <initializer_list>
 #include <span>
 #include <string>
+#include <vector>
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/base/backend.hpp>
@@ -33,6 +35,17 @@ struct unless_skipped {
     if (skip == nullptr || !*skip) f(i);
   }
 };
+
+//! Values as a kernel parameter, within the 4 KB that launch fastest.
+template <class T>
+struct value_block {
+  static constexpr int capacity = 3840 / sizeof(T);
+  T values[capacity];
+};
+template <class T>
+__global__ void write_block(value_block<T> const __grid_constant__ from, T* to) {
+  to[threadIdx.x] = from.values[threadIdx.x];
+}
 
 inline void clear_words(caller who, cuda_context const& ctx, std::span<mask_word> words) {
   if (words.empty()) return;
@@ -98,6 +111,16 @@ struct runtime<cuda_context> {
     if (bytes == 0) return;
     check_cuda(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, ctx.stream), who,
                "cudaMemcpyAsync");
+  }
+  //! Like enqueue_copy(), but a graph captures the values, not their address.
+  template <class T>
+  static void write(caller who, cuda_context const& ctx, T* to, std::vector<T> const& values) {
+    cuda::value_block<T> block = {};
+    for (std::int64_t done = 0; done < std::ssize(values); done += block.capacity) {
+      auto const count = std::min<std::int64_t>(block.capacity, std::ssize(values) - done);
+      std::copy_n(values.begin() + done, count, block.values);
+      cuda::launch(who, ctx, cuda::write_block<T>, 1, static_cast<int>(count), block, to + done);
+    }
   }
   template <class C>
   static void synchronize(caller who, cuda_context const& ctx, C& comm) {

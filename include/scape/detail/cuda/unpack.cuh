@@ -18,16 +18,17 @@ namespace cuda {
 
 //! Applies the values of a whole, aligned window and returns true; else returns false. Only vectors
 //! with a selected element are touched, and all are loaded before the message is.
-template <class Code, class T>
+template <class Code, class Dense>
 __device__ bool apply_vectors(warp_window const& w, shard_entry const& shard,
-                              apply_to<T> const& sink) {
-  constexpr int length = vector_length<T>, vectors = window_rows / length;
-  if (w.length < window_length || !are_vector_aligned(sink.dense + shard.begin)) return false;
-  auto* const dense = sink.dense + shard.begin + w.begin;
+                              apply_to<Dense> const& sink) {
+  constexpr int length = vector_length<pointee<Dense>>, vectors = window_rows / length;
+  auto const window = window_at(sink.dense, shard.begin + w.begin, w.length);
+  if (w.length < window_length || !takes_vectors(window)) return false;
+  auto* const dense = address_of(window);
   auto const offset = [&](int v) { return (v * warp_size + w.lane) * length; };
   bool const overwrites = sink.whole && w.count == window_length;
   warp_window::slice selected[vectors];
-  packed_vector<T> x[vectors];
+  packed_vector<pointee<Dense>> x[vectors];
 #pragma unroll
   for (int v = 0; v < vectors; ++v) selected[v] = w.from<length>(offset(v));
 #pragma unroll

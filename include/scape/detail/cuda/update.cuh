@@ -35,15 +35,26 @@ namespace cuda {
 }
 
 //! Updates the moments of one lane's coordinates of a window, in ascending order.
-template <class Rule, class Gradient, class Weight>
+template <class Rule, class Gradient, class Weights>
 struct lane_update {
-  update_job<Gradient, Weight> const& job;
+  update_job<Gradient, Weights> const& job;
   mask_word const* trained;
   layout::group_range const* range;
+  std::int64_t begin;  //!< of the window
+  window_of<Weights> weights;
+
+  __device__ lane_update(update_job<Gradient, Weights> const& given, mask_word const* trained_bits,
+                         std::int64_t range_count, warp_window const& w)
+      : job(given),
+        trained(trained_bits),
+        range(range_of(job.ranges, range_count, w.begin)),
+        begin(w.begin),
+        weights(window_at(job.weights, w.begin, w.length)) {}
 
   //! Of all elements. Synchronize the warp before step().
   __device__ void observe(warp_window const& w) const {
     if constexpr (observing_rule<Rule>) {
+      auto const gradient = window_at(job.gradient, w.begin, w.length);
 #pragma unroll 1
       for (int row = 0; row * warp_size < w.length; ++row) {
         bool const set = w.of_row(row).bits != 0;
@@ -51,18 +62,19 @@ struct lane_update {
         auto const i = w.element(row);
         auto const tau = job.own.age[i];
         auto const h =
-            within(static_cast<float>(job.gradient[i]) * job.state->observed, largest_gradient);
+            within(static_cast<float>(gradient[i - begin]) * job.state->observed, largest_gradient);
         if (is_trained(trained, i) && (tau <= longest_silence || h != 0) && !(set && tau == 1)) {
           Rule::observe(job.state->scalars, h, job.own.v[i]);
         }
       }
     }
   }
-  //! Returns the new weight.
-  __device__ float step(std::int64_t i, float sum) {
+  //! Returns the new weight of the window's element at `offset`.
+  __device__ float step(int offset, float sum) {
+    auto const i = begin + offset;
     auto const& own = job.own;
     auto const age = own.age[i];
-    auto const weight = job.weights[i];
+    auto const weight = weights[offset];
     float m = own.m[i], v = own.v == nullptr ? 0 : own.v[i];
     auto const rest = own.rest == nullptr ? 0 : own.rest[i];
     while (range->range.end <= i) ++range;
@@ -77,61 +89,56 @@ struct lane_update {
     if (own.v != nullptr) own.v[i] = v;
     return now;
   }
-  __device__ void store(std::int64_t i, Weight weight, float now) const {
-    job.weights[i] = weight;
-    if (job.own.rest != nullptr) job.own.rest[i] = now - static_cast<float>(weight);
+  __device__ void store(int offset, pointee<Weights> weight, float now) const {
+    weights[offset] = weight;
+    if (job.own.rest != nullptr) job.own.rest[begin + offset] = now - static_cast<float>(weight);
   }
 };
 
-template <class Rule, class Code, class Gradient, class Weight>
+template <class Rule, class Code, class Gradient, class Weights>
 __global__ void __launch_bounds__(window_threads, 3)
     update(shard_entry shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
-           std::int64_t range_count, update_job<Gradient, Weight> job, encoded_values values) {
+           std::int64_t range_count, update_job<Gradient, Weights> job, encoded_values values) {
   if (is_skipped(skip)) return;
   constexpr bool whole = Code::bits == 32;
   for_each_window(shard, ranks, [&](warp_window const& w) {
-    lane_update<Rule, Gradient, Weight> lane{job, trained,
-                                             range_of(job.ranges, range_count, w.begin)};
+    lane_update<Rule, Gradient, Weights> lane(job, trained, range_count, w);
     lane.observe(w);
     if (w.count == 0) return;
     auto const* const sums = window_sums<Code>(w, shard, values.received, values.sums);
     auto const* const at = w.list();
     auto* const now = window_room<float>();  // may replace the sums, one by one
-    w.for_each_value([&](int r) { now[r] = lane.step(w.begin + at[r], sums[r]); });
-    auto const* const old = job.weights + w.begin;
+    w.for_each_value([&](int r) { now[r] = lane.step(at[r], sums[r]); });
+    auto const& old = lane.weights;
     encode_window<Code>(
         w, shard,
         [&](int r) {
           auto const x = change(whole, old[at[r]], now[r]);
-          if constexpr (has_half_range<Weight> && !whole) {
-            if (magnitude_bits(x) >= least_risky<Weight>(whole)) {
+          if constexpr (has_half_range<pointee<Weights>> && !whole) {
+            if (magnitude_bits(x) >= least_risky<pointee<Weights>>(whole)) {
               return without_overflow(static_cast<float>(old[at[r]]), x, Code::shift);
             }
           }
           return x;
         },
-        [&](int r, float sent) {
-          lane.store(w.begin + at[r], followed(whole, old[at[r]], sent), now[r]);
-        });
+        [&](int r, float sent) { lane.store(at[r], followed(whole, old[at[r]], sent), now[r]); });
   });
 }
 
-template <class Rule, class Gradient, class Weight>
+template <class Rule, class Gradient, class Weights>
 __global__ void __launch_bounds__(window_threads, 3)
     update_packed(shard_entry shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
-                  std::int64_t range_count, update_job<Gradient, Weight> job,
+                  std::int64_t range_count, update_job<Gradient, Weights> job,
                   packed_values values) {
   if (is_skipped(skip)) return;
   for_each_window(shard, ranks, [&](warp_window const& w) {
-    lane_update<Rule, Gradient, Weight> lane{job, trained,
-                                             range_of(job.ranges, range_count, w.begin)};
+    lane_update<Rule, Gradient, Weights> lane(job, trained, range_count, w);
     lane.observe(w);
     auto const* const at = w.list();
     w.for_each_value([&](int r) {
-      auto const i = w.begin + at[r];
-      auto const now = lane.step(i, values.sums[w.packed + r]);
+      auto const now = lane.step(at[r], values.sums[w.packed + r]);
       if (values.updated == nullptr) {
-        lane.store(i, static_cast<Weight>(now), now);
+        lane.store(at[r], static_cast<pointee<Weights>>(now), now);
       } else {
         values.updated[w.packed + r] = now;
       }
@@ -149,19 +156,19 @@ void launch_update(caller who, cuda_context const& ctx, Kernel kernel, masked_sh
 
 }  // namespace cuda
 
-template <class Rule, class Codes = wire_codes, class Gradient, class Weight>
+template <class Rule, class Codes = wire_codes, class Gradient, class Weights>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
-                  update_job<Gradient, Weight> const& job, encoded_values const& values) {
+                  update_job<Gradient, Weights> const& job, encoded_values const& values) {
   Codes::with(values.format, [&]<class Code>(Code) {
-    cuda::launch_update(who, ctx, cuda::update<Rule, Code, Gradient, Weight>, shard,
+    cuda::launch_update(who, ctx, cuda::update<Rule, Code, Gradient, Weights>, shard,
                         cuda::first_entry(shard, values.format, values.message), job, values);
   });
 }
 
-template <class Rule, class Gradient, class Weight>
+template <class Rule, class Gradient, class Weights>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
-                  update_job<Gradient, Weight> const& job, packed_values const& values) {
-  cuda::launch_update(who, ctx, cuda::update_packed<Rule, Gradient, Weight>, shard,
+                  update_job<Gradient, Weights> const& job, packed_values const& values) {
+  cuda::launch_update(who, ctx, cuda::update_packed<Rule, Gradient, Weights>, shard,
                       {shard.length(0)}, job, values);
 }
 

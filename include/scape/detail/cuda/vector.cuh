@@ -10,6 +10,8 @@
 #include <cstring>
 #include <type_traits>
 
+#include <scape/detail/base/tensor_view.hpp>
+
 namespace scape::detail::cuda {
 
 inline constexpr int vector_bytes = 16;
@@ -19,6 +21,12 @@ inline constexpr int vector_length = vector_bytes / static_cast<int>(sizeof(T));
 template <class... T>
 [[nodiscard]] __device__ bool are_vector_aligned(T const*... pointers) {
   return (reinterpret_cast<std::uintptr_t>(pointers) | ...) % vector_bytes == 0;
+}
+
+//! Whether a window_at() is one aligned array.
+template <class Window>
+[[nodiscard]] __device__ bool takes_vectors(Window const& window) {
+  return is_contiguous(window) && are_vector_aligned(address_of(window));
 }
 
 //! N neighbouring elements of 2 or 4 bytes, 8 or 16 bytes in all, in registers. They stay packed

@@ -25,7 +25,9 @@ void score_block_run(F const& statistic, index_range run, int block_length, floa
       auto const term = [&](int l) { return block_term(statistic(first + row + l), weight); };
       topk::prefetch_inputs(statistic, first + row, run.end);
       if (row + mask_word_bits <= n) {
-        for (int l = 0; l < mask_word_bits; ++l) terms[l] = term(l);
+        auto const& word = topk::for_word(statistic, first + row);
+        for (int l = 0; l < mask_word_bits; ++l)
+          terms[l] = block_term(word(first + row + l), weight);
       } else {
         for (int l = 0; l < mask_word_bits; ++l) terms[l] = row + l < n ? term(l) : 0;
       }

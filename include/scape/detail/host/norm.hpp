@@ -49,13 +49,11 @@ class lane_sum {
   std::array<double, lanes> sums_ = {};
 };
 
-//! Of window i of n elements.
-template <class Gradient>
-double square_of_window(Gradient const* g, std::int64_t i, std::int64_t n,
-                        mask_word const* trained) noexcept {
+//! Of the n elements of a window, at which both pointers start.
+template <class T>
+double square_of_window(T const* g, std::int64_t n, mask_word const* trained) noexcept {
   lane_sum sum;
-  auto const end = std::min((i + 1) * window_length, n);
-  for (auto row = i * window_length; row < end; row += sum.lanes) {
+  for (std::int64_t row = 0; row < n; row += sum.lanes) {
     auto const square = [&](std::int64_t lane, double old) {
       auto const x = static_cast<double>(static_cast<float>(g[row + lane]));
       return fmadd(x, x, old);
@@ -88,7 +86,7 @@ inline double sum_of(std::span<double const> values) noexcept {
 //! Of what is trained; Inf or NaN if an element is.
 template <class Gradient>
 void squared_norm(caller who, host_context const& ctx, layout const& layout,
-                  mask_word const* trained, Gradient const* gradient, double* square) {
+                  mask_word const* trained, Gradient const& gradient, double* square) {
   arena scratch(ctx.scratch, who);
   auto const squares = scratch.take<double>(most_windows(layout));
   if (trained != nullptr) std::ranges::fill(squares, 0.0);
@@ -98,8 +96,11 @@ void squared_norm(caller who, host_context const& ctx, layout const& layout,
         ctx.parallel(n, [&](int part, int parts) {
           auto const [first, last] = part_of(window_count(n), part, parts);
           for (auto i = first; i < last; ++i) {
+            alignas(64) window_values<pointee<Gradient>> room;
+            auto const length = std::min(window_length, n - i * window_length);
             squares[static_cast<std::size_t>(before + i)] =
-                square_of_window(gradient + begin, i, n, bits);
+                square_of_window(read_window(gradient, begin + i * window_length, length, room),
+                                 length, bits == nullptr ? nullptr : bits + i * window_words);
           }
         });
       });
@@ -124,7 +125,7 @@ inline double square_of_sums(float const* sums, std::uint16_t const* steps, int 
 //! Writes the gradient's squared norm to bound.square, then calls `bound` unless its state is null.
 template <class Gradient>
 void own_norm(caller who, host_context const& ctx, layout const& layout, mask_word const* trained,
-              Gradient const* gradient, step_state const*, bound_gradient const& bound) {
+              Gradient const& gradient, step_state const*, bound_gradient const& bound) {
   squared_norm(who, ctx, layout, trained, gradient, bound.square);
   if (bound.state != nullptr) bound();
 }

@@ -16,11 +16,10 @@
 
 namespace scape::detail {
 
-template <class Gradient>
+//! `g` starts at the window, `residual` at the shard.
+template <class T>
 void add_gradient(window const& w, mask_word const* trained, float coefficient,
-                  Gradient const* SCAPE_RESTRICT gradient,
-                  float* SCAPE_RESTRICT residual) noexcept {
-  auto const* const g = gradient + w.begin;
+                  T const* SCAPE_RESTRICT g, float* SCAPE_RESTRICT residual) noexcept {
   auto* const e = residual + w.begin;
   auto const add = [=](std::int64_t j) {
     e[j] = fmadd(coefficient, static_cast<float>(g[j]), e[j]);
@@ -65,17 +64,20 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
                         message_set const& messages, error_feedback<Gradient, Visitor> const& in) {
   if (is_skipped(shards.skip)) return;
   for_each_message(shards, messages, [&](shard_message const& m) {
-    auto const* const g = in.gradient + shards.begin(m.shard);
+    auto const gradient = in.gradient + shards.begin(m.shard);
     auto* const e = in.residual + shards.begin(m.shard);
     auto const* const trained = shards.trained_block(m.shard);
     for_each_window(ctx, shards, m.shard, in, [&](window const& w) {
+      alignas(64) window_values<pointee<Gradient>> room;
+      auto const* const g = read_window(gradient, w.begin, w.length, room);
       add_gradient(w, trained, in.factor(), g, e);
       if (m.shard == messages.own) {
         if constexpr (visits_ages<Visitor>) prefetch_next_window(in.visit_own.age + w.begin);
-        for_each_trained(w, trained,
-                         [g, visit = in.visit_own](std::int64_t first, std::int64_t last) {
-                           for (auto i = first; i < last; ++i) visit(i, g[i]);
-                         });
+        for_each_trained(
+            w, trained,
+            [g, begin = w.begin, visit = in.visit_own](std::int64_t first, std::int64_t last) {
+              for (auto i = first; i < last; ++i) visit(i, g[i - begin]);
+            });
       }
       if (w.count > 0) send_window<Codes>(w, e, m.shape, m.data);
     });

@@ -53,6 +53,18 @@ SCAPE_ALWAYS_INLINE void prefetch_inputs([[maybe_unused]] F const& statistic,
   }
 }
 
+//! The statistic for the 64 elements from `first` on. One whose inputs are no plain arrays can
+//! stage them here, so that the loop over these elements vectorizes.
+template <class F>
+SCAPE_ALWAYS_INLINE decltype(auto) for_word(F const& statistic,
+                                            [[maybe_unused]] std::int64_t first) {
+  if constexpr (requires { statistic.for_word(first); }) {
+    return statistic.for_word(first);
+  } else {
+    return statistic;
+  }
+}
+
 //! Candidates for which a thread takes room at a time, and room for those of n elements.
 inline constexpr std::int64_t chunk = 256;
 constexpr std::int64_t capacity(std::int64_t n) noexcept {
@@ -188,7 +200,8 @@ class selection {
     auto const first = w * mask_word_bits;
     prefetch_inputs(f, first, end);
     if (lanes == ~mask_word{0}) {
-      for (int l = 0; l < mask_word_bits; ++l) x.at[l] = magnitude_of(f(first + l));
+      auto const& word = for_word(f, first);
+      for (int l = 0; l < mask_word_bits; ++l) x.at[l] = magnitude_of(word(first + l));
     } else {
       x = {};
       for (auto rest = lanes; rest != 0; rest &= rest - 1) {

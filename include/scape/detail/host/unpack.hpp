@@ -10,8 +10,24 @@
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
 #include <scape/detail/message/message_set.hpp>
+#include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
+
+//! `begin` is the shard's first element, `packed` the number of values before the window.
+template <class Sink>
+void apply_window(window const& w, std::int64_t begin, std::int64_t packed, float const* values,
+                  Sink const& sink) {
+  w.for_each_set([=](std::int64_t i, std::int64_t r) { sink(begin + i, packed + r, values[r]); });
+}
+//! Looks for the tensor once per window.
+template <class T>
+void apply_window(window const& w, std::int64_t begin, std::int64_t packed, float const* values,
+                  apply_to<tensor_view<T>> const& sink) {
+  apply_to<tensor_window<T>> const within{window_at(sink.dense, begin + w.begin, w.length),
+                                          sink.whole};
+  apply_window(w.from_zero(), 0, packed, values, within);
+}
 
 //! Calls sink(element, packed index, value) for every selected element.
 template <class Codes = wire_codes, class Sink>
@@ -23,10 +39,8 @@ void unpack(caller, host_context const& ctx, masked_shards const& shards,
     for_each_window(ctx, shards, m.shard, sink, [&](window const& w) {
       if (w.count == 0) return;
       alignas(64) window_values<> room;
-      auto const* const values = decode<Codes>(w, m.shape, m.data, room);
-      auto const begin = shards.begin(m.shard), packed = m.packed + w.packed;
-      w.for_each_set(
-          [=](std::int64_t i, std::int64_t r) { sink(begin + i, packed + r, values[r]); });
+      apply_window(w, shards.begin(m.shard), m.packed + w.packed,
+                   decode<Codes>(w, m.shape, m.data, room), sink);
     });
   });
 }

@@ -40,15 +40,17 @@ void for_each_group(window const& w, std::span<layout::group_range const> ranges
   }
 }
 
-template <class Rule, class Gradient>
+//! `gradient` starts at the window.
+template <class Rule, class T>
 void observe(window const& w, step_state const& state, mask_word const* trained,
-             Gradient const* SCAPE_RESTRICT gradient, std::uint16_t const* SCAPE_RESTRICT age,
+             T const* SCAPE_RESTRICT gradient, std::uint16_t const* SCAPE_RESTRICT age,
              float* SCAPE_RESTRICT v) noexcept {
   auto const& c = state.scalars;
   auto const scale = state.observed;
+  auto const begin = w.begin;
   for_each_trained(w, trained, [=, &c](std::int64_t first, std::int64_t last) {
     for (auto i = first; i < last; ++i) {
-      auto const h = within(static_cast<float>(gradient[i]) * scale, largest_gradient);
+      auto const h = within(static_cast<float>(gradient[i - begin]) * scale, largest_gradient);
       auto seen = v[i];
       Rule::observe(c, h, seen);
       bool const counts = static_cast<int>(age[i] <= longest_silence) | static_cast<int>(h != 0);
@@ -82,9 +84,9 @@ inline void clear_ages(window const& w, std::uint16_t* ages) noexcept {
 }
 
 //! Moves a window's weights from `replica` by `sent`; `rest` keeps what they then lack of `now`.
-template <class Weight>
+template <class Weight, class Weights>
 void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent,
-                   float const* SCAPE_RESTRICT now, Weight const* replica, Weight* weights,
+                   float const* SCAPE_RESTRICT now, Weight const* replica, Weights const& weights,
                    float* rest) noexcept {
   alignas(64) window_values<Weight> moved;
   alignas(64) window_values<> lacking;
@@ -111,8 +113,8 @@ struct window_io<encoded_values, Codes> {
   float const* read_sums(window const& w, float* room) const noexcept {
     return sum_messages<Codes>(w, shape, values.received, room);
   }
-  template <class Weight>
-  void write(window const& w, float const* now, Weight const* replica, Weight* weights,
+  template <class Weight, class Weights>
+  void write(window const& w, float const* now, Weight const* replica, Weights const& weights,
              float* rest) const noexcept {
     alignas(64) window_values<> delta, sent;
     bool const whole = shape.format == wire::float32;
@@ -142,8 +144,8 @@ struct window_io<packed_values, Codes> {
     w.pad(room);
     return room;
   }
-  template <class Weight>
-  void write(window const& w, float const* now, Weight const* replica, Weight* weights,
+  template <class Weight, class Weights>
+  void write(window const& w, float const* now, Weight const* replica, Weights const& weights,
              float* rest) const noexcept {
     if (values.updated == nullptr) return store_weights(w, true, now, now, replica, weights, rest);
     std::copy_n(now, w.count, values.updated + w.packed);
@@ -151,20 +153,21 @@ struct window_io<packed_values, Codes> {
 };
 
 //! One of the eight parts in which update_shard() prefetches.
-template <int Part, class Weight>
+template <int Part, class Weights>
 SCAPE_ALWAYS_INLINE void prefetch_state(window const& w, owned_state const& own,
-                                        Weight const* weights) noexcept {
+                                        Weights const& weights) noexcept {
   w.prefetch<Part, 8>(own.m, own.v, own.age, own.rest, weights);
 }
 
 //! Updates the one shard. Its ages already count this step; those under the mask become 0.
-template <class Rule, class Codes = wire_codes, class Gradient, class Weight, class Values>
+template <class Rule, class Codes = wire_codes, class Gradient, class Weights, class Values>
 void update_shard(caller, host_context const& ctx, masked_shards const& shard,
-                  update_job<Gradient, Weight> const& job, Values const& values) {
+                  update_job<Gradient, Weights> const& job, Values const& values) {
+  using weight = pointee<Weights>;
   if (is_skipped(shard.skip)) return;
   auto const ranges = shard.layout->group_ranges(shard.first);
   auto const own = job.own;
-  auto* const weights = job.weights;
+  auto const weights = job.weights;
   window_io<Values, Codes> const io(values, shard);
   windows(ctx, shard.mask, shard.length(0)).for_each([&](window const& w) {
     alignas(64) window_values<> unobserved;
@@ -173,14 +176,16 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     if constexpr (observing_rule<Rule>) {
       if (observes) {
         std::copy_n(w.load<float>(own.v, unobserved), w.lanes(), unobserved);
-        observe<Rule>(w, *job.state, shard.trained, job.gradient, own.age, own.v);
+        alignas(64) window_values<pointee<Gradient>> gradient;
+        observe<Rule>(w, *job.state, shard.trained,
+                      read_window(job.gradient, w.begin, w.length, gradient), own.age, own.v);
       }
     }
     prefetch_state<0>(w, own, weights);
     if (w.count == 0) return;
     alignas(64) window_values<> u, room[4];
     alignas(64) window_values<std::uint16_t> ages;
-    alignas(64) window_values<Weight> old;
+    alignas(64) window_values<weight> old;
     auto const n = w.lanes();
     auto const* const sums = io.read_sums(w, u);
     prefetch_state<1>(w, own, weights);
@@ -191,7 +196,7 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     for (std::int64_t i = 0; observes && i < n; ++i) {
       v[i] = tau[i] == 1 ? unobserved[i] : v[i];  // what arrives now is all there is to see
     }
-    auto const* const replica = w.load<Weight>(weights, old);
+    auto const* const replica = w.load<weight>(weights, old);
     auto* const now = room[2];
     for (std::int64_t i = 0; i < n; ++i) now[i] = static_cast<float>(replica[i]);
     prefetch_state<3>(w, own, weights);

@@ -15,6 +15,7 @@
 
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/host/simd.hpp>
 #include <scape/wire.hpp>
 
@@ -116,6 +117,12 @@ struct window {
     }
     return room;
   }
+  template <class T>
+  T const* load(tensor_view<T> const& in, T* SCAPE_RESTRICT room) const noexcept {
+    if (auto const* const direct = in.find(begin, length)) return from_zero().load(direct, room);
+    for (std::int64_t r = 0; r < lanes(); ++r) room[r] = in[begin + (dense() ? r : at[r])];
+    return room;
+  }
   //! The inverse of load(). It runs backwards, so that values overwrite their padding repeats.
   template <class T>
   void store(T const* in, T* out) const noexcept {
@@ -130,6 +137,11 @@ struct window {
         for (int l = vector_lanes - 1; l >= 0; --l) to[list[r + l]] = in[r + l];
       }
     }
+  }
+  template <class T>
+  void store(T const* in, tensor_view<T> const& out) const noexcept {
+    if (auto* const direct = out.find(begin, length)) return from_zero().store(in, direct);
+    for_each_set([&](std::int64_t i, std::int64_t r) { out[i] = in[r]; });
   }
   //! The inverse of compress().
   template <class T>
@@ -158,24 +170,42 @@ struct window {
   //! Prefetches the selected elements of the window ahead, in arrays that may be null. Long passes
   //! call it for Part = 0 ... Parts - 1 between their stages, so that memory and arithmetic
   //! overlap. Always inlined, because compilers drop calls of a function that only prefetches.
-  template <int Part = 0, int Parts = 1, class... T>
-  SCAPE_ALWAYS_INLINE void prefetch(T const*... in) const noexcept {
+  template <int Part = 0, int Parts = 1, class... Array>
+  SCAPE_ALWAYS_INLINE void prefetch(Array const&... in) const noexcept {
     if (ahead == nullptr || ahead->count == window_length) return;
-    auto const& w = *ahead;
-    if (!w.in_octets && w.count > window_length / 16) {  // most cache lines of floats
-      constexpr auto share = window_length / Parts;
-      for (auto i = Part * share; i < (Part + 1) * share; i += mask_word_bits) {
-        ((in == nullptr ? void() : prefetch_word(in + w.begin + i)), ...);
-      }
-    } else if constexpr (Part == 0) {
-      for (std::int64_t r = 0; r < w.count; r += w.in_octets ? octet : 1) {
-        ((in == nullptr ? void() : detail::prefetch(in + w.begin + w.at[r])), ...);
-      }
-    }
+    ahead->prefetch_selected<Part, Parts>(ahead->start_in(in)...);
   }
   //! Set bits before element `i` of the window.
   [[nodiscard]] std::int64_t rank(std::int64_t i) const noexcept {
     return dense() ? i : std::lower_bound(at, at + count, i) - at;
+  }
+  //! This window in an array that begins with it.
+  [[nodiscard]] window from_zero() const noexcept {
+    return {index, 0, length, words, count, place, at, packed, in_octets};
+  }
+
+ private:
+  //! Null if there is nothing to prefetch.
+  template <class T>
+  SCAPE_ALWAYS_INLINE T const* start_in(T const* array) const noexcept {
+    return array == nullptr ? nullptr : array + begin;
+  }
+  template <class T>
+  SCAPE_ALWAYS_INLINE T const* start_in(tensor_view<T> const& array) const noexcept {
+    return array.find(begin, length);
+  }
+  template <int Part, int Parts, class... T>
+  SCAPE_ALWAYS_INLINE void prefetch_selected(T const*... start) const noexcept {
+    if (!in_octets && count > window_length / 16) {  // most cache lines of floats
+      constexpr auto share = window_length / Parts;
+      for (auto i = Part * share; i < (Part + 1) * share; i += mask_word_bits) {
+        ((start == nullptr ? void() : prefetch_word(start + i)), ...);
+      }
+    } else if constexpr (Part == 0) {
+      for (std::int64_t r = 0; r < count; r += in_octets ? octet : 1) {
+        ((start == nullptr ? void() : detail::prefetch(start + at[r])), ...);
+      }
+    }
   }
 };
 
@@ -201,8 +231,8 @@ class windows {
 
   //! Calls f(window), in order on every thread. f must not throw. Of the shard's arrays that it
   //! touches under the mask alone, `in` (null: none) is prefetched.
-  template <class F, class... T>
-  void for_each(F const& f, T const*... in) const {
+  template <class F, class... Array>
+  void for_each(F const& f, Array const&... in) const {
     for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
       bit_list lists[2];
       window ring[2] = {};

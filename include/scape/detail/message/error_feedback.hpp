@@ -10,9 +10,10 @@
 namespace scape::detail {
 
 //! u = coefficient * gradient + residual; the residual keeps the part of u that is not sent.
+//! Gradient is a pointer or a tensor_view.
 template <class Gradient, class Visitor = ignore_element>
 struct error_feedback {
-  Gradient const* gradient;
+  Gradient gradient;
   float* residual;
   float coefficient;
   float const* stored_coefficient = nullptr;  //!< in the context's memory; takes precedence

@@ -7,6 +7,7 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/float16.hpp>
 #include <scape/wire.hpp>
 
@@ -50,14 +51,16 @@ concept corrects_values = requires(Source const& source, std::int64_t i, float x
   source.corrected(i, i, x);
 };
 
-//! A sink of unpack() that assigns (`whole`) or adds the values to a dense vector.
-template <class T>
+//! A sink of unpack() that assigns (`whole`) or adds the values to a dense vector, which is a
+//! pointer or a tensor_view.
+template <class Dense>
 struct apply_to {
-  T* dense;
+  Dense dense;
   bool whole;
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE void operator()(std::int64_t element, std::int64_t,
                                                         float value) const noexcept {
-    dense[element] = followed(whole, dense[element], value);
+    auto& replica = dense[element];
+    replica = followed(whole, replica, value);
   }
 };
 

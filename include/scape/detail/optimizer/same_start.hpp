@@ -28,8 +28,7 @@ struct start_record {
 
 //! Of bytes in the context's memory.
 template <class Context>
-[[nodiscard]] std::uint64_t hash_of(caller who, std::span<std::byte const> bytes) {
-  xxh64 hash;
+void add_to_hash(caller who, xxh64& hash, std::span<std::byte const> bytes) {
   std::vector<std::byte> piece(std::min<std::size_t>(bytes.size(), std::size_t{1} << 20));
   while (!bytes.empty()) {
     auto const next = bytes.first(std::min(bytes.size(), piece.size()));
@@ -37,6 +36,11 @@ template <class Context>
     hash.add(std::span(piece).first(next.size()));
     bytes = bytes.subspan(next.size());
   }
+}
+template <class Context>
+[[nodiscard]] std::uint64_t hash_of(caller who, std::span<std::byte const> bytes) {
+  xxh64 hash;
+  add_to_hash<Context>(who, hash, bytes);
   return hash.value();
 }
 

@@ -26,6 +26,7 @@
 #include <scape/detail/optimizer/mask_schedule.hpp>
 #include <scape/detail/optimizer/memory.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
+#include <scape/detail/optimizer/tensor_tables.hpp>
 #include <scape/detail/update/norm.hpp>
 
 namespace scape::detail {
@@ -58,6 +59,7 @@ struct optimizer_state {
     mask_schedule<C>::add_storage(size, l, config);
     stored_arguments<context_type>::add_storage(size, l);
     mask_history<context_type>::add_storage(size, l, config);
+    tensor_tables<context_type>::add_storage(size, l);
     return size.bytes();
   }
   [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l,
@@ -91,6 +93,7 @@ struct optimizer_state {
         masks(*comm, layout, config, storage),
         arguments(who(), layout, config.options.weight_decay, storage),
         history(layout, config, storage),
+        tables(layout, storage),
         spare(storage) {
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
@@ -165,6 +168,7 @@ struct optimizer_state {
   mask_schedule<C> masks;
   stored_arguments<context_type> arguments;
   mask_history<context_type> history;
+  tensor_tables<context_type> tables;
   arena spare;
 
   // Where the training stands.

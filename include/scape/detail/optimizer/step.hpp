@@ -10,6 +10,8 @@
 //!
 //! It is examples/compose with fused passes: the messages stay encoded between the collectives and
 //! the rule. On CUDA every line enqueues work, and none waits for it in a steady step.
+//!
+//! Weights and gradient arrive as a std::span or a tensor_list. The passes take their data().
 
 #include <cstddef>
 #include <cstdint>
@@ -43,24 +45,23 @@ struct optimizer_step {
   Policy& policy;
   context_type const& ctx;
 
-  template <class Weight, class Gradient>
-  step_report const& run(std::span<Weight> weights, std::span<Gradient const> gradient) const {
-    auto const nonfinite = check_gradient(std::span<Weight const>(weights), gradient);
+  template <class Weights, class Gradient>
+  step_report const& run(Weights const& weights, Gradient const& gradient) const {
+    auto const nonfinite = check_gradient(weights, gradient);
     auto const norm = reduce_gradient(gradient, nonfinite);
     return update_weights(weights, gradient, norm, do_nothing{});
   }
 
   //! Returns the sum that counts the ranks with a non-finite gradient: see gather_terms().
-  template <class Weight, class Gradient>
-  [[nodiscard]] add_values check_gradient(std::span<Weight const> weights,
-                                          std::span<Gradient const> gradient) const {
+  template <class Weights, class Gradient>
+  [[nodiscard]] add_values check_gradient(Weights const& weights, Gradient const& gradient) const {
     auto const op = s.who("sparse_optimizer::step");
     s.expect_lengths(op, weights.size(), gradient.size());
     s.expect_ready(op, ctx);
-    expect_ranks_alike(op, ctx, s, std::as_bytes(weights));
+    expect_ranks_alike(op, ctx, s, weights);
     s.order.begin(op, step_part::check);
     if (std::exchange(s.loaded.whole_master_weights, false))
-      subtract_model_weights<context_type>(op, s.arrays.rest, weights.data() + first());
+      subtract_model_weights<context_type>(op, s.arrays.rest, runs_of(weights) + first());
     s.report = {};
     s.report.step = s.slots.calls();
 
@@ -79,7 +80,7 @@ struct optimizer_step {
 
   //! Returns the sum that gives the squared norm of the mean gradient.
   template <class Gradient>
-  [[nodiscard]] add_values reduce_gradient(std::span<Gradient const> gradient,
+  [[nodiscard]] add_values reduce_gradient(Gradient const& gradient,
                                            add_values const& nonfinite) const {
     auto const op = s.who("sparse_optimizer::reduce");
     expect_equal(op, "the length of gradient", std::ssize(gradient), s.layout.size());
@@ -91,8 +92,8 @@ struct optimizer_step {
     return norm;
   }
 
-  template <class Weight, class Gradient, class Then>
-  step_report const& update_weights(std::span<Weight> weights, std::span<Gradient const> gradient,
+  template <class Weights, class Gradient, class Then>
+  step_report const& update_weights(Weights const& weights, Gradient const& gradient,
                                     add_values const& norm, Then const& after_weights) const {
     auto const op = s.who("sparse_optimizer::update");
     s.expect_lengths(op, weights.size(), gradient.size());
@@ -106,7 +107,7 @@ struct optimizer_step {
       after_weights();
     }
     bool const capturing = runtime::is_capturing(op, ctx);
-    select_next_mask<Gradient>(op, capturing);
+    select_next_mask(op, gradient.data(), capturing);
 
     report_traffic(s, changes.sizes());
     if constexpr (optimizer_state<C>::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
@@ -117,12 +118,12 @@ struct optimizer_step {
 
  private:
   template <class Gradient>
-  masked_shards wait_for_mask(caller op, Gradient const* gradient,
+  masked_shards wait_for_mask(caller op, Gradient const& gradient,
                               add_values const& nonfinite) const {
     timed const waiting("scape::mask", s.report.milliseconds.mask);
     auto* const state = s.arrays.state;
     runtime::run(op, ctx, in_order(nonfinite, begin_step{state, op.size}));
-    auto const mask = s.masks.acquire(op, ctx, s.slots.calls(), scores(gradient));
+    auto const mask = s.masks.acquire(op, ctx, s.slots.calls(), scores(gradient, true));
     s.history.push(op, ctx, state, mask.data());
     return {&s.arguments.scaled.parameters(),
             0,
@@ -133,7 +134,7 @@ struct optimizer_step {
   }
 
   template <class Gradient>
-  step_in_flight reduce_scatter(caller op, masked_shards shards, Gradient const* gradient) const {
+  step_in_flight reduce_scatter(caller op, masked_shards shards, Gradient const& gradient) const {
     timed const reducing("scape::reduce_scatter", s.report.milliseconds.reduce_scatter);
     arena scratch(ctx.scratch, op);
     mask_index<context_type>::build(op, ctx, shards, scratch);
@@ -163,8 +164,8 @@ struct optimizer_step {
   }
 
   //! Updates the shard, and encodes how its weights change into `message`.
-  template <class Weight, class Gradient>
-  void rebuild(caller op, Weight* weights, Gradient const* gradient, add_values const& norm,
+  template <class Weights, class Gradient>
+  void rebuild(caller op, Weights const& weights, Gradient const& gradient, add_values const& norm,
                std::byte* message) const {
     timed const rebuilding("scape::rebuild", s.report.milliseconds.rebuild);
     auto* const state = s.arrays.state;
@@ -172,7 +173,7 @@ struct optimizer_step {
     counts_last() ? runtime::run(op, ctx, clipping)
                   : runtime::run(op, ctx, in_order(clipping, end_step{state}));
     auto const& arguments = s.arguments;
-    update_job<Gradient, Weight> const job{
+    update_job<Gradient, Weights> const job{
         .state = state,
         .ranges = arguments.scaled.ranges(),
         .groups = arguments.scaled.apply(op, ctx, arguments.stored().data()),
@@ -189,36 +190,32 @@ struct optimizer_step {
     policy.after_update(op, ctx, s, job.weights);
   }
 
-  template <class Weight>
-  void all_gather(caller op, transfer<C, codes>& changes, Weight* weights) const {
+  template <class Weights>
+  void all_gather(caller op, transfer<C, codes>& changes, Weights const& weights) const {
     if (op.size == 1) return;
     changes.start_gather(inner(), s.in_flight.gathered);
     auto messages = changes.finish_gather(inner());
     messages.omit_own = true;  // rebuild() has moved the owner's weights
     unpack<codes>(op, inner(), s.in_flight.shards, messages,
-                  apply_to<Weight>{weights, options().format == wire::float32});
+                  apply_to<Weights>{weights, options().format == wire::float32});
   }
 
   template <class Gradient>
-  void select_next_mask(caller op, bool capturing) const {
+  void select_next_mask(caller op, Gradient const& gradient, bool capturing) const {
     timed const selecting("scape::select", s.report.milliseconds.select);
-    s.masks.send_next(op, ctx, s.slots.calls(), scores<Gradient>(nullptr));
+    s.masks.send_next(op, ctx, s.slots.calls(), scores(gradient, false));
     if (capturing) s.masks.ring().wait_all(ctx);  // a capture must join every stream that it forks
     if (counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
   }
 
-  //! For mask_schedule. `gradient` is null once the residual contains it.
+  //! For mask_schedule. `adds_gradient` is false once the residual contains it.
   template <class Gradient>
-  [[nodiscard]] auto scores(Gradient const* gradient) const {
-    return [this, gradient](std::int64_t steps_ahead, auto const& f) {
+  [[nodiscard]] auto scores(Gradient const& gradient, bool adds_gradient) const {
+    return [this, gradient, adds_gradient](std::int64_t steps_ahead, auto const& f) {
       auto const& a = s.arrays;
-      shard_view<Gradient> const shard{a.state,
-                                       a.m.data(),
-                                       a.age.data(),
-                                       a.residual.data() + first(),
-                                       gradient == nullptr ? nullptr : gradient + first(),
-                                       first(),
-                                       steps_ahead};
+      shard_view<Gradient> const shard{
+          a.state,       a.m.data(), a.age.data(), a.residual.data() + first(), gradient + first(),
+          adds_gradient, first(),    steps_ahead};
       policy.with_score(s.config, shard, f);
     };
   }

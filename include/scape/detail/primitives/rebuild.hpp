@@ -70,11 +70,11 @@ struct standalone_rebuild {
         who, ctx, n, age_shard<Gradient>{state.age.data(), counted, shard.trained}, shard.skip);
     owned_state const own{state.m.data(), or_null(state.v), state.age.data(),
                           or_null(state.weight_residual)};
-    update_shard<Rule>(
-        who, ctx, shard,
-        update_job<Gradient, Weight>{schedule.state_, schedule.ranges_, schedule.groups_, own,
-                                     gradient.data(), const_cast<Weight*>(weights.data())},
-        packed_values{sums.data(), out.data()});
+    update_shard<Rule>(who, ctx, shard,
+                       update_job<Gradient const*, Weight*>{schedule.state_, schedule.ranges_,
+                                                            schedule.groups_, own, gradient.data(),
+                                                            const_cast<Weight*>(weights.data())},
+                       packed_values{sums.data(), out.data()});
   }
 };
 

@@ -45,7 +45,7 @@ struct reduction {
                                                std::span<float> residual, float coefficient,
                                                std::span<float> sums, wire format) {
     call.expect_reduction(gradient, residual, coefficient, sums, count(call));
-    return send(call, error_feedback<T>{gradient.data(), residual.data(), coefficient}, sums,
+    return send(call, error_feedback<T const*>{gradient.data(), residual.data(), coefficient}, sums,
                 format);
   }
 

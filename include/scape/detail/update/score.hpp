@@ -4,9 +4,11 @@
 //! @file
 //! The scores by which an optimizer's top-k selects coordinates.
 
+#include <concepts>
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/update_rule.hpp>
@@ -34,6 +36,14 @@ struct coordinate_score {
     auto const value = Rule::score(*scalars, m[i], unsent(i), static_cast<float>(age[i]));
     return bounded_rule<Rule> ? overdue_first(value, age[i], overdue) : value;
   }
+  //! See topk::for_word().
+  [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires requires {
+    unsent.for_word(first);
+  }
+  {
+    using staged = coordinate_score<Rule, decltype(unsent.for_word(first))>;
+    return staged{scalars, m, age, unsent.for_word(first), overdue};
+  }
   void prefetch(std::int64_t i) const noexcept {
     prefetch_word(m + i);
     prefetch_word(age + i);
@@ -46,14 +56,28 @@ struct kept {
   float const* residual;
   SCAPE_HOST_DEVICE float operator()(std::int64_t i) const { return residual[i]; }
 };
+//! A copy of the elements of one mask word, indexed as they were.
+template <class T>
+struct word_copy {
+  std::int64_t first;
+  T values[mask_word_bits];
+  SCAPE_HOST_DEVICE T operator[](std::int64_t i) const noexcept { return values[i - first]; }
+};
 template <class Gradient>
 struct accumulated {
   float const* residual;
-  Gradient const* gradient;
+  Gradient gradient;
   step_state const* state;
   SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {
     return state->skipped ? residual[i]
                           : fmadd(state->coefficient, static_cast<float>(gradient[i]), residual[i]);
+  }
+  [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires std::same_as < Gradient,
+      tensor_view < pointee<Gradient>
+  const >> {
+    accumulated<word_copy<pointee<Gradient>>> staged{residual, {first, {}}, state};
+    copy_window(gradient + first, mask_word_bits, staged.gradient.values);
+    return staged;
   }
 };
 
@@ -64,7 +88,8 @@ struct shard_view {
   float const* m;
   std::uint16_t const* age;
   float const* residual;
-  Gradient const* gradient;  //!< null if the residual already contains it
+  Gradient gradient;   //!< a pointer or a tensor_view
+  bool adds_gradient;  //!< false if the residual already contains it
   std::int64_t begin;
   std::int64_t steps_ahead;  //!< of the mask; the step itself is read from `state`, for graphs
 };
@@ -75,7 +100,7 @@ void with_rule_score(shard_view<Gradient> const& s, F const& f) {
   auto const with = [&](auto unsent) {
     f(coordinate_score<Rule, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
   };
-  if (s.gradient == nullptr) return with(kept{s.residual});
+  if (!s.adds_gradient) return with(kept{s.residual});
   with(accumulated<Gradient>{s.residual, s.gradient, s.state});
 }
 

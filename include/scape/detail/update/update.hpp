@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/message/message_set.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
@@ -22,15 +23,16 @@ struct owned_state {
   float* rest;         //!< what the model's weights leave out of the owner's; null if nothing
 };
 
-//! Pointers are to the context's memory; vectors start at the shard's first element.
-template <class Gradient, class Weight>
+//! Pointers are to the context's memory; vectors start at the shard's first element. Gradient and
+//! Weights are pointers or tensor_views.
+template <class Gradient, class Weights>
 struct update_job {
   step_state const* state;
   layout::group_range const* ranges;
   group_arguments const* groups;
   owned_state own;
-  Gradient const* gradient;
-  Weight* weights;
+  Gradient gradient;
+  Weights weights;
   rule_scalars const* group_scalars = nullptr;  //!< one per group, in place of the state's
 
   [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {

@@ -34,7 +34,7 @@ struct tensor_index {
   }
 };
 
-//! Tells nvcc that an address from a table is not of shared memory, which makes its loads faster.
+//! Tells nvcc that an address from a table is in global memory, so it needs no generic loads.
 template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T* in_global_memory(T* address) noexcept {
 #if defined(__CUDA_ARCH__)
@@ -72,6 +72,11 @@ struct tensor_view {
     return in_global_memory(static_cast<T*>(tensors[t]))[element - index.begins[t]];
   }
 };
+
+template <class Pointer>
+inline constexpr bool is_tensor_view = false;
+template <class T>
+inline constexpr bool is_tensor_view<tensor_view<T>> = true;
 
 //! std::declval, which clang does not allow in device code.
 template <class T>

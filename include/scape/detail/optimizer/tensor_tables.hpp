@@ -37,7 +37,7 @@ concept tensor_range =
 template <class R>
 concept weights_range = real_range<R> || tensor_range<R>;
 
-//! What a table of tensors is where a flat vector is a std::span.
+//! A validated table of tensors. The step uses it as it uses the std::span of a flat vector.
 template <class T>
 struct tensor_list {
   using value_type = std::remove_const_t<T>;
@@ -59,7 +59,7 @@ template <class T>
 }
 
 //! Allocates when it gets its first table. On a stream it keeps a copy in the optimizer's storage,
-//! and enqueues a launch per 480 tensors when their addresses change.
+//! and enqueues a launch per 480 tensors when their addresses change, or always after a capture.
 template <class Context>
 class tensor_tables {
  public:

@@ -4,7 +4,6 @@
 //! @file
 //! The scores by which an optimizer's top-k selects coordinates.
 
-#include <concepts>
 #include <cstdint>
 
 #include <scape/config.hpp>
@@ -14,6 +13,11 @@
 #include <scape/update_rule.hpp>
 
 namespace scape::detail {
+
+template <class F>
+concept stages_words = requires(F const& f, std::int64_t first) {
+  f.for_word(first);
+};
 
 //! A coordinate's score, for the selection of a mask. E gives what its owner has not sent.
 template <class Rule, class E>
@@ -37,10 +41,7 @@ struct coordinate_score {
     return bounded_rule<Rule> ? overdue_first(value, age[i], overdue) : value;
   }
   //! See topk::for_word().
-  [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires requires {
-    unsent.for_word(first);
-  }
-  {
+  [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires stages_words<E> {
     using staged = coordinate_score<Rule, decltype(unsent.for_word(first))>;
     return staged{scalars, m, age, unsent.for_word(first), overdue};
   }
@@ -72,9 +73,7 @@ struct accumulated {
     return state->skipped ? residual[i]
                           : fmadd(state->coefficient, static_cast<float>(gradient[i]), residual[i]);
   }
-  [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires std::same_as < Gradient,
-      tensor_view < pointee<Gradient>
-  const >> {
+  [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires is_tensor_view<Gradient> {
     accumulated<word_copy<pointee<Gradient>>> staged{residual, {first, {}}, state};
     copy_window(gradient + first, mask_word_bits, staged.gradient.values);
     return staged;

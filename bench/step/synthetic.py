@@ -126,7 +126,6 @@ class Synthetic(Workload):
         if peer.is_scape:
             options = {"ramp_steps": 0, "max_grad_norm": MAX_NORM, **peer.options}
             optimizer = scape.SparseAdamW([weights], **options)
-            weights.sum().backward()  # moves .grad into the optimizer's flat buffer, as in training
         return Run(
             step=optimizer.step if optimizer else DENSE[peer.kind](weights, weights.grad),
             parameters=n,

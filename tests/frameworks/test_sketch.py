@@ -64,7 +64,8 @@ def operations(folder):
 
         class Counter(TorchDispatchMode):
             def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-                calls.append(function)
+                if not function.is_view:  # a view launches nothing
+                    calls.append(function)
                 return function(*args, **kwargs or {})
 
         with Counter():
@@ -75,5 +76,5 @@ def operations(folder):
     assert count(6) == count(1)
 
 
-def test_operations_do_not_grow_with_the_tensors(launch):
+def test_launches_do_not_grow_with_the_tensors(launch):
     launch(operations)

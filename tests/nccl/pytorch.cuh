@@ -85,7 +85,10 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
       {std::same_as<Element, float> ? element_type::float32 : element_type::bfloat16});
   scape::pytorch::optimizer* const opt = &adamw;
   buffer<context> const weights(n * sizeof(Element)), gradient(n * sizeof(Element));
-  auto const at_device = [](auto const& b) { return reinterpret_cast<address>(b.bytes().data()); };
+  auto const at_device = [](auto const& b) {
+    auto const first = reinterpret_cast<address>(b.bytes().data());
+    return std::vector{first, first + 5000 * sizeof(Element), first + 5077 * sizeof(Element)};
+  };
   std::vector<scape::group_arguments> const arguments = {
       {1e-2F, 0.1F}, {1e-2F, 0}, {0, 0}};  // c stays as it is
   copy_memory(opt->memory().arguments, arguments.data(), 3 * sizeof(arguments[0]));

@@ -40,7 +40,7 @@ scape::wire wire_of(std::string const& name) {
   throw std::invalid_argument("wire is '" + name + "', expected " + scape::detail::wire_list());
 }
 
-nb::tuple addresses(auto const*... pointers) {
+nb::tuple addresses_of(auto const*... pointers) {
   return nb::make_tuple(reinterpret_cast<address>(pointers)...);
 }
 
@@ -111,7 +111,7 @@ NB_MODULE(_core, m) {
 
   nb::call_guard<nb::gil_scoped_release> const without_gil;
   nb::class_<optimizer>(m, "Optimizer")
-      .def("check", &optimizer::check, "weights"_a, "gradient"_a, "stream"_a, without_gil)
+      .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
@@ -124,8 +124,8 @@ NB_MODULE(_core, m) {
       .def("memory",
            [](optimizer const& self) {
              auto const s = self.memory();
-             return addresses(s.nonfinite, s.squared_norm, s.arguments, s.settings, s.steps,
-                              s.divisor);
+             return addresses_of(s.nonfinite, s.squared_norm, s.arguments, s.settings, s.steps,
+                                 s.divisor);
            })
       .def("shard",
            [](optimizer const& self) {

@@ -36,6 +36,7 @@
 namespace scape::pytorch {
 
 using address = std::uintptr_t;
+using addresses = std::vector<address>;
 using counts = std::vector<std::int64_t>;
 //! Completes an operation that was started.
 using waiter = std::function<void()>;
@@ -120,9 +121,9 @@ class optimizer {
   [[nodiscard]] virtual shard_state shard() const = 0;
   virtual void set_max_norm(float max_norm) = 0;
 
-  //! A step is all three, in this order. Weights and gradient stay where they are until it is done;
-  //! further groups of ranks may add up what memory() has.
-  virtual void check(address weights, address gradient, address stream) = 0;
+  //! A step is all three, in this order. The tensors stay where they are until it is done, and
+  //! a gradient at address 0 is zero. Further groups of ranks may add up what memory() has.
+  virtual void check(addresses weights, addresses gradients, address stream) = 0;
   virtual void reduce(address stream) = 0;
   //! Returns the step's density, without synchronizing.
   virtual double update(address stream) = 0;
@@ -143,8 +144,7 @@ class optimizer {
                                           address stream) = 0;
 };
 
-//! A tensor of the flat vector, in which they lie in a row. Learning rate and weight decay are its
-//! own.
+//! Learning rate and weight decay are its own.
 struct tensor {
   std::string name;
   std::int64_t length;
@@ -195,13 +195,15 @@ class optimizer_of final : public optimizer {
             optimizer_.second_moment(), optimizer_.weight_residual(), optimizer_.ages()};
   }
   void set_max_norm(float max_norm) override { optimizer_.set_max_norm(max_norm); }
-  void check(address weights, address gradient, address stream) override {
-    weights_ = weights;
-    gradient_ = gradient;
-    with_vectors([&](auto w, auto g) { optimizer_.check(context(stream), w, g); });
+  void check(addresses weights, addresses gradients, address stream) override {
+    detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
+    detail::expect_equal(who(), "the number of gradients", std::ssize(gradients), tensor_count());
+    weights_ = std::move(weights);
+    gradients_ = std::move(gradients);
+    with_tensors([&](auto const& w, auto const& g) { optimizer_.check(context(stream), w, g); });
   }
   void reduce(address stream) override {
-    with_vectors([&](auto, auto g) { optimizer_.reduce(context(stream), g); });
+    with_tensors([&](auto const&, auto const& g) { optimizer_.reduce(context(stream), g); });
   }
   double update(address stream) override {
     auto const ctx = context(stream);
@@ -209,7 +211,8 @@ class optimizer_of final : public optimizer {
         who(), ctx, tensor_count(),
         advance_tensor{settings_, optimizer_.sums().nonfinite, steps_, scalars_.data()});
     double density = 0;
-    with_vectors([&](auto w, auto g) { density = optimizer_.update(ctx, w, g).density; });
+    with_tensors(
+        [&](auto const& w, auto const& g) { density = optimizer_.update(ctx, w, g).density; });
     return density;
   }
   void wait_for_masks(address stream) override { optimizer_.wait_for_masks(context(stream)); }
@@ -310,19 +313,24 @@ class optimizer_of final : public optimizer {
   }
   //! Calls f with the weights and the gradient of the step that has begun.
   template <class F>
-  void with_vectors(F const& f) const {
+  void with_tensors(F const& f) const {
     switch (element_type_) {
       case element_type::float32:
-        return f(at<float>(weights_), at<float const>(gradient_));
+        return f(at<float>(weights_), at<float const>(gradients_));
       case element_type::bfloat16:
-        return f(at<bfloat16>(weights_), at<bfloat16 const>(gradient_));
+        return f(at<bfloat16>(weights_), at<bfloat16 const>(gradients_));
       case element_type::float16:
-        return f(at<float16>(weights_), at<float16 const>(gradient_));
+        return f(at<float16>(weights_), at<float16 const>(gradients_));
     }
   }
   template <class T>
-  [[nodiscard]] std::span<T> at(address first) const noexcept {
-    return {reinterpret_cast<T*>(first), static_cast<std::size_t>(layout_.size())};
+  [[nodiscard]] std::vector<std::span<T>> at(addresses const& all) const {
+    std::vector<std::span<T>> tensors(all.size());
+    for (std::size_t t = 0; t < all.size(); ++t) {
+      auto const length = all[t] == 0 ? 0 : static_cast<std::size_t>(layout_.spans()[t].length);
+      tensors[t] = std::span(reinterpret_cast<T*>(all[t]), length);
+    }
+    return tensors;
   }
   //! The memory behind the state is scratch.
   Context context(address stream) {
@@ -353,7 +361,7 @@ class optimizer_of final : public optimizer {
   tensor_settings* settings_ = nullptr;
   std::int64_t* steps_ = nullptr;
   std::span<rule_scalars> scalars_;
-  address weights_ = 0, gradient_ = 0;  // of the step that has begun
+  addresses weights_, gradients_;  // of the step that has begun
 };
 
 //! The optimizer with the rule of that name, on a backend.

@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Parameters of one dtype and one sharding, with their flat vectors and their C++ optimizer."""
+"""Parameters of one dtype and one sharding, with their C++ optimizer."""
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -14,9 +14,10 @@ import torch.distributed as dist
 from .communicator import Communicator, explain_errors
 from .engine import Engine, Span
 from .groups import Settings
-from .node import ALIGNMENT, Node
+from .node import Node
 from .parallel import split_ranks
-from .parameters import FlatParameters, Parameter
+from .parameters import Parameter
+from .tensor_table import TensorTable, elements
 
 
 def sort_into_buckets(parameters: Sequence[Parameter]) -> list[list[Parameter]]:
@@ -24,14 +25,20 @@ def sort_into_buckets(parameters: Sequence[Parameter]) -> list[list[Parameter]]:
     buckets: dict[object, list[Parameter]] = {}
     for p in parameters:
         buckets.setdefault((p.tensor.dtype, split_ranks(p.tensor)), []).append(p)
-    # What has an odd length is last, and all others are aligned.
+    # What has an odd length is last, and all others are aligned in the layout.
     return [sorted(bucket, key=lambda p: p.length % 64 != 0) for bucket in buckets.values()]
+
+
+def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """A script may give two parameters one gradient."""
+    return [*{tensor.data_ptr(): tensor for tensor in tensors if tensor.numel()}.values()]
 
 
 class Bucket:
     """Methods take parameters by their index in `parameters`.
 
     Attributes:
+        gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
     """
 
@@ -44,19 +51,36 @@ class Bucket:
         """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync."""
         self.parameters = parameters
         self.split = split_ranks(parameters[0].tensor)
-        multiple = 1 if within is None else ALIGNMENT * dist.get_world_size(within)
-        self.flat = FlatParameters(parameters, multiple)
-        self.node = None if within is None else Node(within, self.flat)
-        self.comm = Communicator(between, self.flat.weights.device)
+        self.table = TensorTable(parameters)
+        self.node = None if within is None else Node(within, self.table)
+        self.comm = Communicator(between, self.table.device)
         self.withheld: set[int] = set()
-        self._synced = self.node or self.flat
+        self.gradients: list[torch.Tensor] = []
+        self._whole: list[torch.Tensor] = []  # the weights, during a step
+        self._synced: list[torch.Tensor] = []  # of these, what this rank syncs sparsely
         self._lengths = self.node.lengths if self.node else [p.length for p in parameters]
         self._offsets = [0, *accumulate(self._lengths)]
         self._missing: list[int] = []
         self._negated: list[torch.Tensor] = []
 
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
-        self.engine = Engine(self.comm, self.spans(groups), self.flat.weights.dtype, options)
+        self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def broadcast_weights(self, replicas: Communicator) -> None:
+        """Collective. From rank 0."""
+        weights = self.table.weights()
+        for tensor in weights:
+            replicas.broadcast(elements(tensor))
+        self.table.write_back(weights, after_step=False)
+
+    def replace(self, i: int, tensor: torch.Tensor) -> None:
+        """Puts another tensor of the same kind in a parameter's place."""
+        if self.node:
+            self.node.flat.release(i)
+        self.parameters[i].tensor = tensor
+        if self.node:
+            self.node.flat.watch(i)
 
     def spans(self, groups: Sequence[Settings]) -> list[Span]:
         return [
@@ -69,36 +93,39 @@ class Bucket:
         return any(groups[p.group].density != span.density for p, span in pairs)
 
     def collect(self) -> list[bool]:
-        """Fills the flat vectors. Returns which parameters have a gradient."""
+        """Begins a step. Returns which parameters have a gradient."""
         self.comm.received = 0
-        used: list[bool] = self.flat.collect_gradient()
-        self.flat.collect_weights()
+        gradients, used = self.table.gradients()
+        self.gradients = self.node.flat.collect(gradients) if self.node else gradients
+        self._whole = self.table.weights()
+        self._synced = self.node.own_parts(self._whole) if self.node else self._whole
         self._missing = [i for i, has in enumerate(used) if not has]
         return used
 
     def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
         """`scale` is GradScaler's."""
-        flat, engine = self.flat, self.engine
-        if flat.gradient.dtype == torch.float16:  # a division in place would underflow
+        engine = self.engine
+        if self.table.dtype == torch.float16:  # a division in place would underflow
             engine.divisor[:] = 1 if scale is None else scale
-        elif scale is not None:
-            flat.gradient.div_(scale)
+        elif scale is not None and (scaled := _distinct(self.gradients)):
+            torch._foreach_div_(scaled, scale.reshape(()))
         rows = [array("f", group[:5]).tobytes() for group in groups]
         data = bytearray().join([rows[p.group] for p in self.parameters])
         values = torch.frombuffer(data, dtype=torch.float32).view(-1, 5)
-        values = values.to(flat.gradient.device, non_blocking=True)
+        values = values.to(self.table.device, non_blocking=True)
         engine.arguments.copy_(values[:, :2])
         engine.settings[:, :3] = values[:, 2:]
-        pairs = zip(self.parameters, flat.gradients)
-        self._negated = [gradient for p, gradient in pairs if groups[p.group].maximize]
+        pairs = zip(self.parameters, self.gradients)
+        self._negated = _distinct(gradient for p, gradient in pairs if groups[p.group].maximize)
 
     def check(self) -> None:
         for gradient in self._negated:
             gradient.neg_()
         if self.node:
             self.node.reduce_scatter()
-        synced, engine = self._synced, self.engine
-        engine.core.check(synced.weights.data_ptr(), synced.gradient.data_ptr(), engine.stream())
+        weights = [tensor.data_ptr() for tensor in self._synced]
+        gradients = [g.data_ptr() for g in (self.node.means if self.node else self.gradients)]
+        self.engine.core.check(weights, gradients, self.engine.stream())
 
     def reduce(self, used: torch.Tensor) -> None:
         """`used` marks the parameters with a gradient on any rank. For the others the step does not
@@ -133,9 +160,11 @@ class Bucket:
         if wait_for_masks:
             engine.core.wait_for_masks(engine.stream())
         if self.node:
-            self.node.all_gather(density)
+            self.node.all_gather(self._whole, density)
         for gradient in self._negated:
             gradient.neg_()
+        self.table.write_back(self._whole, after_step=True)
+        self.gradients, self._negated, self._whole, self._synced = [], [], [], []  # frees them
 
     def forget(self, i: int) -> None:
         """Gives a parameter the state of a new optimizer."""
@@ -165,14 +194,14 @@ class Bucket:
 
     def memory(self) -> dict[str, int]:
         parts = self.engine.memory()
-        parts["scratch"] += self.flat.copied_bytes()
+        parts["scratch"] += self.table.copied_bytes()
         if self.node:
-            parts["scratch"] += self.node.gradient.nbytes
+            parts["scratch"] += self.node.scratch_bytes()
         return parts
 
     def _weights(self, i: int) -> torch.Tensor:
         """The elements of a parameter that this rank syncs sparsely."""
-        return self._synced.weights[self._offsets[i] : self._offsets[i + 1]]
+        return elements(self._synced[i])
 
     def _catch_up(self, i: int) -> None:
         """Collective. Sets a parameter to its master weights with one dense all-reduce."""

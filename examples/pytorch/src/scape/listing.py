@@ -60,7 +60,7 @@ class Listing:
                 replacements.append((bucket, index, new))
                 known.add(new)
         for bucket, index, new in replacements:
-            bucket.flat.replace(index, new)
+            bucket.replace(index, new)
         for p in self._parameters:
             p.listed = p.tensor in group_of
             p.group = group_of.get(p.tensor, min(p.group, len(groups) - 1))

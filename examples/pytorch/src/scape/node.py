@@ -4,63 +4,90 @@
 from __future__ import annotations
 
 import time
+from bisect import bisect_right
+from collections.abc import Iterator
 from itertools import accumulate
 
 import torch
 import torch.distributed as dist
 
 from .communicator import explain_errors
-from .parameters import FlatParameters
+from .flat_gradient import FlatGradient
+from .tensor_table import TensorTable, elements
 
 # Slices start at multiples of so many elements. Saved states depend on it.
 ALIGNMENT = 128
 
 
 class Node:
-    """Cuts the flat vectors into one equal slice for each rank of `group`.
+    """Cuts the parameters, laid end to end, into one equal slice for each rank of `group`.
 
     Attributes:
-        weights: this rank's slice of the flat weights, a view.
-        gradient: the same slice of the node's mean gradient. It is a separate buffer, so that a
-            step leaves each parameter's `grad` as it was.
+        flat: this rank's own gradients.
+        means: each parameter's part of the slice of the node's mean gradient. They are a separate
+            buffer, so that a step leaves each parameter's `grad` as it was.
         lengths: how many elements of each parameter lie in the slice.
         skipped: how many lie before it.
     """
 
-    def __init__(self, group: dist.ProcessGroup, flat: FlatParameters) -> None:
-        """`flat` must be padded to a multiple of ALIGNMENT times the size of the group."""
-        self._group, self._flat = group, flat
-        self._size = dist.get_world_size(group)
-        length = flat.weights.numel() // self._size
-        begin = dist.get_rank(group) * length
-        self.weights = flat.weights[begin : begin + length]
-        self.gradient = torch.empty_like(self.weights)
-        offsets = [0, *accumulate(p.length for p in flat.parameters)]
+    def __init__(self, group: dist.ProcessGroup, table: TensorTable) -> None:
+        self._group = group
+        self._size, self._rank = dist.get_world_size(group), dist.get_rank(group)
+        self.flat = FlatGradient(table, ALIGNMENT * self._size)
+        self._length = length = self.flat.vector.numel() // self._size
+        begin = self._rank * length
+        self._mean = self.flat.vector.new_empty(length)
+        self._offsets = offsets = [0, *accumulate(p.length for p in table.parameters)]
         inside = [min(max(offset - begin, 0), length) for offset in offsets]
-        self.lengths = [inside[i + 1] - inside[i] for i in range(len(flat.parameters))]
+        self.lengths = [inside[i + 1] - inside[i] for i in range(len(table.parameters))]
         self.skipped = [max(begin - offset, 0) for offset in offsets[:-1]]
+        self.means = list(self._mean[: inside[-1]].split(self.lengths))
         self._fraction = sum(self.lengths) / max(offsets[-1], 1)
-        self._density = self.weights.new_zeros(1, dtype=torch.float64)
+        self._density = self._mean.new_zeros(1, dtype=torch.float64)
         self._received = 0
         self._seconds = 0.0
 
+    def own_parts(self, weights: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Views of what lies in the slice."""
+        parts = zip(weights, self.skipped, self.lengths)
+        return [elements(tensor)[first : first + length] for tensor, first, length in parts]
+
     def reduce_scatter(self) -> None:
-        """Fills `gradient`."""
+        """Fills `means`."""
         start = time.perf_counter()
         with explain_errors():
-            dist.reduce_scatter_tensor(self.gradient, self._flat.gradient, group=self._group)
-        self.gradient.div_(self._size)
-        self._received = (self._size - 1) * self.gradient.nbytes
+            dist.reduce_scatter_tensor(self._mean, self.flat.vector, group=self._group)
+        self._mean.div_(self._size)
+        self._received = (self._size - 1) * self._mean.nbytes
         self._seconds = time.perf_counter() - start
 
-    def all_gather(self, density: float) -> None:
-        """Distributes `weights`, and averages the slices' densities so that report() is local."""
+    def all_gather(self, weights: list[torch.Tensor], density: float) -> None:
+        """Distributes the slices of `weights`, and averages their densities so that report() is
+        local. The weights travel in chunks through the memory of `means`."""
         start = time.perf_counter()
+        tensors = [*map(elements, weights)]
+        buffer = self._mean if self._length >= self._size else self._mean.new_empty(self._size)
+        chunk = buffer.numel() // self._size
+        for first in range(0, self._length, chunk):
+            count = min(chunk, self._length - first)
+            rows = buffer[: self._size * count].view(self._size, count)
+            pairs = [
+                [*self._pairs(tensors, rank * self._length + first, row)]
+                for rank, row in enumerate(rows)
+            ]
+            for weight, message in pairs.pop(self._rank):
+                message.copy_(weight)
+            with explain_errors():
+                dist.all_gather_into_tensor(rows.view(-1), rows[self._rank], group=self._group)
+            for weight, message in (pair for others in pairs for pair in others):
+                weight.copy_(message)
         with explain_errors():
-            dist.all_gather_into_tensor(self._flat.weights, self.weights, group=self._group)
             dist.all_reduce(self._density.fill_(density * self._fraction), group=self._group)
-        self._received += (self._size - 1) * self.weights.nbytes
+        self._received += (self._size - 1) * self._mean.nbytes
         self._seconds += time.perf_counter() - start
+
+    def scratch_bytes(self) -> int:
+        return int(self._mean.nbytes)
 
     def report(self) -> dict[str, float]:
         return {
@@ -68,3 +95,17 @@ class Node:
             "node_bytes": self._received,
             "node_ms": 1e3 * self._seconds,
         }
+
+    def _pairs(
+        self, tensors: list[torch.Tensor], begin: int, row: torch.Tensor
+    ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """The runs of the tensors' elements from `begin` on, each with its place in `row`."""
+        offsets, end = self._offsets, begin + row.numel()
+        for i in range(bisect_right(offsets, begin) - 1, len(tensors)):
+            if offsets[i] >= end:
+                return
+            first, last = max(offsets[i], begin), min(offsets[i + 1], end)
+            yield (
+                tensors[i][first - offsets[i] : last - offsets[i]],
+                row[first - begin : last - begin],
+            )

@@ -1,17 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A model's parameters and gradients as two flat vectors."""
+"""The parameters that an optimizer trains."""
 
 from __future__ import annotations
 
-import weakref
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Iterable
 
 import torch
 import torch.distributed as dist
 
-from .parallel import is_distributed, mesh_groups, placed_like
+from .parallel import is_distributed, mesh_groups
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -33,7 +31,7 @@ class Parameter:
     group: int  # in param_groups
     listed: bool = True  # until it is removed from there
     shared: bool = False  # another tensor has the same memory
-    # A placeholder only fills a place in the flat vectors: `tensor` is no one's, and never listed.
+    # A placeholder only fills a place in the layout: `tensor` is no one's, and never listed.
     placeholder: bool = False
 
     @property
@@ -41,7 +39,7 @@ class Parameter:
         return local(self.tensor).numel()
 
     def packed(self) -> torch.Tensor:
-        """As it lies in the flat vectors: without gaps. It has no memory."""
+        """As the engine takes it: without gaps. It has no memory."""
         return torch.empty_like(local(self.tensor), device="meta")
 
     @property
@@ -139,138 +137,3 @@ def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> 
                 overlapping.shared = True
         if end > reach:
             reach, furthest = end, p
-
-
-class FlatParameters:
-    """Parameters and their gradients become views of two vectors, where torch lets them be."""
-
-    @torch.no_grad()
-    def __init__(self, parameters: list[Parameter], multiple: int = 1) -> None:
-        """Both vectors are padded with zeros to a `multiple` of elements."""
-        self.parameters = parameters
-        # For collectives: unlike their order here, this one is the same on all ranks of a mesh.
-        self._by_name = sorted(range(len(parameters)), key=lambda i: parameters[i].name)
-        n, first = sum(p.length for p in parameters), parameters[0].tensor
-        self.weights = torch.empty(n + -n % multiple, dtype=first.dtype, device=first.device)
-        self.gradient = torch.empty_like(self.weights)
-        self.weights[n:] = self.gradient[n:] = 0
-        self._weights = self._views(self.weights)
-        self.gradients = self._views(self.gradient)
-        # Every step compares these for every tensor, while a GPU may be waiting for the host.
-        self._kinds = [(view.dtype, view.shape) for view in self._weights]
-        self._weight_addresses = [view.data_ptr() for view in self._weights]
-        self._gradient_addresses = [view.data_ptr() for view in self.gradients]
-        self._has_dtensors = any(is_distributed(p.tensor) for p in parameters)
-        self.collect_weights()
-        for i in range(len(parameters)):
-            self._bind(i)
-
-    def _bind(self, i: int) -> None:
-        p = self.parameters[i]
-        if not is_distributed(p.tensor):
-            if not p.shared:
-                p.tensor.data = self._weights[i]
-            hook = partial(_move_gradient, weakref.ref(self), i)
-            p.tensor.register_post_accumulate_grad_hook(hook)
-
-    @torch.no_grad()
-    def replace(self, i: int, tensor: torch.Tensor) -> None:
-        """Puts another tensor of the same kind in a parameter's place."""
-        p, view = self.parameters[i], self._weights[i]
-        if local(p.tensor).data_ptr() == view.data_ptr():
-            p.tensor.data = view.clone()
-        self._release_gradient(i)
-        view.copy_(local(tensor))
-        p.tensor = tensor
-        self._bind(i)
-
-    def _release_gradient(self, i: int) -> None:
-        tensor = self.parameters[i].tensor
-        if tensor.grad is not None and not (is_distributed(tensor) or tensor.grad.is_sparse):
-            if tensor.grad.data_ptr() == self.gradients[i].data_ptr():
-                tensor.grad = tensor.grad.clone()
-
-    def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
-        """With a storage each, or savers would take the parameters for one that is used often."""
-        views, offset = [], 0
-        for p in self.parameters:
-            like = p.packed()
-            part = torch.from_dlpack(flat[offset : offset + like.numel()])
-            views.append(part.as_strided(like.shape, like.stride()))
-            offset += like.numel()
-        return views
-
-    def _local_tensors(self) -> list[torch.Tensor]:
-        tensors = [p.tensor for p in self.parameters]
-        return [*map(local, tensors)] if self._has_dtensors else tensors
-
-    def expect_unchanged(self) -> None:
-        for p, tensor, kind in zip(self.parameters, self._local_tensors(), self._kinds):
-            if (tensor.dtype, tensor.shape) != kind:
-                raise RuntimeError(
-                    f"scape: parameter '{p.name}' has become {tensor.dtype} of shape "
-                    f"{tuple(tensor.shape)}; change the model before making the optimizer"
-                )
-
-    def _apart(self) -> list[tuple[torch.Tensor, torch.Tensor, bool]]:
-        """Weights that lie elsewhere, their places here, and whether their memory is shared."""
-        return [
-            (tensor, self._weights[i], self.parameters[i].shared)
-            for i, tensor in enumerate(self._local_tensors())
-            if tensor.data_ptr() != self._weight_addresses[i]
-        ]
-
-    def copied_bytes(self) -> int:
-        """Of weights and gradients that the model has too."""
-        return sum(here.nbytes * (1 if shared else 2) for _, here, shared in self._apart())
-
-    def collect_weights(self) -> None:
-        for elsewhere, here, _ in self._apart():
-            here.copy_(elsewhere)
-
-    @torch.no_grad()
-    def spread_weights(self, after_step: bool) -> None:
-        """Memory that parameters share gets the step of each, as with torch.optim."""
-        apart = self._apart()
-        for elsewhere, here, shared in apart:
-            if shared and after_step:
-                here.sub_(elsewhere)
-        for elsewhere, here, shared in apart:
-            if shared and after_step:
-                elsewhere.add_(here)
-            else:
-                elsewhere.copy_(here)
-        for p in self.parameters:  # so that autograd refuses a graph with the old weights
-            torch.autograd.graph.increment_version(p.tensor)
-
-    def collect_gradient(self) -> list[bool]:
-        """Returns which parameters have one."""
-        gradients = [p.tensor.grad if p.listed else None for p in self.parameters]
-        for i in self._by_name:
-            if not self.parameters[i].listed:
-                self._release_gradient(i)
-            elif self._has_dtensors and gradients[i] is not None:
-                gradients[i] = local(placed_like(gradients[i], self.parameters[i].tensor))
-        for gradient, view, address in zip(gradients, self.gradients, self._gradient_addresses):
-            if gradient is None:
-                view.zero_()
-            elif gradient.is_sparse:
-                view.copy_(gradient.to_dense())
-            elif gradient.data_ptr() != address:
-                view.copy_(gradient)
-        return [gradient is not None for gradient in gradients]
-
-
-def _move_gradient(flat: weakref.ref[FlatParameters], i: int, parameter: torch.Tensor) -> None:
-    """Once it has been made, so that there is no second one of the whole model."""
-    gradient, owner = parameter.grad, flat()
-    if owner is None or gradient is None or gradient.is_sparse or gradient.requires_grad:
-        return
-    p, here = owner.parameters[i], owner.gradients[i]
-    if p.tensor is not parameter or not p.listed:
-        return
-    if (gradient.device, gradient.dtype, gradient.shape) != (here.device, here.dtype, here.shape):
-        return  # the model was changed
-    if gradient.data_ptr() != here.data_ptr():
-        # A tensor of its own, as `parameter.grad.data` may be replaced.
-        parameter.grad = here.copy_(gradient).detach()

@@ -66,8 +66,7 @@ class Sync:
         if self._within is not None:  # options can be valid for some slices only
             expect_agreement([self.replicas.group], {}, error)
         for bucket in self.buckets:
-            self.replicas.broadcast(bucket.flat.weights)
-            bucket.flat.spread_weights(after_step=False)
+            bucket.broadcast_weights(self.replicas)
 
     def add_second(self, optimizer: SecondOptimizer) -> None:
         self.parts.include(optimizer.parameters())
@@ -79,11 +78,11 @@ class Sync:
         """`scale` is GradScaler's. `resets` counts the parameters reset since the last step."""
         buckets = self.buckets
         for bucket in buckets:
-            bucket.flat.expect_unchanged()
+            bucket.table.expect_unchanged()
             bucket.engine.set_max_norm(max_norm)
         self.replicas.received = 0
         used = [has for bucket in buckets for has in bucket.collect()]
-        gradients = [g for b in buckets for g in b.flat.gradients]
+        gradients = [g for b in buckets for g in b.gradients]
         self.audit.before_step(gradients, any(used) or bool(self.local.with_gradient()))
         second = [s for s in self.second if s.join_step(max_norm > 0 or scale is not None)]
         if 0 < max_norm < math.inf and len(second) < len(self.second):
@@ -126,7 +125,6 @@ class Sync:
                 still = [i for i, flag in enumerate(moving.tolist()) if not flag]
             frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
             bucket.update(frozen, still, wait_for_masks=not self._overlap_masks)
-            bucket.flat.spread_weights(after_step=True)
 
     def _step_dense(
         self,

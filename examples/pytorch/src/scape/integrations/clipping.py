@@ -50,11 +50,9 @@ class DeferredClipping:
         self.check()
         self._optimizer._follow_listing()
         sync = self._optimizer._sync
-        for bucket in sync.buckets:
-            bucket.flat.collect_gradient()
+        tables = [bucket.table for bucket in sync.buckets]
         own = sync.local.own_square() if sync.local.parameters else None
-        gradients = [bucket.flat.gradient for bucket in sync.buckets]
-        self._norm = mean_gradient_norm(gradients, sync.replicas.group, own)
+        self._norm = mean_gradient_norm(tables, sync.replicas.group, own)
         self._gradients.mark(self._on_new_gradients)
         return self._norm
 

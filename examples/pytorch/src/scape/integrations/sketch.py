@@ -10,16 +10,17 @@ from __future__ import annotations
 
 import functools
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 import torch.distributed as dist
 
 from ..communicator import explain_errors
+from ..tensor_table import TensorTable, elements
 
 BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
 BLOCK = 509 * BINS  # with a prime factor, so that blocks do not line up with a matrix's rows
-PIECE = 4096 * BLOCK  # of one matrix product: fewer elements than 32-bit indices reach
+PIECE = 128 * BLOCK  # elements that are copied side by side for one matrix product
 
 
 @functools.cache
@@ -28,23 +29,43 @@ def _signs(device: torch.device) -> torch.Tensor:
     return (2 * bits - 1).to(device, torch.float32)
 
 
+def _pieces(table: TensorTable) -> Iterator[torch.Tensor]:
+    """The gradients end to end, PIECE elements at a time."""
+    parts: list[torch.Tensor] = []
+    room = PIECE
+    for like, gradient in zip(table.packed, table.gradients()[0]):
+        rest = (
+            elements(gradient) if gradient.numel() else gradient.new_zeros(1).expand(like.numel())
+        )
+        while rest.numel() >= room:
+            yield torch.cat([*parts, rest[:room]]) if parts else rest[:room]
+            parts, rest, room = [], rest[room:], PIECE
+        if rest.numel():
+            parts.append(rest)
+            room -= rest.numel()
+    if parts:
+        yield torch.cat(parts)
+
+
 @torch.no_grad()  # type: ignore[untyped-decorator]
 def mean_gradient_norm(
-    gradients: Sequence[torch.Tensor],
+    tables: Sequence[TensorTable],
     group: dist.ProcessGroup | None,
     local_square: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Collective. Reads the flat `gradients` once, with a few launches for each. The result is the
+    """Collective. Takes a few launches per PIECE elements of the gradients. The result is the
     same on all ranks, and is not finite if a gradient is not. `local_square`, of one element, is
     the squared norm of rank-local gradients, which are not averaged."""
-    signs, places = _signs(gradients[0].device), random.Random(0)
+    signs, places = _signs(tables[0].device), random.Random(0)
     folded = torch.zeros_like(signs)
-    for piece in (piece for gradient in gradients for piece in gradient.split(PIECE)):
+    for piece in (piece for table in tables for piece in _pieces(table)):
         blocks, rest = divmod(piece.numel(), BLOCK)
         first_sign, offset = places.randrange(BLOCK - blocks), places.randrange(BLOCK - rest)
         whole, tail = piece.split([blocks * BLOCK, rest])
         if blocks:
-            folded += signs[first_sign : first_sign + blocks].to(whole) @ whole.view(blocks, BLOCK)
+            folded += signs[first_sign : first_sign + blocks].to(whole) @ whole.reshape(
+                blocks, BLOCK
+            )
         folded[offset : offset + rest].add_(tail, alpha=places.choice((-1, 1)))
     sketch = folded.mul_(signs).view(-1, BINS).sum(0)
     if local_square is not None:

@@ -136,7 +136,8 @@ class Bucket:
         if self._missing:
             idle = ((used == 0) & (engine.nonfinite == 0)).to(engine.ages.dtype)
             for i in self._missing:
-                engine.ages[self.owned(i)[0]].sub_(idle[i])
+                for state, _ in self._owned(i):
+                    engine.ages[state].sub_(idle[i])
 
     def update(self, frozen: Sequence[int], still: Sequence[int], wait_for_masks: bool) -> None:
         """The `still` parameters, which include the `frozen` ones, keep their bits. What error
@@ -154,8 +155,8 @@ class Bucket:
         density = engine.core.update(engine.stream())
         engine.has_moved |= len(still) < len(self.parameters)
         for i, old in before.items():
-            state, own = self.owned(i)
-            engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
+            for state, own in self._owned(i):
+                engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
             self._weights(i).copy_(old)
         if wait_for_masks:
             engine.core.wait_for_masks(engine.stream())
@@ -168,25 +169,27 @@ class Bucket:
 
     def forget(self, i: int) -> None:
         """Gives a parameter the state of a new optimizer."""
-        engine, state = self.engine, self.owned(i)[0]
-        for values in (engine.first_moment, engine.second_moment, engine.ages):
-            values[state] = 0
+        engine = self.engine
+        for state, _ in self._owned(i):
+            for values in (engine.first_moment, engine.second_moment, engine.ages):
+                values[state] = 0
         engine.steps[i] = 0
         engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
 
-    def owned(self, i: int) -> tuple[slice, slice]:
-        """This rank's shard of a parameter: in the engine's state, and in _weights(i)."""
-        offset, (begin, end) = self._offsets[i], self.engine.shard
-        first, last = (min(max(x, begin), end) for x in (offset, self._offsets[i + 1]))
-        if first == last:
-            return slice(0, 0), slice(0, 0)
-        return slice(first - begin, last - begin), slice(first - offset, last - offset)
+    def synced(self, i: int) -> slice:
+        """The elements of a parameter, in the order of its memory, that this rank's engine has."""
+        first = min(self.node.skipped[i], self.parameters[i].length) if self.node else 0
+        return slice(first, first + self._lengths[i])
+
+    def pieces(self, i: int) -> list[tuple[slice, slice]]:
+        """The runs of a parameter that this rank owns: in the engine's moments and ages, and in
+        the whole parameter, in the order of its memory."""
+        first = self.synced(i).start
+        runs = self._owned(i)
+        return [(state, slice(first + own.start, first + own.stop)) for state, own in runs]
 
     def owned_elements(self, i: int) -> tuple[slice, slice]:
-        """Like owned(), but second in the whole parameter, in the order of its memory."""
-        state, own = self.owned(i)
-        skipped = self.node.skipped[i] if self.node else 0
-        return state, slice(own.start + skipped, own.stop + skipped)
+        return next(iter(self.pieces(i)), (slice(0, 0), slice(0, 0)))
 
     def report(self) -> dict[str, float]:
         report = {**self.engine.core.report(self.engine.stream()), "bytes": self.comm.received}
@@ -199,18 +202,24 @@ class Bucket:
             parts["scratch"] += self.node.scratch_bytes()
         return parts
 
+    def _owned(self, i: int) -> list[tuple[slice, slice]]:
+        """Like pieces(), but second in _weights(i)."""
+        return self.engine.owned(self._offsets[i], self._offsets[i + 1])
+
     def _weights(self, i: int) -> torch.Tensor:
         """The elements of a parameter that this rank syncs sparsely."""
         return elements(self._synced[i])
 
     def _catch_up(self, i: int) -> None:
         """Collective. Sets a parameter to its master weights with one dense all-reduce."""
-        weights, (state, own) = self._weights(i), self.owned(i)
+        weights, runs = self._weights(i), self._owned(i)
         master = torch.zeros_like(weights, dtype=torch.float32)
-        master[own] = weights[own] + self.engine.weight_residual[state]
+        for state, own in runs:
+            master[own] = weights[own] + self.engine.weight_residual[state]
         self.comm.received += 2 * master.nbytes
         with explain_errors():
             dist.all_reduce(master, group=self.comm.group)
         weights.copy_(master)
-        self.engine.weight_residual[state] = master[own] - weights[own]
+        for state, own in runs:
+            self.engine.weight_residual[state] = master[own] - weights[own]
         self.withheld.remove(i)

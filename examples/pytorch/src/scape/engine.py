@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
@@ -52,9 +53,11 @@ class Engine:
     """The C++ optimizer `core`, and tensors over the memory that it shares with Python.
 
     cpp/optimizer.hpp describes that memory. The moments, the weight residual and the ages are
-    those of the elements in `shard`.
+    those of this rank's pieces, concatenated.
 
     Attributes:
+        boundaries: of the pieces in the layout. Piece j belongs to rank j % P; without the
+            engine's buckets each rank has one, its shard.
         has_moved: false while no change of a weight can be pending.
     """
 
@@ -77,6 +80,16 @@ class Engine:
         memory = self._comm.memory
         return torch.cuda.current_stream(memory.device).cuda_stream if memory.is_cuda else 0
 
+    def owned(self, begin: int, end: int) -> list[tuple[slice, slice]]:
+        """This rank's runs of a range of the layout: in the state, and counted from `begin`."""
+        runs = []
+        for (first, last), start in zip(self._pieces, self._starts):
+            low, high = max(first, begin), min(last, end)
+            if low < high:
+                state = slice(start + low - first, start + high - first)
+                runs.append((state, slice(low - begin, high - begin)))
+        return runs
+
     def set_max_norm(self, max_norm: float) -> None:
         if max_norm != self._options["max_norm"]:
             self.core.set_max_norm(max_norm)
@@ -92,12 +105,12 @@ class Engine:
         """The state passes through host memory; all ranks call it."""
         state, steps = self.core.save(self.stream()), self.steps.clone()
         self._options["ramp_steps"] = ramp_steps
-        self._adopt(self._boundaries, state)
+        self._adopt(self.boundaries, state)
         self.steps.copy_(steps)
 
     def restart(self) -> None:
         """Goes back to the state before the first step."""
-        self._replace(self._boundaries)
+        self._replace(self.boundaries)
         self.has_moved = False
 
     def clear_residual(self, elements: slice) -> None:
@@ -165,8 +178,10 @@ class Engine:
         self.steps = view(steps, tensors, torch.int64)
         self.divisor = view(divisor, 1)
 
-        self._boundaries, residual, first, second, weight_residual, ages = self.core.shard()
-        self.shard = self._boundaries[self._comm.rank : self._comm.rank + 2]
+        self.boundaries, residual, first, second, weight_residual, ages = self.core.shard()
+        rank, size = self._comm.rank, self._comm.size
+        self._pieces = [*zip(self.boundaries[rank:-1:size], self.boundaries[rank + 1 :: size])]
+        self._starts = [0, *accumulate(end - begin for begin, end in self._pieces)]
         self.first_moment, self.second_moment = view(*first), view(*second)
         self.weight_residual = view(*weight_residual)
         self.ages = view(ages[0], ages[1], torch.int16)

@@ -55,6 +55,8 @@ refuse '--flops' --flops 1e-290
 refuse '--to' --from 8 --to 4
 refuse '--route' --route star
 refuse '--gradient-bytes' --gradient-bytes 3
+refuse '--buckets needs a --lag' --buckets 4 --lag 0
+refuse '--contention needs --buckets' --contention 0.5
 refuse '12 ranks do not fill nodes of 8' --ranks-per-node 8 --to 12
 
 # 1024 values on 4 ranks: 3 messages each way.
@@ -90,6 +92,28 @@ predict flat --flops 1  # efficiencies that differ in their last digits only
 predict ring --route ring
 between 0 "$(cell ring 'SCAPE 4 %' 10240 efficiency)" "$(cell default 'SCAPE 4 %' 10240 efficiency)"
 
+# Four buckets of 1024 values, each 288 ms on the link both ways. Kernels and latencies are free.
+slow='--parameters 4096 --tokens 1 --density 0.5 --to 4 --buckets 4 --link 8e-6 --memory 1e300
+  --latency 0 --peer-latency 0'
+predict hidden $slow --flops 1
+predict exposed $slow --flops 1e300
+[ "$(cell hidden 'SCAPE 50 %' 4 value_bytes)" = 1152 ] || fail "buckets: bytes of values"
+for phase in reduce_scatter_ms all_gather_ms; do
+  between 287.9 "$(cell hidden 'SCAPE 50 %' 4 $phase)" 288.1
+  between 1151.9 "$(cell exposed 'SCAPE 50 %' 4 $phase)" 1152.1
+done
+between 0 "$(cell hidden 'SCAPE 50 %' 4 mask_ms)" 0
+between 383.9 "$(cell exposed 'SCAPE 50 %' 4 mask_ms)" 384.1
+# With free links, kernels remain. At 1 ms for a byte per parameter, the side stream hides all but
+# the copy into the dense buffer, 4 ms, and one of 100 buckets.
+fast='--parameters 1024000000 --memory 1024 --kernel-efficiency 1 --ranks-per-node 8 --density 1
+  --from 64 --to 64 --link 1e300 --inside-link 1e300 --latency 0 --inside-latency 0 --peer-latency 0'
+predict shared $fast --buckets 100
+predict free $fast --buckets 100 --contention 0
+# The sum moves 2.5 bytes; norm, add and pack 24.125 and 0.5 to 0.6 of messages, on an eighth.
+between 9.57 "$(cell shared 'SCAPE 100 %' 64 reduce_scatter_ms)" 9.6
+between 4.055 "$(cell free 'SCAPE 100 %' 64 reduce_scatter_ms)" 4.057
+
 # Flags of c2d1980.
 predict alias --algorithm ring
 cmp -s alias/scaling.csv ring/scaling.csv || fail "--algorithm is not --route"
@@ -111,6 +135,7 @@ refuse '--offload' --offload 1e-300
 refuse 'excludes' --paper --to 8
 refuse 'no compute and offload bandwidth' --paper --memory 1
 refuse '--flat is not in the model' --offload 50 --flat
+refuse '--buckets is not in the model' --offload 50 --buckets 4
 "$program" --help | grep -E -e '--(paper|offload|algorithm|(value|parameter)-bytes)' &&
   fail 'old flags in --help'
 

@@ -14,6 +14,7 @@ namespace scaling {
 //! Dense AdamW with ZeRO-style sharded state, at its best. The backward pass, two thirds of the
 //! compute, hides the reduce-scatter, and the next forward pass hides the all-gather, but for one
 //! bucket each. Transfers within and between nodes overlap, and communication slows no kernel.
+//! The update of all buckets but the first runs beside the forward pass.
 [[nodiscard]] inline step_prediction predict_dense(machine const& on, std::int64_t elements,
                                                    int ranks, int value_bytes) {
   constexpr double buckets = 32, state_bytes = 12;  // m, v and the master weight
@@ -32,7 +33,9 @@ namespace scaling {
   p.milliseconds.reduce_scatter = exposed(p.compute * 2 / 3);
   p.milliseconds.all_gather = exposed(p.compute / 3);
   auto const update = (2 * state_bytes + 3.0 * value_bytes) * static_cast<double>(shard);
-  p.milliseconds.rebuild = 1e3 * update / on.memory_bandwidth + collective(0);  // with the norm
+  auto const kernels = 1e3 * update / on.memory_bandwidth;
+  auto const hidden = std::min((1 - on.contention) * (1 - 1 / buckets) * kernels, p.compute / 3);
+  p.milliseconds.rebuild = kernels - hidden + collective(0);  // with the norm
   return p;
 }
 

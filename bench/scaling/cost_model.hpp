@@ -32,6 +32,8 @@ struct machine {
   int gradient_bytes = 4;        //!< of an element: 2 or 4
   bool second_moment = false;    //!< AdamW in place of AdamS
   double kernel_efficiency = 1;  //!< the fraction of memory_bandwidth that scape's passes reach
+  //! The share of its time by which a kernel on a side stream delays the compute beside it.
+  double contention = 1;
 
   //! Milliseconds of one of them.
   [[nodiscard]] double pass(double bytes) const noexcept {
@@ -61,6 +63,11 @@ struct step_prediction {
 [[nodiscard]] inline double scaling_efficiency(step_prediction const& reference,
                                                step_prediction const& step) noexcept {
   return speedup(reference, step) * reference.ranks / step.ranks;
+}
+
+//! The share of memory sectors of `elements` each that hold a selected element.
+[[nodiscard]] inline double touched_sectors(double density, double elements, int block_length) {
+  return 1 - std::pow(1 - density, std::max(1.0, elements / block_length));
 }
 
 //! A step after the ramp. The bytes received are exact on the host. Those of the passes over memory
@@ -104,7 +111,7 @@ struct step_prediction {
   if (n > 0) p.density = static_cast<double>(plan.total()) / n;
 
   auto const touched = [&](double elements) {
-    return 1 - std::pow(1 - p.density, std::max(1.0, elements / layout.block_length()));
+    return touched_sectors(p.density, elements, layout.block_length());
   };
   auto const pass = [&](double bytes) { return on.pass(bytes); };
   auto const shard_pass = [&](double bytes) { return on.shard_slowdown * pass(bytes); };

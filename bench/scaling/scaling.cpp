@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 #include <cstdint>
 #include <filesystem>
@@ -15,6 +16,7 @@
 
 #include "cluster_model.hpp"
 #include "old_flags.hpp"
+#include "overlap_model.hpp"
 #include "prediction.hpp"
 #include "support/chart.hpp"
 #include "support/command_line.hpp"
@@ -30,8 +32,8 @@ using support::usage_error;
 constexpr char const* what_it_is =
     "A model, not a measurement: nothing here was timed. The global batch stays the same, so the "
     "compute of a rank falls with their number. Dense training overlaps its collectives with the "
-    "backward and forward passes; scape overlaps only the mask's all-gather with them. No "
-    "communicator implements --route grid.";
+    "backward and forward passes. So does scape with --buckets; otherwise it overlaps only the "
+    "mask's all-gather. No communicator implements --route grid.";
 
 settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   settings s;
@@ -85,6 +87,10 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
       "assumed: bf16 gradients", support::one_of({"2", "4"}));
   add("--lag", &s.lag, "steps between choosing a mask and using it", "the paper",
       support::range(0, 1000));
+  add("--buckets", &s.buckets, "buckets of scape's overlapped step; 0: no overlap", "the default",
+      support::range(0, 1e5));
+  add("--contention", &s.on.contention, "share of a side stream's kernel time that compute loses",
+      "assumed: all of it", support::range(0, 1));
   options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
   options.add("--flat", &s.flat, "sparse among all ranks, in place of hierarchical sync");
   options.add("--from", &s.from, "ranks of the smallest run, the reference",
@@ -100,6 +106,10 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   if (s.to < s.from) {
     throw usage_error(fmt::format("--to {} is less than --from {}", s.to, s.from));
   }
+  if (s.buckets > 0 && s.lag == 0) throw usage_error("--buckets needs a --lag of 1 or more");
+  if (s.buckets == 0 && options.given("--contention")) {
+    throw usage_error("--contention needs --buckets");
+  }
   if (s.densities.size() > 4) throw usage_error("--density: at most 4 fit into a chart");
 
   auto const per_byte = [](double gbits) { return 8 / (1e9 * gbits); };
@@ -111,6 +121,7 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   s.on.network.way = routes.at(way);
   for (auto& a : listed) {
     if (a.option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
+    if (a.option == "--contention" && s.buckets == 0) continue;
     bool const is_route = a.option == "--route";
     a.value = is_route ? way : options.value(a.option);
     if (options.given(a.option) || (is_route && options.given("--algorithm"))) {
@@ -143,6 +154,10 @@ std::vector<run> sweep(settings const& s) {
     scape::sparse_optimizer_options const o{
         .density = d, .max_norm = 1, .format = s.format, .lag = s.lag};
     add(fmt::format("SCAPE {:.6g} %", 100 * d), [&](machine const& on, int p) {
+      if (s.buckets > 0) {
+        auto const local = s.flat ? 1 : std::min(p, on.network.ranks_per_node);
+        return predict_buckets(on, s.elements, p, local, s.buckets, s.shape, o);
+      }
       return s.flat ? predict(on, scape::layout(s.elements, p, s.shape), o)
                     : predict_hierarchical(on, s.elements, p, s.shape, o);
     });
@@ -191,8 +206,8 @@ table step_table(std::vector<run> const& runs) {
 }
 
 table phase_table(std::vector<run> const& runs) {
-  table t{fmt::format("Model of the phases of a step on {} ranks, in ms; mask: what compute does "
-                      "not hide",
+  table t{fmt::format("Model of the phases of a step on {} ranks, in ms that compute does not "
+                      "hide",
                       runs[0].steps.back().ranks),
           {"run", "compute"},
           {}};

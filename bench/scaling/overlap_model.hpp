@@ -1,0 +1,120 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Predicts a step in buckets, which overlaps with the backward pass and the next forward pass.
+
+#include <algorithm>
+#include <cstdint>
+
+#include "cost_model.hpp"
+
+namespace scaling {
+
+//! Milliseconds of work that runs in order on a side stream.
+struct side_work {
+  double kernels = 0, transfers = 0;
+  [[nodiscard]] double total() const noexcept { return kernels + transfers; }
+};
+
+//! Milliseconds of the parts of a step, before any overlap.
+struct bucket_costs {
+  int buckets = 1;
+  double add = 0;         //!< per bucket, on the stream of the backward pass
+  side_work send = {};    //!< per bucket, after that
+  double norm = 0;        //!< of the sums, with the small all-gather
+  side_work update = {};  //!< per bucket, before its part of the forward pass
+  side_work select = {};  //!< the top-k and the mask's all-gather, after the last update
+  //! Otherwise a late mask holds up only the side stream.
+  bool backward_needs_mask = false;
+};
+
+//! What each phase adds to the compute, of which the backward pass is two thirds. Compute is spread
+//! evenly over the buckets.
+[[nodiscard]] inline scape::step_milliseconds exposed(machine const& on, bucket_costs const& c) {
+  double const buckets = c.buckets, forward = 1e3 * on.compute / 3, backward = 2 * forward;
+  // Both passes run beside the side work of all buckets but one.
+  auto const delay = [&](side_work const& w) { return on.contention * (buckets - 1) * w.kernels; };
+  scape::step_milliseconds ms{.rebuild = c.norm};
+
+  auto const updates = buckets * c.update.total();
+  auto const forward_end =
+      std::max(c.update.total() + forward + delay(c.update), updates + forward / buckets);
+  ms.all_gather = forward_end - forward;
+  // The top-k reads the residual, so the backward pass waits for it.
+  auto const idle = forward_end - updates;
+  ms.select = std::max(on.contention * c.select.kernels, c.select.kernels - idle);
+
+  auto const backward_end = backward + buckets * c.add + delay(c.send);
+  auto const first_ready = backward / buckets + c.add;
+  auto const all_sent = [&](double wait) {
+    return std::max(backward_end + c.send.total(), first_ready + wait + buckets * c.send.total());
+  };
+  ms.reduce_scatter = all_sent(0) - backward;
+  auto const late = std::max(0.0, c.select.total() - idle - ms.select - first_ready);
+  ms.mask = c.backward_needs_mask ? late : all_sent(late) - all_sent(0);
+  return ms;
+}
+
+//! A step with options.buckets, and in C++ overlap_forward, on nodes of `local` ranks that sync
+//! densely; 1 is flat sync. Besides those of predict(), these passes move bytes per element:
+//!
+//!     norm, add   g, and g + 8; in a hierarchy on the float sums of the rank's part
+//!     pack        1/8 + 8 s + w d
+//!     hierarchy   2 g into the dense buffer, g + 4 / local for the node's sum, and
+//!                 2 g / local + 2 g into and out of the staging buffer
+[[nodiscard]] inline step_prediction predict_buckets(machine const& on, std::int64_t elements,
+                                                     int ranks, int local, int buckets,
+                                                     scape::layout_options const& shape,
+                                                     scape::sparse_optimizer_options const& o) {
+  constexpr std::int64_t alignment = 128;
+  auto const share = [](std::int64_t all, std::int64_t parts) { return (all + parts - 1) / parts; };
+  buckets = static_cast<int>(std::min<std::int64_t>(buckets, share(elements, alignment)));
+  auto const peers = ranks / local;
+  auto const part = share(elements, local);
+  scape::layout const bucket(share(part, buckets), peers, shape);
+
+  auto between = on.network;
+  if (local > 1) between.ranks_per_node = 1;
+  auto const gather = [&](std::int64_t bytes) {
+    return 1e3 * between.exchange(peers, static_cast<double>(bytes));
+  };
+  // Without a network, predict() gives the times of the kernels.
+  auto offline = on;
+  offline.network = {};
+  auto unclipped = o;
+  unclipped.max_norm = 0;
+  auto const one = predict(offline, bucket, o);
+  auto const rule = predict(offline, bucket, unclipped).milliseconds.rebuild;
+  auto p = predict(offline, scape::layout(part, peers, shape), o);
+  p.ranks = ranks;
+  p.bytes.values = buckets * one.bytes.values;
+  p.bytes.weights = buckets * one.bytes.weights;
+
+  auto const n = static_cast<double>(bucket.size());
+  auto const message = static_cast<double>(one.bytes.values) / std::max(1, peers - 1);
+  double const g = on.gradient_bytes, summand = local > 1 ? sizeof(float) : g;
+  auto const touched = touched_sectors(one.density, 8, shape.block_length);
+  auto const add_and_pack = on.pass((2 * summand + 8.125 + 8 * touched) * n + peers * message);
+  bucket_costs c{.buckets = buckets,
+                 .send = {.transfers = 1e3 * between.all_to_all(peers, message)},
+                 .norm = buckets * (one.milliseconds.rebuild - rule) + gather(p.bytes.control),
+                 .update = {rule + one.milliseconds.all_gather, gather(one.bytes.weights)},
+                 .select = {p.milliseconds.select, gather(p.bytes.mask)},
+                 .backward_needs_mask = local == 1 && o.lag == 1};
+  if (local == 1) {
+    c.add = add_and_pack;
+  } else {
+    auto const whole = local * g * n, dense = 1e3 * on.network.exchange(local, whole - g * n);
+    c.add = on.pass(2 * whole);
+    c.send.kernels = on.pass(whole + 4 * n) + add_and_pack;
+    c.send.transfers += dense;
+    c.norm += 1e3 * on.network.exchange(local, 0);
+    c.update.kernels += on.pass(2 * g * n + 2 * whole);
+    c.update.transfers += dense;
+  }
+  p.milliseconds = exposed(on, c);
+  return p;
+}
+
+}  // namespace scaling

@@ -43,7 +43,7 @@ def as_launched(function, *args):
 
 @pytest.fixture
 def launch(tmp_path, device_type):
-    """Returns what `function(tmp_path, *args)` returns on each of two ranks."""
+    """Returns what `function(tmp_path, *args)` returns on each rank."""
     gc.freeze()  # or every collection on a rank would visit and copy the frameworks' objects
     run = Ranks(tmp_path, device_type)
-    return lambda function, *args: run(2, as_launched, function, tmp_path, *args)
+    return lambda function, *args, count=2: run(count, as_launched, function, tmp_path, *args)

@@ -16,7 +16,7 @@ from accelerate import (
     DDPCommunicationHookType,
     DistributedDataParallelKwargs,
 )
-from scape.integrations import consolidation
+from scape.integrations import saving
 from scape.integrations.accelerate import Accelerator
 from torch.optim import AdamW, lr_scheduler
 
@@ -185,7 +185,7 @@ def test_refusals(launch):
 def save_on_main_process_alone(folder):
     accelerator = prepared()[0]
     if accelerator.is_main_process:
-        consolidation.PATIENCE_SECONDS = 0.05
+        saving.PATIENCE_SECONDS = 0.05
         dist.distributed_c10d._get_default_store().set_timeout(timedelta(seconds=0.5))
         with pytest.warns(UserWarning, match="save on every rank"), raises("other ranks have not"):
             accelerator.save_state(folder)

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from . import rank_files
 from .adamw_state import AdamWState, is_adamw_state
 from .communicator import expect_agreement
 from .groups import settings_of
@@ -66,6 +67,9 @@ class OptimizerWithState(OptimizerBase):
         Every rank calls it, after loading the model's weights, since it restores this rank's own
         values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
         go on as they were."""
+        if rank_files.is_index(state_dict):
+            rank_files.load(self, state_dict, self._sync.replicas.group)
+            return
         self._follow_changes()
         before, sync = dict(vars(self)), self._sync
         if self._survey.has_unsynced_entries():

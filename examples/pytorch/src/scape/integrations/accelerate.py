@@ -6,6 +6,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Callable, NoReturn
 from weakref import WeakSet
 
@@ -13,14 +14,16 @@ import accelerate
 import torch
 import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.utils import OPTIMIZER_NAME
 
 from ..local_state import own_tensors
 from ..optimizer import SparseOptimizer
+from ..rank_files import Folder, Location, located
 from ..rank_local import Entry, RankLocal, patterns_of
 from . import untrained_models
 from .clipping import DeferredClipping
-from .consolidation import whole_state
 from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
+from .saving import remove_earlier_files, state_to_save, wait_for_all_ranks
 
 __all__ = ["Accelerator"]
 
@@ -33,6 +36,7 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         super().__init__(optimizer, device_placement=False, scaler=scaler)
         self.clipping = DeferredClipping(optimizer)
         self.state_to_save: dict[str, Any] | None = None
+        self.file_to_load: Path | None = None
 
     def step(self, closure: Callable[[], float] | None = None) -> None:
         if not self.gradient_state.sync_gradients:
@@ -50,6 +54,10 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
     def state_dict(self) -> Any:
         return super().state_dict() if self.state_to_save is None else self.state_to_save
 
+    def load_state_dict(self, state_dict: Any) -> None:
+        file = self.file_to_load
+        super().load_state_dict(state_dict if file is None else located(state_dict, file))
+
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     """accelerate.Accelerator with scape in place of DDP and AdamW.
@@ -62,7 +70,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         scape: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults to a
             quarter of `total_steps`, the run's optimizer steps. That may be left out if `prepare`
             gets, with the optimizer, a OneCycleLR or a Transformers schedule that has an end.
-            `optimizer_class` may be scape.SparseAdamS.
+            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
+            holds the optimizer's state, in place of one per rank.
     """
 
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
@@ -275,31 +284,62 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """As Accelerate's, but every rank has to call it."""
         each_node = self.project_configuration.save_on_each_node
-        with self._whole_states(self.is_local_main_process if each_node else self.is_main_process):
+        writes = self.is_local_main_process if each_node else self.is_main_process
+
+        def save_shards(_models: object, _weights: object, folder: Location) -> None:
+            for prepared, file in self._optimizer_files(folder):
+                self._save_shards(prepared, file, writes)
+
+        # Accelerate may choose the folder. The script's own hooks may read the optimizer's state.
+        with self._saving(), self.register_save_state_pre_hook(save_shards) as hook:
+            self._save_model_state_pre_hook.move_to_end(hook.id, last=False)
             folder = super().save_state(*args, **kwargs)
         untrained_models.save(self._untrained_rank_local(), folder)
         return folder
 
     def load_state(self, *args: Any, **kwargs: Any) -> Any:
-        if self._uses_scape:  # the file has the state of all ranks, which may not fit on a GPU
+        if self._uses_scape:  # a file with the state of all ranks may not fit on a GPU
             kwargs.setdefault("map_location", "cpu")
         folders: list[str] = []  # Accelerate may choose it
-        with self.register_load_state_pre_hook(lambda _, folder: folders.append(folder)):
-            result = super().load_state(*args, **kwargs)
+
+        def note_folder(_models: object, folder: str) -> None:
+            folders.append(folder)
+            for prepared, file in self._optimizer_files(folder):
+                prepared.file_to_load = file
+
+        try:
+            with self.register_load_state_pre_hook(note_folder):
+                result = super().load_state(*args, **kwargs)
+        finally:
+            for prepared in self._prepared_optimizers():
+                prepared.file_to_load = None
         untrained_models.load(self._untrained_rank_local(), folders[0])
         return result
 
+    def _optimizer_files(self, folder: Location) -> Iterator[tuple[PreparedOptimizer, Path]]:
+        for i, optimizer in enumerate(self._optimizers):
+            if isinstance(optimizer, PreparedOptimizer):
+                yield optimizer, Path(folder, f"{OPTIMIZER_NAME}{f'_{i}' if i else ''}.bin")
+
     @contextmanager
-    def _whole_states(self, writes: bool) -> Iterator[None]:
-        """Collective. Inside, `state_dict` has the state of all ranks where `writes` is true."""
-        optimizers = self._prepared_optimizers()
+    def _saving(self) -> Iterator[None]:
+        """Collective. Encloses `_save_shards` and the framework's own saving."""
+        if optimizers := self._prepared_optimizers():
+            wait_for_all_ranks()
         try:
-            for prepared in optimizers:
-                prepared.state_to_save = whole_state(prepared.optimizer, writes)
             yield
         finally:
             for prepared in optimizers:
                 prepared.state_to_save = None
+
+    def _save_shards(self, prepared: PreparedOptimizer, file: Path, writes: bool) -> None:
+        """Collective. Where `writes` is true, `state_dict` then gives what belongs into `file`."""
+        folder, stem = Folder.of(file)
+        consolidate = self._conversion.consolidate
+        state = state_to_save(prepared.optimizer, folder, stem, writes, consolidate)
+        if writes:
+            remove_earlier_files(folder, stem, state)
+        prepared.state_to_save = state
 
 
 def refuse_parallelism(what: str) -> NoReturn:

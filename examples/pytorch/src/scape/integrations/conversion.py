@@ -25,12 +25,19 @@ class Conversion:
 
     total_steps: the run's optimizer steps, of which `ramp_steps` defaults to a quarter.
     optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
+    consolidate_checkpoints: whether the framework's file holds the state of all ranks.
     """
 
     def __init__(self, options: Mapping[str, Any] | None) -> None:
         if not isinstance(options, (Mapping, type(None))):
             raise TypeError(f"scape: the options are {options!r}, expected a dict")
         self._given = dict(options or {})
+        self.consolidate: bool | None = self._given.pop("consolidate_checkpoints", None)
+        if not isinstance(self.consolidate, (bool, type(None))):
+            raise TypeError(
+                f"scape: consolidate_checkpoints is {self.consolidate!r}, expected True, False or "
+                "None"
+            )
         self._options = dict(self._given)
         self._total_steps = self._options.pop("total_steps", None)
         self._class = self._options.pop("optimizer_class", SparseAdamW)
@@ -50,8 +57,9 @@ class Conversion:
         for name in self._options:
             if name not in known:
                 raise TypeError(
-                    f"scape: {name!r} is not one of the options {', '.join(known)}, total_steps "
-                    "and optimizer_class; lr, betas, eps and weight_decay come from your AdamW"
+                    f"scape: {name!r} is not one of the options {', '.join(known)}, total_steps, "
+                    "optimizer_class and consolidate_checkpoints; lr, betas, eps and weight_decay "
+                    "come from your AdamW"
                 )
         try:
             self.rank_local = entries_of(self._options.pop("rank_local", None))

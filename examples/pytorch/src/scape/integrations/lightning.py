@@ -3,22 +3,30 @@
 
 from __future__ import annotations
 
+import inspect
 import math
-from collections.abc import Mapping
+import traceback
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Callable
 
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
+from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_info
 
 from ..local_state import own_tensors, warn_of_rank_0
 from ..optimizer import SparseOptimizer
+from ..rank_files import INDEX, Location, located, with_rank_local
 from ..rank_local import DDP_LIST, RankLocal
 from ..state import restore_rank_local
+from .checkpoint_files import CheckpointFiles
 from .clipping import DeferredClipping
 from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
+from .saving import state_to_save, wait_for_all_ranks, whole_state
 
 __all__ = ["ScapeStrategy"]
 
@@ -43,8 +51,9 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
     Args:
         **options: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults
             to a quarter of `total_steps`, and that to `trainer.estimated_stepping_batches`.
-            `optimizer_class` may be scape.SparseAdamS. DDPStrategy's arguments for launching, such
-            as `timeout` and `start_method`, are passed on.
+            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` the
+            .ckpt file holds the optimizer's state, in place of one file per rank. DDPStrategy's
+            arguments for launching, such as `timeout` and `start_method`, are passed on.
     """
 
     strategy_name = "scape"
@@ -54,6 +63,8 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
         launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
         self._conversion = Conversion(options)
         self._clippings: dict[torch.optim.Optimizer, DeferredClipping] = {}
+        self._new_stems: set[str] = set()  # of rank files whose checkpoint is not written yet
+        self._has_explained_files = False
         super().__init__(**launch)
 
     @classmethod
@@ -83,7 +94,8 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
         if module.trainer.state.fn == TrainerFn.FITTING:
             return
         # The model's state is rank 0's, and no optimizer will restore the other ranks' own.
-        restored = [restore_rank_local(module, s) for s in checkpoint.get("optimizer_states", ())]
+        states = checkpoint.get("optimizer_states", ())
+        restored = [restore_rank_local(module, with_rank_local(state)) for state in states]
         if not any(restored) and self.world_size > 1:
             warn_of_rank_0(own_tensors(self._rank_local()), "an optimizer's state of as many ranks")
 
@@ -175,10 +187,72 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
         return result
 
     def optimizer_state(self, optimizer: Any) -> Any:
-        state, optimizer = super().optimizer_state(optimizer), _unwrapped(optimizer)
-        if isinstance(optimizer, SparseOptimizer):
-            optimizer.release_consolidated_state()
+        sparse = _unwrapped(optimizer)
+        if not isinstance(sparse, SparseOptimizer):
+            return super().optimizer_state(optimizer)
+        wait_for_all_ranks()
+        path = _path_being_saved()
+        if path is None or (consolidate := self._consolidates()):
+            return whole_state(sparse, self.is_global_zero)
+        files = CheckpointFiles(path)
+        state = state_to_save(
+            sparse, files.folder, files.new_stem(), self.is_global_zero, consolidate
+        )
+        if INDEX in state:
+            self._new_stems.add(state[INDEX]["stem"])
+            if not self._has_explained_files:
+                self._has_explained_files = True
+                rank_zero_info(
+                    f"scape: the optimizer's state is in the files {path}.*, one per rank. Copy "
+                    "them with a checkpoint, or use ScapeStrategy(consolidate_checkpoints=True)"
+                )
         return state
+
+    def _consolidates(self) -> bool | None:
+        """A plugin or a logger that takes the checkpoint elsewhere knows of one file only."""
+        consolidate = self._conversion.consolidate
+        if type(self.checkpoint_io) is not TorchCheckpointIO:
+            if consolidate is False:
+                raise ValueError(
+                    "scape: with consolidate_checkpoints=False the ranks' files would bypass "
+                    f"{type(self.checkpoint_io).__name__}; remove one of the two"
+                )
+            return True
+        loggers = self.lightning_module.trainer.loggers
+        uploads = any(getattr(logger, "_log_model", False) for logger in loggers)
+        if consolidate is None and self.broadcast(uploads):  # rank 0 alone may have a logger
+            return True
+        return consolidate
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: Location, storage_options: Any = None
+    ) -> None:
+        with self._removing_rank_files(filepath):
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def remove_checkpoint(self, filepath: Location) -> None:
+        with self._removing_rank_files(filepath):
+            super().remove_checkpoint(filepath)
+
+    @contextmanager
+    def _removing_rank_files(self, path: Location) -> Iterator[None]:
+        """Deletes the rank files to which the checkpoint does not refer any more afterwards."""
+        new, self._new_stems = self._new_stems, set()
+        if not (self.is_global_zero and type(self.checkpoint_io) is TorchCheckpointIO):
+            yield
+            return
+        files = CheckpointFiles(path)
+        earlier = files.stems_in_use()
+        try:
+            yield
+        finally:
+            files.remove_unused(earlier | new)
+
+    def load_checkpoint(self, checkpoint_path: Location, *args: Any, **kwargs: Any) -> Any:
+        checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
+        if states := checkpoint.get("optimizer_states"):
+            checkpoint["optimizer_states"] = [located(state, checkpoint_path) for state in states]
+        return checkpoint
 
     def teardown(self) -> None:
         self.precision_plugin.__dict__.pop("clip_gradients", None)
@@ -186,6 +260,16 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
             clipping.withdraw()
         self._clippings = {}
         super().teardown()
+
+
+def _path_being_saved() -> Location | None:
+    """Lightning collects the optimizers' states before it tells the strategy the path. None where
+    a script collects them, which may put them anywhere."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code is inspect.unwrap(Trainer.save_checkpoint).__code__:
+            path: Location | None = frame.f_locals.get("filepath")
+            return path
+    return None
 
 
 def _unwrapped(optimizer: Any) -> Any:

@@ -13,6 +13,7 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.utils import check_torch_load_is_safe
 
 from ..local_state import saved_tensors, warn_of_rank_0
+from ..rank_files import located, with_rank_local
 from ..state import restore_rank_local
 from .accelerate import Accelerator, PreparedOptimizer, refuse_parallelism
 from .conversion import Conversion, repoint
@@ -31,7 +32,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     Args:
         scape: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults to a
-            quarter of the run's optimizer steps. `optimizer_class` may be scape.SparseAdamS.
+            quarter of the run's optimizer steps. `optimizer_class` may be scape.SparseAdamS. With
+            `consolidate_checkpoints=True` one file holds the optimizer's state, in place of one per
+            rank.
     """
 
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
@@ -66,7 +69,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return super().create_scheduler(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        with self.accelerator._whole_states(self.args.should_save):
+        with self.accelerator._saving():
+            if isinstance(self.optimizer, PreparedOptimizer):
+                file = Path(output_dir, OPTIMIZER_NAME)
+                self.accelerator._save_shards(self.optimizer, file, self.args.should_save)
             super()._save_optimizer_and_scheduler(output_dir)
         if self.args.load_best_model_at_end:  # which may read the file on every rank
             self.accelerator.wait_for_everyone()
@@ -82,9 +88,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if not (own := saved_tensors(self.optimizer.optimizer._sync.local)):
             return
         file = Path(checkpoint, OPTIMIZER_NAME)
-        check_torch_load_is_safe()
-        options = {"map_location": "cpu", "weights_only": True, "mmap": True}
-        if not (file.is_file() and restore_rank_local(self.model, torch.load(file, **options))):
+        state = located(_read(file, mmap=True), file) if file.is_file() else {}
+        if not restore_rank_local(self.model, with_rank_local(state)):
             warn_of_rank_0(own, OPTIMIZER_NAME)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
@@ -94,7 +99,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             if checkpoint:
                 self._restore_rank_local(checkpoint)
             return
-        # The file has the state of all ranks, which Trainer would load into every GPU.
-        check_torch_load_is_safe()
-        for target, file in zip((self.optimizer, self.lr_scheduler), files):
-            target.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
+        self.optimizer.load_state_dict(located(_read(files[0]), files[0]))
+        self.lr_scheduler.load_state_dict(_read(files[1]))
+
+
+def _read(file: Path, mmap: bool = False) -> Any:
+    """Trainer would load a file with the state of all ranks into every GPU."""
+    check_torch_load_is_safe()
+    return torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)

@@ -48,10 +48,9 @@ def gather_entry(bucket: Bucket, i: int, step: int, replicas: Communicator) -> d
     """Collective. AdamW's entry for one parameter; AdamS gives a second moment of zeros."""
     p, engine = bucket.parameters[i], bucket.engine
     entry = {"step": torch.tensor(float(step), device="cpu")}
-    state, own = bucket.owned_elements(i)
     for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
         whole = shard.new_zeros(p.length)
-        if shard.numel():
+        for state, own in bucket.pieces(i) if shard.numel() else ():
             whole[own] = shard[state]
         with explain_errors():
             dist.all_reduce(whole, group=replicas.group)
@@ -112,13 +111,14 @@ class AdamWState:
                 if (entry := self._entries.get(p.tensor)) is None:
                     continue
                 engine.steps[i] = int(entry["step"])
-                state, own = bucket.owned_elements(i)
+                pieces = bucket.pieces(i)
                 for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
                     moment = local(placed_like(entry[name], p.tensor))
-                    if shard[state].numel():  # AdamS has no second moment
+                    if pieces and shard.numel():  # AdamS has no second moment
                         whole = shard.new_empty(p.length)
                         _shaped(whole, p).copy_(moment)
-                        shard[state] = whole[own]
+                        for state, own in pieces:
+                            shard[state] = whole[own]
 
 
 def _mesh(tensor: torch.Tensor) -> str:

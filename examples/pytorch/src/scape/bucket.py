@@ -188,9 +188,6 @@ class Bucket:
         runs = self._owned(i)
         return [(state, slice(first + own.start, first + own.stop)) for state, own in runs]
 
-    def owned_elements(self, i: int) -> tuple[slice, slice]:
-        return next(iter(self.pieces(i)), (slice(0, 0), slice(0, 0)))
-
     def report(self) -> dict[str, float]:
         report = {**self.engine.core.report(self.engine.stream()), "bytes": self.comm.received}
         return {**report, **self.node.report()} if self.node else report

@@ -57,6 +57,7 @@ refuse '--route' --route star
 refuse '--gradient-bytes' --gradient-bytes 3
 refuse '--buckets needs a --lag' --buckets 4 --lag 0
 refuse '--contention needs --buckets' --contention 0.5
+refuse '--separate-tensors needs' --separate-tensors --buckets 4
 refuse '12 ranks do not fill nodes of 8' --ranks-per-node 8 --to 12
 
 # 1024 values on 4 ranks: 3 messages each way.
@@ -108,9 +109,11 @@ between 383.9 "$(cell exposed 'SCAPE 50 %' 4 mask_ms)" 384.1
 # the copy into the dense buffer, 4 ms, and one of 100 buckets.
 fast='--parameters 1024000000 --memory 1024 --kernel-efficiency 1 --ranks-per-node 8 --density 1
   --from 64 --to 64 --link 1e300 --inside-link 1e300 --latency 0 --inside-latency 0 --peer-latency 0'
-predict shared $fast --buckets 100
-predict free $fast --buckets 100 --contention 0
+predict in_place $fast --buckets 100
+predict shared $fast --buckets 100 --separate-tensors
+predict free $fast --buckets 100 --separate-tensors --contention 0
 # The sum moves 2.5 bytes; norm, add and pack 24.125 and 0.5 to 0.6 of messages, on an eighth.
+between 5.57 "$(cell in_place 'SCAPE 100 %' 64 reduce_scatter_ms)" 5.6
 between 9.57 "$(cell shared 'SCAPE 100 %' 64 reduce_scatter_ms)" 9.6
 between 4.055 "$(cell free 'SCAPE 100 %' 64 reduce_scatter_ms)" 4.057
 

@@ -34,6 +34,9 @@ struct machine {
   double kernel_efficiency = 1;  //!< the fraction of memory_bandwidth that scape's passes reach
   //! The share of its time by which a kernel on a side stream delays the compute beside it.
   double contention = 1;
+  //! With buckets in a hierarchy: weights and gradients are tensors of their own, so they are
+  //! copied. Otherwise the weights are flat, and gradients are written into gradient_buffer().
+  bool separate_tensors = false;
 
   //! Milliseconds of one of them.
   [[nodiscard]] double pass(double bytes) const noexcept {

@@ -61,8 +61,8 @@ struct bucket_costs {
 //!
 //!     norm, add   g, and g + 8; in a hierarchy on the float sums of the rank's part
 //!     pack        1/8 + 8 s + w d
-//!     hierarchy   2 g into the dense buffer, g + 4 / local for the node's sum, and
-//!                 2 g / local + 2 g into and out of the staging buffer
+//!     hierarchy   g + 4 / local for the node's sum; separate tensors add 2 g into the dense
+//!                 buffer, and 2 g / local + 2 g into and out of the staging buffer
 [[nodiscard]] inline step_prediction predict_buckets(machine const& on, std::int64_t elements,
                                                      int ranks, int local, int buckets,
                                                      scape::layout_options const& shape,
@@ -106,12 +106,14 @@ struct bucket_costs {
     c.add = add_and_pack;
   } else {
     auto const whole = local * g * n, dense = 1e3 * on.network.exchange(local, whole - g * n);
-    c.add = on.pass(2 * whole);
     c.send.kernels = on.pass(whole + 4 * n) + add_and_pack;
     c.send.transfers += dense;
     c.norm += 1e3 * on.network.exchange(local, 0);
-    c.update.kernels += on.pass(2 * g * n + 2 * whole);
     c.update.transfers += dense;
+    if (on.separate_tensors) {
+      c.add = on.pass(2 * whole);
+      c.update.kernels += on.pass(2 * g * n + 2 * whole);
+    }
   }
   p.milliseconds = exposed(on, c);
   return p;

@@ -93,6 +93,8 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
       "assumed: all of it", support::range(0, 1));
   options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
   options.add("--flat", &s.flat, "sparse among all ranks, in place of hierarchical sync");
+  options.add("--separate-tensors", &s.on.separate_tensors,
+              "with hierarchical buckets: copy gradients and weights, which are not flat");
   options.add("--from", &s.from, "ranks of the smallest run, the reference",
               support::range(1, 1 << 20));
   options.add("--to", &s.to, "ranks of the largest run", support::range(1, 1 << 20));
@@ -109,6 +111,10 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   if (s.buckets > 0 && s.lag == 0) throw usage_error("--buckets needs a --lag of 1 or more");
   if (s.buckets == 0 && options.given("--contention")) {
     throw usage_error("--contention needs --buckets");
+  }
+  bool const node_buckets = s.buckets > 0 && !s.flat && s.on.network.ranks_per_node > 1;
+  if (s.on.separate_tensors && !node_buckets) {
+    throw usage_error("--separate-tensors needs --buckets and hierarchical sync");
   }
   if (s.densities.size() > 4) throw usage_error("--density: at most 4 fit into a chart");
 
@@ -132,6 +138,12 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   if (s.on.network.ranks_per_node > 1) {
     s.assumptions.push_back({"--flat", "sparse sync", s.flat ? "flat" : "hierarchical",
                              s.flat ? "command line" : "the default"});
+  }
+  if (node_buckets) {
+    bool const separate = s.on.separate_tensors;
+    s.assumptions.push_back({"--separate-tensors", "dense collectives within a node",
+                             separate ? "on copies" : "in place",
+                             separate ? "command line" : "assumed: flat buffers, as for dense"});
   }
   old.apply(options, s);
   return s;

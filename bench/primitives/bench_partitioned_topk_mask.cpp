@@ -71,7 +71,7 @@ struct magnitude {
 
 //! The scores of AdamS: 10 bytes per element.
 using adams_score = scape::detail::coordinate_score<scape::with_bounded_staleness<scape::adams>,
-                                                    scape::detail::kept>;
+                                                    scape::detail::kept<float>>;
 
 //! A selection of elements [0, size) with its memory.
 template <class Statistic>

@@ -61,8 +61,8 @@ class custom_optimizer_checkpoints;
 //! Files "step-<s>.rank-<p>-of-<P>.scape" of release 0.2a load too, and count as older than
 //! every run. Only a training that has loaded them prunes them.
 //!
-//! Weights are float or 16-bit, in the memory of the optimizer's context. They are flat or,
-//! for a sparse_optimizer, a table of tensors as its step() takes. Files hold them as floats, and
+//! Weights are float or 16-bit, in the memory of the optimizer's context. They are flat or
+//! a table of tensors, as its steps take them. Files hold them as floats, and
 //! do not depend on that choice; loading rounds those that the type cannot represent. On CUDA,
 //! save() and load() wait for the stream, use the scratch memory, and throw argument_error during a
 //! capture.
@@ -117,7 +117,7 @@ class checkpoint_directory {
     listing there;
     std::exception_ptr failure;
     try {
-      there = write_file(who, ctx, own, detail::runs_of(all) + own.elements.begin, now);
+      there = write_file(who, ctx, own, detail::runs_of(all), now);
     } catch (peer_error const&) {
       throw;
     } catch (...) {  // of this rank alone; the others are waiting for it
@@ -136,14 +136,13 @@ class checkpoint_directory {
   }
 
   //! Restores weights and optimizer from the newest complete set whose files are whole and fit this
-  //! optimizer, whatever its number of ranks; returns nothing if the folder has no checkpoint
-  //! files, or only those of a first save that was interrupted. Collective: all ranks take the same
-  //! set, or all throw checkpoint_error, and weights, optimizer and this object are as they were:
-  //! if the folder or a file cannot be read, or if no set can be used. Deletes nothing but what
-  //! killed processes had half written. Needs memory for a second copy of weights and state. With
-  //! `last`, for a training that goes back: only sets up to this step count, and once one is
-  //! loaded, later ones are deleted.
-  //! A hierarchical optimizer needs the number of ranks per node that saved the set.
+  //! optimizer, whatever its ranks, nodes and buckets; returns nothing if the folder has no
+  //! checkpoint files, or only those of a first save that was interrupted. Collective: all ranks
+  //! take the same set, or all throw checkpoint_error, and weights, optimizer and this object are
+  //! as they were: if the folder or a file cannot be read, or if no set can be used. Deletes
+  //! nothing but what killed processes had half written. Needs memory for a second copy of weights
+  //! and state. With `last`, for a training that goes back: only sets up to this step count, and
+  //! once one is loaded, later ones are deleted.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
@@ -159,13 +158,12 @@ class checkpoint_directory {
     loaded_checkpoint result;
     while (ranks[0].next.ranks > 0) {  // rank 0 chooses
       result.set = ranks[0].next;
-      std::vector<typename decltype(all)::value_type> staged;
+      using weight = typename decltype(all)::value_type;
+      std::vector<weight> staged;
       std::optional<typename decltype(local)::loaded_state> state;
       auto own = attempt(outcome::damaged, [&](report&) {
-        staged.resize(static_cast<std::size_t>(local.elements.size()));
         state.emplace(local.optimizer.start_load(ctx));
-        detail::read_checkpoint_set(who, folder_, result.set, local.part, std::span(staged),
-                                    state->loader_);
+        staged = detail::set_reader{who, folder_, result.set, state->loader_}.read<weight>();
       });
       std::erase_if(untried, [&](checkpoint_set const& set) { return !(set < result.set); });
       if (!untried.empty()) own.next = untried.back();
@@ -173,12 +171,8 @@ class checkpoint_directory {
       auto const bad = std::ranges::find(ranks, outcome::damaged, &report::result);
       if (bad == ranks.end()) {
         local.optimizer.restore(*state);
-        detail::for_each_run(detail::runs_of(all) + local.elements.begin, std::ssize(staged),
-                             [&](std::int64_t offset, auto* run, std::int64_t n) {
-                               if (run == nullptr) return;
-                               auto const bytes = static_cast<std::size_t>(n) * sizeof(*run);
-                               runtime_of<Optimizer>::copy(who, run, staged.data() + offset, bytes);
-                             });
+        detail::place_weights<typename Optimizer::context_type>(
+            who, staged.data(), state->loader_.target().runs, detail::runs_of(all));
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
@@ -271,10 +265,9 @@ class checkpoint_directory {
   template <class Optimizer>
   static auto share_of(Optimizer& optimizer) {
     if constexpr (detail::has_parts<Optimizer>) {
-      return detail::saved_share<decltype(optimizer.part_)>{optimizer.part_, optimizer.saved_part(),
-                                                            optimizer.part()};
+      return detail::saved_share<decltype(optimizer.part_)>{optimizer.part_, optimizer.own_part()};
     } else {
-      return detail::saved_share<Optimizer>{optimizer, {}, {0, optimizer.parameters().size()}};
+      return detail::saved_share<Optimizer>{optimizer, {}};
     }
   }
   //! Its rank is the number of this rank's file.
@@ -287,12 +280,15 @@ class checkpoint_directory {
   template <bool Writes, class Optimizer, class Weights>
   static auto checked_weights(detail::caller who, typename Optimizer::context_type const& ctx,
                               Optimizer& optimizer, Weights& weights) {
-    static_assert(real_range<Weights> || !detail::has_parts<Optimizer>,
-                  "scape: a hierarchical optimizer takes flat weights, not a table of tensors");
     detail::expect(!runtime_of<Optimizer>::is_capturing(who, ctx), who,
                    "the stream is being captured; end the capture first");
-    auto& tables = detail::internals::of(share_of(optimizer).optimizer).tables;
-    auto const all = tables.template weights<Writes>(who, ctx, weights);
+    auto& state = detail::internals::of(share_of(optimizer).optimizer);
+    detail::expect(real_range<Weights> || !detail::has_parts<Optimizer> || state.buckets, who,
+                   "without options.buckets, a hierarchical optimizer takes flat weights");
+    detail::expect(Writes || !state.within_step(), who,
+                   "gradients were added; finish the step first");
+    state.join(ctx);
+    auto const all = state.tables.template weights<Writes>(who, ctx, weights);
     auto const n = optimizer.parameters().size();
     detail::expect_equal(who, "the length of weights", std::ssize(all), n);
     detail::for_each_run(detail::runs_of(all), n, [&](std::int64_t, auto* run, std::int64_t count) {
@@ -352,8 +348,9 @@ class checkpoint_directory {
       std::filesystem::create_directories(folder_);
       if (first_save) detail::create_if_missing(folder_ / detail::first_save_marker);
       detail::write_durably(name, [&](std::ostream& out) {
-        own.part.write(who, out);
-        detail::write_weights(who, out, now, own.optimizer.parameters(), own.optimizer.rank(),
+        detail::write_part(who, out, own.part);
+        detail::write_weights(who, out, now, own.optimizer.parameters(),
+                              detail::internals::of(own.optimizer).where.runs, own.optimizer.rank(),
                               weights, detail::runtime<Context>::copy);
         own.optimizer.save(ctx, out);
       });

@@ -115,8 +115,8 @@ class rebuild_schedule {
     detail::expect_equal(who, "the length of age", std::ssize(state.age), n);
     detail::expect_equal(who, "the length of residual", std::ssize(residual), n,
                          "pass the shard's part alone");
-    return detail::coordinate_score<detail::rule_of<Rule>, detail::kept>{
-        &state_->scalars, state.m.data(), state.age.data(), detail::kept{residual.data()}};
+    return detail::coordinate_score<detail::rule_of<Rule>, detail::kept<float>>{
+        &state_->scalars, state.m.data(), state.age.data(), detail::kept<float>{residual.data()}};
   }
 
  private:

@@ -2,6 +2,7 @@
 #include <scape/hierarchy/mpi.hpp>
 
 #include "cases/hierarchical.hpp"
+#include "cases/node_buckets.hpp"
 #include "support/killed_save.hpp"
 
 namespace scape::testing {

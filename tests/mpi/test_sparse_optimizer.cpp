@@ -4,6 +4,7 @@
 #include <chrono>
 #include <string>
 
+#include "cases/buckets.hpp"
 #include "cases/sparse_optimizer.hpp"
 #include "cases/step_shapes.hpp"
 

@@ -72,7 +72,7 @@ TEST_CASE("7 B parameters in bf16 on 8 x 8 ranks: balanced messages") {
   for (double const density : {0.1, 0.01}) {
     std::vector<std::int64_t> counts;
     for (int part = 0; part < 8; ++part) {
-      auto const l = detail::part_layout(whole, 8, part, density);
+      auto const l = detail::part_layout(whole, {part, 8}, 0, density);
       auto const values = l.plan(density).counts;
       for (int p = 0; p < 8; ++p) {
         counts.push_back(
@@ -243,30 +243,28 @@ TEST_CASE("a corrupt file takes all parts back to the same step") {
   });
 }
 
-TEST_CASE("other ranks per node and flat checkpoints are refused on all ranks") {
+TEST_CASE("flat and hierarchical jobs load each other's sets, but not a single file") {
   temporary_folder const nested, flat;
-  on_rigs(2, 2, 0.1, [&](rig& r) { r.save(nested.path); });
+  std::vector<std::string> files(4);
+  std::vector<float> weights;
+  on_rigs(2, 2, 0.1, [&](rig& r) {
+    r.train_until(2);
+    r.save(nested.path);
+    files[at(r.ranks.rank())] = r.saved();
+    if (r.ranks.rank() == 0) weights = r.read();
+  });
   on_rigs(4, 1, 0.1, [&](rig& r) {
     auto opt = make_optimizer<adamw>(r.ranks.between_nodes(), r.opt.parameters(), rig_options(0.1));
-    CHECK(raises<checkpoint_error>(
-        [&] { checkpoint_directory(nested.path).load(opt.context(), opt, r.weights); },
-        {"is a hierarchical checkpoint"}));
-    opt.step(r.weights, r.gradient);
+    std::istringstream own(files[at(r.ranks.rank())]);
+    CHECK(raises<checkpoint_error>([&] { opt.load(own); }, {"load the files of all ranks"}));
+    CHECK(checkpoint_directory(nested.path).load(opt.context(), opt, r.weights).has_value());
     checkpoint_directory(flat.path).save(opt.context(), opt, {r.weights.data(), r.weights.size()});
-    r.load(flat.path);  // one rank per node is a flat job
-    CHECK(r.opt.calls() == 1);
   });
-  auto const check_refused = [](int nodes, int width, auto const& folder, char const* why) {
-    on_rigs(nodes, width, 0.1, [&](rig& r) {
-      r.train_until(1);
-      auto const before = r.hash();
-      CHECK(raises<checkpoint_error>([&] { r.load(folder.path); }, {why}));
-      CHECK(r.hash() == before);
-    });
-  };
-  check_refused(1, 4, nested, "ranks per node in the file is 2, expected 4");
-  check_refused(1, 3, nested, "does not have 3 ranks per node");
-  check_refused(2, 2, flat, "flat optimizer");
+  on_rigs(1, 3, 0.1, [&](rig& r) {
+    r.load(flat.path);
+    CHECK(r.opt.calls() == 2);
+    CHECK(same_bits(r.read(), weights));
+  });
 }
 
 }  // namespace

@@ -58,7 +58,7 @@ struct magnitude {
 
 //! The scores of AdamS: 10 bytes per element.
 using adams_score = scape::detail::coordinate_score<scape::with_bounded_staleness<scape::adams>,
-                                                    scape::detail::kept>;
+                                                    scape::detail::kept<float>>;
 
 template <class Statistic>
 void select(benchmark::State& state, Statistic const& statistic, double input_bytes, double density,

@@ -3,7 +3,9 @@
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/function.h>
+#include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
+#include <nanobind/stl/pair.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/unique_ptr.h>
 #include <nanobind/stl/vector.h>
@@ -63,6 +65,12 @@ owned_bytes tensor_of(std::unique_ptr<Owner> owner, void* data, std::size_t size
   return {data, {size}, capsule};
 }
 
+owned_bytes tensor_of(std::string&& text) {
+  auto owner = std::make_unique<std::string>(std::move(text));
+  auto& held = *owner;
+  return tensor_of(std::move(owner), held.data(), held.size());
+}
+
 owned_bytes pinned_bytes([[maybe_unused]] std::size_t size) {
 #if SCAPE_CUDA
   auto buffer = unlocked([&] { return std::make_unique<scape::pinned_buffer>(size); });
@@ -90,6 +98,37 @@ nb::dict report(optimizer& self, address stream) {
   return result;
 }
 
+//! Calls f(key, member) for what Python sees of a saved state's header.
+void for_each_field(scape::detail::stored_header& header, auto const& f) {
+  f("rank", header.rank);
+  f("ranks", header.ranks);
+  f("lag", header.lag);
+  f("steps", header.step);
+  f("skipped", header.skipped);
+  f("rule", header.rule);
+  f("names", header.names);
+  f("lengths", header.lengths);
+  f("boundaries", header.boundaries);
+  f("beta1", header.beta1);
+}
+
+nb::dict parsed(bytes const& state) {
+  auto parts = unlocked([&] { return parse_state(view(state)); });
+  nb::dict result;
+  for_each_field(parts.header, [&](char const* key, auto const& value) { result[key] = value; });
+  result["sections"] = parts.sections;
+  return result;
+}
+
+owned_bytes composed(nb::dict const& fields, std::map<std::string, bytes> const& sections) {
+  scape::detail::stored_header header;
+  for_each_field(header,
+                 [&]<class T>(char const* key, T& value) { value = nb::cast<T>(fields[key]); });
+  std::map<std::string, std::string_view> contents;
+  for (auto const& [name, content] : sections) contents[name] = view(content);
+  return tensor_of(unlocked([&] { return compose_state(header, contents); }));
+}
+
 }  // namespace
 
 NB_MODULE(_core, m) {
@@ -111,9 +150,12 @@ NB_MODULE(_core, m) {
 
   nb::call_guard<nb::gil_scoped_release> const without_gil;
   nb::class_<optimizer>(m, "Optimizer")
+      .def("add_gradient", &optimizer::add_gradient, "tensor"_a, "address"_a, "last"_a, "stream"_a,
+           without_gil)
       .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)
+      .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
       .def(
           "other_boundaries",
@@ -133,8 +175,8 @@ NB_MODULE(_core, m) {
              auto const sized = [](auto span) {
                return nb::make_tuple(reinterpret_cast<address>(span.data()), span.size());
              };
-             return nb::make_tuple(counts(s.boundaries.begin(), s.boundaries.end()),
-                                   sized(s.residual), sized(s.first_moment), sized(s.second_moment),
+             return nb::make_tuple(counts(s.boundaries.begin(), s.boundaries.end()), s.residual,
+                                   sized(s.first_moment), sized(s.second_moment),
                                    sized(s.weight_residual), sized(s.ages));
            })
       .def("set_max_norm", &optimizer::set_max_norm, "max_norm"_a)
@@ -143,9 +185,7 @@ NB_MODULE(_core, m) {
       .def(
           "save",
           [](optimizer& self, address stream) {
-            auto state = unlocked([&] { return std::make_unique<std::string>(self.save(stream)); });
-            auto& text = *state;
-            return tensor_of(std::move(state), text.data(), text.size());
+            return tensor_of(unlocked([&] { return self.save(stream); }));
           },
           "stream"_a)
       .def(
@@ -168,6 +208,8 @@ NB_MODULE(_core, m) {
       .def(
           "restore", [](loaded_state const& self) { self.restore(); }, without_gil);
 
+  m.def("parse_state", parsed, "state"_a);
+  m.def("compose_state", composed, "header"_a, "sections"_a);
   m.def("pinned_bytes", pinned_bytes, "size"_a);
   m.def("device_problem", []() -> std::string {
 #if SCAPE_CUDA
@@ -183,17 +225,20 @@ NB_MODULE(_core, m) {
          std::string const& wire, double density, std::int64_t ramp_steps, float beta1, float beta2,
          float epsilon, float max_norm, bool cuda, int threads, int block_length,
          counts const& boundaries, int lag, bool master_weights, element_type type,
-         address residual) {
-        scape::sparse_optimizer_options const options{.density = density,
-                                                      .ramp_steps = ramp_steps,
-                                                      .beta1 = beta1,
-                                                      .beta2 = beta2,
-                                                      .epsilon = epsilon,
-                                                      .max_norm = max_norm,
-                                                      .format = wire_of(wire),
-                                                      .lag = lag,
-                                                      .master_weights = master_weights,
-                                                      .offload_residual = residual != 0};
+         address residual, int buckets, bool bfloat16_residual) {
+        scape::sparse_optimizer_options const options{
+            .density = density,
+            .ramp_steps = ramp_steps,
+            .beta1 = beta1,
+            .beta2 = beta2,
+            .epsilon = epsilon,
+            .max_norm = max_norm,
+            .format = wire_of(wire),
+            .lag = lag,
+            .master_weights = master_weights,
+            .offload_residual = residual != 0,
+            .buckets = buckets,
+            .residual_format = bfloat16_residual ? scape::wire::bfloat16 : scape::wire::float32};
         // 128 elements are 16 bytes of an uncompressed mask, which NCCL copies fastest.
         scape::layout_options shards{
             .alignment = 128, .boundaries = boundaries, .block_length = block_length};
@@ -211,5 +256,5 @@ NB_MODULE(_core, m) {
       },
       "rule"_a, "tensors"_a, "group"_a, "wire"_a, "density"_a, "ramp_steps"_a, "beta1"_a, "beta2"_a,
       "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a, "lag"_a,
-      "master_weights"_a, "type"_a, "residual"_a);
+      "master_weights"_a, "type"_a, "residual"_a, "buckets"_a = 0, "bfloat16_residual"_a = false);
 }

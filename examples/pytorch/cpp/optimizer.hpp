@@ -19,7 +19,6 @@
 #include <optional>
 #include <ostream>
 #include <span>
-#include <streambuf>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -31,6 +30,7 @@
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
 
+#include "saved_state.hpp"
 #include "tensor_state.hpp"
 
 namespace scape::pytorch {
@@ -115,18 +115,24 @@ class optimizer {
   //! Where the shards begin, and this rank's state. Some spans may be empty.
   struct shard_state {
     std::span<std::int64_t const> boundaries;
-    std::span<float const> residual, first_moment, second_moment, weight_residual;
+    std::pair<address, std::int64_t> residual;  //!< and its number of elements
+    std::span<float const> first_moment, second_moment, weight_residual;
     std::span<std::uint16_t const> ages;
   };
   [[nodiscard]] virtual shard_state shard() const = 0;
   virtual void set_max_norm(float max_norm) = 0;
 
+  //! With buckets: see sparse_optimizer::add_gradient().
+  virtual void add_gradient(std::int64_t tensor, address gradient, bool last, address stream) = 0;
   //! A step is all three, in this order. The tensors stay where they are until it is done, and
-  //! a gradient at address 0 is zero. Further groups of ranks may add up what memory() has.
+  //! a gradient at address 0 is zero. Further groups of ranks may add up what memory() has; with
+  //! buckets, both sums after reduce().
   virtual void check(addresses weights, addresses gradients, address stream) = 0;
   virtual void reduce(address stream) = 0;
   //! Returns the step's density, without synchronizing.
   virtual double update(address stream) = 0;
+  //! With buckets, update() leaves the top-k to this call, or to the next one that needs it.
+  virtual void select(address stream) = 0;
   //! Orders `stream` after the mask's all-gather, which update() leaves running.
   virtual void wait_for_masks(address stream) = 0;
 
@@ -134,8 +140,9 @@ class optimizer {
   [[nodiscard]] virtual std::size_t state_bytes() const = 0;
   [[nodiscard]] virtual step_report report(address stream) = 0;
   [[nodiscard]] virtual std::string save(address stream) = 0;
-  //! The shard boundaries of a state that this rank has saved, or none if they are the optimizer's.
-  //! Throws checkpoint_error if its header is corrupt or of another model.
+  //! The shard boundaries of a state that this rank has saved, or none if they are the optimizer's
+  //! or of another number of buckets. Throws checkpoint_error if its header is corrupt or of
+  //! another model.
   [[nodiscard]] virtual counts other_boundaries(std::string_view state) const = 0;
   //! The state that this rank has saved.
   [[nodiscard]] virtual loaded_state read(std::string_view state, address stream) = 0;
@@ -158,7 +165,7 @@ enum class element_type : std::uint8_t { float32, bfloat16, float16 };
 //! The caller's vectors.
 struct vectors {
   element_type type = element_type::float32;
-  address residual = 0;  //!< for options.offload_residual: a float per element, and 512 bytes
+  address residual = 0;  //!< for options.offload_residual: its elements, and 512 bytes
 };
 
 template <class Rule, class Context>
@@ -169,12 +176,20 @@ class optimizer_of final : public optimizer {
       : group_(std::move(group)),
         element_type_(given.type),
         pool_(new host_pool(threads)),
-        layout_(layout_of(tensors, group_.size, shards)),
-        state_bytes_(per_tensor_bytes() + type::storage_bytes(layout_, options)),
-        memory_(allocate(state_bytes_ + type::scratch_bytes(layout_, options))),
-        optimizer_(comm_, layout_, options, memory_.first(state_bytes_).subspan(per_tensor_bytes()),
-                   std::span(reinterpret_cast<std::byte*>(given.residual),
-                             given.residual == 0 ? 0 : type::residual_bytes(layout_))) {
+        layout_(layout_of(tensors, group_.size,
+                          options.buckets > 0 ? without_boundaries(shards) : shards)),
+        placement_{.boundaries = options.buckets > 0 ? shards.boundaries : counts{}},
+        state_bytes_(per_tensor_bytes() +
+                     state_type::storage_bytes(layout_, config_of(options), placement_)),
+        memory_(allocate(state_bytes_ +
+                         state_type::scratch_bytes(layout_, config_of(options), placement_))),
+        optimizer_(detail::internals::make<type>(
+            comm_, layout(layout_), options,
+            memory_.first(state_bytes_).subspan(per_tensor_bytes()),
+            std::span(
+                reinterpret_cast<std::byte*>(given.residual),
+                given.residual == 0 ? 0 : type::residual_bytes(layout_, options.residual_format)),
+            placement_)) {
     arena memory(memory_, who());
     settings_ = memory.take<tensor_settings>(tensor_count()).data();
     steps_ = memory.take<std::int64_t>(tensor_count()).data();
@@ -191,18 +206,41 @@ class optimizer_of final : public optimizer {
             optimizer_.gradient_divisor()};
   }
   [[nodiscard]] shard_state shard() const override {
-    return {layout_.boundaries(),       optimizer_.residual(),        optimizer_.first_moment(),
-            optimizer_.second_moment(), optimizer_.weight_residual(), optimizer_.ages()};
+    auto const& state = detail::internals::of(optimizer_);
+    return {state.where.boundaries,
+            {reinterpret_cast<address>(state.arrays.residual.data), layout_.size()},
+            optimizer_.first_moment(),
+            optimizer_.second_moment(),
+            optimizer_.weight_residual(),
+            optimizer_.ages()};
   }
   void set_max_norm(float max_norm) override { optimizer_.set_max_norm(max_norm); }
+  void add_gradient(std::int64_t tensor, address gradient, bool last, address stream) override {
+    auto const length = gradient == 0 ? 0 : detail::expect_tensor(who(), layout_, tensor).length;
+    select(stream);
+    with_type([&]<class T>(T) {
+      std::span const values(reinterpret_cast<T const*>(gradient),
+                             static_cast<std::size_t>(length));
+      optimizer_.add_gradient(context(stream), tensor, values, last);
+    });
+  }
   void check(addresses weights, addresses gradients, address stream) override {
     detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
     detail::expect_equal(who(), "the number of gradients", std::ssize(gradients), tensor_count());
     weights_ = std::move(weights);
     gradients_ = std::move(gradients);
-    with_tensors([&](auto const& w, auto const& g) { optimizer_.check(context(stream), w, g); });
+    if (!has_buckets()) {
+      return with_tensors(
+          [&](auto const& w, auto const& g) { optimizer_.check(context(stream), w, g); });
+    }
+    for (auto t = tensor_count() - 1; t >= 0; --t) {
+      auto const gradient = gradients_[static_cast<std::size_t>(t)];
+      if (gradient != 0) add_gradient(t, gradient, true, stream);
+    }
   }
   void reduce(address stream) override {
+    select(stream);
+    if (has_buckets()) return optimizer_.reduce(context(stream));
     with_tensors([&](auto const&, auto const& g) { optimizer_.reduce(context(stream), g); });
   }
   double update(address stream) override {
@@ -210,20 +248,30 @@ class optimizer_of final : public optimizer {
     detail::runtime<Context>::for_each_index(
         who(), ctx, tensor_count(),
         advance_tensor{settings_, optimizer_.sums().nonfinite, steps_, scalars_.data()});
-    double density = 0;
-    with_tensors(
-        [&](auto const& w, auto const& g) { density = optimizer_.update(ctx, w, g).density; });
-    return density;
+    auto& state = detail::internals::of(optimizer_);
+    with_tensors([&](auto const& w, auto const& g) {
+      if (!has_buckets()) return static_cast<void>(optimizer_.update(ctx, w, g));
+      in_buckets(ctx).update(state.tables.weights(who(), ctx, w));
+    });
+    return state.report.density;
   }
-  void wait_for_masks(address stream) override { optimizer_.wait_for_masks(context(stream)); }
+  void select(address stream) override {
+    if (has_buckets()) in_buckets(context(stream)).select(false);
+  }
+  void wait_for_masks(address stream) override {
+    select(stream);
+    optimizer_.wait_for_masks(context(stream));
+  }
 
   [[nodiscard]] std::size_t state_bytes() const override { return state_bytes_; }
   [[nodiscard]] step_report report(address stream) override {
+    select(stream);
     return optimizer_.report(context(stream));
   }
   [[nodiscard]] std::string save(address stream) override {
+    select(stream);
     // Reserves an upper bound, because a string that grows holds its content twice.
-    auto header = 1024 + layout_.boundaries().size_bytes();
+    auto header = 1024 + shard().boundaries.size_bytes();
     for (auto const& span : layout_.spans()) header += span.name.size() + 2 * sizeof(span.length);
     std::string state;
     state.reserve(header + state_bytes_);
@@ -236,17 +284,25 @@ class optimizer_of final : public optimizer {
     memory_stream in(state);
     detail::hashing_reader from({"sparse_optimizer::load", group_.rank, group_.size}, in);
     from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
-    if (from.value(std::uint32_t{}) != detail::checkpoint_version) return {};  // read() decides
-    auto const saved =
-        detail::read_header(from, {std::string(Rule::name)}, layout_, group_.size).boundaries;
-    return std::ranges::equal(saved, layout_.boundaries()) ? counts{} : saved;
+    auto const version = from.value(std::uint32_t{});
+    if (version != detail::checkpoint_version && version != detail::bucket_checkpoint_version)
+      return {};  // read() decides
+    auto const saved = detail::read_header(from, version, group_.size, tensor_count());
+    auto const& runs = detail::internals::of(optimizer_).where.runs;
+    detail::expect_model(from, saved, Rule::name, layout_, detail::lengths_within(layout_, runs));
+    auto const own = shard().boundaries;
+    if (saved.boundaries.size() != own.size() || std::ranges::equal(saved.boundaries, own))
+      return {};
+    return saved.boundaries;
   }
   [[nodiscard]] loaded_state read(std::string_view state, address stream) override {
+    select(stream);
     memory_stream in(state);
     return loaded(optimizer_.read(context(stream), in));
   }
   [[nodiscard]] loaded_state read(std::vector<std::string_view> const& states,
                                   address stream) override {
+    select(stream);
     std::list<memory_stream> files(states.begin(), states.end());
     std::vector<std::istream*> pointers;
     for (auto& file : files) pointers.push_back(&file);
@@ -255,11 +311,26 @@ class optimizer_of final : public optimizer {
 
  private:
   using type = sparse_optimizer<pausable<Rule>, group_communicator<Context>>;
+  using state_type = detail::optimizer_state<group_communicator<Context>>;
+
+  [[nodiscard]] detail::step_config config_of(sparse_optimizer_options const& options) const {
+    return detail::internals::configure<type>(who(), options);
+  }
+  static layout_options without_boundaries(layout_options shards) {
+    shards.boundaries.clear();
+    return shards;
+  }
 
   [[nodiscard]] detail::caller who() const noexcept {
     return {"sparse_optimizer", group_.rank, group_.size};
   }
   [[nodiscard]] std::int64_t tensor_count() const noexcept { return layout_.parameter_groups(); }
+  [[nodiscard]] bool has_buckets() const noexcept {
+    return detail::internals::of(optimizer_).buckets != nullptr;
+  }
+  [[nodiscard]] auto in_buckets(Context const& ctx) {
+    return detail::internals::in_buckets(optimizer_, "sparse_optimizer::update", ctx);
+  }
   [[nodiscard]] std::size_t per_tensor_bytes() const {
     return workspace_size()
         .template add<tensor_settings>(tensor_count())
@@ -272,27 +343,6 @@ class optimizer_of final : public optimizer {
     auto const held = std::make_shared<typename type::loaded_state>(std::move(state));
     return {held->calls(), [this, held] { optimizer_.restore(*held); }};
   }
-
-  class memory_stream : std::streambuf, public std::istream {
-   public:
-    explicit memory_stream(std::string_view bytes) : std::istream(this) {
-      auto* const begin = const_cast<char*>(bytes.data());  // an istream only reads
-      setg(begin, begin, begin + bytes.size());
-    }
-  };
-
-  //! For std::ostream::write().
-  class appending_buffer : public std::streambuf {
-   public:
-    explicit appending_buffer(std::string& target) : target_(&target) {}
-
-   private:
-    std::streamsize xsputn(char const* bytes, std::streamsize count) override {
-      target_->append(bytes, static_cast<std::size_t>(count));
-      return count;
-    }
-    std::string* target_;
-  };
 
   static layout layout_of(std::vector<tensor> const& tensors, int ranks,
                           layout_options const& shards) {
@@ -311,17 +361,21 @@ class optimizer_of final : public optimizer {
   std::span<std::byte> allocate(std::size_t bytes) {
     return {reinterpret_cast<std::byte*>(group_.allocate(bytes)), bytes};
   }
+  template <class F>
+  void with_type(F const& f) const {
+    switch (element_type_) {
+      case element_type::float32:
+        return f(float{});
+      case element_type::bfloat16:
+        return f(bfloat16{});
+      case element_type::float16:
+        return f(float16{});
+    }
+  }
   //! Calls f with the weights and the gradient of the step that has begun.
   template <class F>
   void with_tensors(F const& f) const {
-    switch (element_type_) {
-      case element_type::float32:
-        return f(at<float>(weights_), at<float const>(gradients_));
-      case element_type::bfloat16:
-        return f(at<bfloat16>(weights_), at<bfloat16 const>(gradients_));
-      case element_type::float16:
-        return f(at<float16>(weights_), at<float16 const>(gradients_));
-    }
+    with_type([&]<class T>(T) { f(at<T>(weights_), at<T const>(gradients_)); });
   }
   template <class T>
   [[nodiscard]] std::vector<std::span<T>> at(addresses const& all) const {
@@ -355,6 +409,7 @@ class optimizer_of final : public optimizer {
   group_communicator<Context> comm_{group_};
   std::unique_ptr<host_pool, end_pool> pool_;
   layout layout_;
+  detail::state_placement placement_;
   std::size_t state_bytes_;
   std::span<std::byte> memory_;
   type optimizer_;

@@ -56,13 +56,8 @@ class sparse_optimizer
   sparse_optimizer(C& comm, layout layout, sparse_optimizer_options const& options,
                    context_span<C, std::byte> storage, context_span<C, std::byte> residual = {},
                    Statistic statistic = {})
-      : base(policy{std::move(statistic)}, comm, std::move(layout), options, storage, residual) {
-    if (!copies_master(state_.config.options)) return;
-    auto const master = state_.spare.template take<float>(std::ssize(state_.arrays.rest));
-    runtime::clear(state_.who(), std::as_writable_bytes(master));
-    state_.resume(state_.who(), 0, 0);  // its copy completes the clear
-    this->policy_.master = master;
-  }
+      : sparse_optimizer(policy{std::move(statistic)}, comm, std::move(layout), options, storage,
+                         residual, {}) {}
   template <std::same_as<Statistic> S>
   sparse_optimizer(C& comm, layout layout, sparse_optimizer_options const& options,
                    context_span<C, std::byte> storage, S statistic)
@@ -102,7 +97,7 @@ class sparse_optimizer
   SCAPE_DEPRECATED("use residual_bytes(layout)")
   [[nodiscard]] static std::size_t pinned_bytes(layout const& l,
                                                 sparse_optimizer_options const& o) {
-    return o.offload_residual ? base::residual_bytes(l) : 0;
+    return o.offload_residual ? base::residual_bytes(l, o.residual_format) : 0;
   }
 
   //! Steps taken and steps skipped. The forms with a context synchronize.
@@ -143,8 +138,10 @@ class sparse_optimizer
   void copy_residual(context_type const& ctx, std::span<float> out) {
     auto const op = state_.who("sparse_optimizer::copy_residual");
     detail::expect_equal(op, "the length of the output", std::ssize(out), state_.layout.size());
+    detail::expect(state_.arrays.residual.is_float, op, "the residual is bfloat16; use residual()");
+    state_.join(ctx);
     runtime::drain(op, ctx, *state_.comm);
-    runtime::copy(op, out.data(), state_.arrays.residual.data(), out.size_bytes());
+    runtime::copy(op, out.data(), state_.arrays.residual.data, out.size_bytes());
   }
 
   //! The float weights of this rank's shard, in the context's memory: zeros before the first step,
@@ -169,6 +166,17 @@ class sparse_optimizer
   friend detail::internals;
   using runtime = detail::runtime<context_type>;
   using base::state_;
+
+  sparse_optimizer(policy&& hooks, C& comm, layout&& layout,
+                   sparse_optimizer_options const& options, std::span<std::byte> storage,
+                   std::span<std::byte> residual, detail::state_placement const& within)
+      : base(std::move(hooks), comm, std::move(layout), options, storage, residual, within) {
+    if (!copies_master(state_.config.options)) return;
+    auto const master = state_.spare.template take<float>(std::ssize(state_.arrays.rest));
+    runtime::clear(state_.who(), std::as_writable_bytes(master));
+    state_.resume(state_.who(), 0, 0);  // its copy completes the clear
+    this->policy_.master = master;
+  }
 
   static bool copies_master(sparse_optimizer_options const& o) noexcept {
     return o.master_weights && o.legacy_recipe;

@@ -12,11 +12,14 @@
 #include <cstddef>
 #include <cstdint>
 #include <istream>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <string_view>
+#include <type_traits>
 #include <vector>
 
+#include <scape/detail/buckets/node_stage.hpp>
 #include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/detail/comm/placement.hpp>
 #include <scape/detail/optimizer/node_collectives.hpp>
@@ -31,6 +34,8 @@ SCAPE_BEGIN_MODE
 //! within the node, a sparse_optimizer step on the part between the nodes, and a dense all-gather
 //! within the node. All ranks use one gradient norm and skip the same steps.
 //!
+//! With options.buckets each bucket is cut into parts and takes these steps on its own.
+//!
 //! Members without a comment behave as those of sparse_optimizer. The layout describes the whole
 //! vector and has one shard per rank of the job. Its spans, scope and block length apply; the
 //! optimizer places the shard boundaries itself. After a peer_error, make hierarchy and optimizer
@@ -39,6 +44,8 @@ template <update_rule Rule, communicator C>
 class hierarchical_optimizer {
   using inner = sparse_optimizer<Rule, C>;
   using dense = detail::node_collectives<C>;
+  using stage = detail::node_stage<C>;
+  using state_type = detail::optimizer_state<C>;
 
  public:
   using context_type = typename C::context_type;
@@ -48,23 +55,28 @@ class hierarchical_optimizer {
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options,
                                                  int ranks_per_node) {
-    auto const state = largest(inner::storage_bytes, layout, options, ranks_per_node);
-    return state + dense::storage_bytes({layout.size(), ranks_per_node});
+    auto const state = largest(part_storage_bytes, layout, options, ranks_per_node);
+    auto const n = layout.size();
+    if (options.buckets == 0) return state + dense::storage_bytes({n, ranks_per_node});
+    return state + dense::storage_bytes({0, ranks_per_node}) +
+           stage::storage_bytes(n, ranks_per_node, options);
   }
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options,
                                                  int ranks_per_node) {
-    auto const messages = largest(inner::scratch_bytes, layout, options, ranks_per_node);
+    auto const messages = largest(state_type::scratch_bytes, layout, options, ranks_per_node);
+    if (options.buckets > 0) return messages;
     detail::node_parts const parts{layout.size(), ranks_per_node};
     return workspace_size()
         .add<float>(parts.longest())
         .add_bytes(std::max(messages, dense::scratch_bytes(parts)))
         .bytes();
   }
-  [[nodiscard]] static std::size_t residual_bytes(layout const& layout, int ranks_per_node) {
+  [[nodiscard]] static std::size_t residual_bytes(layout const& layout, int ranks_per_node,
+                                                  wire residual_format = wire::float32) {
     detail::expect_equal_nodes(name, layout.shards(), ranks_per_node);
     detail::node_parts const parts{layout.size(), ranks_per_node};
-    return workspace_size().add<float>(parts.longest()).bytes();
+    return detail::residual_bytes(parts.longest(), residual_format);
   }
 
   //! `ranks`, `storage` and, with options.offload_residual, `residual` must outlive the optimizer.
@@ -77,11 +89,13 @@ class hierarchical_optimizer {
         layout_(detail::for_job(ranks, layout)),
         config_(checked(who(), layout_, options)),
         storage_(storage, who()),
-        node_(ranks.within_node(), layout_.size(), storage_),
-        part_(ranks.between_nodes(),
-              detail::part_layout(layout_, ranks.ranks_per_node(), ranks.local_rank(),
-                                  options.density),
-              options, storage_.rest(), residual) {}
+        node_(ranks.within_node(), options.buckets > 0 ? 0 : layout_.size(), storage_),
+        stage_(make_stage()),
+        part_(detail::internals::make<inner>(
+            ranks.between_nodes(),
+            detail::part_layout(layout_, own_part(), options.buckets, options.density), options,
+            storage_.rest(), std::span<std::byte>(residual),
+            detail::state_placement{&layout_, own_part()})) {}
 
   //! Collective. Every rank passes its whole gradient and its copy of all weights, layout.size()
   //! elements each. On CUDA the step is enqueued on ctx.stream. Throws argument_error before
@@ -95,6 +109,40 @@ class hierarchical_optimizer {
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
     return run(ctx, detail::written_reals<C>(weights), detail::read_reals<C>(gradient), nullptr);
+  }
+  //! A rank's gradients add up in gradient_buffer(), from which a complete bucket is
+  //! reduce-scattered; on CUDA, on a stream of the optimizer's own. What is checked and clipped is
+  //! the node's mean of each bucket's part.
+  template <class Gradient>
+  void add_gradient(context_type const& ctx, std::int64_t tensor, Gradient const& gradient,
+                    bool last = true) {
+    auto const step = in_buckets("hierarchical_optimizer::add_gradient", ctx);
+    between_nodes([&] { step.add(tensor, detail::read_reals<C>(gradient), last); });
+  }
+  //! With buckets, in the context's memory. A backward pass may write or accumulate a tensor's
+  //! gradient here and hand this span to add_gradient(), which then copies nothing; it must stay as
+  //! it is until finish_step(). Empty for a frozen span. Throws argument_error unless T is the type
+  //! of options.residual_format.
+  template <class T = float>
+  [[nodiscard]] std::span<T> gradient_buffer(std::int64_t tensor) {
+    auto const op = who("hierarchical_optimizer::gradient_buffer");
+    detail::expect(stage_.has_value(), op, "this needs options.buckets");
+    detail::expect(stage_->gradient().template holds<T>(), op,
+                   "the buffer has the type of options.residual_format");
+    auto const& span = detail::expect_tensor(op, layout_, tensor);
+    auto const length = span.policy == span_policy::frozen ? 0 : span.length;
+    return {reinterpret_cast<T*>(stage_->gradient().data) + span.offset,
+            static_cast<std::size_t>(length)};
+  }
+  template <class Weights>
+  step_report const& finish_step(context_type const& ctx, Weights&& weights) {
+    constexpr auto operation = "hierarchical_optimizer::finish_step";
+    auto const step = in_buckets(operation, ctx);
+    auto const all = detail::internals::of(part_).tables.weights(who(operation), ctx, weights);
+    return report_ = between_nodes([&] { return step.finish(all); });
+  }
+  void wait_for_weights(context_type const& ctx, std::int64_t tensor) {
+    part_.wait_for_weights(ctx, tensor);
   }
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     part_.set_arguments(ctx, arguments);
@@ -120,7 +168,8 @@ class hierarchical_optimizer {
   [[nodiscard]] int rank() const noexcept { return ranks_->rank(); }
   [[nodiscard]] std::int64_t calls() const noexcept { return part_.calls(); }
   [[nodiscard]] std::span<group_arguments> arguments() const noexcept { return part_.arguments(); }
-  //! The elements of this rank's part, and their optimizer, which has residual and moments.
+  //! The elements of this rank's part, and their optimizer, which has residual and moments. With
+  //! buckets the part is a run in each, and only the size() of this range applies.
   [[nodiscard]] index_range part() const noexcept {
     return detail::node_parts{layout_.size(), ranks_->ranks_per_node()}[ranks_->local_rank()];
   }
@@ -133,25 +182,19 @@ class hierarchical_optimizer {
 
   void save(context_type const& ctx, std::ostream& out) {
     synchronize(ctx);
-    saved_part().write(who("hierarchical_optimizer::save"), out);
+    detail::internals::of(part_).expect_ready(who("hierarchical_optimizer::save"), ctx);
+    detail::write_part(who("hierarchical_optimizer::save"), out, own_part());
     part_.save(ctx, out);
   }
-  //! This rank's own file. Nodes, densities and policies must be unchanged, since they place the
-  //! shards.
+  //! This rank's own file. Nodes, buckets, densities and policies must be unchanged, since they
+  //! place the shards.
   void load(context_type const& ctx, std::istream& in) {
-    saved_part().read(who("hierarchical_optimizer::load"), in);
     part_.load(ctx, in);
     started_ = false;
   }
-  //! The files of all ranks, node by node, of a job with the same number of ranks per node.
+  //! The files of all ranks, node by node, of a flat job or of one with any nodes.
   void load(context_type const& ctx, std::span<std::istream* const> files) {
-    auto const op = who("hierarchical_optimizer::load");
-    auto const saved = saved_part();
-    std::vector<std::istream*> own;
-    for (int node = 0; node < saved.nodes(op, static_cast<int>(files.size())); ++node) {
-      saved.read(op, *own.emplace_back(files[static_cast<std::size_t>(saved.file_of(node))]));
-    }
-    part_.load(ctx, own);
+    part_.load(ctx, files);
     started_ = false;
   }
 
@@ -177,13 +220,36 @@ class hierarchical_optimizer {
                              sparse_optimizer_options options, int parts) {
     detail::expect_equal_nodes(name, whole.shards(), parts);
     options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);  // no size depends on it
-    options = checked(name, whole, options).options;
+    auto const config = checked(name, whole, options);
     std::size_t most = 0;
     for (int p = 0; p < parts; ++p) {
-      most =
-          std::max(most, bytes_of(detail::part_layout(whole, parts, p, options.density), options));
+      auto const part = detail::part_layout(whole, {p, parts}, options.buckets, options.density);
+      most = std::max(most, bytes_of(part, config, {&whole, {p, parts}}));
     }
     return most;
+  }
+  static std::size_t part_storage_bytes(layout const& part, detail::step_config const& config,
+                                        detail::state_placement const& within) {
+    return config.options.buckets > 0
+               ? state_type::storage_bytes(part, config, within)
+               : inner::storage_bytes(part, config.options) + tables_bytes(*within.model);
+  }
+  //! A part's table of tensors is that of the whole model.
+  static std::size_t tables_bytes(layout const& whole) {
+    workspace_size size;
+    detail::tensor_tables<context_type>::add_storage(size, whole);
+    return size.bytes();
+  }
+
+  [[nodiscard]] detail::model_part own_part() const noexcept {
+    return {ranks_->local_rank(), ranks_->ranks_per_node()};
+  }
+  [[nodiscard]] std::optional<stage> make_stage() {
+    if (config_.options.buckets == 0) return std::nullopt;
+    return stage(who(), *ranks_, layout_.size(), config_.options, storage_);
+  }
+  [[nodiscard]] auto in_buckets(std::string_view operation, context_type const& ctx) {
+    return detail::internals::in_buckets(part_, operation, ctx, stage_ ? &*stage_ : nullptr);
   }
 
   template <class F>
@@ -240,6 +306,7 @@ class hierarchical_optimizer {
   template <class Weight, class Gradient>
   void expect_ready(detail::caller op, context_type const& ctx, std::span<Weight> weights,
                     std::span<Gradient> gradient) const {
+    detail::expect(!stage_, op, "with options.buckets, a step is add_gradient() and finish_step()");
     detail::expect_equal(op, "the length of weights", std::ssize(weights), layout_.size());
     detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
@@ -264,14 +331,17 @@ class hierarchical_optimizer {
                    "the ranks' gradients have different element types");
   }
 
-  [[nodiscard]] detail::checkpoint_part saved_part() const noexcept {
-    return {ranks_->local_rank(), ranks_->ranks_per_node()};
-  }
-  //! For checkpoint_directory, once every rank has loaded its part.
-  template <class Weight>
-  void finish_load(context_type const& ctx, std::span<Weight> weights) {
+  //! For checkpoint_directory, once every rank has loaded its part. `weights` is a std::span or a
+  //! tensor_list.
+  template <class Weights>
+  void finish_load(context_type const& ctx, Weights const& weights) {
     started_ = false;
-    within_node([&] { node_.all_gather(who(), ctx, weights); });
+    if (stage_) {
+      for (std::size_t b = 0; b < stage_->buckets(); ++b)
+        stage_->all_gather(who(), ctx, b, weights.data());
+    } else if constexpr (std::is_pointer_v<decltype(weights.data())>) {
+      within_node([&] { node_.all_gather(who(), ctx, weights); });
+    }
     synchronize_node(ctx);
   }
 
@@ -280,6 +350,7 @@ class hierarchical_optimizer {
   detail::step_config config_;
   arena storage_;
   dense node_;
+  std::optional<stage> stage_;  // with buckets, in place of node_
   inner part_;
   double most_node_norm_ = config_.own_norm_bound(layout_) / ranks_->ranks_per_node();
   std::size_t scratch_bytes_ = scratch_bytes(layout_, config_.options, ranks_->ranks_per_node());

@@ -9,6 +9,7 @@
 
 #include <concepts>
 #include <cstddef>
+#include <cstdint>
 #include <exception>
 #include <istream>
 #include <ostream>
@@ -71,8 +72,9 @@ struct optimizer_memory {
                       Optimizer::storage_bytes(layout, options, shape...)),
         owned_scratch(ranks, options.register_memory,
                       Optimizer::scratch_bytes(layout, options, shape...)),
-        owned_residual(options.offload_residual ? Optimizer::residual_bytes(layout, shape...) : 0) {
-  }
+        owned_residual(options.offload_residual
+                           ? Optimizer::residual_bytes(layout, shape..., options.residual_format)
+                           : 0) {}
 };
 
 }  // namespace detail
@@ -111,6 +113,8 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
 
   [[nodiscard]] context_type const& context() const noexcept { return context_; }
 
+  using base::add_gradient;
+  using base::finish_step;
   using base::load;
   using base::report;
   using base::save;
@@ -118,6 +122,7 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   using base::step;
   using base::synchronize;
   using base::wait_for_masks;
+  using base::wait_for_weights;
 
   template <class Weights, class Gradient>
   step_report const& step(Weights&& weights, Gradient const& gradient,
@@ -128,6 +133,15 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   step_report const& step(Weights&& weights, Gradient const& gradient) {
     return base::step(context_, weights, gradient);
   }
+  template <class Gradient>
+  void add_gradient(std::int64_t tensor, Gradient const& gradient, bool last = true) {
+    base::add_gradient(context_, tensor, gradient, last);
+  }
+  template <class Weights>
+  step_report const& finish_step(Weights&& weights) {
+    return base::finish_step(context_, weights);
+  }
+  void wait_for_weights(std::int64_t tensor) { base::wait_for_weights(context_, tensor); }
   void set_arguments(step_arguments const& arguments) { base::set_arguments(context_, arguments); }
   void wait_for_masks() { base::wait_for_masks(context_); }
   void synchronize() { base::synchronize(context_); }

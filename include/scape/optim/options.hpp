@@ -77,6 +77,16 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! destroy its ncclComm_t while the optimizer exists.
   bool register_memory = false;
 
+  //! Above 0, the step runs during the backward pass: see sparse_optimizer::add_gradient(). The
+  //! vector is cut into at most so many buckets, each of which is sharded over all ranks and has
+  //! its own top-k. The layout's own shards are not used.
+  int buckets = 0;
+  //! The type of the residual: float32, or with buckets bfloat16, which is rounded stochastically.
+  wire residual_format = wire::float32;
+  //! With buckets: the weights' update overlaps with the next forward pass, which must call
+  //! wait_for_weights() before it reads a tensor.
+  bool overlap_forward = false;
+
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {
     auto const steps = std::max(ramp_steps, density_ramp_steps);
@@ -148,6 +158,15 @@ namespace detail {
 inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect_at_most(op, "the lag", o.lag, max_lag);
   expect_wire(op, o.format);
+  expect(o.buckets >= 0, op, "buckets is negative");
+  expect_at_most(op, "the number of buckets", o.buckets, max_buckets);
+  expect(o.residual_format == wire::float32 || o.residual_format == wire::bfloat16, op,
+         "residual_format is neither float32 nor bfloat16");
+  expect(o.buckets > 0 || o.residual_format == wire::float32, op,
+         "a bfloat16 residual needs buckets; set them to 1 or more");
+  expect(o.buckets > 0 || !o.overlap_forward, op, "overlap_forward needs buckets");
+  expect(o.buckets == 0 || (o.density >= 0 && o.density <= 1), op,
+         [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
 }
 
 inline void expect_valid(caller op, layout const& layout, sparse_optimizer_options const& o) {

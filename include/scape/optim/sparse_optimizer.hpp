@@ -11,10 +11,12 @@
 #include <istream>
 #include <ostream>
 #include <span>
+#include <string_view>
 #include <type_traits>
 #include <utility>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/buckets/step.hpp>
 #include <scape/detail/optimizer/internals.hpp>
 #include <scape/detail/optimizer/policy.hpp>
 #include <scape/detail/optimizer/serialization.hpp>
@@ -65,8 +67,9 @@ class sparse_optimizer {
                                      policy::configure("sparse_optimizer::storage_bytes", options));
   }
   //! Bytes of the residual, for options.offload_residual.
-  [[nodiscard]] static std::size_t residual_bytes(layout const& layout) {
-    return workspace_size().add<float>(layout.size()).bytes();
+  [[nodiscard]] static std::size_t residual_bytes(layout const& layout,
+                                                  wire residual_format = wire::float32) {
+    return detail::residual_bytes(layout.size(), residual_format);
   }
   //! Scratch bytes of a step, also of the first ones, in which everything is sent.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
@@ -80,7 +83,7 @@ class sparse_optimizer {
   //! used for something else, synchronize().
   sparse_optimizer(C& comm, layout layout, sparse_optimizer_options const& options,
                    context_span<C, std::byte> storage, context_span<C, std::byte> residual = {})
-      : sparse_optimizer(policy{}, comm, std::move(layout), options, storage, residual) {}
+      : sparse_optimizer(policy{}, comm, std::move(layout), options, storage, residual, {}) {}
   sparse_optimizer(sparse_optimizer const&) = delete;
   sparse_optimizer& operator=(sparse_optimizer const&) = delete;
 
@@ -143,12 +146,58 @@ class sparse_optimizer {
     return on(ctx).update_weights(w, state_.tables.gradient(op, ctx, gradient), {}, after_weights);
   }
 
-  //! Learning rate and weight decay of the steps to come, in the order of the context's work.
+  //! With options.buckets, in place of step(): hands over the gradient of the layout's span number
+  //! `tensor`, a real_range, as soon as the backward pass has made it. It is added to the residual,
+  //! and its memory is free when the call returns (on CUDA, in the order of ctx.stream). A bucket
+  //! is sent once it and all later ones have the `last` gradient of each tensor; earlier
+  //! micro-batches pass false. An empty gradient stands for zeros. Results do not depend on the
+  //! order of tensors, which may differ between ranks. All calls of a step take the same stream.
+  //!
+  //! A gradient with an Inf or a NaN is dropped, and all ranks skip the step. Until the step is
+  //! finished, nothing else may use the communicator. Throws argument_error before anything is
+  //! changed, also for a tensor that has had its last gradient; peer_error as step() does.
+  template <class Gradient>
+  void add_gradient(context_type const& ctx, std::int64_t tensor, Gradient const& gradient,
+                    bool last = true) {
+    in_buckets("sparse_optimizer::add_gradient", ctx)
+        .add(tensor, detail::read_reals<C>(gradient), last);
+  }
+  //! Sends the buckets that are left, and updates the weights, which are flat or a table as in
+  //! step(), with the arguments that were set last. On CUDA the next mask is selected on a stream
+  //! of the optimizer's own. Every step that has begun must be finished, or replaced by load().
+  template <class Weights>
+  step_report const& finish_step(context_type const& ctx, Weights&& weights) {
+    constexpr auto name = "sparse_optimizer::finish_step";
+    return in_buckets(name, ctx).finish(state_.tables.weights(state_.who(name), ctx, weights));
+  }
+  //! The two parts of finish_step(), between which a trainer may add up both of sums() over further
+  //! groups of ranks.
+  void reduce(context_type const& ctx) { in_buckets("sparse_optimizer::reduce", ctx).reduce(); }
+  template <class Weights>
+  step_report const& update(context_type const& ctx, Weights&& weights) {
+    constexpr auto name = "sparse_optimizer::update";
+    auto const step = in_buckets(name, ctx);
+    step.update(state_.tables.weights(state_.who(name), ctx, weights));
+    step.select(true);
+    return state_.report;
+  }
+  //! With options.overlap_forward: orders ctx.stream, which may be any, after the update of a
+  //! tensor and of those before it. Does not block the host. On the host a step's weights are
+  //! complete.
+  void wait_for_weights(context_type const& ctx, std::int64_t tensor) {
+    in_buckets("sparse_optimizer::wait_for_weights", ctx).wait_for_weights(tensor);
+  }
+
+  //! Learning rate and weight decay of the steps to come, in the order of the context's work. With
+  //! buckets, a step's gradient_divisor must be set before its first gradient is added.
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     auto const op = state_.who("sparse_optimizer::set_arguments");
     detail::expect(!state_type::runtime::is_capturing(op, ctx), op,
                    "a graph does not keep arguments; set them before every launch");
     detail::expect_valid(op, state_.layout, arguments);
+    detail::expect(
+        !state_.within_step() || arguments.gradient_divisor == state_.arguments.divisor(), op,
+        "gradient_divisor has changed within a step; set it before the first add_gradient()");
     auto resolved = arguments;
     resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
     state_.arguments.set(op, ctx, resolved, state_.arrays.state);
@@ -171,14 +220,15 @@ class sparse_optimizer {
   [[nodiscard]] float* gradient_divisor() const noexcept { return &state_.arrays.state->divisor; }
 
   //! Replaces options.max_norm from the next step on; alike on all ranks. Captured graphs keep the
-  //! old value. Throws argument_error within a step, or for a value that the constructor refuses.
+  //! old value. Throws argument_error between the parts of a step, or for a value that the
+  //! constructor refuses.
   void set_max_norm(float max_norm) {
     auto const op = state_.who("sparse_optimizer::set_max_norm");
     state_.order.expect_next(op, detail::step_part::check);
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
     state_.config = state_type::checked(*state_.comm, state_.layout, configure(op, changed));
-    state_.own_norm_bound = state_.config.own_norm_bound(state_.layout);
+    state_.own_norm_bound = state_.norm_bound();
   }
   //! Gives each parameter group betas, an epsilon and a bias correction of its own: Rule::update
   //! gets scalars[g] for group g, with u scaled to that beta1. They are in the context's memory,
@@ -222,6 +272,7 @@ class sparse_optimizer {
   //! orders ctx.stream, which must be the stream of the steps, after them and does not block the
   //! host. Takes no scratch memory and changes no result. Throws peer_error as step() does.
   void wait_for_masks(context_type const& ctx) {
+    state_.join(ctx);
     state_.order.guarded([&] { state_.masks.ring().wait_for_transfers(ctx); });
   }
   //! Waits until everything that was enqueued is done; an error at the communicator's deadline.
@@ -234,9 +285,15 @@ class sparse_optimizer {
     detail::report_state<policy>(result, state_, state_.observe(ctx));
     return result;
   }
-  //! This rank's unsent part of every parameter, n elements in the context's memory.
-  [[nodiscard]] std::span<float const> residual() const noexcept { return state_.arrays.residual; }
-  //! Of this rank's shard, in the context's memory.
+  //! This rank's unsent part of every parameter, n elements in the context's memory. Empty
+  //! unless T is the type of options.residual_format.
+  template <class T = float>
+  [[nodiscard]] std::span<T const> residual() const noexcept {
+    auto const all = state_.arrays.residual;
+    if (!all.template holds<T>()) return {};
+    return {reinterpret_cast<T const*>(all.data), static_cast<std::size_t>(state_.layout.size())};
+  }
+  //! Of this rank's shard, in the context's memory; with buckets, of its shard of each, end to end.
   [[nodiscard]] std::span<float const> first_moment() const noexcept { return state_.arrays.m; }
   [[nodiscard]] std::span<float const> second_moment() const noexcept { return state_.arrays.v; }
   //! The owner's master weights minus the model's. Empty for a float32 wire without master_weights.
@@ -262,9 +319,10 @@ class sparse_optimizer {
     restore(state);
   }
 
-  //! Restores the files of all ranks of a run that had another number of them or other shards,
-  //! in rank order. Moments, ages and masks keep their bits. The unsent parts keep their
-  //! mean over the ranks, to rounding: rank p takes those of the old ranks p, p + P, p + 2P, ...
+  //! Restores the files of all ranks of a run that had another number of them, other shards or
+  //! buckets, or a hierarchy, in rank order. Moments, ages and masks keep their bits. The unsent
+  //! parts keep their mean over the ranks, to rounding: rank p takes those of the old ranks p, p +
+  //! P, p + 2P, ...
   void load(context_type const& ctx, std::span<std::istream* const> files) {
     auto state = read(ctx, files);
     restore(state);
@@ -302,9 +360,9 @@ class sparse_optimizer {
 
   sparse_optimizer(policy&& hooks, C& comm, layout&& layout,
                    sparse_optimizer_options const& options, std::span<std::byte> storage,
-                   std::span<std::byte> residual)
+                   std::span<std::byte> residual, detail::state_placement const& within)
       : state_(comm, std::move(layout),
-               configure({"sparse_optimizer", comm.rank(), comm.size()}, options),
+               configure({"sparse_optimizer", comm.rank(), comm.size()}, options), within,
                arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
                arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})),
         policy_(std::move(hooks)) {}
@@ -323,6 +381,12 @@ class sparse_optimizer {
   }
   [[nodiscard]] detail::optimizer_step<C, policy> on(context_type const& ctx) {
     return {state_, policy_, ctx};
+  }
+  template <class Node = detail::no_node>
+  [[nodiscard]] auto in_buckets(std::string_view operation, context_type const& ctx,
+                                Node* node = nullptr) {
+    return detail::bucket_step<C, detail::rule_of<Rule>, policy, Node>(state_.who(operation),
+                                                                       state_, ctx, node);
   }
   [[nodiscard]] loaded_state start_load(context_type const& ctx) {
     return loaded_state(detail::loader_of(state_, ctx));

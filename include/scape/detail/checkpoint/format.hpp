@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Format 6, in which an optimizer's state is saved, one file per rank.
+//! Formats 6 and 7, in which an optimizer's state is saved, one file per rank.
 //!
 //! Little-endian, numbers of 64 bits but for the version: "scapeopt", the version (32 bits); rank,
 //! number of ranks P, lag, steps, skipped steps; the update rule's name; the number of tensors, and
@@ -10,11 +10,15 @@
 //! sections, each with its size in bytes, and a hash of the whole. A text is its length and its
 //! bytes, a hash is XXH64. Nothing in a file is used before it was compared with the layout and its
 //! hash was right.
+//!
+//! Format 7 is written only for several buckets or a bfloat16 residual. The number of buckets B
+//! follows the skipped steps, and there are B P + 1 boundaries: see buckets/geometry.hpp.
 
 #include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <string>
@@ -26,6 +30,7 @@
 #include <scape/detail/host/runtime.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
+#include <scape/limits.hpp>
 
 namespace scape::detail {
 
@@ -46,7 +51,7 @@ inline constexpr std::string_view master_section = "master weights";
 
 //! How a part of the state is spread over the ranks.
 enum class spread : std::uint8_t {
-  summed,   //!< every rank has n floats of its own; their mean counts
+  summed,   //!< every rank has n floats or bfloat16s of its own; their mean counts
   sharded,  //!< every rank has its shard's elements
   masks     //!< every rank has the same global masks, one after the other
 };
@@ -83,37 +88,10 @@ struct checkpoint_section {
       : name(title), kind(how), element(sizeof(T)), bytes(std::as_writable_bytes(values)) {}
 };
 
-inline constexpr std::array<char, 8> checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', 'p', 't'};
-inline constexpr std::uint32_t checkpoint_version = 6;
+inline constexpr magic_bytes checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', 'p', 't'};
+inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version = 7;
 
-inline void save_checkpoint(caller who, std::ostream& out, checkpoint_header const& header,
-                            layout const& layout, std::span<checkpoint_section const> sections) {
-  hashing_writer to(who, out);
-  to.write(checkpoint_magic);
-  to.value(checkpoint_version);
-  to.write(
-      std::array<std::int64_t, 5>{who.rank, who.size, header.lag, header.step, header.skipped});
-  to.text(header.rule);
-  to.value(std::int64_t{std::ssize(layout.spans())});
-  for (auto const& tensor : layout.spans()) {
-    to.text(tensor.name);
-    to.value(tensor.length);
-  }
-  to.write(layout.boundaries());
-  to.value(header.beta1);
-  to.hash();
-  to.value(std::int64_t{std::ssize(sections)});
-  for (auto const& section : sections) {
-    to.text(header.whole_master_weights && section.name == rest_section ? master_section
-                                                                        : section.name);
-    to.value(std::uint64_t{section.bytes.size()});
-    for_each_piece(who, section.copy, std::as_bytes(section.bytes),
-                   [&](auto const& piece) { to.write(piece); });
-  }
-  to.hash();
-}
-
-//! The header fields of one file that all formats share. The loader validates them.
+//! The header of one file. The loader validates it.
 struct stored_header {
   std::uint32_t version = 0;
   std::int64_t rank = 0;
@@ -122,12 +100,77 @@ struct stored_header {
   std::int64_t skipped = 0;
   std::vector<std::int64_t> boundaries = {};  //!< of the shards that were saved
   double beta1 = 0;
+  // Not in format 2.
+  std::int64_t ranks = 0;
+  std::string rule = {};
+  std::vector<std::string> names = {};
+  std::vector<std::int64_t> lengths = {};
 };
 
-inline void expect_tensors(hashing_reader const& from, layout const& layout,
-                           std::span<std::string const> names,
-                           std::span<std::int64_t const> lengths) {
-  auto const spans = layout.spans();
+//! Chooses the version itself.
+inline void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
+                            std::span<checkpoint_section const> sections) {
+  auto const buckets = (std::ssize(header.boundaries) - 1) / header.ranks;
+  bool const newer = buckets > 1 || std::ranges::any_of(sections, [](auto const& section) {
+                       return section.kind == spread::summed && section.element != sizeof(float);
+                     });
+  hashing_writer to(who, out);
+  to.write(checkpoint_magic);
+  to.value(newer ? bucket_checkpoint_version : checkpoint_version);
+  to.write(std::array{header.rank, header.ranks, header.lag, header.step, header.skipped});
+  if (newer) to.value(std::int64_t{buckets});
+  to.text(header.rule);
+  to.value(std::int64_t{std::ssize(header.names)});
+  for (std::size_t t = 0; t < header.names.size(); ++t) {
+    to.text(header.names[t]);
+    to.value(header.lengths[t]);
+  }
+  to.write(header.boundaries);
+  to.value(header.beta1);
+  to.hash();
+  to.value(std::int64_t{std::ssize(sections)});
+  for (auto const& section : sections) {
+    to.text(section.name);
+    to.value(std::uint64_t{section.bytes.size()});
+    for_each_piece(who, section.copy, std::as_bytes(section.bytes),
+                   [&](auto const& piece) { to.write(piece); });
+  }
+  to.hash();
+}
+
+//! Reads the header after magic and version. `ranks` and `tensors` are the numbers to expect, where
+//! they are known; the latter only limits what is read.
+inline stored_header read_header(hashing_reader& from, std::uint32_t version,
+                                 std::optional<int> ranks = {},
+                                 std::optional<std::int64_t> tensors = {}) {
+  auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
+  if (ranks) from.expect_same("the number of ranks", size, std::int64_t{*ranks});
+  auto const buckets = version == bucket_checkpoint_version ? from.number() : 1;
+  if (size < 1 || size > max_shards || buckets < 1 || buckets > max_buckets)
+    from.fail("the file's number of ranks or of buckets cannot be");
+  stored_header header{version, rank, lag, step, skipped, {}, 0, size, from.text()};
+  auto const count = from.number();
+  if (count < 0 || (tensors && count > *tensors + 10'000)) {
+    from.fail("the file has " + std::to_string(count) + " tensors, expected " +
+              std::to_string(tensors.value_or(0)));
+  }
+  for (auto left = count; left > 0; --left) {
+    header.names.push_back(from.text());
+    header.lengths.push_back(from.number());
+  }
+  for (std::int64_t i = 0; i <= buckets * size; ++i) header.boundaries.push_back(from.number());
+  header.beta1 = from.value(double{});
+  from.hash();
+  return header;
+}
+
+//! Refuses another rule or model. The file must have `lengths` elements of the model's tensors.
+inline void expect_model(hashing_reader const& from, stored_header const& file,
+                         std::string_view rule, layout const& model,
+                         std::span<std::int64_t const> lengths) {
+  if (file.rule != rule)
+    from.fail("the update rule in the file is " + file.rule + ", expected " + std::string(rule));
+  auto const spans = model.spans();
   auto const text = [](std::string const& name, std::int64_t length) {
     return "'" + name + "' of " + std::to_string(length) + " elements";
   };
@@ -135,39 +178,11 @@ inline void expect_tensors(hashing_reader const& from, layout const& layout,
     from.fail("tensor " + std::to_string(i) + " in the file is " + there + ", expected " + here +
               "; a state belongs to tensors of the same names, lengths and order");
   };
-  for (std::size_t i = 0; i < std::max(names.size(), spans.size()); ++i) {
-    auto const there = i < names.size() ? text(names[i], lengths[i]) : "missing";
-    auto const here = i < spans.size() ? text(spans[i].name, spans[i].length) : "none";
+  for (std::size_t i = 0; i < std::max(file.names.size(), spans.size()); ++i) {
+    auto const there = i < file.names.size() ? text(file.names[i], file.lengths[i]) : "missing";
+    auto const here = i < spans.size() ? text(spans[i].name, lengths[i]) : "none";
     if (there != here) refuse(i, there, here);
   }
-}
-
-//! Reads the header after magic and version. Refuses another rule, model or number of ranks.
-inline stored_header read_header(hashing_reader& from, checkpoint_header const& expected,
-                                 layout const& layout, int ranks) {
-  auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
-  from.expect_same("the number of ranks", size, std::int64_t{ranks});
-  auto const rule = from.text();
-  std::vector<std::string> names;
-  std::vector<std::int64_t> lengths, boundaries;
-  auto const tensors = from.number();
-  if (tensors < 0 || tensors > std::ssize(layout.spans()) + 10'000) {
-    from.fail("the file has " + std::to_string(tensors) + " tensors, expected " +
-              std::to_string(layout.spans().size()));
-  }
-  for (auto left = tensors; left > 0; --left) {
-    names.push_back(from.text());
-    lengths.push_back(from.number());
-  }
-  for (std::int64_t i = 0; i <= size; ++i) boundaries.push_back(from.number());
-  auto const beta1 = from.value(double{});
-  from.hash();
-
-  if (rule != expected.rule) {
-    from.fail("the update rule in the file is " + rule + ", expected " + expected.rule);
-  }
-  expect_tensors(from, layout, names, lengths);
-  return {checkpoint_version, rank, lag, step, skipped, std::move(boundaries), beta1};
 }
 
 }  // namespace scape::detail

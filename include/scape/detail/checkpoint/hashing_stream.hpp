@@ -27,8 +27,7 @@ namespace scape::detail {
 //! Of the texts in a file, so that a damaged length takes no memory to speak of.
 inline constexpr std::size_t longest_text = 1 << 16;
 
-//! See part_header.hpp.
-inline constexpr std::array<char, 8> part_magic = {'s', 'c', 'a', 'p', 'e', 'p', 'r', 't'};
+using magic_bytes = std::array<char, 8>;
 
 //! Writes values and hashes of all before.
 class hashing_writer {
@@ -107,13 +106,8 @@ class basic_hashing_reader {
     if (value(std::uint64_t{}) != sum) fail("the checksum does not match; the file is damaged");
   }
 
-  void expect_magic(std::array<char, 8> const& magic, std::string_view what) {
-    auto const found = value(std::array<char, 8>{});
-    if (found == magic) return;
-    if (found == part_magic) {
-      fail("this is a hierarchical checkpoint; it needs a hierarchy with the same ranks per node");
-    }
-    fail("this is not " + std::string(what));
+  void expect_magic(magic_bytes const& magic, std::string_view what) {
+    if (value(magic_bytes{}) != magic) fail("this is not " + std::string(what));
   }
   //! Fails unless a number in the file is what it must be.
   template <class Number>

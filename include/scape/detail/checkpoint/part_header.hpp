@@ -8,44 +8,33 @@
 
 #include <array>
 #include <cstdint>
-#include <istream>
 #include <ostream>
 #include <string>
 
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/optimizer/parts.hpp>
 
 namespace scape::detail {
 
-struct checkpoint_part {
-  int index = 0;
-  int count = 1;  //!< ranks per node
+inline constexpr magic_bytes part_magic = {'s', 'c', 'a', 'p', 'e', 'p', 'r', 't'};
 
-  //! Files are numbered node by node.
-  [[nodiscard]] int file_of(int node) const noexcept { return node * count + index; }
+inline void write_part(caller who, std::ostream& out, model_part part) {
+  if (part.count == 1) return;
+  hashing_writer to(who, out);
+  to.write(part_magic);
+  to.write(std::array<std::int64_t, 2>{part.count, part.index});
+  to.hash();
+}
 
-  //! Of a checkpoint with so many files.
-  [[nodiscard]] int nodes(caller who, int files) const {
-    if (files % count == 0) return files / count;
-    fail_checkpoint(who, "a checkpoint of " + std::to_string(files) + " ranks does not have " +
-                             std::to_string(count) + " ranks per node, as this job does");
+//! Reads the header after its magic, in one of so many files.
+inline model_part read_part(hashing_reader& from, int files) {
+  auto const [count, index] = from.value(std::array<std::int64_t, 2>{});
+  from.hash();
+  if (count < 1 || count > files || files % count != 0 || index < 0 || index >= count) {
+    from.fail("a checkpoint of " + std::to_string(files) + " ranks cannot have part " +
+              std::to_string(index) + " of " + std::to_string(count) + " ranks per node");
   }
-
-  void write(caller who, std::ostream& out) const {
-    if (count == 1) return;
-    hashing_writer to(who, out);
-    to.write(part_magic);
-    to.write(std::array<std::int64_t, 2>{count, index});
-    to.hash();
-  }
-  void read(caller who, std::istream& in) const {
-    if (count == 1) return;
-    hashing_reader from(who, in);
-    from.expect_magic(part_magic, "a hierarchical checkpoint; a flat one needs the flat optimizer");
-    auto const [parts, part] = from.value(std::array<std::int64_t, 2>{});
-    from.hash();
-    from.expect_same("the number of ranks per node", parts, std::int64_t{count});
-    from.expect_same("the rank within the node", part, std::int64_t{index});
-  }
-};
+  return {static_cast<int>(index), static_cast<int>(count)};
+}
 
 }  // namespace scape::detail

@@ -23,6 +23,7 @@
 #include <scape/detail/host/reduce.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/host/unpack.hpp>
+#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 
@@ -40,6 +41,7 @@ template <class Context>
 struct exchange_overlap {
   int rounds = 1;
   typename runtime<Context>::beside const* beside = nullptr;  //!< needed for more than one round
+  bool all_beside = false;                                    //!< the last round too
 };
 
 //! Messages without trailers, among ranks that are known to use the same mask.
@@ -66,8 +68,8 @@ class transfer {
 
   [[nodiscard]] transfer_sizes const& sizes() const noexcept { return sizes_; }
 
-  //! Packs every shard of `source`, a from_dense or an error_feedback, and starts the all-to-all.
-  //! The message to this rank itself does not travel.
+  //! Packs every shard of `source`, a from_dense, an error_feedback or a residual_pointer, and
+  //! starts the all-to-all. The message to this rank itself does not travel.
   template <class Source>
   void start_exchange(context_type const& ctx, transfer_buffers const& buffers,
                       Source const& source, exchange_overlap<context_type> overlap = {}) {
@@ -90,7 +92,8 @@ class transfer {
       } else if (round.local) {
         break;
       }
-      handle_ = comm_->exchange(last ? ctx : overlap.beside->after(who_, ctx), send, counts.send,
+      bool const beside = overlap.all_beside || !last;
+      handle_ = comm_->exchange(beside ? overlap.beside->after(who_, ctx) : ctx, send, counts.send,
                                 recv, counts.recv);
     }
   }
@@ -128,6 +131,11 @@ class transfer {
     return gathered_;
   }
 
+  void wait(context_type const& ctx) {
+    if (!handle_) return;
+    handle_->wait(ctx);
+    handle_.reset();
+  }
   [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
   //! Destroys the communicator's handle without a wait.
   void drop() noexcept { handle_.reset(); }
@@ -137,12 +145,6 @@ class transfer {
   static constexpr std::int64_t trailer = is_signed ? trailer_bytes : 0;
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
-  void wait(context_type const& ctx) {
-    if (!handle_) return;
-    handle_->wait(ctx);
-    handle_.reset();
-  }
 
   template <class T>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
@@ -155,6 +157,12 @@ class transfer {
     source.gradient = source.gradient + shards_.begin(some.first);
     source.residual += shards_.begin(some.first);
     pack_with_feedback<Codes>(who_, ctx, some, messages, source);
+  }
+  void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
+                   residual_pointer source) const {
+    (source + shards_.begin(some.first)).visit([&](auto* residual) {
+      pack_residual(who_, ctx, some, messages, residual);
+    });
   }
 
   void count_bytes(std::span<std::int64_t> counts) const {

@@ -114,10 +114,10 @@ __device__ void add_columns(Window const& gradient, int length, mask_word const*
 
 //! A warp per tile. A thread holds as many of a window's lane sums as a vector has elements, so a
 //! team of 8 or 4 threads takes a window.
-template <class Gradient>
+template <class Gradient, class Bound>
 __global__ void __launch_bounds__(window_threads, 3)
     squared_norm(norm_ranges const __grid_constant__ ranges, Gradient gradient, tile_sums out,
-                 bound_gradient bound) {
+                 Bound bound) {
   constexpr int length = vector_length<pointee<Gradient>>, team = warp_size / length,
                 teams = length;
   auto const lane = lane_index();
@@ -196,14 +196,15 @@ __global__ void __launch_bounds__(window_threads, 4)
 
 }  // namespace cuda
 
-template <class Gradient>
-void own_norm(caller who, cuda_context const& ctx, layout const& layout, mask_word const* trained,
-              Gradient const& gradient, step_state const* state, bound_gradient const& bound) {
+template <class Gradient, class Bound>
+void own_norm(caller who, cuda_context const& ctx, norm_shape const& shape,
+              mask_word const* trained, Gradient const& gradient, step_state const* state,
+              Bound const& bound) {
   cuda::norm_ranges ranges;
-  int left = trained == nullptr ? 1 : layout.shards();
-  auto const windows = window_count(trained == nullptr ? layout.size() : layout.max_shard_size());
+  int left = trained == nullptr ? 1 : shape.shards();
+  auto const windows = window_count(trained == nullptr ? shape.size() : shape.longest);
   ranges.windows = static_cast<int>(windows);
-  ranges.words = layout.words_per_shard();
+  ranges.words = mask_words(shape.longest);
   auto const blocks = [&](int count) {  // at least one, which writes the total
     return static_cast<unsigned>(cuda::tile_count(count * windows) / cuda::window_warps + 1);
   };
@@ -213,7 +214,7 @@ void own_norm(caller who, cuda_context const& ctx, layout const& layout, mask_wo
   for (int n = left; n > 0; n -= ranges.capacity)
     out.blocks += blocks(std::min(n, ranges.capacity));
   for_each_range(
-      layout, trained,
+      shape, trained,
       [&](std::int64_t begin, std::int64_t n, mask_word const* bits, std::int64_t before) {
         if (ranges.count == 0) {
           ranges.trained = bits;
@@ -222,7 +223,7 @@ void own_norm(caller who, cuda_context const& ctx, layout const& layout, mask_wo
         }
         ranges.begin[++ranges.count] = begin + n;
         if (--left > 0 && ranges.count < ranges.capacity) return;
-        cuda::launch(who, ctx, cuda::squared_norm<Gradient>, blocks(ranges.count),
+        cuda::launch(who, ctx, cuda::squared_norm<Gradient, Bound>, blocks(ranges.count),
                      cuda::window_threads, ranges, gradient, out, bound);
         ranges.count = 0;
       });

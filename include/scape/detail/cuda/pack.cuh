@@ -158,6 +158,24 @@ __global__ void __launch_bounds__(window_threads, 3)
   });
 }
 
+//! Touches the selected elements alone.
+template <class Code, class T>
+__global__ void __launch_bounds__(window_threads)
+    send_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const*,
+                  T* residual) {
+  auto const shard = shards.current();
+  for_each_window(shard, ranks, [&](warp_window const& w) {
+    if (w.count == 0) return;
+    auto const* const at = w.list();
+    auto* const e = residual + shard.begin + w.begin;
+    auto* const u = window_room<float>();
+    w.for_each_value<4>([&](int r) { u[r] = static_cast<float>(e[at[r]]); });
+    encode_window<Code>(
+        w, shard, [&](int r) { return u[r]; },
+        [&](int r, float sent) { e[at[r]] = static_cast<T>(rest_of(u[r], sent)); });
+  });
+}
+
 template <class Code, class Source>
 __global__ void __launch_bounds__(window_threads)
     encode_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,
@@ -193,6 +211,14 @@ void pack_with_feedback(caller who, cuda_context const& ctx, masked_shards const
   Codes::with(messages.format, [&]<class Code>(Code) {
     cuda::launch_over_shards(who, ctx, shards, messages, cuda::accumulate<Code, Gradient, Visitor>,
                              shards.trained, in);
+  });
+}
+
+template <class T>
+void pack_residual(caller who, cuda_context const& ctx, masked_shards const& shards,
+                   message_set const& messages, T* residual) {
+  with_code(messages.format, [&]<class Code>(Code) {
+    cuda::launch_over_shards(who, ctx, shards, messages, cuda::send_selected<Code, T>, residual);
   });
 }
 

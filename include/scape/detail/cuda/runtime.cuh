@@ -10,6 +10,7 @@
 #include <initializer_list>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include <scape/context/cuda.hpp>
@@ -106,6 +107,10 @@ struct runtime<cuda_context> {
     if (bytes.empty()) return;
     check_cuda(cudaMemset(bytes.data(), 0, bytes.size()), who, "cudaMemset");
   }
+  static void enqueue_clear(caller who, cuda_context const& ctx, std::span<std::byte> bytes) {
+    if (bytes.empty()) return;
+    check_cuda(cudaMemsetAsync(bytes.data(), 0, bytes.size(), ctx.stream), who, "cudaMemsetAsync");
+  }
   static void enqueue_copy(caller who, cuda_context const& ctx, void* to, void const* from,
                            std::size_t bytes) {
     if (bytes == 0) return;
@@ -157,12 +162,30 @@ struct runtime<cuda_context> {
     //! A stream whose work from now on runs after what is on ctx.stream now.
     cuda_context after(caller who, cuda_context const& ctx) const {
       ready_.order(who, ctx.stream, stream_.get());
+      forked_ = true;
       return {stream_.get(), {}};
+    }
+    //! Orders ctx.stream after that stream, if it has got work since the last join.
+    void join(caller who, cuda_context const& ctx) const {
+      if (std::exchange(forked_, false)) ready_.order(who, stream_.get(), ctx.stream);
     }
 
    private:
     cuda_stream stream_;
     cuda_event ready_{"sparse_optimizer"};
+    mutable bool forked_ = false;
+  };
+  class marker {
+   public:
+    void record(caller who, cuda_context const& ctx) const {
+      check_cuda(cudaEventRecord(event_.get(), ctx.stream), who, "cudaEventRecord");
+    }
+    void wait(caller who, cuda_context const& ctx) const {
+      check_cuda(cudaStreamWaitEvent(ctx.stream, event_.get(), 0), who, "cudaStreamWaitEvent");
+    }
+
+   private:
+    cuda_event event_{"sparse_optimizer"};
   };
 };
 

@@ -85,13 +85,13 @@ inline double sum_of(std::span<double const> values) noexcept {
 
 //! Of what is trained; Inf or NaN if an element is.
 template <class Gradient>
-void squared_norm(caller who, host_context const& ctx, layout const& layout,
+void squared_norm(caller who, host_context const& ctx, norm_shape const& shape,
                   mask_word const* trained, Gradient const& gradient, double* square) {
   arena scratch(ctx.scratch, who);
-  auto const squares = scratch.take<double>(most_windows(layout));
+  auto const squares = scratch.take<double>(most_windows(shape));
   if (trained != nullptr) std::ranges::fill(squares, 0.0);
   auto const windows = for_each_range(
-      layout, trained,
+      shape, trained,
       [&](std::int64_t begin, std::int64_t n, mask_word const* bits, std::int64_t before) {
         ctx.parallel(n, [&](int part, int parts) {
           auto const [first, last] = part_of(window_count(n), part, parts);
@@ -123,10 +123,11 @@ inline double square_of_sums(float const* sums, std::uint16_t const* steps, int 
 }
 
 //! Writes the gradient's squared norm to bound.square, then calls `bound` unless its state is null.
-template <class Gradient>
-void own_norm(caller who, host_context const& ctx, layout const& layout, mask_word const* trained,
-              Gradient const& gradient, step_state const*, bound_gradient const& bound) {
-  squared_norm(who, ctx, layout, trained, gradient, bound.square);
+template <class Gradient, class Bound>
+void own_norm(caller who, host_context const& ctx, norm_shape const& shape,
+              mask_word const* trained, Gradient const& gradient, step_state const*,
+              Bound const& bound) {
+  squared_norm(who, ctx, shape, trained, gradient, bound.square);
   if (bound.state != nullptr) bound();
 }
 

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <type_traits>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/host/mask_index.hpp>
@@ -38,18 +39,31 @@ void add_gradient(window const& w, mask_word const* trained, float coefficient,
   }
 }
 
+template <class T>
+SCAPE_ALWAYS_INLINE float const* as_floats(T const* values, [[maybe_unused]] std::int64_t n,
+                                           [[maybe_unused]] float* room) noexcept {
+  if constexpr (std::is_same_v<T, float>) {
+    return values;
+  } else {
+    for (std::int64_t i = 0; i < n; ++i) room[i] = static_cast<float>(values[i]);
+    return room;
+  }
+}
+
 //! Also prefetches the residual, which keeps the memory busy between calls of add_gradient().
-template <class Codes>
-void send_window(window const& w, float* residual, message_shape const& shape,
+template <class Codes, class T>
+void send_window(window const& w, T* residual, message_shape const& shape,
                  std::byte* message) noexcept {
-  alignas(64) window_values<> taken, sent, rest;
+  alignas(64) window_values<> sent;
+  alignas(64) window_values<T> taken, rest;
   prefetch_next_window<0, 4>(residual + w.begin);
-  auto const* const u = w.load<float>(residual, taken);
+  alignas(64) window_values<> widened;
+  auto const* const u = as_floats(w.load<T>(residual, taken), w.lanes(), widened);
   prefetch_next_window<1, 4>(residual + w.begin);
   encode<Codes>(w, u, sent, shape, message);
   prefetch_next_window<2, 4>(residual + w.begin);
-  for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = rest_of(u[i], sent[i]);
-  w.store<float>(rest, residual);
+  for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = static_cast<T>(rest_of(u[i], sent[i]));
+  w.store<T>(rest, residual);
   prefetch_next_window<3, 4>(residual + w.begin);
 }
 
@@ -80,6 +94,18 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
             });
       }
       if (w.count > 0) send_window<Codes>(w, e, m.shape, m.data);
+    });
+  });
+}
+
+//! The same for a residual that has the gradient already.
+template <class T>
+void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
+                   message_set const& messages, T* residual) {
+  for_each_message(shards, messages, [&](shard_message const& m) {
+    auto* const e = residual + shards.begin(m.shard);
+    windows(ctx, shards.block(m.shard), shards.length(m.shard)).for_each([&](window const& w) {
+      if (w.count > 0) send_window<wire_codes>(w, e, m.shape, m.data);
     });
   });
 }

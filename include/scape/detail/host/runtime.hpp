@@ -67,6 +67,9 @@ struct runtime<host_context> {
     if (bytes > 0) std::memcpy(to, from, bytes);
   }
   static void clear(caller, std::span<std::byte> bytes) { std::ranges::fill(bytes, std::byte{}); }
+  static void enqueue_clear(caller who, host_context const&, std::span<std::byte> bytes) {
+    clear(who, bytes);
+  }
   //! Copies from the host on, in the order of the context's work.
   static void enqueue_copy(caller, host_context const&, void* to, void const* from,
                            std::size_t bytes) {
@@ -84,6 +87,12 @@ struct runtime<host_context> {
   //! Where work can go on beside the context's.
   struct beside {
     host_context after(caller, host_context const& ctx) const noexcept { return ctx; }
+    void join(caller, host_context const&) const noexcept {}
+  };
+  //! A point in a context's work that other contexts can wait for.
+  struct marker {
+    void record(caller, host_context const&) const noexcept {}
+    void wait(caller, host_context const&) const noexcept {}
   };
 };
 

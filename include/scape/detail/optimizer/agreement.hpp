@@ -50,7 +50,7 @@ SCAPE_COLD std::uint64_t hash_of_weights(caller op, typename C::context_type con
   using context_type = typename C::context_type;
   runtime<context_type>::synchronize(op, ctx, *s.comm);
   xxh64 hash;
-  for_each_run(runs_of(weights), s.layout.size(), [&](std::int64_t, auto* run, std::int64_t n) {
+  for_each_run(runs_of(weights), std::ssize(weights), [&](std::int64_t, auto* run, std::int64_t n) {
     if (run == nullptr) return;
     add_to_hash<context_type>(op, hash, std::as_bytes(std::span(run, static_cast<std::size_t>(n))));
   });

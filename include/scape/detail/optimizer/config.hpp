@@ -8,6 +8,7 @@
 #include <string_view>
 
 #include <scape/compat/fields.hpp>
+#include <scape/detail/message/residual.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/update_rule.hpp>
@@ -20,6 +21,7 @@ struct step_config {
   bool keeps_second_moment = false;
   bool scores_before_send = false;
   bool bounds_staleness = false;
+  bool observes = false;
 
   // Only a policy of compat/ changes the rest.
   int kept_masks = options.statistics ? 2 : 0;  //!< see mask_history
@@ -35,19 +37,42 @@ struct step_config {
   [[nodiscard]] bool keeps_weights() const noexcept {
     return options.master_weights || options.format != wire::float32;
   }
+  [[nodiscard]] residual_pointer residual_type() const noexcept {
+    return residual_of(options.residual_format);
+  }
+  //! Whether a step can leave something in the residual.
+  [[nodiscard]] bool is_lossy(layout const& l) const {
+    return options.format != wire::float32 ||
+           l.plan(options.density).total() < l.plan(1, 0).total();
+  }
   //! The bound on the norm of a rank's own gradient; 0 if there is none.
   [[nodiscard]] double own_norm_bound(layout const& l) const {
     if (own_norm_limit > 0) return double{own_norm_limit};
-    bool const lossy =
-        options.format != wire::float32 || l.plan(options.density).total() < l.plan(1, 0).total();
-    return lossy ? double{options.max_norm} * l.shards() : 0;
+    return is_lossy(l) ? double{options.max_norm} * l.shards() : 0;
   }
 };
 
+//! A bucket is sent before the whole gradient exists, and no gradient is kept.
+inline void expect_fit_for_buckets(caller op, step_config const& config) {
+  auto const& o = config.options;
+  expect(o.lag >= 1, op, "buckets need a lag of 1 or more, so that the mask precedes the gradient");
+  expect(config.fingerprint == 0 && !config.counts_step_last, op,
+         "buckets do not work with deprecated options");
+  expect(
+      config.bounds_staleness && !config.observes, op,
+      "buckets need a rule with bounded staleness and without observe(), such as adamw or adams");
+  expect(o.chunks == 0, op, "chunks does not apply to buckets; leave it at 0");
+  expect(!o.check_agreement, op, "check_agreement does not work with buckets");
+}
+
 template <update_rule Rule>
 [[nodiscard]] step_config config_of(sparse_optimizer_options const& options) {
-  return {options, Rule::name, Rule::keeps_second_moment, Rule::scores_before_send,
-          bounded_rule<Rule>};
+  return {options,
+          Rule::name,
+          Rule::keeps_second_moment,
+          Rule::scores_before_send,
+          bounded_rule<Rule>,
+          observing_rule<Rule>};
 }
 
 }  // namespace scape::detail

@@ -4,6 +4,8 @@
 //! @file
 //! Lets checkpoint_directory and hierarchical_optimizer reach into a sparse_optimizer.
 
+#include <utility>
+
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -12,6 +14,15 @@ struct internals {
   template <class Optimizer>
   static auto& of(Optimizer& optimizer) noexcept {
     return optimizer.state_;
+  }
+  //! The optimizer of one part of a hierarchy.
+  template <class Optimizer, class... Arguments>
+  static Optimizer make(Arguments&&... arguments) {
+    return Optimizer(typename Optimizer::policy{}, std::forward<Arguments>(arguments)...);
+  }
+  template <class Optimizer, class... Arguments>
+  static auto in_buckets(Optimizer& optimizer, Arguments const&... arguments) {
+    return optimizer.in_buckets(arguments...);
   }
   template <class Optimizer, class Options>
   static auto configure(caller op, Options const& options) {

@@ -54,14 +54,19 @@ class mask_history {
   }
 
   //! Fills mask_overlap and residual_norm. Needs options.statistics, and the step to be complete.
-  void measure(caller who, std::span<float> residual, step_report& report) const {
+  void measure(caller who, residual_pointer residual, std::int64_t n, step_report& report) const {
     auto const masks = on_host(who, storage_);
     std::int64_t both = 0;
     for (std::size_t w = 0; w < words_; ++w) both += std::popcount(masks[w] & masks[words_ + w]);
     auto const all = count_bits({masks.data(), words_});
     report.mask_overlap = all == 0 ? 0 : static_cast<double>(both) / static_cast<double>(all);
     double square = 0;
-    for (auto const e : on_host(who, residual)) square += double{e} * double{e};
+    residual.visit([&](auto* values) {
+      for (auto const value : on_host(who, std::span(values, static_cast<std::size_t>(n)))) {
+        double const e = static_cast<float>(value);
+        square += e * e;
+      }
+    });
     report.residual_norm = std::sqrt(square);
   }
 

@@ -68,9 +68,13 @@ class mask_schedule {
     }
     early_bytes_ = early ? ring_.received_bytes() : 0;
     plan_for(call);
-    auto const mask = call >= lag() || early ? ring_.wait(ctx, call) : everything(op, ctx, call);
+    auto const mask = early ? ring_.wait(ctx, call) : complete(op, ctx, call);
     if (lag() > 0 && config_->scores_before_send) select(op, ctx, call, call + lag(), scores);
     return mask;
+  }
+  //! The mask of `call`, which an earlier call has sent unless this is one of the first.
+  std::span<mask_word const> complete(caller op, context_type const& ctx, std::int64_t call) {
+    return call >= lag() ? ring_.wait(ctx, call) : everything(op, ctx, call);
   }
   //! After the update of `call`: starts the all-gather of the mask for `lag` calls later.
   template <class Scores>
@@ -87,11 +91,14 @@ class mask_schedule {
     densities_.resume(call);
   }
   //! After resume(): `loaded` has the global masks that were under way, by slot, on the host.
-  void adopt(caller op, std::int64_t first_call, std::span<mask_word const> loaded) {
+  //! Calls each(mask) in the order of their use.
+  template <class F>
+  void adopt(caller op, std::int64_t first_call, std::span<mask_word const> loaded, F const& each) {
     auto const words = at(layout_->mask_words());
     for (auto call = first_call; call < first_call + lag(); ++call) {
       auto const mask = loaded.subspan(at(call % ring_type::slots(lag())) * words, words);
       densities_.add_loaded(mask);
+      each(mask);
       auto const own = ring_.local(call);  // the next masks leave these out
       runtime::copy(op, own.data(), mask.data() + at(comm_->rank()) * own.size(), own.size_bytes());
     }

@@ -19,52 +19,72 @@
 
 namespace scape::detail {
 
+[[nodiscard]] inline std::size_t residual_bytes(std::int64_t n, wire format) noexcept {
+  return workspace_size().add_bytes(residual_of(format).bytes(n)).bytes();
+}
+
 //! All of it is in the context's memory.
 struct state_arrays {
-  std::span<float> residual;  //!< error feedback, of all n elements
+  residual_pointer residual;  //!< error feedback, of all n elements
   std::span<float> m, v;      //!< this and the next two: of the shard
   std::span<float> rest;      //!< see owned_state
   std::span<std::uint16_t> age;
-  std::span<mask_word> trained;  //!< empty if nothing is frozen
+  std::span<mask_word> trained;  //!< empty if nothing is frozen, and with buckets
   std::span<double> exchanged;   //!< for the small all-gathers
   step_state* state;
 
   static void add_storage(workspace_size& size, layout const& l, step_config const& config) {
     auto const shard = l.max_shard_size();
-    size.add<float>(config.options.offload_residual ? 0 : l.size())
+    size.add_bytes(config.options.offload_residual ? 0 : config.residual_type().bytes(l.size()))
         .add<float>(shard)
         .add<float>(config.keeps_second_moment ? shard : 0)
         .add<float>(config.keeps_weights() ? shard : 0)
         .add<std::uint16_t>(shard)
-        .add<mask_word>(l.trained_words())
+        .add<mask_word>(trained_words(l, config))
         .add<double>(doubles_per_rank * l.shards())
         .add<step_state>(1);
   }
   state_arrays(layout const& l, step_config const& config, int rank, arena& memory,
                arena& offloaded)
-      : residual((config.options.offload_residual ? offloaded : memory).take<float>(l.size())),
+      : residual(take_residual(l, config, config.options.offload_residual ? offloaded : memory)),
         m(memory.take<float>(l.shard_size(rank))),
         v(memory.take<float>(config.keeps_second_moment ? l.shard_size(rank) : 0)),
         rest(memory.take<float>(config.keeps_weights() ? l.shard_size(rank) : 0)),
         age(memory.take<std::uint16_t>(l.shard_size(rank))),
-        trained(memory.take<mask_word>(l.trained_words())),
+        trained(memory.take<mask_word>(trained_words(l, config))),
         exchanged(memory.take<double>(doubles_per_rank * l.shards())),
         state(memory.take<step_state>(1).data()) {}
 
   //! As they are before the first step, but for `state`.
   template <class Context>
   void clear(caller op, layout const& l) const {
-    for (auto const floats : {residual, m, v, rest})
+    runtime<Context>::clear(op, {residual.data, residual.bytes(l.size())});
+    for (auto const floats : {m, v, rest})
       runtime<Context>::clear(op, std::as_writable_bytes(floats));
     runtime<Context>::clear(op, std::as_writable_bytes(age));
     auto const bits = trained_mask(l);
     runtime<Context>::copy(op, trained.data(), bits.data(), trained.size_bytes());
   }
-  [[nodiscard]] owned_state owned() const noexcept {
-    return {m.data(), v.data(), age.data(), rest.data()};
+  //! From an element of the shard on.
+  [[nodiscard]] owned_state owned(std::int64_t first = 0) const noexcept {
+    auto const from = [=](auto values) { return values.empty() ? nullptr : values.data() + first; };
+    return {from(m), from(v), from(age), from(rest)};
+  }
+  //! Without buckets the residual is always this.
+  [[nodiscard]] float* float_residual() const noexcept {
+    return residual.is_float ? reinterpret_cast<float*>(residual.data) : nullptr;
   }
 
  private:
+  static std::int64_t trained_words(layout const& l, step_config const& config) noexcept {
+    return config.options.buckets > 0 ? 0 : l.trained_words();
+  }
+  static residual_pointer take_residual(layout const& l, step_config const& config, arena& memory) {
+    auto result = config.residual_type();
+    result.data = memory.take<std::byte>(static_cast<std::int64_t>(result.bytes(l.size()))).data();
+    return result;
+  }
+
   //! Of the small all-gathers, the first is the largest.
   static constexpr std::int64_t doubles_per_rank = sizeof(start_record) / sizeof(double);
 };

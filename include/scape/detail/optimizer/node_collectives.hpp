@@ -33,9 +33,11 @@ class node_collectives {
         .template add<float>(parts.count * padded(parts.tail()))
         .bytes();
   }
-  //! Of reduce_scatter().
-  [[nodiscard]] static std::size_t scratch_bytes(node_parts const& parts) noexcept {
-    return workspace_size().add<std::byte>((parts.count - 1) * chunk_bytes(parts)).bytes();
+  //! Of reduce_scatter(); `at_once` as there.
+  [[nodiscard]] static std::size_t scratch_bytes(node_parts const& parts,
+                                                 bool at_once = false) noexcept {
+    auto const each = at_once ? 4 * padded(parts.longest()) : chunk_bytes(parts);
+    return workspace_size().add<std::byte>((parts.count - 1) * each).bytes();
   }
 
   node_collectives(C& comm, std::int64_t n, arena& storage)
@@ -60,16 +62,16 @@ class node_collectives {
     return (parts.longest() + length - 1) / length;
   }
 
-  //! Writes the node's mean of this rank's part, a chunk of every part at a time. Each chunk
-  //! travels to and from all peers at once, straight from the gradient.
+  //! Writes the node's mean of this rank's part, a chunk of every part at a time, or all of it
+  //! `at_once`. Each chunk travels to and from all peers at once, straight from the gradient.
   template <class T>
   void reduce_scatter(caller who, context_type const& ctx, std::span<T const> gradient,
-                      std::span<float> mean) {
-    auto const length = chunk_bytes(parts_) / std::int64_t{sizeof(T)};
+                      std::span<float> mean, bool at_once = false) {
+    auto const length =
+        at_once ? padded(parts_.longest()) : chunk_bytes(parts_) / std::int64_t{sizeof(T)};
     int const rank = comm_->rank();
     auto const inbox = arena(ctx.scratch, who).take<T>((parts_.count - 1) * length);
-    for (std::int64_t chunk = 0; chunk < chunks<T>(parts_); ++chunk) {
-      auto const first = chunk * length;
+    for (std::int64_t first = 0; first < parts_.longest(); first += length) {
       auto const chunk_of = [&](int part) {
         auto const [begin, end] = parts_[part];
         return slice(gradient,

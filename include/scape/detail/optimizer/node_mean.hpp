@@ -8,15 +8,10 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/element_pack.hpp>
 #include <scape/detail/update/step_state.hpp>
 
 namespace scape::detail {
-
-//! Neighbours that one instruction loads or stores.
-template <class T, int Width>
-struct alignas(sizeof(T) * Width) element_pack {
-  T values[static_cast<unsigned>(Width)];
-};
 
 //! Averages `Width` elements per index in float. All pointers are aligned to that many.
 template <class T, int Width>

@@ -6,7 +6,6 @@
 
 #include <algorithm>
 #include <cstdint>
-#include <utility>
 #include <vector>
 
 #include <scape/layout.hpp>
@@ -27,10 +26,19 @@ struct node_parts {
   }
 };
 
-//! One part, with a shard for each node, balanced at `density`. Spans outside the part stay, with
-//! length 0, so that all parts have the same parameter groups and tensor names.
-[[nodiscard]] inline layout part_layout(layout const& whole, int parts, int part, double density) {
-  auto const range = node_parts{whole.size(), parts}[part];
+//! Which of its node's ranks an optimizer runs on. Without a hierarchy there is one.
+struct model_part {
+  int index = 0;
+  int count = 1;  //!< ranks per node
+
+  bool operator==(model_part const&) const = default;
+  //! A checkpoint's files are numbered node by node.
+  [[nodiscard]] int file_of(int node) const noexcept { return node * count + index; }
+};
+
+//! The spans of a range's own layout. Those outside it stay, with length 0.
+[[nodiscard]] inline std::vector<parameter_span> spans_within(layout const& whole,
+                                                              index_range range) {
   auto const within = [&](std::int64_t i) {
     return std::clamp(i, range.begin, range.end) - range.begin;
   };
@@ -39,10 +47,7 @@ struct node_parts {
     span.length = within(span.offset + span.length) - within(span.offset);
     span.offset = within(span.offset);
   }
-  return {range.size(),
-          whole.shards() / parts,
-          std::move(spans),
-          {.scope = whole.scope(), .balance = density, .block_length = whole.block_length()}};
+  return spans;
 }
 
 }  // namespace scape::detail

@@ -22,8 +22,9 @@ namespace scape::detail {
 
 struct start_record {
   std::array<double, 8> numbers;
-  std::array<std::int32_t, 8> settings;
+  std::array<std::int32_t, 10> settings;
   std::array<std::uint64_t, 6> hashes;
+  static constexpr std::size_t masks = 3;  //!< of the hashes
 };
 
 //! Of bytes in the context's memory.
@@ -51,7 +52,8 @@ template <class Context>
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm),
           {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
-           o.chunks, o.register_memory, o.bias_correction, static_cast<std::int32_t>(o.format)},
+           o.chunks, o.register_memory, o.bias_correction, static_cast<std::int32_t>(o.format),
+           o.buckets, static_cast<std::int32_t>(o.residual_format)},
           {hash_of<host_context>(who, std::as_bytes(std::span(config.rule))), l.fingerprint(),
            hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
            config.fingerprint}};
@@ -79,7 +81,7 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
                      "epsilon", "max_norm"},
           &start_record::numbers, true);
   compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory",
-                     "bias_correction", "format"},
+                     "bias_correction", "format", "buckets", "residual_format"},
           &start_record::settings, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},

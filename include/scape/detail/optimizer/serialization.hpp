@@ -4,8 +4,10 @@
 //! @file
 //! Saves and loads an optimizer's state through streams. detail/checkpoint/ has the formats.
 
+#include <cstddef>
 #include <cstdint>
 #include <ostream>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -15,23 +17,18 @@
 
 namespace scape::detail {
 
-template <communicator C>
-[[nodiscard]] checkpoint_header header_of(optimizer_state<C> const& s, std::int64_t steps,
-                                          std::int64_t skipped) {
-  auto const& o = s.config.options;
-  return {std::string(s.config.rule),   o.lag, steps, skipped, o.beta1,
-          s.loaded.whole_master_weights};
-}
-
 //! The state but for its counters, as a file has it.
 template <communicator C>
 [[nodiscard]] std::vector<checkpoint_section> sections_of(optimizer_state<C> const& s) {
   using enum spread;
   auto const& a = s.arrays;
-  std::vector<checkpoint_section> result = {{"residual", summed, a.residual},
-                                            {"first moment", sharded, a.m},
-                                            {"age", sharded, a.age},
-                                            {"masks", masks, s.masks.ring().masks()}};
+  std::vector<checkpoint_section> result;
+  a.residual.visit([&](auto* values) {
+    result = {{"residual", summed, std::span(values, static_cast<std::size_t>(s.layout.size()))},
+              {"first moment", sharded, a.m},
+              {"age", sharded, a.age},
+              {"masks", masks, s.masks.ring().masks()}};
+  });
   // An empty shard has them too.
   if (s.config.keeps_second_moment) result.emplace_back("second moment", sharded, a.v);
   if (s.config.keeps_weights()) result.emplace_back(rest_section, sharded, a.rest).required = false;
@@ -43,9 +40,25 @@ template <communicator C>
 void save_state(optimizer_state<C>& s, typename C::context_type const& ctx, std::ostream& out) {
   auto const op = s.who("sparse_optimizer::save");
   s.expect_ready(op, ctx);
+  s.join(ctx);
   s.order.guarded([&] { s.masks.ring().wait_all(ctx); });
   auto const now = s.observe(ctx);
-  save_checkpoint(op, out, header_of(s, now.steps, now.skipped_steps), s.layout, sections_of(s));
+  auto const& o = s.config.options;
+  stored_header header{.rank = op.rank,
+                       .lag = o.lag,
+                       .step = now.steps,
+                       .skipped = now.skipped_steps,
+                       .boundaries = s.where.boundaries,
+                       .beta1 = o.beta1,
+                       .ranks = op.size,
+                       .rule = std::string(s.config.rule)};
+  for (auto const& tensor : s.layout.spans()) {
+    header.names.push_back(tensor.name);
+    header.lengths.push_back(tensor.length);
+  }
+  auto sections = sections_of(s);
+  if (s.loaded.whole_master_weights) sections.back().name = master_section;
+  save_checkpoint(op, out, header, sections);
 }
 
 //! Ends what is in flight. The result reads files without changing the optimizer.
@@ -54,10 +67,13 @@ template <communicator C>
                                           typename C::context_type const& ctx) {
   auto const op = s.who("sparse_optimizer::load");
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
+  if (s.buckets) s.buckets->drain(op, ctx, *s.comm);
   // Within a step the masks take the memory of its messages.
-  if (!s.masks.ring().drain(ctx, *s.comm) || s.order.next == step_part::update)
+  if (!s.masks.ring().drain(ctx, *s.comm) || s.order.next == step_part::update || s.within_step())
     s.order.next = step_part::none;
-  return checkpoint_loader(op, header_of(s, 0, 0), s.layout, sections_of(s));
+  auto const& o = s.config.options;
+  return {
+      op, {std::string(s.config.rule), o.lag, 0, 0, o.beta1}, s.model(), s.where, sections_of(s)};
 }
 
 template <communicator C>
@@ -66,7 +82,9 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.order.next = step_part::none;  // until all of it is here
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
-  s.masks.adopt(op, s.slots.calls(), loader.masks());
+  s.masks.adopt(op, s.slots.calls(), loader.masks(), [&](std::span<mask_word const> mask) {
+    if (s.buckets) s.buckets->adopt(mask);
+  });
   s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights};
   s.order.next = step_part::check;
 }

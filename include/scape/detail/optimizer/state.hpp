@@ -9,12 +9,16 @@
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
+#include <memory>
+#include <optional>
 #include <span>
 #include <string_view>
 #include <utility>
+#include <vector>
 
 #include <scape/concepts.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
+#include <scape/detail/buckets/bucket_set.hpp>
 #include <scape/detail/checkpoint/run.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/comm/registration.hpp>
@@ -31,15 +35,6 @@
 
 namespace scape::detail {
 
-//! What reduce_gradient() leaves for update_weights(), in the scratch memory.
-struct step_in_flight {
-  masked_shards shards = {};  //!< indexed
-  received_messages received = {};
-  float const* sums = nullptr;    //!< see encoded_values
-  std::span<std::byte> gathered;  //!< for the all-gather of the weights' changes
-  std::span<std::byte> scratch;   //!< what these leave
-};
-
 //! What the step after load() needs to know.
 struct loaded_facts {
   std::uint64_t masks_hash = 0;
@@ -52,18 +47,26 @@ struct optimizer_state {
   using runtime = detail::runtime<context_type>;
   static constexpr bool on_host = std::same_as<context_type, host_context>;
 
-  [[nodiscard]] static std::size_t storage_bytes(scape::layout const& l,
-                                                 step_config const& config) {
+  [[nodiscard]] static std::size_t storage_bytes(scape::layout const& l, step_config const& config,
+                                                 state_placement const& within = {}) {
+    auto const cut = layouts_of(l, config, within);
+    auto const owners = owners_of(cut);
+    auto const& sharded = owners ? *owners : l;
     workspace_size size;
-    state_arrays::add_storage(size, l, config);
-    mask_schedule<C>::add_storage(size, l, config);
+    state_arrays::add_storage(size, sharded, config);
+    mask_schedule<C>::add_storage(size, sharded, config);
     stored_arguments<context_type>::add_storage(size, l);
-    mask_history<context_type>::add_storage(size, l, config);
-    tensor_tables<context_type>::add_storage(size, l);
+    mask_history<context_type>::add_storage(size, sharded, config);
+    tensor_tables<context_type>::add_storage(size, model_of(l, within));
+    if (owners) bucket_set<C>::add_storage(size, l, cut, config);
     return size.bytes();
   }
-  [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l,
-                                                 step_config const& config) {
+  [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l, step_config const& config,
+                                                 state_placement const& within = {}) {
+    if (auto const owners = owners_of(layouts_of(l, config, within))) {
+      return std::max(bucket_set<C>::scratch_bytes(model_of(l, within)),
+                      lagged_mask_allgather<C>::scratch_bytes(*owners));
+    }
     workspace_size passes, messages, norm;
     passes.add_bytes(mask_index<context_type>::bytes(l, l.shards()));
     passes.add<double>(window_count(l.max_shard_size()));
@@ -81,24 +84,29 @@ struct optimizer_state {
     expect(on_host || !config.options.check_agreement, op,
            "check_agreement is for the host; on streams the ranks are compared before the first "
            "step");
+    if (config.options.buckets > 0) expect_fit_for_buckets(op, config);
     return config;
   }
 
   optimizer_state(C& communicator, scape::layout&& parameters, step_config const& given,
-                  arena storage, arena offloaded)
+                  state_placement const& within, arena storage, arena offloaded)
       : comm(&communicator),
         layout(std::move(parameters)),
+        placed(within),
         config(checked(*comm, layout, given)),
-        arrays(layout, config, comm->rank(), storage, offloaded),
-        masks(*comm, layout, config, storage),
+        arrays(sharded(), config, comm->rank(), storage, offloaded),
+        masks(*comm, sharded(), config, storage),
         arguments(who(), layout, config.options.weight_decay, storage),
-        history(layout, config, storage),
-        tables(layout, storage),
+        history(sharded(), config, storage),
+        tables(model(), storage),
+        buckets(owners ? std::make_unique<bucket_set<C>>(who(), model(), where, bucket_layouts,
+                                                         config, arrays.residual, storage)
+                       : nullptr),
         spare(storage) {
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");
-    arrays.clear<context_type>(who(), layout);
+    arrays.clear<context_type>(who(), sharded());
     masks.clear(who());
     resume(who(), 0, 0);
   }
@@ -108,6 +116,15 @@ struct optimizer_state {
   [[nodiscard]] caller who(std::string_view operation = "sparse_optimizer") const noexcept {
     return {operation, comm->rank(), comm->size()};
   }
+  //! The layout of the weights and gradients of the whole job.
+  [[nodiscard]] scape::layout const& model() const noexcept { return model_of(layout, placed); }
+  //! The layout of the sharded state and of the masks.
+  [[nodiscard]] scape::layout const& sharded() const noexcept { return owners ? *owners : layout; }
+  [[nodiscard]] bool within_step() const noexcept { return buckets && buckets->open; }
+  [[nodiscard]] double norm_bound() const {
+    return owners ? config.own_norm_bound(model()) / placed.part.count
+                  : config.own_norm_bound(layout);
+  }
   [[nodiscard]] bool settled() const noexcept {
     return slots.started() && masks.densities().settled(slots.calls());
   }
@@ -115,13 +132,20 @@ struct optimizer_state {
   [[nodiscard]] bool fits_graph() const noexcept { return settled() && !masks.ring().in_flight(); }
 
   void expect_lengths(caller op, std::size_t weights, std::size_t gradient) const {
+    expect(!buckets, op, "with options.buckets, a step is add_gradient() and finish_step()");
     expect_equal(op, "the length of weights", static_cast<std::int64_t>(weights), layout.size());
     expect_equal(op, "the length of gradient", static_cast<std::int64_t>(gradient), layout.size());
+  }
+  [[nodiscard]] bucket_set<C>& expect_buckets(caller op) const {
+    expect(buckets != nullptr, op, "this needs options.buckets; without them, call step()");
+    return *buckets;
   }
   void expect_ready(caller op, context_type const& ctx) const {
     expect_scratch(op, ctx.scratch.size(), needed_scratch);
     scratch_lease::expect_free(op, ctx.scratch);
     order.expect_next(op, step_part::check);
+    expect(!within_step(), op,
+           "gradients were added and may be sent already; finish the step first");
     expect(!runtime::is_capturing(op, ctx) || fits_graph(), op,
            "a captured step needs steps before it until settled() is true, and then synchronize()");
   }
@@ -139,8 +163,14 @@ struct optimizer_state {
     slots.resume(steps + skipped);
     masks.resume(op, slots.calls());
     history.clear(op);
+    if (buckets) buckets->resume(op, slots.calls());
+  }
+  //! Orders the context's work after what the buckets run beside it.
+  void join(context_type const& ctx) {
+    if (buckets) buckets->join(who(), ctx);
   }
   void synchronize(context_type const& ctx) {
+    join(ctx);
     if (order.next != step_part::update && masks.ring().in_flight()) {  // else messages are there
       expect_scratch(who(), ctx.scratch.size(), needed_scratch);
       order.guarded([&] { masks.ring().wait_all(ctx); });
@@ -150,6 +180,7 @@ struct optimizer_state {
   //! A copy of arrays.state, after the context's work.
   [[nodiscard]] step_state observe(context_type const& ctx) {
     if (config.observers_wait_for_masks && ctx.scratch.size() >= needed_scratch) synchronize(ctx);
+    join(ctx);
     runtime::synchronize(who(), ctx, *comm);
     step_state result;
     runtime::copy(who(), &result, arrays.state, sizeof(result));
@@ -159,9 +190,15 @@ struct optimizer_state {
   // What it was made with.
   C* comm;
   scape::layout layout;
+  state_placement placed;
   step_config config;
-  std::size_t needed_scratch = scratch_bytes(layout, config);
-  double own_norm_bound = config.own_norm_bound(layout);
+  std::vector<scape::layout> bucket_layouts = layouts_of(layout, config, placed);
+  std::optional<scape::layout> owners = owners_of(bucket_layouts);
+  geometry where = geometry_of(
+      model(), placed.part, owners ? bucket_layouts : std::span<scape::layout const>(&layout, 1));
+  std::size_t needed_scratch = scratch_bytes(layout, config, placed);
+  double own_norm_bound = norm_bound();
+  bool lossy = config.is_lossy(model());
 
   // In the caller's storage.
   state_arrays arrays;
@@ -169,6 +206,7 @@ struct optimizer_state {
   stored_arguments<context_type> arguments;
   mask_history<context_type> history;
   tensor_tables<context_type> tables;
+  std::unique_ptr<bucket_set<C>> buckets;  //!< null without options.buckets
   arena spare;
 
   // Where the training stands.
@@ -180,6 +218,21 @@ struct optimizer_state {
   checkpoint_runs runs;
 
   typename runtime::beside beside;  //!< for the rounds of the all-to-all
+
+ private:
+  static scape::layout const& model_of(scape::layout const& l, state_placement const& within) {
+    return within.model == nullptr ? l : *within.model;
+  }
+  //! None without options.buckets.
+  static std::vector<scape::layout> layouts_of(scape::layout const& l, step_config const& config,
+                                               state_placement const& within) {
+    auto const& o = config.options;
+    if (o.buckets == 0) return {};
+    return detail::bucket_layouts(model_of(l, within), within, o.buckets, o.density);
+  }
+  static std::optional<scape::layout> owners_of(std::span<scape::layout const> layouts) {
+    return layouts.empty() ? std::nullopt : std::optional(owners_layout(layouts));
+  }
 };
 
 }  // namespace scape::detail

@@ -83,7 +83,7 @@ struct optimizer_step {
   [[nodiscard]] add_values reduce_gradient(Gradient const& gradient,
                                            add_values const& nonfinite) const {
     auto const op = s.who("sparse_optimizer::reduce");
-    expect_equal(op, "the length of gradient", std::ssize(gradient), s.layout.size());
+    s.expect_lengths(op, static_cast<std::size_t>(s.layout.size()), gradient.size());
     s.order.begin(op, step_part::reduce);
     auto const shards = wait_for_mask(op, gradient.data(), nonfinite);
     s.in_flight = reduce_scatter(op, shards, gradient.data());
@@ -109,7 +109,9 @@ struct optimizer_step {
     bool const capturing = runtime::is_capturing(op, ctx);
     select_next_mask(op, gradient.data(), capturing);
 
-    report_traffic(s, changes.sizes());
+    report_traffic(s.report, changes.sizes());
+    report_density(s.report, s.masks.plan().total(), s.layout.size());
+    s.report.bytes.mask = s.masks.received_bytes();
     if constexpr (optimizer_state<C>::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
     s.slots.count_step(capturing);
     s.order.next = step_part::check;
@@ -142,7 +144,7 @@ struct optimizer_step {
     auto const buffers = transfer_buffers::shared(scratch, values.sizes());
     error_feedback<Gradient, grow_older> const source{
         .gradient = gradient,
-        .residual = s.arrays.residual.data(),
+        .residual = s.arrays.float_residual(),
         .coefficient = 0,
         .stored_coefficient = &s.arrays.state->coefficient,
         .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)}};
@@ -214,7 +216,7 @@ struct optimizer_step {
     return [this, gradient, adds_gradient](std::int64_t steps_ahead, auto const& f) {
       auto const& a = s.arrays;
       shard_view<Gradient> const shard{
-          a.state,       a.m.data(), a.age.data(), a.residual.data() + first(), gradient + first(),
+          a.state,       a.m.data(), a.age.data(), a.float_residual() + first(), gradient + first(),
           adds_gradient, first(),    steps_ahead};
       policy.with_score(s.config, shard, f);
     };

@@ -2,11 +2,15 @@
 #pragma once
 
 //! @file
-//! Which part of a step may come next.
+//! Which part of a step may come next, and what it gets from the one before.
 
+#include <cstddef>
 #include <cstdint>
+#include <span>
 #include <utility>
 
+#include <scape/detail/mask/masked_shards.hpp>
+#include <scape/detail/message/message_set.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -34,6 +38,15 @@ struct step_order {
     f();
     next = before;
   }
+};
+
+//! What the reduce-scatter leaves for the update, in the memory of the messages.
+struct step_in_flight {
+  masked_shards shards = {};  //!< indexed
+  received_messages received = {};
+  float const* sums = nullptr;    //!< see encoded_values
+  std::span<std::byte> gathered;  //!< for the all-gather of the weights' changes
+  std::span<std::byte> scratch;   //!< what these leave
 };
 
 }  // namespace scape::detail

@@ -12,6 +12,7 @@
 //! 3. the tiles, over sum_lanes lanes.
 
 #include <cstdint>
+#include <span>
 
 #include <scape/config.hpp>
 #include <scape/detail/message/message_set.hpp>
@@ -22,26 +23,38 @@
 
 namespace scape::detail {
 
+//! The vector of a norm: a layout's shards, or one tensor.
+struct norm_shape {
+  std::span<std::int64_t const> boundaries;
+  std::int64_t longest;
+
+  norm_shape(std::span<std::int64_t const> ends, std::int64_t most) noexcept
+      : boundaries(ends), longest(most) {}
+  norm_shape(layout const& l) noexcept : norm_shape(l.boundaries(), l.max_shard_size()) {}
+  [[nodiscard]] std::int64_t size() const noexcept { return boundaries.back(); }
+  [[nodiscard]] int shards() const noexcept { return static_cast<int>(boundaries.size()) - 1; }
+};
+
 //! What squared_norm() adds up first: windows of shards, or, where nothing is frozen, of the whole
 //! vector. Calls f(first element, elements, bits of what is trained, windows before it) for each
 //! and returns how many windows there are. Each shard counts as many as the longest one.
 template <class F>
-std::int64_t for_each_range(layout const& layout, mask_word const* trained, F const& f) {
+std::int64_t for_each_range(norm_shape const& shape, mask_word const* trained, F const& f) {
   if (trained == nullptr) {
-    f(std::int64_t{0}, layout.size(), trained, std::int64_t{0});
-    return window_count(layout.size());
+    f(std::int64_t{0}, shape.size(), trained, std::int64_t{0});
+    return window_count(shape.size());
   }
   std::int64_t windows = 0;
-  for (int p = 0; p < layout.shards(); ++p) {
-    auto const n = layout.shard_size(p);
-    f(layout.begin(p), n, trained + p * layout.words_per_shard(), windows);
-    windows += window_count(layout.max_shard_size());
+  auto const* const begins = shape.boundaries.data();
+  for (int p = 0; p < shape.shards(); ++p) {
+    f(begins[p], begins[p + 1] - begins[p], trained + p * mask_words(shape.longest), windows);
+    windows += window_count(shape.longest);
   }
   return windows;
 }
 //! No fewer: a double in scratch memory for each.
-[[nodiscard]] inline std::int64_t most_windows(layout const& layout) noexcept {
-  return window_count(layout.max_shard_size()) * layout.shards();
+[[nodiscard]] inline std::int64_t most_windows(norm_shape const& shape) noexcept {
+  return window_count(shape.longest) * shape.shards();
 }
 inline constexpr int tile_windows = 32;
 inline constexpr int sum_lanes = 256;

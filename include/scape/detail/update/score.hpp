@@ -53,9 +53,12 @@ struct coordinate_score {
 };
 
 //! The residual as it is, and with this step's gradient in it.
+template <class T>
 struct kept {
-  float const* residual;
-  SCAPE_HOST_DEVICE float operator()(std::int64_t i) const { return residual[i]; }
+  T const* residual;
+  SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {
+    return static_cast<float>(residual[i]);
+  }
 };
 //! A copy of the elements of one mask word, indexed as they were.
 template <class T>
@@ -99,7 +102,7 @@ void with_rule_score(shard_view<Gradient> const& s, F const& f) {
   auto const with = [&](auto unsent) {
     f(coordinate_score<Rule, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
   };
-  if (!s.adds_gradient) return with(kept{s.residual});
+  if (!s.adds_gradient) return with(kept<float>{s.residual});
   with(accumulated<Gradient>{s.residual, s.gradient, s.state});
 }
 

@@ -31,6 +31,10 @@ struct step_state {
   double own_norm = 0;  //!< of this rank's gradient, after the divisor and before clipping
   mutable unsigned finished_blocks = 0;  //!< of the running CUDA norm kernel; 0 between kernels
 
+  [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient() const {
+    return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
+                              static_cast<double>(divisor) * static_cast<double>(own_clip));
+  }
   SCAPE_HOST_DEVICE void set_clip_factor(double factor) {
     clip_factor = factor;
     mean = static_cast<float>(factor) * scalars.own_share;
@@ -79,9 +83,7 @@ struct begin_step {
     auto& s = *state;
     s.skipped = s.nonfinite != 0;
     if (s.bias_correction) s.scalars.correct(s.steps + 1);
-    s.coefficient =
-        static_cast<float>((1 - static_cast<double>(s.scalars.beta1)) /
-                           static_cast<double>(s.divisor) * static_cast<double>(s.own_clip));
+    s.coefficient = s.gradient_coefficient();
     s.scalars.own_share = static_cast<float>(1.0 / ranks);
     s.set_clip_factor(1);
   }

@@ -1,0 +1,82 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Double-buffers a residual that is offloaded to host memory: while kernels work on one bucket in
+//! device memory, copy engines write back the one before and fetch the one after.
+
+#include <cstddef>
+#include <cstdint>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/base/backend.hpp>
+#include <scape/detail/message/residual.hpp>
+#include <scape/error.hpp>
+#include <scape/layout.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+//! Buckets are sent from the last to the first. The next two are staged; kernels reach the others
+//! over the bus. Without memory to stage in, it hands out the residual itself.
+template <class Context>
+class staged_residual {
+ public:
+  //! `ranges`: of the buckets in `residual`. `slot_bytes`: of the longest one, or 0.
+  staged_residual(residual_pointer residual, std::vector<index_range> ranges,
+                  std::size_t slot_bytes, arena& memory)
+      : residual_(residual), ranges_(std::move(ranges)), slots_(slot_bytes == 0 ? 0 : 2) {
+    for (auto& slot : slots_)
+      slot.data = memory.take<std::byte>(static_cast<std::int64_t>(slot_bytes)).data();
+  }
+
+  void begin_step(caller op, Context const& ctx) {
+    for (std::size_t i = 0; i < slots_.size() && i < ranges_.size(); ++i) {
+      auto const b = ranges_.size() - 1 - i;
+      fetch(op, slots_[b % 2].copies.after(op, ctx), b);
+    }
+  }
+  //! Where bucket b is for the context's work from now on.
+  [[nodiscard]] residual_pointer of(caller op, Context const& ctx, std::size_t b) {
+    if (slots_.empty() || slots_[b % 2].bucket != b) return home(b);
+    slots_[b % 2].copies.join(op, ctx);
+    return {slots_[b % 2].data, residual_.is_float};
+  }
+  //! Once bucket b is packed.
+  void retire(caller op, Context const& ctx, std::size_t b) {
+    if (slots_.empty()) return;
+    auto& own = slots_[b % 2];
+    auto const copies = own.copies.after(op, ctx);
+    runtime<Context>::enqueue_copy(op, copies, home(b).data, own.data, bytes(b));
+    own.bucket = none;
+    if (b >= 2) fetch(op, copies, b - 2);
+  }
+  //! Orders the context's work after all copies.
+  void join(caller op, Context const& ctx) {
+    for (auto& slot : slots_) slot.copies.join(op, ctx);
+  }
+
+ private:
+  static constexpr std::size_t none = ~std::size_t{0};
+  struct staging_slot {
+    std::byte* data = nullptr;
+    std::size_t bucket = none;
+    typename runtime<Context>::beside copies;
+  };
+
+  [[nodiscard]] residual_pointer home(std::size_t b) const { return residual_ + ranges_[b].begin; }
+  [[nodiscard]] std::size_t bytes(std::size_t b) const {
+    return residual_.bytes(ranges_[b].size());
+  }
+  void fetch(caller op, Context const& copies, std::size_t b) {
+    runtime<Context>::enqueue_copy(op, copies, slots_[b % 2].data, home(b).data, bytes(b));
+    slots_[b % 2].bucket = b;
+  }
+
+  residual_pointer residual_;
+  std::vector<index_range> ranges_;
+  std::vector<staging_slot> slots_;
+};
+
+}  // namespace scape::detail

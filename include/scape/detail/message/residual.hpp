@@ -1,0 +1,44 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The error-feedback residual, whose element type is an option.
+
+#include <cstddef>
+#include <cstdint>
+#include <type_traits>
+
+#include <scape/float16.hpp>
+#include <scape/wire.hpp>
+
+namespace scape::detail {
+
+//! A pointer to float or to bfloat16, in the context's memory. As a source of a transfer, its
+//! selected elements are sent, and replaced with their quantization error.
+struct residual_pointer {
+  std::byte* data = nullptr;
+  bool is_float = true;
+
+  [[nodiscard]] std::size_t bytes(std::int64_t elements) const noexcept {
+    return static_cast<std::size_t>(elements) * (is_float ? sizeof(float) : sizeof(bfloat16));
+  }
+  [[nodiscard]] residual_pointer operator+(std::int64_t n) const noexcept {
+    return {data + bytes(n), is_float};
+  }
+  template <class T>
+  [[nodiscard]] bool holds() const noexcept {
+    return is_float ? std::is_same_v<T, float> : std::is_same_v<T, bfloat16>;
+  }
+  //! Calls f(float*) or f(bfloat16*).
+  template <class F>
+  void visit(F const& f) const {
+    is_float ? f(reinterpret_cast<float*>(data)) : f(reinterpret_cast<bfloat16*>(data));
+  }
+};
+
+//! Without an address.
+[[nodiscard]] inline residual_pointer residual_of(wire format) noexcept {
+  return {nullptr, format == wire::float32};
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,93 @@
+// SPDX-License-Identifier: Apache-2.0
+// The step during the backward pass on devices, where it runs on several streams.
+#include <scape/hierarchy/nccl.hpp>
+
+#include <doctest/doctest.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/scape.cuh>
+
+#include "cases/buckets.hpp"
+#include "cases/node_buckets.hpp"
+#include "support/captured_graph.cuh"
+#include "support/runtime_calls.hpp"
+
+namespace scape::testing::buckets {
+namespace {
+
+//! The gradient is the weights times a factor, so a stale weight changes the result.
+struct scaled_copy {
+  float const* from;
+  float* to;
+  float factor;
+  __device__ void operator()(std::int64_t i) const { to[i] = factor * from[i]; }
+};
+
+//! Enqueues a step whose gradients all pass through the start of r.gradient.
+void enqueue_step(hierarchical_rig<nccl_backend>& r, auto& opt, bool waits) {
+  auto const& l = opt.parameters();
+  for (std::int64_t t = 0; waits && t < std::ssize(l.spans()); ++t) opt.wait_for_weights(t);
+  for (auto const t : backwards(l)) {
+    auto const weights = tensor_in(l, t, r.weights);
+    detail::runtime<cuda_context>::for_each_index(
+        "test", opt.context(), std::ssize(weights),
+        scaled_copy{weights.data(), r.gradient.data(), static_cast<float>(1 + r.ranks.rank())});
+    opt.add_gradient(static_cast<std::int64_t>(t), r.gradient.first(weights.size()));
+  }
+  opt.finish_step(r.weights);
+}
+
+//! `make(rig, options, f)` calls f(optimizer).
+void check_overlap(int nodes, int width, auto const& make) {
+  if (!nccl_backend::has_ranks(nodes * width)) return;
+  on_nodes<nccl_backend>(nodes, width, [&](auto& ranks) {
+    auto const l = model_layout(nodes * width);
+    sparse_optimizer_options o{.ramp_steps = 0, .max_norm = 1, .buckets = 3};
+    hierarchical_rig<nccl_backend> plain(ranks, l, o);
+    make(plain, o, [&](auto& opt) {
+      for (int t = 0; t < 5; ++t) {
+        enqueue_step(plain, opt, false);
+        opt.synchronize();
+      }
+    });
+    o.offload_residual = o.overlap_forward = true;
+    hierarchical_rig<nccl_backend> r(ranks, l, o);
+    make(r, o, [&](auto& opt) {
+      enqueue_step(r, opt, true);
+      opt.synchronize();  // or the communicator would hold the host back from a second step
+      auto const before = calls_of_thread;
+      enqueue_step(r, opt, true);
+      CHECK(calls_of_thread.waits == before.waits);
+      CHECK(calls_of_thread.reads == before.reads + o.buckets);  // the residual's write-backs
+      CHECK(calls_of_thread.allocations == before.allocations);
+      opt.synchronize();
+      {
+        captured_graph const graph(opt.context().stream, [&] { enqueue_step(r, opt, true); });
+        for (int t = 0; t < 2; ++t) {
+          graph.launch();
+          opt.replayed();
+        }
+        opt.synchronize();
+      }
+      enqueue_step(r, opt, true);
+      opt.synchronize();
+    });
+    CHECK(same_bits(r.read(), plain.read()));
+  });
+}
+
+TEST_CASE("steps that overlap with both passes, or replay from a graph, never wait on the host") {
+  check_overlap(2, 1, [](auto& r, sparse_optimizer_options const& o, auto const& f) {
+    auto flat =
+        make_optimizer<adamw>(r.ranks.between_nodes(), r.opt.parameters(), o, r.place.stream.get());
+    f(flat);
+  });
+  check_overlap(2, 2, [](auto& r, auto const&, auto const& f) { f(r.opt); });
+}
+
+}  // namespace
+}  // namespace scape::testing::buckets

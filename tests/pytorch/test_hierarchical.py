@@ -136,9 +136,6 @@ def resume(folder: Path) -> bytes:
         run = Run(ranks_per_node=2)
         run.load(folder, way)
         assert run.train(4, 8) == expected
-        for other in 1, 4:
-            with pytest.raises(ValueError, match=f"ranks_per_node=2 and this .* has {other}"):
-                Run(ranks_per_node=other).load(folder, way)
     return expected
 
 

@@ -159,17 +159,23 @@ class Communicator:
     def send_state(self, state: torch.Tensor, to: int) -> None:
         """Sends bytes in host memory to receive_state(), without a copy of the whole."""
         for piece in (torch.tensor([state.numel()]), *state.split(PIECE_BYTES)):
-            dist.send(piece.to(self.memory.device), self.global_rank(to), self.group)
+            self._point_to_point(dist.isend, piece.to(self.memory.device), to)
 
     def receive_state(self, source: int) -> torch.Tensor:
         length = self.memory.new_empty(1, dtype=torch.int64)
-        dist.recv(length, self.global_rank(source), self.group)
+        self._point_to_point(dist.irecv, length, source)
         state = torch.empty(int(length), dtype=torch.uint8, device="cpu")
         for piece in state.split(PIECE_BYTES):
             arrived = self.memory.new_empty(piece.numel()) if self.nccl else piece
-            dist.recv(arrived, self.global_rank(source), self.group)
+            self._point_to_point(dist.irecv, arrived, source)
             piece.copy_(arrived)
         return state
+
+    def _point_to_point(self, start: Callable[..., Any], tensor: torch.Tensor, peer: int) -> None:
+        """In a batch, because for a plain send NCCL may make and keep a communicator per pair."""
+        operation = dist.P2POp(start, tensor, self.global_rank(peer), self.group)
+        for work in dist.batch_isend_irecv([operation]):
+            work.wait()
 
     def broadcast(self, tensor: torch.Tensor) -> None:
         """From rank 0."""

@@ -12,10 +12,10 @@ from .adamw_state import AdamWState, is_adamw_state
 from .communicator import expect_agreement
 from .groups import settings_of
 from .optimizer_base import OptimizerBase, on_own_device
+from .saved_state import SavedState
 from .state import (
     KEY,
     Part,
-    SavedState,
     find_parts,
     gather_parts,
     has_placeholders,
@@ -61,7 +61,8 @@ class OptimizerWithState(OptimizerBase):
     @on_own_device
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores what `state_dict` gave: this rank's part, or the whole state, which may be of
-        another number of ranks with the same `ranks_per_node`. Also takes the state of a
+        another number of ranks. Tensors are matched by name, so the options for buckets and nodes
+        and the parameters' memory formats may differ. Also takes the state of a
         torch.optim.AdamW, after which the sparsity warm-up begins anew.
 
         Every rank calls it, after loading the model's weights, since it restores this rank's own
@@ -98,7 +99,14 @@ class OptimizerWithState(OptimizerBase):
         except Exception as e:  # the others are to hear of it, whatever it is
             error = e
         self.param_groups, self.state = groups, state
-        expect_agreement([self._sync.replicas.group, *self._sync.parts.groups], facts, error)
+        everyone = [self._sync.replicas.group, *self._sync.parts.groups]
+        expect_agreement(everyone, facts, error)
+        if isinstance(saved, SavedState):
+            try:
+                saved.read()
+            except Exception as e:
+                error = e
+            expect_agreement(everyone, {}, error)
         self._replace_overwrite_warning(saved.restore())
         for group, options in zip(groups, loaded):
             group.update(options)

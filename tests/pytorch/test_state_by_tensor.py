@@ -1,0 +1,264 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A state loads whole into an optimizer with other shards, slices or memory formats."""
+
+import copy
+import json
+import math
+import zlib
+from unittest import mock
+
+import machine
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+
+pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
+
+SAVED_AT = 8
+SHAPES = {
+    "bias": (37,),
+    "conv": (24, 5, 3, 3),
+    "late": (20, 32),  # gets no gradient at first
+    "frozen": (31, 33),  # is frozen before the state is saved
+    "half_conv": (8, 16, 3, 2),
+    "half_bias": (9,),
+    "last": (64, 30),
+}
+NODES = {"ranks_per_node": 2}
+LAST = {"memory_format": torch.channels_last}
+
+
+class Job:
+    def __init__(self, memory_format=torch.contiguous_format, shapes=SHAPES, **options):
+        torch.manual_seed(0)
+        self.model = nn.ParameterDict()
+        for name, shape in shapes.items():
+            dtype = torch.bfloat16 if "half" in name else torch.float32
+            self.model[name] = torch.randn(shape).to(machine.device(), dtype)
+        self.model.to(memory_format=memory_format)
+        kind = options.pop("kind", scape.SparseAdamW)
+        options = {"density": 0.2, "ramp_steps": 2, "wire": "float32", **options}
+        self.optimizer = kind(self.model.parameters(), 1e-2, model=self.model, **options)
+
+    def step(self, seed, without=(), factor=1):
+        """The gradients are exact in bfloat16, and so are their means."""
+        random, loss = torch.Generator().manual_seed(seed), 0
+        for name, p in sorted(self.model.items()):
+            gradient = torch.randint(-16, 17, p.shape, generator=random).to(p) / 16
+            if name not in without:
+                loss = loss + (p * gradient * factor).sum().float()
+        loss.backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    def train(self):
+        for step in range(SAVED_AT):
+            self.model["frozen"].requires_grad_(step < SAVED_AT - 2)
+            factor = math.nan if step == 3 else 1
+            self.step(100 * step + dist.get_rank(), ["late"] if step < 2 else [], factor)
+        self.model["frozen"].requires_grad_()
+        return self
+
+    def own_state(self):
+        return copy.deepcopy(self.optimizer.state_dict())
+
+    def whole_state(self):
+        self.optimizer.consolidate_state_dict()
+        states, replicas = [self.optimizer.state_dict()], self.optimizer._sync.replicas
+        self.optimizer.release_consolidated_state()
+        dist.broadcast_object_list(states, replicas.global_rank(0), replicas.group)
+        return states[0]
+
+    def by_tensor(self):
+        """What the engines hold, as {(parameter, array): values in the parameter's shape}."""
+        found, sync = {}, self.optimizer._sync
+        self.optimizer.state_dict()  # waits for the step
+        for bucket in sync.buckets:
+            engine = bucket.engine
+            owned = engine.first_moment, engine.second_moment, engine.weight_residual, engine.ages
+            residuals = engine._residual.split([span.length for span in engine.spans])
+            for i, p in enumerate(bucket.parameters):
+                rows = torch.zeros(5, p.length, dtype=torch.float64, device=machine.device())
+                for row, values in zip(rows, owned):
+                    for state, own in bucket.pieces(i) if values.numel() else ():
+                        row[own] = values[state]
+                rows[4, bucket.synced(i)] = residuals[i].double() / bucket.comm.size
+                dist.all_reduce(rows, group=sync.replicas.group)
+                like = p.packed()
+                for array, row in zip(("m", "v", "rest", "age", "residual"), rows.cpu()):
+                    found[p.name, array] = row.clone().as_strided(like.shape, like.stride())
+                found[p.name, "steps"] = engine.steps[i].to("cpu", copy=True)
+                found[p.name, "withheld"] = torch.tensor(i in bucket.withheld)
+        return found
+
+    def next_steps(self):
+        """Those whose masks are in flight, with gradients that do not depend on the ranks."""
+        for step in range(self.optimizer._options["lag"]):
+            self.step(step)
+        report = self.optimizer.report()
+        return self.by_tensor(), (report["step"], report["skipped_steps"])
+
+
+class Saved:
+    """A job's state, and how the job went on."""
+
+    def __init__(self, **options):
+        job = Job(**options).train()
+        self.weights = {name: p.detach().to("cpu", copy=True) for name, p in job.model.items()}
+        self.own, self.whole, self.before = job.own_state(), job.whole_state(), job.by_tensor()
+        self.after, self.counts = job.next_steps()
+        assert all(self.before["frozen", array].any() for array in ("m", "rest", "age", "withheld"))
+        assert self.before["conv", "residual"].any()
+        assert self.before["late", "steps"] < self.before["conv", "steps"]
+
+    def expect_in(self, state, **options):
+        job = Job(**options)
+        job.model.load_state_dict(self.weights)
+        state(job.optimizer) if callable(state) else job.optimizer.load_state_dict(state)
+        rounding = 2e-3 if options.get("residual_dtype") == "bfloat16" else 1e-7
+        for key, values in job.by_tensor().items():
+            off = (values.double() - self.before[key].double()).abs().max()
+            assert off <= (rounding if key[1] == "residual" else 0), (key, off, options)
+        after, counts = job.next_steps()
+        assert counts == self.counts
+        for name in SHAPES:  # an element's age shows whether the mask had it
+            assert torch.equal(after[name, "age"], self.after[name, "age"]), (name, options)
+            off = (after[name, "m"] - self.after[name, "m"]).abs().max()
+            assert off <= 2 * rounding, (name, off, options)
+
+
+def convert(before, *afters):
+    saved = Saved(**before)
+    for after in afters:
+        for state in saved.own, saved.whole:
+            saved.expect_in(state, **after)
+
+
+def nodes_and_formats():
+    convert({}, NODES, LAST)
+    with mock.patch("scape.state_conversion.CHUNK", 700):
+        convert({**NODES, **LAST, "lag": 2}, {"lag": 2}, {"ranks_per_node": 4, **LAST, "lag": 2})
+
+
+def test_other_nodes_and_memory_formats(ranks):
+    ranks(4, nodes_and_formats)
+
+
+def numbers_of_ranks():
+    three, _ = dist.new_subgroups_by_enumeration([[0, 1, 2], [3]])  # the last rank is alone
+    saved = Saved(**NODES, kind=scape.SparseAdamS)
+    saved.expect_in(saved.whole, process_group=three, kind=scape.SparseAdamS, **LAST)
+
+    everything = [Saved(process_group=three, **LAST)]
+    dist.broadcast_object_list(everything)
+    everything[0].expect_in(everything[0].whole, **NODES)
+    everything[0].expect_in(everything[0].whole)
+
+
+def test_another_number_of_ranks_as_well(ranks):
+    ranks(4, numbers_of_ranks)
+
+
+def without_starts(state):
+    """As 90aeb4c wrote it."""
+    state = copy.deepcopy(state)
+    parts = state["state"][0]["scape"]
+    for key in [key for key in parts if key.endswith("-notes")]:
+        notes = json.loads(zlib.decompress(parts[key].numpy().tobytes()))
+        for bucket in notes["buckets"]:
+            del bucket["starts"]
+        packed = bytearray(zlib.compress(json.dumps(notes).encode()))
+        parts[key] = torch.frombuffer(packed, dtype=torch.uint8)
+    return state
+
+
+def through_dcp(folder):
+    saved = Saved(**NODES)
+    dcp.save({"optimizer": without_starts(saved.own)}, checkpoint_id=folder)
+    for planner in dcp.DefaultLoadPlanner, scape.LoadPlanner:
+
+        def load(optimizer, planner=planner):
+            dcp.load({"optimizer": optimizer}, checkpoint_id=folder, planner=planner())
+
+        saved.expect_in(load, **LAST)
+        with mock.patch("scape.saved_state.Conversion", None):
+            saved.expect_in(load, **NODES)
+    saved.expect_in(saved.own if dist.get_rank() else saved.whole)
+    saved.expect_in(saved.own, shapes=dict(reversed(SHAPES.items())))
+
+
+def test_dcp_earlier_notes_and_another_order(ranks, tmp_path):
+    ranks(4, through_dcp, tmp_path)
+
+
+def refusals():
+    def refuse(state, text, **options):
+        job, twin = Job(**options), Job(**options)
+        with pytest.raises(ValueError, match=text):
+            job.optimizer.load_state_dict(state)
+        for run in job, twin:
+            run.step(dist.get_rank())
+        assert all(map(torch.equal, job.model.parameters(), twin.model.parameters()))
+
+    rank, source = dist.get_rank(), Job().train()
+    own, whole = source.own_state(), source.whole_state()
+    renamed = {name.replace("late", "early"): shape for name, shape in SHAPES.items()}
+    refuse(own, "only the state has 'late', and only this optimizer has 'early'", shapes=renamed)
+    reshaped = {**SHAPES, "late": (32, 20), "last": (30, 64)}
+    refuse(own, r"'late' was saved with shape \(20, 32\).*'last' changed too", shapes=reshaped)
+    refuse(own, "lag", lag=2, **LAST)
+    refuse(own, "update rule", kind=scape.SparseAdamS, **NODES)
+    for options, text in ({"density": 0.3}, "other shards or masks"), (NODES, "different runs"):
+        other = Job(**options).train().own_state()
+        refuse(own if rank else other, text, **LAST)
+    if rank == 0:
+        whole["state"][0]["scape"]["1"][-100] ^= 1
+    refuse(whole, "rank 0: .*checksum", **LAST)
+
+
+def test_what_cannot_be_converted_is_refused_and_changes_nothing(ranks):
+    ranks(2, refusals)
+
+
+def without_notes():
+    """ea9d5b1 saved no shapes."""
+
+    def job(shape, **options):
+        return Job(shapes={"conv": shape, "last": (64, 30)}, **options)
+
+    saved = job((24, 5, 3, 3), **LAST)
+    for step in range(4):
+        saved.step(100 * step + dist.get_rank())
+    state, rank = saved.own_state(), str(dist.get_rank())
+    state["state"] = {"ranks": 2, rank: state["state"][0]["scape"][rank]}
+    for shape in (24, 5, 3, 4), (5, 24, 3, 3):
+        with pytest.raises(ValueError, match="the state has 'conv' with another shape"):
+            job(shape).optimizer.load_state_dict(state)
+    loaded, expected = job((24, 5, 3, 3), **NODES), saved.by_tensor()
+    loaded.optimizer.load_state_dict(state)
+    for key, values in loaded.by_tensor().items():
+        assert torch.allclose(values, expected[key], rtol=0, atol=1e-7), key
+
+
+def test_a_state_without_notes_is_converted(ranks):
+    ranks(2, without_notes)
+
+
+def equal_names():
+    def make(**options):
+        layers = [nn.Linear(16, 16, bias=False).to(machine.device()) for _ in range(2)]
+        named = [item for layer in layers for item in layer.named_parameters()]
+        return scape.SparseAdamW(named, ramp_steps=0, **options)
+
+    state = make().state_dict()
+    make().load_state_dict(state)
+    with pytest.raises(ValueError, match="several parameters are named 'weight'"):
+        make(**NODES).load_state_dict(state)
+
+
+@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs named parameters")
+def test_equal_names_are_not_guessed_apart(ranks):
+    ranks(2, equal_names)

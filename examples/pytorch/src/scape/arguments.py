@@ -11,6 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .groups import check_density
 
+MOST_BUCKETS = 1024
+
 
 def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> None:
     """Raises TypeError or ValueError, on this rank only."""
@@ -25,3 +27,26 @@ def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> N
         raise ValueError(f"block_length is {block_length!r}, expected 1, 8 or 16")
     if isinstance(model, DistributedDataParallel):
         raise ValueError("model is a DistributedDataParallel; hand over its module, and remove DDP")
+
+
+def engine_buckets(
+    buckets: int | None, overlap_backward: bool, options: dict[str, Any]
+) -> int | None:
+    """Returns 0 where no buckets are used, and else `buckets`. Raises like check_arguments."""
+    if not isinstance(overlap_backward, bool):
+        raise TypeError(f"overlap_backward is {overlap_backward!r}, expected True or False")
+    if (dtype := options["residual_dtype"]) not in ("float32", "bfloat16"):
+        raise ValueError(f"residual_dtype is {dtype!r}, expected 'float32' or 'bfloat16'")
+    if buckets is not None:
+        if isinstance(buckets, bool) or not isinstance(buckets, Integral):
+            raise TypeError(f"buckets is {buckets!r}, expected a whole number or None")
+        if not 0 < buckets <= MOST_BUCKETS:
+            raise ValueError(f"buckets is {buckets}, expected 1 to {MOST_BUCKETS}")
+    if not overlap_backward and dtype == "float32":
+        if buckets is not None:
+            raise ValueError("buckets needs overlap_backward=True or residual_dtype='bfloat16'")
+        return 0
+    if options["lag"] == 0:
+        option = "overlap_backward" if overlap_backward else "residual_dtype='bfloat16'"
+        raise ValueError(f"{option} needs the mask before the gradients, so lag must be 1 or more")
+    return None if buckets is None else int(buckets)

@@ -27,14 +27,18 @@ def listed(names: Collection[str]) -> str:
     return ", ".join(f"'{name}'" for name in list(names)[:3]) + more
 
 
+def checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """An integer sum, which does not depend on the order of the terms. It is its own checksum."""
+    bits = local(tensor).detach()
+    bits = torch.view_as_real(bits) if bits.is_complex() else bits
+    bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
+    return bits.sum(dtype=bits.dtype)
+
+
 def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
-    """Integer sums, which do not depend on the order of the terms. Waits for the device."""
+    """Waits for the device."""
     sums = [torch.zeros((), dtype=torch.int64, device=device)]
-    for tensor in tensors:
-        bits = local(tensor).detach()
-        bits = torch.view_as_real(bits) if bits.is_complex() else bits
-        bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
-        sums.append(bits.sum(dtype=bits.dtype).to(device, torch.int64))
+    sums += [checksum(tensor).to(device, torch.int64) for tensor in tensors]
     return list(torch.stack(sums)[1:].tolist())
 
 
@@ -74,10 +78,14 @@ class Audit:
             self._warned.add(topic or text)
             warnings.warn(f"scape: {text}", stacklevel=2)
 
+    def is_next_due(self) -> bool:
+        step = self._steps
+        return step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
+
     def before_step(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
-        """Collective."""
-        step, self._steps = self._steps, self._steps + 1
-        self._due = step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
+        """Collective. The checksum() of a gradient may stand in for it."""
+        self._due = self.is_next_due()
+        self._steps += 1
         if self._due:
             self._check_gradients(gradients, has_gradient)
             own = self._rank_local.tensors()
@@ -140,7 +148,8 @@ class Audit:
 
     def _check_clipping(self, gradients: Sequence[torch.Tensor]) -> None:
         """Different gradients whose norms are all one round number have been clipped to it."""
-        norm = float(torch.stack([g.norm().float() for g in gradients]).norm())
+        norms = [g.norm().float() for g in gradients if g.is_floating_point()]
+        norm = float(torch.stack(norms).norm()) if norms else 0.0
         limit = float(f"{norm:.2g}")
         clipped = abs(norm - limit) < 1e-4 * limit
         if self._same(self._replicas.group, clipped and limit) and clipped:

@@ -1,5 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Parameters of one dtype and one sharding, with their C++ optimizer."""
+"""Parameters of one dtype and one sharding, with their C++ optimizer.
+
+The class Bucket is not what the option `buckets` counts. Those are "the engine's buckets": ranges
+of one Bucket's elements, each sent as soon as its gradients are complete.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +18,27 @@ import torch.distributed as dist
 from .communicator import Communicator, explain_errors
 from .engine import Engine, Span
 from .groups import Settings
-from .node import Node
+from .node import Node, Slices
 from .parallel import split_ranks
 from .parameters import Parameter
+from .sliced_node import SlicedNode
 from .tensor_table import TensorTable, elements
 
+# By default an engine has so many buckets, unless they would have fewer elements than that.
+DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH = 8, 1 << 19
 
-def sort_into_buckets(parameters: Sequence[Parameter]) -> list[list[Parameter]]:
-    """A replicated tensor must not compete in a top-k with split ones: its copies would part."""
+
+def sort_into_buckets(
+    parameters: Sequence[Parameter], order: Sequence[Parameter] | None
+) -> list[list[Parameter]]:
+    """A replicated tensor must not compete in a top-k with split ones: its copies would part.
+    Each list is in the given `order`, if there is one."""
     buckets: dict[object, list[Parameter]] = {}
     for p in parameters:
         buckets.setdefault((p.tensor.dtype, split_ranks(p.tensor)), []).append(p)
+    if order is not None:
+        places = {p: k for k, p in enumerate(order)}
+        return [sorted(bucket, key=places.__getitem__) for bucket in buckets.values()]
     # What has an odd length is last, and all others are aligned in the layout.
     return [sorted(bucket, key=lambda p: p.length % 64 != 0) for bucket in buckets.values()]
 
@@ -37,6 +51,9 @@ def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 class Bucket:
     """Methods take parameters by their index in `parameters`.
 
+    An engine with buckets gets its gradients from a Feed, which calls begin(), add_gradient() and
+    select(). One without them gets those that collect() finds.
+
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
@@ -47,12 +64,22 @@ class Bucket:
         parameters: list[Parameter],
         between: dist.ProcessGroup | None,
         within: dist.ProcessGroup | None,
+        engine_buckets: int | None,
     ) -> None:
-        """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync."""
+        """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync.
+        `engine_buckets` is 0 for none, and None for the default."""
         self.parameters = parameters
         self.split = split_ranks(parameters[0].tensor)
         self.table = TensorTable(parameters)
-        self.node = None if within is None else Node(within, self.table)
+        if engine_buckets is None:
+            length = sum(p.length for p in parameters)
+            engine_buckets = min(max(length // LEAST_BUCKET_LENGTH, 1), DEFAULT_BUCKETS)
+        self._engine_buckets = engine_buckets
+        self.node: Slices | None = None
+        if within is not None and engine_buckets:
+            self.node = SlicedNode(within, self.table, engine_buckets)
+        elif within is not None:
+            self.node = Node(within, self.table)
         self.comm = Communicator(between, self.table.device)
         self.withheld: set[int] = set()
         self.gradients: list[torch.Tensor] = []
@@ -60,10 +87,11 @@ class Bucket:
         self._synced: list[torch.Tensor] = []  # of these, what this rank syncs sparsely
         self._lengths = self.node.lengths if self.node else [p.length for p in parameters]
         self._offsets = [0, *accumulate(self._lengths)]
-        self._missing: list[int] = []
         self._negated: list[torch.Tensor] = []
+        self._received = 0  # bytes, in the last step that select() has ended
 
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
+        options = {**options, "buckets": self._engine_buckets}
         self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
@@ -76,10 +104,10 @@ class Bucket:
 
     def replace(self, i: int, tensor: torch.Tensor) -> None:
         """Puts another tensor of the same kind in a parameter's place."""
-        if self.node:
+        if isinstance(self.node, Node):
             self.node.flat.release(i)
         self.parameters[i].tensor = tensor
-        if self.node:
+        if isinstance(self.node, Node):
             self.node.flat.watch(i)
 
     def spans(self, groups: Sequence[Settings]) -> list[Span]:
@@ -92,20 +120,43 @@ class Bucket:
         pairs = zip(self.parameters, self.engine.spans)
         return any(groups[p.group].density != span.density for p, span in pairs)
 
+    def begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
+        """Begins a step of an engine with buckets. `scale` is GradScaler's."""
+        engine = self.engine
+        engine.set_max_norm(max_norm)
+        engine.divisor[:] = 1 if scale is None else scale
+
+    def add_gradient(self, i: int, gradient: torch.Tensor | None, last: bool) -> None:
+        """Collective if `last`, which must come for the parameters from the last to the first."""
+        core, stream = self.engine.core, self.engine.stream()
+        if not isinstance(self.node, SlicedNode):
+            core.add_gradient(i, 0 if gradient is None else gradient.data_ptr(), last, stream)
+            return
+        if gradient is not None:
+            self.node.add(i, gradient)
+        for j, mean in self.node.close(i) if last else ():
+            core.add_gradient(j, mean.data_ptr(), True, stream)
+
+    def select(self, wait_for_masks: bool) -> None:
+        """Collective. Ends a step of an engine with buckets."""
+        self.engine.core.select(self.engine.stream())
+        if wait_for_masks:
+            self.engine.core.wait_for_masks(self.engine.stream())
+        self._received = self.comm.received
+
     def collect(self) -> list[bool]:
-        """Begins a step. Returns which parameters have a gradient."""
+        """Begins a step of an engine without buckets. Returns which parameters have a gradient."""
         self.comm.received = 0
         gradients, used = self.table.gradients()
-        self.gradients = self.node.flat.collect(gradients) if self.node else gradients
-        self._whole = self.table.weights()
-        self._synced = self.node.own_parts(self._whole) if self.node else self._whole
-        self._missing = [i for i, has in enumerate(used) if not has]
+        self.gradients = gradients
+        if isinstance(self.node, Node):
+            self.gradients = self.node.flat.collect(gradients)
         return used
 
     def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
         """`scale` is GradScaler's."""
         engine = self.engine
-        if self.table.dtype == torch.float16:  # a division in place would underflow
+        if self.table.dtype == torch.float16 and not engine.buckets:  # in place it would underflow
             engine.divisor[:] = 1 if scale is None else scale
         elif scale is not None and (scaled := _distinct(self.gradients)):
             torch._foreach_div_(scaled, scale.reshape(()))
@@ -119,23 +170,29 @@ class Bucket:
         self._negated = _distinct(gradient for p, gradient in pairs if groups[p.group].maximize)
 
     def check(self) -> None:
+        self._whole = self.table.weights()
+        self._synced = self.node.own_parts(self._whole) if self.node else self._whole
         for gradient in self._negated:
             gradient.neg_()
-        if self.node:
+        gradients = self.gradients
+        if isinstance(self.node, Node):
             self.node.reduce_scatter()
+            gradients = self.node.means
         weights = [tensor.data_ptr() for tensor in self._synced]
-        gradients = [g.data_ptr() for g in (self.node.means if self.node else self.gradients)]
-        self.engine.core.check(weights, gradients, self.engine.stream())
+        addresses = [gradient.data_ptr() for gradient in gradients] or [0] * len(weights)
+        self.engine.core.check(weights, addresses, self.engine.stream())
 
-    def reduce(self, used: torch.Tensor) -> None:
-        """`used` marks the parameters with a gradient on any rank. For the others the step does not
-        count, as with torch.optim."""
+    def reduce(self) -> None:
+        self.engine.core.reduce(self.engine.stream())
+
+    def count_step(self, used: torch.Tensor, used_here: Sequence[bool]) -> None:
+        """Call it after reduce(), once `nonfinite` is final. `used` marks the parameters with a
+        gradient on any rank. For the others the step does not count, as with torch.optim."""
         engine = self.engine
-        engine.core.reduce(engine.stream())
         engine.settings[:, 3] = used
-        if self._missing:
+        if missing := [i for i, has in enumerate(used_here) if not has]:
             idle = ((used == 0) & (engine.nonfinite == 0)).to(engine.ages.dtype)
-            for i in self._missing:
+            for i in missing:
                 for state, _ in self._owned(i):
                     engine.ages[state].sub_(idle[i])
 
@@ -158,7 +215,7 @@ class Bucket:
             for state, own in self._owned(i):
                 engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
             self._weights(i).copy_(old)
-        if wait_for_masks:
+        if wait_for_masks and not engine.buckets:
             engine.core.wait_for_masks(engine.stream())
         if self.node:
             self.node.all_gather(self._whole, density)
@@ -189,7 +246,8 @@ class Bucket:
         return [(state, slice(first + own.start, first + own.stop)) for state, own in runs]
 
     def report(self) -> dict[str, float]:
-        report = {**self.engine.core.report(self.engine.stream()), "bytes": self.comm.received}
+        received = self._received if self.engine.buckets else self.comm.received
+        report = {**self.engine.core.report(self.engine.stream()), "bytes": received}
         return {**report, **self.node.report()} if self.node else report
 
     def memory(self) -> dict[str, int]:

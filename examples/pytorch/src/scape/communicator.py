@@ -12,6 +12,8 @@ from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
+from .heap import off_main_heap
+
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
 
 # torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
@@ -102,17 +104,20 @@ class Communicator:
             for work in [*first, *works]:
                 work.wait()
 
+    def _start(self, collective: Callable[..., dist.Work], *args: Any) -> dist.Work:
+        start = partial(collective, *args, group=self.group, async_op=True)
+        return start() if self.memory.is_cuda else off_main_heap(start)
+
     def exchange(
         self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
     ) -> Callable[[], object]:
         self.received += sum(recv_counts) - recv_counts[self.rank]
-        work = dist.all_to_all_single(
+        work = self._start(
+            dist.all_to_all_single,
             self.at(recv, sum(recv_counts)),
             self.at(send, sum(send_counts)),
             list(recv_counts),
             list(send_counts),
-            group=self.group,
-            async_op=True,
         )
         return partial(self.wait, work)
 
@@ -130,7 +135,7 @@ class Communicator:
         if send != blocks[self.rank].data_ptr():
             blocks[self.rank].copy_(own)
         works = [
-            dist.broadcast(block, self.global_rank(rank), self.group, async_op=True)
+            self._start(dist.broadcast, block, self.global_rank(rank))
             for rank, block in enumerate(blocks)
             if block.numel() > 0
         ]
@@ -198,7 +203,7 @@ class Communicator:
         """Starts to make flags the largest of all ranks', which they are after the next wait().
         Where a rank is gone, this operation fails on all at once, and not all others do."""
         self.received += 2 * flags.nbytes
-        self._first = [dist.all_reduce(flags, dist.ReduceOp.MAX, self.group, async_op=True)]
+        self._first = [self._start(dist.all_reduce, flags, dist.ReduceOp.MAX)]
 
 
 def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> None:

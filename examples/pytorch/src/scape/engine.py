@@ -56,6 +56,7 @@ class Engine:
     those of this rank's pieces, concatenated.
 
     Attributes:
+        buckets: at most so many ranges of the layout are sent one by one; 0 sends all at once.
         boundaries: of the pieces in the layout. Piece j belongs to rank j % P; without the
             engine's buckets each rank has one, its shard.
         has_moved: false while no change of a weight can be pending.
@@ -64,10 +65,13 @@ class Engine:
     def __init__(
         self, comm: Communicator, spans: list[Span], dtype: torch.dtype, options: dict[str, Any]
     ) -> None:
-        """`options` are make_optimizer's, and "offload_residual"."""
+        """`options` are make_optimizer's, and "offload_residual" and "residual_dtype"."""
         self._comm, self.spans, self._dtype, self._options = comm, spans, dtype, dict(options)
         self._length = sum(span.length for span in spans)
-        size = 4 * self._length + RESIDUAL_SLACK if self._options.pop("offload_residual") else 0
+        self.buckets: int = self._options.pop("buckets")
+        self._residual_dtype: torch.dtype = getattr(torch, self._options.pop("residual_dtype"))
+        self._residual_bytes = self._length * self._residual_dtype.itemsize
+        size = self._residual_bytes + RESIDUAL_SLACK if self._options.pop("offload_residual") else 0
         if comm.memory.is_cuda and size > 0:  # torch would pin the next power of two
             self._offloaded = pinned_bytes(size)
         else:
@@ -136,7 +140,7 @@ class Engine:
         return loaded.calls, loaded.restore
 
     def memory(self) -> dict[str, int]:
-        comm, residual = self._comm, 4 * self._length
+        comm, residual = self._comm, self._residual_bytes
         state = self.core.state_bytes
         return {
             "residual": residual,
@@ -158,6 +162,8 @@ class Engine:
             master_weights=self.weight_residual_kept,
             type=ElementType[str(self._dtype).removeprefix("torch.")],
             residual=residual,
+            buckets=self.buckets,
+            bfloat16_residual=self._residual_dtype == torch.bfloat16,
             **self._options,
         )
 
@@ -187,9 +193,10 @@ class Engine:
         self.ages = view(ages[0], ages[1], torch.int16)
         if self._offloaded.numel() and self._length:
             start = residual[0] - self._offloaded.data_ptr()
-            self._residual = self._offloaded.narrow(0, start, 4 * self._length).view(torch.float32)
+            offloaded = self._offloaded.narrow(0, start, self._residual_bytes)
+            self._residual = offloaded.view(self._residual_dtype)
         else:
-            self._residual = view(*residual)
+            self._residual = view(residual[0], residual[1], self._residual_dtype)
 
     def _replace(self, boundaries: Sequence[int]) -> None:
         self.core.wait_for_masks(self.stream())  # they arrive in the memory that is freed next

@@ -10,15 +10,18 @@ from typing import Any, NamedTuple
 OPTIMIZER_ONLY = (
     "block_length",
     "broadcast_buffers",
+    "buckets",
     "lag",
     "max_grad_norm",
     "offload_residual",
+    "overlap_backward",
     "overlap_masks",
     "pipeline_group",
     "process_group",
     "ramp_steps",
     "rank_local",
     "ranks_per_node",
+    "residual_dtype",
     "wire",
 )
 

@@ -1,14 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
-from typing import Any, Callable, Iterable, TypeVar
+from contextlib import contextmanager
+from typing import Any, Callable, Iterable, Iterator, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from .adamw_state import export_state
-from .arguments import check_arguments
+from .arguments import check_arguments, engine_buckets
 from .audit import listed
+from .backward import CANNOT_DROP, BackwardHooks, Observer
 from .optimizer_base import on_own_device
 from .optimizer_state import OptimizerWithState
 from .parameters import local
@@ -29,7 +31,8 @@ def _refuse_step(replaced: torch.optim.Optimizer, *_: object) -> None:
 
 class SparseOptimizer(OptimizerWithState):
     """In place of DistributedDataParallel and an optimizer: the model is not wrapped, `backward`
-    sends nothing, and `step` takes every rank's own gradient and leaves equal weights on all.
+    sends nothing unless `overlap_backward` is set, and `step` takes every rank's own gradient and
+    leaves equal weights on all.
 
     Every rank makes one with the same arguments, after `init_process_group`. All then have the
     weights of rank 0, except for rank-local ones.
@@ -68,7 +71,8 @@ class SparseOptimizer(OptimizerWithState):
             nor with a process_group of only some ranks.
         overlap_masks: whether the next mask's all-gather may still run when `step` returns. NCCL
             can deadlock if another group is used meanwhile, so by default it may only where the
-            optimizer uses the default group alone. Results do not depend on it.
+            optimizer uses the default group alone, or with `overlap_backward`. Results do not
+            depend on it.
         pipeline_group: one rank of each pipeline stage, this one included. All stages then share
             one gradient norm and one decision to skip a step.
         lag: steps between the selection of a mask and its use. 0 gathers masks synchronously;
@@ -82,6 +86,15 @@ class SparseOptimizer(OptimizerWithState):
             tensors, modules, or their names in `model`, where `*` matches any text. What
             DistributedDataParallel is told to ignore counts too. They are never sent, parameters
             are updated with this rank's gradient, and the optimizer's state holds their values.
+        overlap_backward: adds each gradient to the error-feedback residual as soon as the backward
+            pass has made it, sends it and frees it; the top-k runs beside the next forward pass.
+            `grad` is then None, all backward passes of a step but the last belong under `no_sync`,
+            and a step cannot be dropped after its first. Needs a `lag` of 1 or more.
+        buckets: in how many parts the parameters of each dtype and sharding are sent, each with its
+            own top-k. By default 8, and fewer below 4 million parameters. Only with
+            `overlap_backward` or a bfloat16 residual.
+        residual_dtype: "float32", or "bfloat16", which saves 2 bytes per parameter and needs a `lag`
+            of 1 or more. torch's dtypes work too.
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
@@ -108,6 +121,9 @@ class SparseOptimizer(OptimizerWithState):
         offload_residual: bool = False,
         broadcast_buffers: bool = True,
         rank_local: Entry | Iterable[Entry] | None = None,
+        overlap_backward: bool = False,
+        buckets: int | None = None,
+        residual_dtype: str | torch.dtype = "float32",
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -123,13 +139,20 @@ class SparseOptimizer(OptimizerWithState):
             "block_length": block_length,
             "lag": lag,
             "offload_residual": bool(offload_residual),
+            "residual_dtype": str(residual_dtype).removeprefix("torch."),
         }
+        self._gradient_observers: list[Observer] = []
+        self._hooks = None
+        self._found_inf: torch.Tensor | None = None  # GradScaler's, for the step to write
         self._overwrite_warning = None
         self._process_group, self._pipeline_group = process_group, pipeline_group
         self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
         error = None
         try:
             check_arguments(self._options, model)
+            self._buckets = engine_buckets(buckets, overlap_backward, self._options)
+            if overlap_backward:
+                self._hooks = BackwardHooks(self._feed_for, self._gradient_observers)
             self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)
@@ -193,6 +216,30 @@ class SparseOptimizer(OptimizerWithState):
                 self._sync.replicas.broadcast(local(p))
         self._sync.add_second(SecondOptimizer(optimizer, self._sync.replicas, own))
 
+    @property
+    def overlap_backward(self) -> bool:
+        """The argument of this name."""
+        return self._hooks is not None
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """With `overlap_backward`, backward passes inside only accumulate and send nothing. Without
+        it no backward pass sends anything, and this has no effect."""
+        if self._hooks is None:
+            yield
+            return
+        self._hooks.accumulating += 1
+        try:
+            yield
+        finally:
+            self._hooks.accumulating -= 1
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
+        if self._hooks is not None and self._sync.in_step:
+            raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
+        super().zero_grad(set_to_none)
+
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
         step does not count for a parameter without a gradient on any rank: that only receives
@@ -214,9 +261,32 @@ class SparseOptimizer(OptimizerWithState):
         settings = self._settings()
         self._warn_of_ignored_options()
         scale = getattr(self, "grad_scale", None)
+        found_inf, self._found_inf = self._found_inf, None
+        if self._hooks is not None:
+            self._expect_usable_gradients(found_inf is not None or hasattr(self, "found_inf"))
+            self._watch_parameters()
         self._has_state, self._consolidated = True, None
-        self._sync.step(settings, float(self.max_grad_norm or 0), scale, self._removed_entries)
+        try:
+            self._sync.step(settings, float(self.max_grad_norm or 0), scale, self._removed_entries)
+        finally:
+            if self._hooks is not None and not self._sync.in_step:
+                self._hooks.end_step()
         self._removed_entries = 0
+        if found_inf is not None:
+            found_inf.copy_(self._sync.buckets[0].engine.nonfinite[0] != 0)
+
+    def _expect_usable_gradients(self, scaled: bool) -> None:
+        """For overlap_backward. `scaled` says whether a GradScaler has called the step."""
+        if self._hooks.displaced:
+            raise RuntimeError(
+                "scape: a newer optimizer has parameters of this one, and with overlap_backward "
+                "only one can take their gradients; step that one"
+            )
+        if scaled and self._sync.in_step and self._sync.feed.scale is None:
+            raise RuntimeError(
+                "scape: overlap_backward needs the loss scale during the backward pass; use "
+                "scape.GradScaler, and call backward() on what its scale() returns"
+            )
 
     @on_own_device
     def _set_ramp_steps(self, steps: int) -> None:
@@ -227,9 +297,14 @@ class SparseOptimizer(OptimizerWithState):
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
-        """For GradScaler: a flag that is set on one rank is set on all then."""
+        """For GradScaler: a flag that is set on one rank is set on all then. With overlap_backward
+        only the step can tell, so the flag is clear until that has run."""
         device = self._sync.replicas.memory.device
-        self._sync.any_rank(found.setdefault(device, torch.zeros((), device=device)))
+        flag = found.setdefault(device, torch.zeros((), device=device))
+        if self._hooks is None:
+            self._sync.any_rank(flag)
+        else:
+            self._found_inf = flag.zero_()
 
     def gradient_norm(self) -> torch.Tensor:
         """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
@@ -263,6 +338,7 @@ class SparseAdamW(SparseOptimizer):
         AdamW has no place for the error-feedback residual and the master weights, which are left
         out. The moments are float32 and on the CPU; those of DTensors are sharded like them.
         Those of rank-local parameters are this rank's."""
+        self._sync.settle("adamw_state_dict()")
         self._follow_changes()
         entries = export_state(self._sync)
         packed = torch.optim.Optimizer.state_dict(self)["param_groups"]

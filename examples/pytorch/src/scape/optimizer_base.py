@@ -10,16 +10,19 @@ from typing import Any, Callable, TypeVar, cast
 import torch
 import torch.distributed as dist
 
-from . import topology
+from . import loss_scale, topology
 from .audit import Audit, listed
+from .backward import BackwardHooks, displace_others
 from .communicator import Communicator, expect_agreement, expect_backend
 from .engine import expect_kernels
+from .feed import Feed
 from .groups import Settings, settings_of, unsupported
 from .listing import Listing
 from .local_optimizer import LocalOptimizer
 from .local_state import OverwriteWarning
 from .parallel import ModelParts
 from .parameters import local, with_placeholders
+from .private_groups import PrivateGroups
 from .rank_local import RankLocal
 from .state import KEY
 from .survey import Survey
@@ -52,6 +55,8 @@ class OptimizerBase(torch.optim.Optimizer):
     _pipeline_group: dist.ProcessGroup | None
     _ranks_per_node: int | str
     _overlap_masks: bool | None
+    _buckets: int | None  # of each engine: 0 for none, None for the default
+    _hooks: BackwardHooks | None  # with overlap_backward
     _overwrite_warning: OverwriteWarning | None
 
     def _build(self, error: Exception | None = None) -> None:
@@ -62,6 +67,7 @@ class OptimizerBase(torch.optim.Optimizer):
         try:
             if error is not None:
                 raise error
+            facts["overlap_backward"], facts["buckets"] = self._hooks is not None, self._buckets
             facts["broadcast_buffers"] = not self._rank_local.all_buffers
             for g, values in enumerate(self._settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
@@ -81,6 +87,9 @@ class OptimizerBase(torch.optim.Optimizer):
 
         replicas = Communicator(group, survey.device)
         self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
+        self._private = None
+        if self._hooks is not None:
+            self._private = PrivateGroups(group, self._node_size, survey.device)
         own = LocalOptimizer(survey.local, self._rank_local, self._rule, replicas)
         self._start(replicas, parts, own, placeholders=False)
         for tensor in survey.others.values():
@@ -96,6 +105,8 @@ class OptimizerBase(torch.optim.Optimizer):
         self.state.clear()
         # The moments are sharded, so these are placeholders. Removing one resets a parameter.
         self.state.update({p.tensor: {KEY: 0} for p in self._parameters})
+        displace_others(self._hooks, (p.tensor for p in self._parameters))
+        self._watch_parameters()
 
     def _start(
         self, replicas: Communicator, parts: ModelParts, own: LocalOptimizer, placeholders: bool
@@ -104,7 +115,10 @@ class OptimizerBase(torch.optim.Optimizer):
         survey = self._survey
         synced = with_placeholders(survey.entries, survey.synced) if placeholders else survey.synced
         audit = Audit(replicas, parts, synced, self._rank_local)
-        sync = Sync(synced, own, replicas, parts, audit, self._node_size, self._overlap_masks)
+        how = self._node_size, self._overlap_masks, self._buckets, self._private
+        if hasattr(self, "_sync"):
+            self._sync.settle("loading a state")
+        sync = Sync(synced, own, replicas, parts, audit, *how)
         sync.start({**self._options, "max_norm": self.max_grad_norm or 0.0}, self._settings())
         for second in self._sync.second if hasattr(self, "_sync") else ():
             sync.add_second(second)
@@ -115,6 +129,23 @@ class OptimizerBase(torch.optim.Optimizer):
 
     def _settings(self) -> list[Settings]:
         return [settings_of(group, self._options["density"]) for group in self.param_groups]
+
+    def _watch_parameters(self) -> None:
+        if self._hooks is not None and not self._hooks.displaced:
+            self._hooks.watch(p for bucket in self._sync.buckets for p in bucket.parameters)
+
+    @on_own_device
+    def _feed_for(self, tensor: torch.Tensor) -> Feed | None:
+        """Begins a step with the first gradient of a backward pass. None leaves it in `grad`."""
+        if not self._has_state and self._listing.follow(self.param_groups) is not None:
+            return None  # step() builds the optimizer anew, which changes weights
+        self._follow_changes()
+        if not any(p.tensor is tensor and p.listed for p in self._parameters):
+            return None
+        self._listing.expect_frozen()
+        self._sync.begin(self._settings(), float(self.max_grad_norm or 0), loss_scale.current())
+        self._has_state, self._consolidated = True, None
+        return self._sync.feed
 
     def _follow_listing(self) -> None:
         if (unknown := self._listing.follow(self.param_groups)) is not None:
@@ -131,8 +162,9 @@ class OptimizerBase(torch.optim.Optimizer):
         for bucket in self._sync.buckets:
             for i, p in enumerate(bucket.parameters):
                 if p.listed and not self.state.get(p.tensor):
-                    bucket.forget(i)
                     self.state[p.tensor] = {KEY: 0}
+                    self._sync.settle(f"removing the entry of '{p.name}' from opt.state")
+                    bucket.forget(i)
                     self._removed_entries += 1
                     self._consolidated = None
         for p in self._sync.local.parameters:

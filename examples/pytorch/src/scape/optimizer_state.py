@@ -29,6 +29,7 @@ class OptimizerWithState(OptimizerBase):
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
+        self._sync.settle("consolidate_state_dict()")
         comm = self._sync.replicas
         if self._sync.parts.meshes:
             raise RuntimeError(
@@ -49,6 +50,7 @@ class OptimizerWithState(OptimizerBase):
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
         rank; on one that `consolidate_state_dict` chose, the whole state."""
+        self._sync.settle("state_dict()")
         self._follow_changes()
         packed = super().state_dict()
         indices = sorted(i for i in packed["state"] if isinstance(i, int))
@@ -68,6 +70,7 @@ class OptimizerWithState(OptimizerBase):
         Every rank calls it, after loading the model's weights, since it restores this rank's own
         values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
         go on as they were."""
+        self._sync.settle("load_state_dict()")
         if rank_files.is_index(state_dict):
             rank_files.load(self, state_dict, self._sync.replicas.group)
             return

@@ -109,6 +109,18 @@ def separate(
     return synced or [_placeholder("placeholder", own[0].tensor.new_zeros(1))], own
 
 
+def in_forward_order(parameters: list[Parameter], model: torch.nn.Module | None) -> list[Parameter]:
+    """A guess at the order in which the forward pass uses them. One that is placed too late holds
+    back all buckets before it, so those whose place is unknown come first. Placeholders are last."""
+    real = [p for p in parameters if not p.placeholder]
+    if model is not None:
+        places = {tensor: k for k, tensor in enumerate(model.parameters())}
+        real.sort(key=lambda p: places.get(p.tensor, -1))
+    elif len({p.group for p in real}) > 1:  # biases and norms tend to have a group of their own
+        real.sort(key=lambda p: p.tensor.dim() > 1)
+    return real + [p for p in parameters if p.placeholder]
+
+
 def with_placeholders(entries: list[Parameter], synced: list[Parameter]) -> list[Parameter]:
     """The layout of releases that synced every entry, also repeated and rank-local ones."""
     kept = set(synced)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -15,17 +16,23 @@ from .audit import Audit
 from .bucket import Bucket, sort_into_buckets
 from .communicator import Communicator, expect_agreement, explain_errors
 from .control import Control, differing
+from .feed import Feed
 from .groups import Settings
 from .local_optimizer import LocalOptimizer
 from .parallel import ModelParts, Ranks
-from .parameters import Parameter
+from .parameters import Parameter, in_forward_order
+from .private_groups import PrivateGroups
 from .second_optimizer import SecondOptimizer
 
 Squares = list[tuple[tuple[Ranks, ...], torch.Tensor]]  # squared norms, each with its split
 
 
 class Sync:
-    """Its constructor, start(), step(), set_ramp_steps() and any_rank() are collective."""
+    """Its constructor, start(), begin(), step(), set_ramp_steps() and any_rank() are collective.
+
+    Attributes:
+        feed: gives the engines their gradients, if they have buckets.
+    """
 
     def __init__(
         self,
@@ -36,17 +43,30 @@ class Sync:
         audit: Audit,
         ranks_per_node: int,
         overlap_masks: bool | None,
+        engine_buckets: int | None,
+        private: PrivateGroups | None,
     ) -> None:
+        """`engine_buckets` is Bucket's. With `private` groups, the engines run beside the model."""
         self.replicas, self.parts, self.audit = replicas, parts, audit
         self.local, self.ranks_per_node = local, ranks_per_node
         self.second: list[SecondOptimizer] = []
         self._within, between = None, replicas.group
-        if ranks_per_node > 1:
+        if private is not None:
+            self._within, between = private.within, private.between
+        elif ranks_per_node > 1:
             device = replicas.memory.device
             self._within, between = topology.subgroups(replicas.group, ranks_per_node, device)
         one_group = between in (None, dist.group.WORLD) and not parts.groups
-        self._overlap_masks = one_group if overlap_masks is None else overlap_masks
-        self.buckets = [Bucket(b, between, self._within) for b in sort_into_buckets(parameters)]
+        if overlap_masks is None:
+            overlap_masks = one_group or private is not None
+        self._overlap_masks = overlap_masks
+        model = local.rank_local.model
+        order = None if engine_buckets == 0 else in_forward_order(parameters, model)
+        self.buckets = [
+            Bucket(members, between, self._within, engine_buckets)
+            for members in sort_into_buckets(parameters, order)
+        ]
+        self.feed = None if order is None else Feed(self.buckets, order, private)
         self._comm = self.buckets[0].comm  # also carries the control message
 
     def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
@@ -54,6 +74,7 @@ class Sync:
         self._comm.connect(pairwise=True)
         if self._within is not None:
             Communicator(self._within, self._comm.memory.device).connect(pairwise=False)
+        if self._comm.group is not self.replicas.group:
             self.replicas.connect(pairwise=False)
         error = None
         try:
@@ -72,18 +93,35 @@ class Sync:
         self.parts.include(optimizer.parameters())
         self.second.append(optimizer)
 
+    @property
+    def in_step(self) -> bool:
+        """Whether the engines have gradients of a step that is yet to be taken."""
+        return self.feed is not None and self.feed.in_step
+
+    def settle(self, needs_state: str | None = None) -> None:
+        """Waits for the worker; call it before touching an engine. `needs_state` names an
+        operation that is refused in the middle of a step."""
+        if needs_state and self.in_step:
+            raise RuntimeError(
+                f"scape: with overlap_backward, {needs_state} is not possible between a backward "
+                "pass and step(), where part of the gradient is on its way; do it after step()"
+            )
+        if self.feed is not None:
+            self.feed.worker.wait()
+
+    def begin(
+        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
+    ) -> None:
+        """Lets `feed` take gradients. step() calls it if nothing else has."""
+        if self.feed is not None and not self.feed.in_step:
+            self.feed.begin(settings, max_norm, scale, self.audit.is_next_due())
+
     def step(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None, resets: int
     ) -> None:
         """`scale` is GradScaler's. `resets` counts the parameters reset since the last step."""
-        buckets = self.buckets
-        for bucket in buckets:
-            bucket.table.expect_unchanged()
-            bucket.engine.set_max_norm(max_norm)
-        self.replicas.received = 0
-        used = [has for bucket in buckets for has in bucket.collect()]
-        gradients = [g for b in buckets for g in b.gradients]
-        self.audit.before_step(gradients, any(used) or bool(self.local.with_gradient()))
+        buckets, feed = self.buckets, self.feed
+        used = self._collect(settings, max_norm, scale)
         second = [s for s in self.second if s.join_step(max_norm > 0 or scale is not None)]
         if 0 < max_norm < math.inf and len(second) < len(self.second):
             self.audit.warn(
@@ -97,10 +135,15 @@ class Sync:
         ]
         control = Control(used, moves, (max_norm, resets), settings, self._comm.memory.device)
         self._start_maximum(control.message)
-        self._follow_densities(control, settings)
+        if feed is None:
+            self._follow_densities(control, settings)
+        else:
+            feed.in_step = False
         for bucket in buckets:
             bucket.set_arguments(settings, scale)
             bucket.check()
+            if feed is not None:  # with buckets, only this tells whether the step is skipped
+                bucket.reduce()
         self._comm.wait()  # a rank alone did not
         self.audit.note_hyperparameters(control.differences())
 
@@ -112,8 +155,10 @@ class Sync:
             s.note_step(buckets[0].engine.nonfinite)
         sizes = [len(bucket.parameters) for bucket in buckets]
         flags = list(zip(buckets, control.used.split(sizes), control.moves.split(sizes)))
-        for bucket, has, _ in flags:
-            bucket.reduce(has)
+        for (bucket, has, _), first in zip(flags, accumulate([0, *sizes])):
+            if feed is None:
+                bucket.reduce()
+            bucket.count_step(has, used[first : first + len(has)])
         if max_norm > 0:
             self._share_norm(squares)
         if squares:
@@ -125,6 +170,26 @@ class Sync:
                 still = [i for i, flag in enumerate(moving.tolist()) if not flag]
             frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
             bucket.update(frozen, still, wait_for_masks=not self._overlap_masks)
+        if feed is not None:
+            feed.select(wait_for_masks=not self._overlap_masks)
+
+    def _collect(
+        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
+    ) -> list[bool]:
+        """Brings in and audits the gradients. Returns which parameters have one."""
+        for bucket in self.buckets:
+            bucket.table.expect_unchanged()
+        if self.feed is None:
+            used = [has for bucket in self.buckets for has in bucket.collect()]
+            gradients = [g for bucket in self.buckets for g in bucket.gradients]
+        else:
+            self.begin(settings, max_norm, scale)
+            used, gradients = self.feed.finish(scale)
+        for bucket in self.buckets:
+            bucket.engine.set_max_norm(max_norm)
+        self.replicas.received = 0
+        self.audit.before_step(gradients, any(used) or bool(self.local.with_gradient()))
+        return used
 
     def _step_dense(
         self,
@@ -144,6 +209,7 @@ class Sync:
         self.local.step(settings, factor, self.buckets[0].engine.nonfinite)
 
     def set_ramp_steps(self, steps: int) -> None:
+        self.settle("a change of the sparsity warm-up")
         for bucket in self.buckets:
             bucket.engine.set_ramp_steps(steps)
 
@@ -157,6 +223,7 @@ class Sync:
         return self.buckets[0].engine.squared_norm[0].sqrt().float()
 
     def report(self) -> dict[str, float]:
+        self.settle()
         reports = [bucket.report() for bucket in self.buckets]
         report = dict(reports[0])
         for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
@@ -170,6 +237,7 @@ class Sync:
         return report
 
     def memory(self) -> dict[str, int]:
+        self.settle()
         parts = [bucket.memory() for bucket in self.buckets]
         total = {key: sum(part[key] for part in parts) for key in parts[0]}
         total["shard"] += self.local.nbytes()

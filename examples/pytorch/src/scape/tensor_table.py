@@ -79,14 +79,13 @@ class TensorTable:
         for i in self._by_name if self._has_dtensors else ():
             if found[i] is not None:
                 found[i] = local(placed_like(found[i], self.parameters[i].tensor))
-        gradients = []
-        for i, gradient in enumerate(found):
-            if gradient is None:
-                gradients.append(self._absent)
-            else:
-                dense = gradient.to_dense() if gradient.is_sparse else gradient
-                gradients.append(dense if self._fits(i, dense) else self._copy(i, dense))
+        gradients = [self._absent if g is None else self._dense(i, g) for i, g in enumerate(found)]
         return gradients, [gradient is not None for gradient in found]
+
+    def gradient(self, i: int) -> torch.Tensor:
+        """Of one parameter that has one."""
+        tensor = self.parameters[i].tensor
+        return self._dense(i, local(placed_like(tensor.grad, tensor)).detach())
 
     def copied_bytes(self) -> int:
         """Of the weights that weights() copies."""
@@ -99,6 +98,10 @@ class TensorTable:
     def _local_tensors(self) -> list[torch.Tensor]:
         tensors = [p.tensor for p in self.parameters]
         return [*map(local, tensors)] if self._has_dtensors else tensors
+
+    def _dense(self, i: int, gradient: torch.Tensor) -> torch.Tensor:
+        dense = gradient.to_dense() if gradient.is_sparse else gradient
+        return dense if self._fits(i, dense) else self._copy(i, dense)
 
     def _fits(self, i: int, tensor: torch.Tensor) -> bool:
         """A subclass that wraps another tensor has no address."""

@@ -96,21 +96,31 @@ def inherited(options: Any) -> Any:
     return copy
 
 
+def options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
+    return group._get_backend(device).options  # torch has no public getter
+
+
+def new_subgroups(parent: dist.ProcessGroup, size: int, device: torch.device) -> Subgroups:
+    """Like subgroups(), but not shared with other optimizers."""
+    options = options_of(parent, device)
+    timeout = options._timeout
+    ranks, backend = dist.get_process_group_ranks(parent), dist.get_backend(parent)
+    nodes = [ranks[first : first + size] for first in ranks[::size]]
+    positions = [ranks[position::size] for position in range(size)]
+    with explain_errors():
+        within, between = (
+            dist.new_subgroups_by_enumeration(members, timeout, backend, inherited(options))[0]
+            for members in (nodes, positions)
+        )
+    return within, between
+
+
 def subgroups(group: dist.ProcessGroup | None, size: int, device: torch.device) -> Subgroups:
     """Collective. Returns this rank's node, and the ranks with its position in each node. Both
     have the backend, the timeout and the NCCL settings of `group`, which holds all ranks."""
     parent = group or dist.group.WORLD
-    options = parent._get_backend(device).options  # torch has no public getter
-    timeout = options._timeout
+    timeout = options_of(parent, device)._timeout
     known = _subgroups.setdefault(parent, {})
     if (size, timeout) not in known:
-        ranks, backend = dist.get_process_group_ranks(parent), dist.get_backend(parent)
-        nodes = [ranks[first : first + size] for first in ranks[::size]]
-        positions = [ranks[position::size] for position in range(size)]
-        with explain_errors():
-            within, between = (
-                dist.new_subgroups_by_enumeration(members, timeout, backend, inherited(options))[0]
-                for members in (nodes, positions)
-            )
-        known[size, timeout] = within, between
+        known[size, timeout] = new_subgroups(parent, size, device)
     return known[size, timeout]

@@ -1,0 +1,28 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Tells an optimizer that works during the backward pass by how much that pass is scaled."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch
+from torch.autograd import Variable
+
+_current: list[torch.Tensor] = []
+
+
+def current() -> torch.Tensor | None:
+    """The loss scale of the backward pass that is running, if it has one."""
+    return _current[0] if _current else None
+
+
+def attach(scaled: torch.Tensor, scale: torch.Tensor) -> None:
+    """Makes `scale` the current one in any backward pass through `scaled`."""
+    if scaled.requires_grad:
+        scaled.register_hook(partial(_announce, scale))
+
+
+def _announce(scale: torch.Tensor, _: torch.Tensor) -> None:
+    _current[:] = [scale]
+    queue = Variable._execution_engine.queue_callback
+    queue(partial(queue, _current.clear))  # after FSDP2's callback, which delivers gradients

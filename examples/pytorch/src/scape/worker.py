@@ -1,0 +1,138 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs the engines' work in order: at once, on a thread, or on a CUDA stream."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from queue import SimpleQueue
+
+import torch
+
+Job = Callable[[], object]
+
+QUEUED_BYTES = 8 << 20  # of gradients, above which the backward pass waits for the thread
+PATIENCE_SECONDS = 0.25  # of that wait
+EXIT_SECONDS = 10.0  # for a job to end when the interpreter does
+
+
+class Worker:
+    """Runs each job at once."""
+
+    def submit(self, job: Job, reads: torch.Tensor | None = None) -> None:
+        """The job `reads` a tensor that the caller is about to free."""
+        job()
+
+    def wait(self) -> None:
+        """Orders what the caller does next after all jobs. Raises what one of them has raised."""
+
+    def end_backward(self) -> None:
+        """Call it at the end of a backward pass."""
+
+
+class StreamWorker(Worker):
+    """Enqueues each job on a side stream. The host never waits."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._stream = device, torch.cuda.Stream(device, priority=-1)
+
+    def submit(self, job: Job, reads: torch.Tensor | None = None) -> None:
+        if torch.cuda.is_current_stream_capturing():
+            raise RuntimeError(
+                "scape: overlap_backward cannot be captured into a CUDA graph; capture the model "
+                "alone, with make_graphed_callables or torch.compile"
+            )
+        self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        if reads is not None:
+            reads.record_stream(self._stream)
+        with torch.cuda.stream(self._stream):
+            job()
+
+    def wait(self) -> None:
+        torch.cuda.current_stream(self._device).wait_stream(self._stream)
+
+    def end_backward(self) -> None:
+        self.wait()  # a graphed model writes its next gradients into the same memory
+
+
+class _Backlog:
+    """What a ThreadWorker shares with its thread, which must not keep it alive."""
+
+    def __init__(self) -> None:
+        self.jobs: SimpleQueue[tuple[Job, int] | None] = SimpleQueue()
+        self.changed = threading.Condition()
+        self.count = self.bytes = 0
+        self.stalled = False
+        self.error: Exception | None = None
+        self.process = os.getpid()
+
+    def run(self) -> None:
+        while (item := self.jobs.get()) is not None:
+            size = item[1]
+            try:
+                if self.error is None:
+                    item[0]()
+            except Exception as error:
+                self.error = error
+            del item  # frees the gradient
+            with self.changed:
+                self.count, self.bytes, self.stalled = self.count - 1, self.bytes - size, False
+                self.changed.notify_all()
+
+
+_threads: weakref.WeakKeyDictionary[threading.Thread, _Backlog] = weakref.WeakKeyDictionary()
+
+
+@atexit.register
+def _end_threads() -> None:
+    """A thread that returns from C++ into a finalized interpreter aborts the process."""
+    for thread, backlog in list(_threads.items()):
+        if backlog.process == os.getpid():
+            backlog.jobs.put(None)
+            thread.join(EXIT_SECONDS)
+
+
+class ThreadWorker(Worker):
+    """Runs the jobs on a thread. After one has failed, it runs no more and every call raises."""
+
+    def __init__(self) -> None:
+        self._backlog = backlog = _Backlog()
+        thread = threading.Thread(target=backlog.run, name="scape", daemon=True)
+        thread.start()
+        _threads[thread] = backlog
+        weakref.finalize(self, backlog.jobs.put, None)
+
+    def submit(self, job: Job, reads: torch.Tensor | None = None) -> None:
+        backlog, size = self._backlog, 0 if reads is None else reads.nbytes
+        self._expect_working()
+        with backlog.changed:
+            # The thread may be waiting for a rank that waits for this backward pass, as in
+            # SyncBatchNorm, so the bound gives way while the thread makes no progress.
+            while size and backlog.bytes >= QUEUED_BYTES and not backlog.stalled:
+                backlog.stalled = not backlog.changed.wait(PATIENCE_SECONDS)
+            backlog.count, backlog.bytes = backlog.count + 1, backlog.bytes + size
+            backlog.jobs.put((job, size))
+
+    def wait(self) -> None:
+        backlog = self._backlog
+        if backlog.count and backlog.process == os.getpid():
+            with backlog.changed:
+                backlog.changed.wait_for(lambda: backlog.count == 0)
+        self._expect_working()
+
+    def _expect_working(self) -> None:
+        if self._backlog.process != os.getpid():
+            raise RuntimeError(
+                "scape: an optimizer with overlap_backward cannot be used in a forked process"
+            )
+        if (error := self._backlog.error) is not None:
+            text = str(error)
+            raise RuntimeError(text if text.startswith("scape") else f"scape: {text}") from error
+
+
+def worker_beside(device: torch.device) -> Worker:
+    """One that runs beside the model on `device`."""
+    return StreamWorker(device) if device.type == "cuda" else ThreadWorker()

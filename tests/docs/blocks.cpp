@@ -24,12 +24,20 @@ float learning_rate(std::int64_t step);
 struct network {
   std::vector<float> w1, b1, w2, b2, dw1, db1, dw2, db2;
   void forward_and_backward();
+  void forward();
+  std::span<float const> backward(std::int64_t tensor);
 };
 
 void from_adamw(scape::thread_communicator& comm, network& net, std::int64_t steps) {
 #include "optimizer_2.inc"
 #include "optimizer_3.inc"
 #include "optimizer_5.inc"
+}
+
+void in_buckets(scape::thread_communicator& comm, scape::layout const& layout, network& net,
+                std::vector<float>& weights, std::int64_t steps) {
+  constexpr int micro_batches = 4;
+#include "overlap_1.inc"
 }
 
 void choose_layout(scape::thread_communicator& comm, std::int64_t n) {

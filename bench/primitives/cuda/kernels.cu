@@ -27,6 +27,15 @@ void step(scape::cuda_context const& ctx, one_rank& comm, scape::layout const& l
   optimizer.step(ctx, weights, gradient);
 }
 
+template <class Rule, class Weight, class Gradient>
+void step_in_buckets(scape::cuda_context const& ctx, one_rank& comm, scape::layout const& layout,
+                     std::span<std::byte> memory, std::span<Weight> weights,
+                     std::span<Gradient> gradient) {
+  scape::sparse_optimizer<Rule, one_rank> optimizer(comm, layout, {.buckets = 1}, memory);
+  optimizer.add_gradient(ctx, 0, gradient);
+  optimizer.finish_step(ctx, weights);
+}
+
 struct is_large {
   __device__ bool operator()(float x) const { return x > 0.9F; }
 };
@@ -49,4 +58,6 @@ void use_all_kernels(scape::cuda_context const& ctx, scape::layout const& layout
   step<scape::adams>(ctx, comm, layout, memory, b, b);
   step<scape::adamw>(ctx, comm, layout, memory, x, b);
   step<scape::adamw>(ctx, comm, layout, memory, x, x);
+  step_in_buckets<scape::adams>(ctx, comm, layout, memory, b, b);
+  step_in_buckets<scape::adamw>(ctx, comm, layout, memory, x, x);
 }

@@ -161,7 +161,6 @@ class bucket_set {
     residual.join(op, ctx);
     wire.join(op, ctx);
     aside.join(op, ctx);
-    weights_pending = false;
   }
   //! Completes the all-to-alls of a step that will not be finished, or gives them up.
   void drain(caller op, context_type const& ctx, C& comm) {
@@ -220,8 +219,8 @@ class bucket_set {
   std::size_t unsent = 0;  //!< the buckets before this one
   bool open = false;       //!< from the first gradient until the update
   bool selects = false;    //!< from the update until the top-k
-  bool weights_pending = false;
-  send_plan travelling;  //!< the counts of the mask that travels
+  bool marked = false;     //!< the last update has recorded bucket::weights_ready
+  send_plan travelling;    //!< the counts of the mask that travels
   step_report report;
 
  private:

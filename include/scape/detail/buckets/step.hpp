@@ -111,7 +111,7 @@ class bucket_step {
     }
     auto const work = without_scratch(overlaps ? set_.aside.after(op_, ctx_) : ctx_);
     update_buckets(work, weights.data(), groups, overlaps);
-    set_.weights_pending = overlaps;
+    set_.marked = overlaps;
     set_.open = false;
     set_.selects = true;
     s_.order.next = step_part::check;
@@ -150,7 +150,8 @@ class bucket_step {
 
   void wait_for_weights(std::int64_t tensor) const {
     auto const& span = expect_tensor(op_, s_.model(), tensor);
-    if (!set_.weights_pending || span.length == 0) return;
+    // A capture follows a synchronize(), and cannot wait for an event from outside.
+    if (!set_.marked || span.length == 0 || runtime::is_capturing(op_, ctx_)) return;
     set_.buckets[set_.bucket_of(span.offset + span.length - 1)].weights_ready.wait(op_, ctx_);
   }
 

@@ -138,7 +138,7 @@ class hierarchical_optimizer {
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {
     constexpr auto operation = "hierarchical_optimizer::finish_step";
     auto const step = in_buckets(operation, ctx);
-    auto const all = detail::internals::of(part_).tables.weights(who(operation), ctx, weights);
+    auto const all = detail::internals::of(part_).bucket_weights(who(operation), ctx, weights);
     return report_ = between_nodes([&] { return step.finish(all); });
   }
   void wait_for_weights(context_type const& ctx, std::int64_t tensor) {

@@ -168,7 +168,7 @@ class sparse_optimizer {
   template <class Weights>
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {
     constexpr auto name = "sparse_optimizer::finish_step";
-    return in_buckets(name, ctx).finish(state_.tables.weights(state_.who(name), ctx, weights));
+    return in_buckets(name, ctx).finish(state_.bucket_weights(state_.who(name), ctx, weights));
   }
   //! The two parts of finish_step(), between which a trainer may add up both of sums() over further
   //! groups of ranks.
@@ -177,7 +177,7 @@ class sparse_optimizer {
   step_report const& update(context_type const& ctx, Weights&& weights) {
     constexpr auto name = "sparse_optimizer::update";
     auto const step = in_buckets(name, ctx);
-    step.update(state_.tables.weights(state_.who(name), ctx, weights));
+    step.update(state_.bucket_weights(state_.who(name), ctx, weights));
     step.select(true);
     return state_.report;
   }

@@ -169,6 +169,12 @@ struct optimizer_state {
   void join(context_type const& ctx) {
     if (buckets) buckets->join(who(), ctx);
   }
+  //! tables.weights() for a step with buckets, whose last update may still be reading the table.
+  template <class Weights>
+  [[nodiscard]] auto bucket_weights(caller op, context_type const& ctx, Weights& weights) {
+    if (!within_step()) join(ctx);
+    return tables.weights(op, ctx, weights);
+  }
   void synchronize(context_type const& ctx) {
     join(ctx);
     if (order.next != step_part::update && masks.ring().in_flight()) {  // else messages are there

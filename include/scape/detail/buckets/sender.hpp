@@ -1,0 +1,217 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Adds gradients to the residual, and starts the all-to-all of each bucket that they complete.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <string>
+#include <utility>
+
+#include <scape/detail/base/phase.hpp>
+#include <scape/detail/buckets/step_context.hpp>
+#include <scape/detail/host/norm.hpp>
+#include <scape/detail/optimizer/same_start.hpp>
+
+namespace scape::detail {
+
+//! In place of node_stage, for an optimizer without a hierarchy.
+struct no_node {
+  static constexpr bool exists = false;
+};
+
+template <communicator C, class Node>
+class bucket_sender : step_context<C> {
+  using base = step_context<C>;
+  using context_type = typename base::context_type;
+  using runtime = typename base::runtime;
+  using base::at;
+  using base::change_ages;
+  using base::ctx_;
+  using base::noise;
+  using base::op_;
+  using base::options;
+  using base::ranks;
+  using base::s_;
+  using base::set_;
+  using base::state;
+  using base::without_scratch;
+  using timed = phase<context_type>;
+
+ public:
+  bucket_sender(base const& step, Node* node) noexcept : base(step), node_(node) {}
+
+  template <class T>
+  void add(std::int64_t tensor, std::span<T const> gradient, bool last) const {
+    auto const& span = expect_gradient(tensor, std::ssize(gradient));
+    expect_open();
+    auto& added = set_.added[at(tensor)];
+    expect(!set_.open || added != set_.complete, op_, [&] {
+      return "tensor '" + span.name + "' has had its last gradient in this step, and may be sent " +
+             "already; pass last = false for earlier ones, and finish every step";
+    });
+    s_.order.guarded([&] {
+      open();
+      if (!gradient.empty() && span.policy != span_policy::frozen)
+        add_tensor(span, gradient.data(), added++);
+      if (!last) return;
+      complete(at(tensor));
+      send_complete_buckets();
+      make_progress();
+    });
+  }
+
+  //! Begins the second half of the step.
+  void send_the_rest() const {
+    expect_open();
+    s_.order.begin(op_, step_part::check);
+    open();
+    for (std::size_t t = 0; t < set_.added.size(); ++t) {
+      if (set_.added[t] != set_.complete) complete(t);
+    }
+    send_complete_buckets();
+  }
+
+  SCAPE_COLD void expect_alike(std::span<group_arguments const> groups,
+                               std::uint64_t weights_hash) const {
+    auto own = start_record_of(op_, s_.model(), s_.config, groups, s_.slots.calls(),
+                               s_.loaded.masks_hash, weights_hash);
+    auto const memory = std::as_writable_bytes(s_.arrays.exchanged);
+    expect_same_start(s_.who(op_.operation), ctx_, *s_.comm, own, memory);
+    if constexpr (Node::exists) node_->expect_alike(op_, ctx_, own);
+  }
+
+ private:
+  [[nodiscard]] parameter_span const& expect_gradient(std::int64_t tensor,
+                                                      std::int64_t length) const {
+    auto const& span = expect_tensor(op_, s_.model(), tensor);
+    expect(length == span.length || length == 0, op_, [&] {
+      return "the gradient of '" + span.name + "' has " + std::to_string(length) +
+             " elements, expected " + std::to_string(span.length) + " or none";
+    });
+    return span;
+  }
+  void expect_open() const {
+    if (!set_.open) return s_.expect_ready(op_, ctx_);
+    expect_scratch(op_, ctx_.scratch.size(), s_.needed_scratch);
+    s_.order.expect_next(op_, step_part::check);
+  }
+  void open() const {
+    if (std::exchange(set_.open, true)) return;
+    set_.join(op_, ctx_);  // the top-k reads the residual
+    std::ranges::fill(set_.added, 0);
+    for (auto& b : set_.buckets) b.missing = b.tensors;
+    set_.unsent = set_.buckets.size();
+    set_.report = {};
+    set_.residual.begin_step(op_, ctx_);
+  }
+
+  template <class T>
+  void add_tensor(parameter_span const& span, T const* gradient, int draw) const {
+    timed const adding("scape::add", set_.report.milliseconds.check);
+    if constexpr (Node::exists) {
+      auto const sums = node_->gradient() + span.offset;
+      if (static_cast<void const*>(gradient) == sums.data) return;
+      accumulate(op_, ctx_, gradient, sums, span.length,
+                 {.noise = noise(draw, span.offset), .overwrites = draw == 0});
+    } else {
+      judge(ctx_, gradient, span.length);
+      set_.for_each_awaiting(span, [&](std::size_t b) {
+        auto const [begin, end] = set_.buckets[b].awaited;
+        auto const first = std::max(begin, span.offset);
+        accumulate(op_, ctx_, gradient + (first - span.offset),
+                   set_.residual.of(op_, ctx_, b) + (first - begin),
+                   std::min(end, span.offset + span.length) - first, as_judged(draw, first));
+      });
+    }
+  }
+  void complete(std::size_t tensor) const {
+    auto const& span = s_.model().spans()[tensor];
+    [[maybe_unused]] auto const added = std::exchange(set_.added[tensor], set_.complete);
+    if constexpr (Node::exists) {
+      auto const sums = node_->gradient() + span.offset;
+      if (added == 0 && span.policy != span_policy::frozen)
+        runtime::enqueue_clear(op_, ctx_, {sums.data, sums.bytes(span.length)});
+    }
+    set_.for_each_awaiting(span, [&](std::size_t b) { --set_.buckets[b].missing; });
+  }
+  void send_complete_buckets() const {
+    while (set_.unsent > 0 && set_.buckets[set_.unsent - 1].missing == 0) send(--set_.unsent);
+  }
+  //! Decides whether a gradient is dropped or clipped, for as_judged().
+  template <class T>
+  void judge(context_type const& work, T const* gradient, std::int64_t n) const {
+    judge_gradient const verdict{state(), &set_.facts->square, set_.facts, s_.own_norm_bound,
+                                 options().skip_nonfinite};
+    if (!verdict.skips && verdict.most == 0) return runtime::run(op_, work, verdict);
+    std::int64_t const whole[] = {0, n};
+    own_norm(op_, work, {whole, n}, nullptr, gradient, state(), verdict);
+  }
+  [[nodiscard]] addition as_judged(int draw, std::int64_t first) const noexcept {
+    return {noise(draw, first), &set_.facts->coefficient, &set_.facts->dropped};
+  }
+
+  //! In a hierarchy, one level's collective ends before the other's starts.
+  void send(std::size_t number) const {
+    auto& b = set_.buckets[number];
+    bool const first = number + 1 == set_.buckets.size();
+    if (first) wait_for_mask();
+    timed const sending("scape::reduce_scatter", set_.report.milliseconds.reduce_scatter);
+    auto const work = without_scratch(Node::exists ? set_.aside.after(op_, ctx_) : ctx_);
+    auto const residual = set_.residual.of(op_, work, number);
+    if constexpr (Node::exists) {
+      if (!first) set_.buckets[number + 1].exchange->wait(work);
+      auto inner = work;
+      auto const* const mean = node_->reduce_scatter(op_, inner, number);
+      judge(inner, mean, b.layout->size());
+      accumulate(op_, work, mean, residual, b.layout->size(),
+                 as_judged(draw_of_node, b.model_begin));
+    }
+    arena memory(b.messages, op_);
+    auto const shards = masked(work, number, memory);
+    auto& values = b.exchange.emplace(s_.who(op_.operation), *s_.comm, shards, options().format);
+    auto const buffers = transfer_buffers::shared(memory, values.sizes());
+    values.start_exchange(work, buffers, residual,
+                          {.beside = &set_.wire, .all_beside = !Node::exists});
+    b.flight = {shards, {}, nullptr, buffers.gathered, memory.rest()};
+    set_.residual.retire(op_, work, number);
+    change_ages(work, b, 1, nullptr);
+  }
+  void wait_for_mask() const {
+    timed const waiting("scape::mask", set_.report.milliseconds.mask);
+    if (!s_.slots.started()) expect_alike({}, 0);  // the sizes of all messages depend on it
+    s_.masks.complete(op_, ctx_, s_.slots.calls());
+    if constexpr (Node::exists) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
+  }
+  [[nodiscard]] masked_shards masked(context_type const& work, std::size_t number,
+                                     arena& memory) const {
+    auto& b = set_.buckets[number];
+    auto const call = s_.slots.calls();
+    b.densities.plan(call, b.plan);
+    auto const all = s_.masks.ring().global(call);
+    auto const* const first = set_.first_words.data() + number * at(ranks());
+    runtime::for_each_index(
+        op_, work, std::ssize(b.mask),
+        bucket_mask_word{all.data(), std::ssize(all) / ranks(), first, first + ranks(),
+                         b.mask.data(), b.layout->words_per_shard()});
+    masked_shards shards{&b.scaled.parameters(), 0, b.plan.counts, b.mask.data()};
+    mask_index<context_type>::build(op_, work, shards, memory);
+    return shards;
+  }
+  //! Threads and MPI move data only within calls.
+  void make_progress() const {
+    if constexpr (optimizer_state<C>::on_host &&
+                  requires(typename C::handle_type & handle) { handle.ready(ctx_); }) {
+      for (auto b = set_.buckets.size(); b > set_.unsent; --b) {
+        if (!set_.buckets[b - 1].exchange->ready(without_scratch(ctx_))) return;
+      }
+    }
+  }
+
+  Node* node_;
+};
+
+}  // namespace scape::detail

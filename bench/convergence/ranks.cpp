@@ -24,12 +24,12 @@
 
 //! Mirrored by ranks.py. Only `weights` and `gradients` must outlive scape_ranks_create.
 struct ranks_config {
-  char const *rule, *wire;
+  char const *rule, *wire, *residual;
   float* weights;          //!< [ranks, parameters]
-  float const* gradients;  //!< [ranks, parameters]
+  float const* gradients;  //!< [ranks, micro_batches, parameters]
   std::int64_t const* tensor_sizes;
   bool const* always_sent;
-  int tensors, ranks, ramp_steps, lag, block_length;
+  int tensors, ranks, ramp_steps, lag, block_length, buckets, micro_batches;
   double density;
   float beta1, beta2, max_norm;
 };
@@ -58,6 +58,25 @@ scape::wire wire_named(std::string const& name) {
   throw std::invalid_argument("unknown wire format " + name);
 }
 
+// A template, so that it also compiles with the headers of 0.3.
+template <class Options = scape::sparse_optimizer_options>
+Options options_of(ranks_config const& config) {
+  Options options{.density = config.density,
+                  .ramp_steps = config.ramp_steps,
+                  .beta1 = config.beta1,
+                  .beta2 = config.beta2,
+                  .max_norm = config.max_norm,
+                  .format = wire_named(config.wire),
+                  .lag = config.lag};
+  if constexpr (requires { options.buckets; }) {
+    options.buckets = config.buckets;
+    options.residual_format = wire_named(config.residual);
+  } else if (config.buckets > 0) {
+    throw std::invalid_argument("this version of scape has no buckets");
+  }
+  return options;
+}
+
 template <class F>
 char const* error_of(F const& call) {
   thread_local std::string message;
@@ -77,13 +96,9 @@ class rank_team {
  public:
   explicit rank_team(ranks_config const& config)
       : layout_(layout_of(config)),
-        options_{.density = config.density,
-                 .ramp_steps = config.ramp_steps,
-                 .beta1 = config.beta1,
-                 .beta2 = config.beta2,
-                 .max_norm = config.max_norm,
-                 .format = wire_named(config.wire),
-                 .lag = config.lag},
+        options_(options_of(config)),
+        in_buckets_(config.buckets > 0),
+        micro_batches_(config.micro_batches),
         weights_(config.weights),
         gradients_(config.gradients) {
     if (config.rule == scape::adamw::name) {
@@ -104,6 +119,7 @@ class rank_team {
   std::int64_t step(scape::step_arguments const& arguments) {
     std::unique_lock lock(mutex_);
     arguments_ = arguments;
+    arguments_.gradient_divisor = static_cast<float>(micro_batches_);
     received_ = 0;
     busy_ = layout_.shards();
     ++requested_;
@@ -129,11 +145,8 @@ class rank_team {
   template <class Rule>
   void run_rank(scape::thread_communicator& comm) try {
     auto optimizer = scape::make_optimizer<Rule>(comm, layout_, options_);
-    auto const size = static_cast<std::size_t>(layout_.size());
-    std::span const weights(weights_ + comm.rank() * layout_.size(), size);
-    std::span const gradient(gradients_ + comm.rank() * layout_.size(), size);
     for (std::int64_t done = 0; await_request(done); ++done) {
-      auto const bytes = optimizer.step(weights, gradient, arguments_).bytes.total();
+      auto const bytes = step_rank(optimizer, comm.rank()).bytes.total();
       std::lock_guard const lock(mutex_);
       received_ += bytes;
       if (--busy_ == 0) wake_caller_.notify_one();
@@ -142,6 +155,29 @@ class rank_team {
   } catch (...) {
     stop();  // run_threads rethrows only after the sleeping ranks have returned
     throw;
+  }
+
+  template <class Optimizer>
+  scape::step_report step_rank(Optimizer& optimizer, int rank) {
+    auto const n = layout_.size();
+    std::span const weights(weights_ + rank * n, static_cast<std::size_t>(n));
+    auto const* gradient = gradients_ + rank * n * micro_batches_;
+    if constexpr (requires { optimizer.finish_step(optimizer.context(), weights); }) {
+      if (in_buckets_) {
+        auto const& tensors = layout_.spans();
+        optimizer.set_arguments(arguments_);
+        for (int batch = 1; batch <= micro_batches_; ++batch, gradient += n) {
+          for (auto i = tensors.size(); i-- > 0;) {
+            std::span const tensor(gradient + tensors[i].offset,
+                                   static_cast<std::size_t>(tensors[i].length));
+            optimizer.add_gradient(optimizer.context(), static_cast<std::int64_t>(i), tensor,
+                                   batch == micro_batches_);
+          }
+        }
+        return optimizer.finish_step(optimizer.context(), weights);
+      }
+    }
+    return optimizer.step(weights, std::span(gradient, weights.size()), arguments_);
   }
 
   bool await_request(std::int64_t done) {
@@ -157,6 +193,8 @@ class rank_team {
 
   scape::layout layout_;
   scape::sparse_optimizer_options options_;
+  bool in_buckets_;
+  int micro_batches_;
   float* weights_;
   float const* gradients_;
 

@@ -18,6 +18,7 @@ class Config(ctypes.Structure):
     _fields_ = (
         ("rule", c_char_p),
         ("wire", c_char_p),
+        ("residual", c_char_p),
         ("weights", c_void_p),
         ("gradients", c_void_p),
         ("tensor_sizes", POINTER(c_int64)),
@@ -27,6 +28,8 @@ class Config(ctypes.Structure):
         ("ramp_steps", c_int),
         ("lag", c_int),
         ("block_length", c_int),
+        ("buckets", c_int),
+        ("micro_batches", c_int),
         ("density", c_double),
         ("beta1", c_float),
         ("beta2", c_float),
@@ -44,7 +47,8 @@ class Scape(Method):
 
     def __init__(self, run: Run, workload: Workload, binary: Path) -> None:
         self.replicas = workload.initial.repeat(run.ranks, 1)
-        super().__init__(self.replicas[:1], run.ranks)  # the replicas stay bitwise identical
+        # The replicas stay bitwise identical. Each micro-batch has a gradient of its own.
+        super().__init__(self.replicas[:1], run.ranks * run.micro_batches)
         self.run = run
         self.dense_total = run.ranks * dense_bytes(len(workload.initial), run.ranks)
         self.library = ctypes.CDLL(str(binary))
@@ -55,6 +59,7 @@ class Scape(Method):
         config = Config(
             rule=run.rule.encode(),
             wire=run.wire.encode(),
+            residual=run.residual.encode(),
             weights=self.replicas.data_ptr(),
             gradients=self.gradients.data_ptr(),
             tensor_sizes=(c_int64 * len(shapes))(*(shape.numel() for shape in shapes)),
@@ -64,6 +69,8 @@ class Scape(Method):
             ramp_steps=run.ramp_steps,
             lag=run.lag,
             block_length=run.block_length,
+            buckets=run.buckets,
+            micro_batches=run.micro_batches,
             density=run.density,
             beta1=run.beta1,
             beta2=run.beta2,

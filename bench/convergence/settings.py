@@ -16,9 +16,10 @@ WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
     "finetune": {"steps": 150, "model": "EleutherAI/pythia-14m"},
     "regression": {"batch": 64},
 }
+BUCKET_SETTINGS = ("residual", "micro_batches")  # of scape with buckets
 METHOD_SETTINGS = {
     "dense": (),
-    "scape": ("density", "wire", "lag", "ramp", "block_length"),
+    "scape": ("density", "wire", "lag", "ramp", "block_length", "buckets", *BUCKET_SETTINGS),
     "accumulate": ("interval",),
     "powersgd": ("matrix_rank", "dense_start"),
     "diloco": ("interval", "outer_lr", "outer_momentum"),
@@ -30,8 +31,11 @@ CHOICES = {
     "rule": ("adamw", "adams"),
     "wire": ("float32", "bfloat16", "float8", "float4"),
     "block_length": ("1", "8", "16"),
+    "residual": ("float32", "bfloat16"),
 }
 RANGES = {
+    "buckets": (0, 1e5),
+    "micro_batches": (1, 1e5),
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
     **dict.fromkeys(("skew", "warmup", "density", "ramp", "dense_start"), (0, 1)),
     **dict.fromkeys(("beta1", "beta2", "outer_momentum"), (0, 0.9999999)),
@@ -67,6 +71,9 @@ class Run:
     lag: int = 1
     ramp: float = 0.25
     block_length: int = 1
+    buckets: int = 0
+    residual: str = "float32"
+    micro_batches: int = 1
     interval: int = 25
     matrix_rank: int = 2
     dense_start: float = 0.01
@@ -149,6 +156,11 @@ def make_run(**given: Any) -> Run:
         raise ValueError("train_gpt supports only the methods dense and scape, without skew")
     if run.batch % run.ranks:
         raise ValueError(f"batch={run.batch} is not a multiple of ranks={run.ranks}")
+    for key in BUCKET_SETTINGS:
+        if not run.buckets and getattr(run, key) != getattr(Run, key):
+            raise ValueError(f"{key}={getattr(run, key)} needs buckets")
+    if (rows := run.batch // run.ranks) % run.micro_batches:
+        raise ValueError(f"micro_batches={run.micro_batches} does not divide a rank's {rows} rows")
     if run.workload != "train_gpt" and run.batch % SOURCES:
         raise ValueError(f"batch={run.batch} is not a multiple of the {SOURCES} data sources")
     if run.skew and run.ranks % SOURCES:

@@ -27,6 +27,14 @@ SUITES = {
         "block_length=16 rule=adamw,adams",
         "workload=train_gpt block_length=8,16 rule=adamw,adams",
     ],
+    "buckets": [
+        "seed=1,2,3 batch=64 steps=1000 lr=6e-3",
+        "seed=1,2,3 batch=64 steps=1000 lr=6e-3 buckets=4 residual=bfloat16 micro_batches=1,16",
+        "seed=1,2,3 ranks=16 skew=1",
+        "seed=1,2,3 ranks=16 skew=1 buckets=4 residual=bfloat16",
+        "seed=1,2,3 workload=train_gpt",
+        "seed=1,2,3 workload=train_gpt buckets=4 residual=bfloat16",
+    ],
     "peers": [
         "density=0.1",
         "density=0.02 lr=4e-3",

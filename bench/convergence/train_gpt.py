@@ -27,6 +27,9 @@ def flags(run: Run) -> list[str]:
     if run.method == "scape":
         options.update(density=run.density, wire=run.wire, lag=run.lag, ramp=run.ramp_steps)
         options["block-length"] = run.block_length
+    if run.buckets:
+        options.update(buckets=run.buckets, residual=run.residual)
+        options["micro-batches"] = run.micro_batches
     return ["--seeds=1", *(f"--{key}={value}" for key, value in options.items())]
 
 

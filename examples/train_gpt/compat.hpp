@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "support/command_line.hpp"
+#include "support/files.hpp"
 #include "train_gpt/optimizer.hpp"
 #include "train_gpt/report.hpp"
 #include "train_gpt/settings.hpp"
@@ -26,6 +27,22 @@ void add_options(support::command_line& options, settings& s);
 void apply(support::command_line const& options, settings& s);
 //! Changes the runs as the old flags ask, and adds those that only an old checkpoint calls for.
 void adapt_runs(settings const& s, std::vector<run>& runs);
+
+//! False with the headers of 0.3, with which bench/convergence can build this program.
+template <class Options>
+concept has_buckets = requires(Options options) {
+  options.buckets;
+};
+
+template <class Options>
+void set_buckets(Options& options, int buckets, scape::wire residual) {
+  if constexpr (has_buckets<Options>) {
+    options.buckets = buckets;
+    options.residual_format = residual;
+  } else if (buckets > 0) {
+    throw support::usage_error("--buckets: this version of scape has none");
+  }
+}
 
 //! Collective, over threads or MPI: the optimizer of a run with sync.legacy_recipe.
 template <class Comm>

@@ -4,6 +4,7 @@
 //! @file
 //! An optimizer whose rule is chosen at run time, so that the training loop is compiled once.
 
+#include <cstddef>
 #include <cstdint>
 #include <istream>
 #include <optional>
@@ -13,6 +14,7 @@
 #include <scape/optim/options.hpp>
 #include <scape/workspace.hpp>
 #include <span>
+#include <stdexcept>
 
 namespace train_gpt {
 
@@ -24,16 +26,25 @@ class rank_optimizer {
 
   virtual scape::step_report step(std::span<float> weights, std::span<float const> gradient,
                                   scape::group_arguments const& arguments) = 0;
+  //! With buckets, in place of step(): begin_step(), add_gradients() for each micro-batch, and
+  //! finish_step().
+  virtual void begin_step(scape::step_arguments const& /*arguments*/) { no_buckets(); }
+  virtual void add_gradients(std::span<float const> /*gradient*/, bool /*last*/) { no_buckets(); }
+  virtual scape::step_report finish_step(std::span<float> /*weights*/) { no_buckets(); }
+
   [[nodiscard]] virtual std::int64_t calls() const = 0;
   virtual void save(scape::checkpoint_directory& to, std::span<float const> weights) = 0;
   virtual std::optional<scape::loaded_checkpoint> load(scape::checkpoint_directory& from,
                                                        std::span<float> weights) = 0;
   virtual void load(std::span<std::istream* const> files) = 0;
+
+ protected:
+  [[noreturn]] static void no_buckets() { throw std::logic_error("this optimizer has no buckets"); }
 };
 
 //! A scape::sparse_optimizer on the host, with its memory. `comm` must outlive it.
 template <class Optimizer>
-class host_optimizer final : public rank_optimizer {
+class host_optimizer : public rank_optimizer {
  public:
   template <class Comm>
   host_optimizer(Comm& comm, scape::layout const& layout,
@@ -57,10 +68,33 @@ class host_optimizer final : public rank_optimizer {
   }
   void load(std::span<std::istream* const> files) override { optimizer_.load(ctx_, files); }
 
- private:
+ protected:
   scape::host_buffer storage_, scratch_;
   scape::host_context ctx_;
   Optimizer optimizer_;
+};
+
+//! One with options.buckets.
+template <class Optimizer>
+class bucket_optimizer final : public host_optimizer<Optimizer> {
+ public:
+  using host_optimizer<Optimizer>::host_optimizer;
+
+  void begin_step(scape::step_arguments const& arguments) override {
+    this->optimizer_.set_arguments(this->ctx_, arguments);
+  }
+  // In the order of a backward pass. A trainer with hooks would add each tensor once it is ready.
+  void add_gradients(std::span<float const> gradient, bool last) override {
+    auto const tensors = this->optimizer_.parameters().spans();
+    for (auto i = tensors.size(); i-- > 0;) {
+      auto const tensor = gradient.subspan(static_cast<std::size_t>(tensors[i].offset),
+                                           static_cast<std::size_t>(tensors[i].length));
+      this->optimizer_.add_gradient(this->ctx_, static_cast<std::int64_t>(i), tensor, last);
+    }
+  }
+  scape::step_report finish_step(std::span<float> weights) override {
+    return this->optimizer_.finish_step(this->ctx_, weights);
+  }
 };
 
 }  // namespace train_gpt

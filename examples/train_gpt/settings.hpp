@@ -30,6 +30,8 @@ struct settings {
   std::int64_t batch = 4;
   scape::sparse_optimizer_options sync = {};  // of the sparse runs
   int block_length = 1;
+  int buckets = 0, micro_batches = 1;
+  std::string residual = "float32";
   support::gpt_shape shape = {};
 
   std::filesystem::path corpus = {};

@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cmath>
 #include <csignal>
@@ -49,18 +50,28 @@ std::unique_ptr<rank_optimizer> make_optimizer(Comm& comm, settings const& s, ru
   if (r.sync.legacy_recipe) return compat::make_optimizer(comm, layout, s, r);
   auto const with = [&]<class Rule>(Rule) -> std::unique_ptr<rank_optimizer> {
     using optimizer = scape::sparse_optimizer<Rule, Comm>;
+    if constexpr (compat::has_buckets<scape::sparse_optimizer_options>) {
+      if (s.buckets > 0) return std::make_unique<bucket_optimizer<optimizer>>(comm, layout, r.sync);
+    }
     return std::make_unique<host_optimizer<optimizer>>(comm, layout, r.sync);
   };
   if (published) return with(scape::published_adams());
   return r.optimizer.ends_with("adamw") ? with(scape::adamw()) : with(scape::adams());
 }
 
+// Micro-batch `index` of a batch.
+void copy_rows(support::batch const& whole, std::int64_t index, support::batch& part) {
+  auto const count = std::ssize(part.inputs);
+  std::copy_n(whole.inputs.begin() + index * count, count, part.inputs.begin());
+  std::copy_n(whole.targets.begin() + index * count, count, part.targets.begin());
+}
+
 // One run. Every rank calls it, and all end with the same weights. Rank 0 returns the curve.
 template <class Comm>
 run_result train(Comm& comm, settings const& s, run const& r, support::corpus const& text) {
   auto const opt = make_optimizer(comm, s, r);
-  support::gpt<float> model(s.shape, s.batch);
-  support::batch batch(s.batch, s.shape.context);
+  support::batch whole(s.batch, s.shape.context), batch(s.batch / s.micro_batches, s.shape.context);
+  support::gpt<float> model(s.shape, batch.rows());
   auto weights = support::initial_parameters(s.shape, r.seed);
   support::floats gradient(weights.size());
 
@@ -86,14 +97,22 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
   support::progress progress{opt->calls(), s.steps, s.quiet || !first};
   bool stopping = false;
   for (auto step = opt->calls(); step < s.steps && !stopping; ++step) {
-    support::sample(batch, text.training, r.seed, step, comm.rank());
-    float const own_loss = model.forward(weights, batch);
-    model.backward(weights, batch, gradient);
+    support::sample(whole, text.training, r.seed, step, comm.rank());
     double const lr = support::learning_rate(r.lr, s.warmup, step, s.steps);
     scape::group_arguments const group{static_cast<float>(lr), static_cast<float>(s.weight_decay)};
+    auto const divisor = static_cast<float>(s.micro_batches);
+    if (s.buckets > 0) opt->begin_step({.groups = {&group, 1}, .gradient_divisor = divisor});
+    float own_loss = 0;
+    for (int i = 0; i < s.micro_batches; ++i) {
+      copy_rows(whole, i, batch);
+      own_loss += model.forward(weights, batch) / divisor;
+      model.backward(weights, batch, gradient);
+      if (s.buckets > 0) opt->add_gradients(gradient, i + 1 == s.micro_batches);
+    }
     // Here this rank's gradient becomes bytes for the others (by `encode` in
     // scape/detail/host/value_codec.hpp), and the weights follow theirs.
-    auto const sync = opt->step(weights, gradient, group);
+    auto const sync =
+        s.buckets > 0 ? opt->finish_step(weights) : opt->step(weights, gradient, group);
 
     struct status {
       float loss;
@@ -129,7 +148,9 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
   // Sparse runs take the dense rule's rate. The demo's are the best dense ones for 2000 steps.
   double const adamw_lr = s.suite == "demo" ? 1.1e-2 : 8e-3;
   r.lr = s.lr.value_or(optimizer.ends_with("adamw") ? adamw_lr : 2e-3);
-  if (optimizer.starts_with("dense")) {
+  bool const dense = optimizer.starts_with("dense"), narrow = !dense && s.residual == "bfloat16";
+  compat::set_buckets(r.sync, s.buckets, narrow ? scape::wire::bfloat16 : scape::wire::float32);
+  if (dense) {
     r.sync.density = 1;
     r.sync.ramp_steps = 0;
     r.sync.format = scape::wire::float32;
@@ -227,6 +248,14 @@ void add_options(support::command_line& options, settings& s) {
   options.add("--block-length", &s.block_length, "neighbours that are selected together",
               support::one_of({"1", "8", "16"}));
   options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));
+  options.add("--buckets", &s.buckets, "hand over gradients by tensor, and send in so many buckets",
+              count());
+  options.add("--residual", &s.residual, "type of the sparse runs' error feedback, with --buckets",
+              one_of({"float32", "bfloat16"}));
+  options.add("--micro-batches", &s.micro_batches,
+              "parts of --batch, added one by one, with --buckets", count());
+  options.needs("--residual", "--buckets");
+  options.needs("--micro-batches", "--buckets");
   support::add_seed_option(options, s.seed);
   support::add_adam_options(options, s);
   support::add_shape_options(options, s.shape);
@@ -257,6 +286,10 @@ int main(int argc, char** argv) {
     options.parse(argc, argv);
     compat::apply(options, s);
     support::check(s.shape);
+    if (s.batch % s.micro_batches != 0) {
+      throw support::usage_error(
+          fmt::format("--micro-batches {} does not divide --batch {}", s.micro_batches, s.batch));
+    }
     s.sync.beta1 = static_cast<float>(s.beta1);
     s.sync.beta2 = static_cast<float>(s.beta2);
     s.sync.max_norm = static_cast<float>(s.clip);

@@ -81,6 +81,9 @@ def test_filters_pick_runs_and_baselines():
         ("ranks=64", "not a multiple"),
         ("method=dense density=0.5", "does not apply"),
         ("workload=train_gpt skew=1", "without skew"),
+        ("residual=bfloat16", "needs buckets"),
+        ("micro_batches=2", "needs buckets"),
+        ("buckets=4 micro_batches=3", "does not divide a rank's 4 rows"),
     ],
 )
 def test_invalid_settings_are_refused(settings, cause):

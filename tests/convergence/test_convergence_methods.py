@@ -60,7 +60,14 @@ def test_skew_gives_each_rank_one_source_of_the_same_batch():
     assert sorted(batches.flatten().tolist()) == list(range(16))
 
 
-@pytest.mark.parametrize("settings", ["method=dense", "density=1 wire=float32 skew=1"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "method=dense",
+        "density=1 wire=float32 skew=1",
+        "density=1 wire=float32 buckets=3 micro_batches=4",
+    ],
+)
 def test_uncompressed_training_is_torchs_adamw(library, settings):
     settings += " beta1=0.8 beta2=0.99"
     run, workload, _ = set_up(library, settings)
@@ -122,8 +129,22 @@ def test_diloco_takes_a_nesterov_step_along_the_mean_change(library):
     assert_near(method.weights, workload.initial.repeat(4, 1) + 0.7 * (1 + 0.9) * 1.5)
 
 
-def test_sparse_ranks_stay_identical_and_send_less(library):
-    run, workload, method = set_up(library, "ranks=16 skew=1")
+def test_micro_batches_are_rounded_into_a_bfloat16_residual_one_by_one(library):
+    def change(settings):
+        exact = "density=1 wire=float32 clip=0 weight_decay=0 beta1=0.5"
+        _, workload, method = set_up(library, f"{exact} buckets=2 micro_batches=4 {settings}")
+        method.gradients.view(4, 4, -1).copy_(torch.tensor([1, 1e-4, -1, 0])[:, None])
+        method.step(0)
+        return (workload.initial - method.weights[0]).mean() / method.run.lr_at(0)
+
+    # Adam's first step has the size of the learning rate, unless the gradient is lost.
+    assert change("residual=float32") == pytest.approx(1, abs=0.01)
+    assert change("residual=bfloat16") == pytest.approx(0, abs=0.2)
+
+
+@pytest.mark.parametrize("settings", ["", "buckets=4 residual=bfloat16 micro_batches=2"])
+def test_sparse_ranks_stay_identical_and_send_less(library, settings):
+    run, workload, method = set_up(library, f"ranks=16 skew=1 {settings}")
     result = fit(run, workload, method, print)
     assert (method.replicas == method.weights).all()
     assert 0.1 / 8 < result.traffic < 0.1

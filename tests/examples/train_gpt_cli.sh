@@ -20,6 +20,10 @@ refuse '--optimizer' $small --optimizer sgd --out out
 refuse '--wire' $small --wire int8 --out out
 [ "$2" = ON ] || refuse '--comm mpi: ' $small --comm mpi --out out
 refuse '--density' $small --density 0.5 --out out
+refuse '--buckets' $sparse --residual bfloat16 --out out
+refuse '--buckets' $sparse --micro-batches 2 --out out
+refuse '--micro-batches 3 does not divide --batch 2' $sparse --buckets 2 --micro-batches 3 --out out
+refuse '--buckets does not work with' $sparse --buckets 2 --wire fp16 --out out
 refuse 'absent' $small --corpus absent --out out
 refuse 'too small' $small --context 4000 --out out
 
@@ -43,6 +47,18 @@ dense=$(grep '^dense-adams,' suite/summary.csv | sed 's/.*,//')
 [ "$(column weights_hash full/summary.csv)" = "$dense" ] || fail "density 1 is not dense"
 "$program" $sparse --steps 12 --out again > /dev/null || fail "again"
 cmp -s again/scape-adams-10-seed1.csv suite/scape-adams-10-seed1.csv || fail "two runs differ"
+
+# Buckets and micro-batches change dense training only by rounding. Each flag changes a sparse run.
+"$program" $small --steps 12 --optimizer dense-adams --buckets 3 --micro-batches 2 --out micro \
+  > /dev/null || fail "micro-batches"
+paste -d, suite/dense-adams-seed1.csv micro/dense-adams-seed1.csv |
+  awk -F, 'NR > 1 && ($2 - $(NF / 2 + 2)) ^ 2 > 1e-8 { bad = 1 } END { exit bad || NR != 13 }' ||
+  fail "the losses with micro-batches"
+for flags in '2' '3' '3 --residual bfloat16' '3 --residual bfloat16 --micro-batches 2'; do
+  "$program" $sparse --steps 12 --buckets $flags --out buckets > /dev/null || fail "--buckets $flags"
+  column weights_hash buckets/summary.csv >> bucket_hashes
+done
+[ "$(sort -u bucket_hashes | wc -l)" -eq 4 ] || fail "a flag of the buckets has no effect"
 
 # Interrupted and resumed is the same as undisturbed.
 long="$sparse --steps 1500"

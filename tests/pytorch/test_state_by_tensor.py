@@ -4,7 +4,9 @@
 import copy
 import json
 import math
+import runpy
 import zlib
+from pathlib import Path
 from unittest import mock
 
 import machine
@@ -13,10 +15,13 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from reference import DENSE, SPARSE, gap, mlp, ours, train
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 
 pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
+FIXTURES = Path(__file__).parents[1] / "fixtures"
 SAVED_AT = 8
 SHAPES = {
     "bias": (37,),
@@ -28,7 +33,41 @@ SHAPES = {
     "last": (64, 30),
 }
 NODES = {"ranks_per_node": 2}
+OVERLAP = {"overlap_backward": True, "buckets": 3}
+HALVES = {"residual_dtype": "bfloat16"}
+BFLOAT16 = 2**-9  # its rounding error below 1
 LAST = {"memory_format": torch.channels_last}
+
+
+def by_tensor(optimizer):
+    """What the engines hold, as {(parameter, array): values in the parameter's shape}."""
+    found, sync = {}, optimizer._sync
+    optimizer.state_dict()  # waits for the step
+    for bucket in sync.buckets:
+        engine = bucket.engine
+        owned = engine.first_moment, engine.second_moment, engine.weight_residual, engine.ages
+        residuals = engine._residual.split([span.length for span in engine.spans])
+        for i, p in enumerate(bucket.parameters):
+            rows = torch.zeros(5, p.length, dtype=torch.float64, device=machine.device())
+            for row, values in zip(rows, owned):
+                for state, own in bucket.pieces(i) if values.numel() else ():
+                    row[own] = values[state]
+            rows[4, bucket.synced(i)] = residuals[i].double() / bucket.comm.size
+            dist.all_reduce(rows, group=sync.replicas.group)
+            like = p.packed()
+            for array, row in zip(("m", "v", "rest", "age", "residual"), rows.cpu()):
+                found[p.name, array] = row.clone().as_strided(like.shape, like.stride())
+            found[p.name, "steps"] = engine.steps[i].to("cpu", copy=True)
+            found[p.name, "withheld"] = torch.tensor(i in bucket.withheld)
+    return found
+
+
+def expect_equal(found, expected, rounding=1e-7):
+    """Only the residual, whose mean is a sum, may be rounded."""
+    assert found.keys() == expected.keys()
+    for key, values in found.items():
+        bound = rounding if key[1] == "residual" else 0
+        assert torch.allclose(values.double(), expected[key].double(), rtol=0, atol=bound), key
 
 
 class Job:
@@ -72,34 +111,12 @@ class Job:
         dist.broadcast_object_list(states, replicas.global_rank(0), replicas.group)
         return states[0]
 
-    def by_tensor(self):
-        """What the engines hold, as {(parameter, array): values in the parameter's shape}."""
-        found, sync = {}, self.optimizer._sync
-        self.optimizer.state_dict()  # waits for the step
-        for bucket in sync.buckets:
-            engine = bucket.engine
-            owned = engine.first_moment, engine.second_moment, engine.weight_residual, engine.ages
-            residuals = engine._residual.split([span.length for span in engine.spans])
-            for i, p in enumerate(bucket.parameters):
-                rows = torch.zeros(5, p.length, dtype=torch.float64, device=machine.device())
-                for row, values in zip(rows, owned):
-                    for state, own in bucket.pieces(i) if values.numel() else ():
-                        row[own] = values[state]
-                rows[4, bucket.synced(i)] = residuals[i].double() / bucket.comm.size
-                dist.all_reduce(rows, group=sync.replicas.group)
-                like = p.packed()
-                for array, row in zip(("m", "v", "rest", "age", "residual"), rows.cpu()):
-                    found[p.name, array] = row.clone().as_strided(like.shape, like.stride())
-                found[p.name, "steps"] = engine.steps[i].to("cpu", copy=True)
-                found[p.name, "withheld"] = torch.tensor(i in bucket.withheld)
-        return found
-
     def next_steps(self):
         """Those whose masks are in flight, with gradients that do not depend on the ranks."""
         for step in range(self.optimizer._options["lag"]):
             self.step(step)
         report = self.optimizer.report()
-        return self.by_tensor(), (report["step"], report["skipped_steps"])
+        return by_tensor(self.optimizer), (report["step"], report["skipped_steps"])
 
 
 class Saved:
@@ -107,8 +124,10 @@ class Saved:
 
     def __init__(self, **options):
         job = Job(**options).train()
+        self.rounding = BFLOAT16 if "residual_dtype" in options else 0
         self.weights = {name: p.detach().to("cpu", copy=True) for name, p in job.model.items()}
-        self.own, self.whole, self.before = job.own_state(), job.whole_state(), job.by_tensor()
+        self.own, self.whole = job.own_state(), job.whole_state()
+        self.before = by_tensor(job.optimizer)
         self.after, self.counts = job.next_steps()
         assert all(self.before["frozen", array].any() for array in ("m", "rest", "age", "withheld"))
         assert self.before["conv", "residual"].any()
@@ -118,16 +137,14 @@ class Saved:
         job = Job(**options)
         job.model.load_state_dict(self.weights)
         state(job.optimizer) if callable(state) else job.optimizer.load_state_dict(state)
-        rounding = 2e-3 if options.get("residual_dtype") == "bfloat16" else 1e-7
-        for key, values in job.by_tensor().items():
-            off = (values.double() - self.before[key].double()).abs().max()
-            assert off <= (rounding if key[1] == "residual" else 0), (key, off, options)
+        rounding = BFLOAT16 if "residual_dtype" in options else 1e-7
+        expect_equal(by_tensor(job.optimizer), self.before, rounding)
         after, counts = job.next_steps()
         assert counts == self.counts
         for name in SHAPES:  # an element's age shows whether the mask had it
             assert torch.equal(after[name, "age"], self.after[name, "age"]), (name, options)
             off = (after[name, "m"] - self.after[name, "m"]).abs().max()
-            assert off <= 2 * rounding, (name, off, options)
+            assert off <= 2 * max(rounding, self.rounding), (name, off, options)
 
 
 def convert(before, *afters):
@@ -137,27 +154,77 @@ def convert(before, *afters):
             saved.expect_in(state, **after)
 
 
-def nodes_and_formats():
-    convert({}, NODES, LAST)
-    with mock.patch("scape.state_conversion.CHUNK", 700):
-        convert({**NODES, **LAST, "lag": 2}, {"lag": 2}, {"ranks_per_node": 4, **LAST, "lag": 2})
+def to_and_from_buckets():
+    with mock.patch("scape.state_conversion.CHUNK", 1500):
+        saved = Saved(**OVERLAP, **NODES, **HALVES, lag=2)
+        saved.expect_in(saved.own, **LAST, lag=2)
+        saved = Saved(**NODES, **LAST)
+        saved.expect_in(saved.whole, **OVERLAP)
 
 
-def test_other_nodes_and_memory_formats(ranks):
-    ranks(4, nodes_and_formats)
+def test_buckets_nodes_and_memory_format_change_at_once(ranks):
+    ranks(4, to_and_from_buckets)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "count, before, afters",
+    [
+        (4, {}, [NODES, LAST, {**OVERLAP, **NODES}, {**HALVES, "buckets": 1}]),
+        (4, NODES, [{"ranks_per_node": 4}, {**OVERLAP, **NODES}, {**NODES, "block_length": 8}]),
+        (3, OVERLAP, [{}, {**OVERLAP, "buckets": 1}, {**OVERLAP, "buckets": 20, **HALVES}]),
+        (2, {**OVERLAP, **HALVES}, [OVERLAP, {**OVERLAP, **LAST}, {"offload_residual": True}]),
+        (1, {**OVERLAP, "buckets": 1}, [{}, OVERLAP, LAST]),
+    ],
+)
+def test_each_change(ranks, count, before, afters):
+    ranks(count, convert, before, *afters)
+
+
+def resume():
+    for options in {**OVERLAP, **HALVES}, {**OVERLAP, **NODES, **LAST}:
+        saved, resumed = Job(**options).train(), Job(**options)
+        resumed.model.load_state_dict(saved.model.state_dict())
+        with mock.patch("scape.saved_state.Conversion", None):
+            resumed.optimizer.load_state_dict(saved.own_state())
+        for job in saved, resumed:
+            for step in range(3):
+                job.step(100 * step + dist.get_rank())
+        assert all(map(torch.equal, saved.model.parameters(), resumed.model.parameters()))
+
+
+def test_with_equal_options_nothing_is_converted_and_the_run_is_bitwise_the_same(ranks):
+    ranks(2, resume)
+
+
+def empty_shards():
+    state, expected = None, None
+    for options in NODES, {**OVERLAP, **NODES}, OVERLAP, {**NODES, **HALVES}, {}:
+        job = Job(shapes={"small": (3, 5), "empty": (0, 4), "bias": (2,)}, **options)
+        if state:
+            job.optimizer.load_state_dict(state)
+            expect_equal(by_tensor(job.optimizer), expected, BFLOAT16)
+        for step in range(3):
+            job.step(100 * step + dist.get_rank())
+        state, expected = job.own_state(), by_tensor(job.optimizer)
+
+
+@pytest.mark.slow
+def test_empty_tensors_shards_and_slices(ranks):
+    ranks(2, empty_shards)
 
 
 def numbers_of_ranks():
     three, _ = dist.new_subgroups_by_enumeration([[0, 1, 2], [3]])  # the last rank is alone
-    saved = Saved(**NODES, kind=scape.SparseAdamS)
+    saved = Saved(**NODES, **OVERLAP, kind=scape.SparseAdamS)
     saved.expect_in(saved.whole, process_group=three, kind=scape.SparseAdamS, **LAST)
 
     everything = [Saved(process_group=three, **LAST)]
     dist.broadcast_object_list(everything)
-    everything[0].expect_in(everything[0].whole, **NODES)
-    everything[0].expect_in(everything[0].whole)
+    everything[0].expect_in(everything[0].whole, **NODES, **OVERLAP)
 
 
+@pytest.mark.slow
 def test_another_number_of_ranks_as_well(ranks):
     ranks(4, numbers_of_ranks)
 
@@ -183,13 +250,14 @@ def through_dcp(folder):
         def load(optimizer, planner=planner):
             dcp.load({"optimizer": optimizer}, checkpoint_id=folder, planner=planner())
 
-        saved.expect_in(load, **LAST)
+        saved.expect_in(load, **OVERLAP, **NODES)
         with mock.patch("scape.saved_state.Conversion", None):
             saved.expect_in(load, **NODES)
     saved.expect_in(saved.own if dist.get_rank() else saved.whole)
     saved.expect_in(saved.own, shapes=dict(reversed(SHAPES.items())))
 
 
+@pytest.mark.slow
 def test_dcp_earlier_notes_and_another_order(ranks, tmp_path):
     ranks(4, through_dcp, tmp_path)
 
@@ -237,10 +305,9 @@ def without_notes():
     for shape in (24, 5, 3, 4), (5, 24, 3, 3):
         with pytest.raises(ValueError, match="the state has 'conv' with another shape"):
             job(shape).optimizer.load_state_dict(state)
-    loaded, expected = job((24, 5, 3, 3), **NODES), saved.by_tensor()
+    loaded, expected = job((24, 5, 3, 3), **NODES), by_tensor(saved.optimizer)
     loaded.optimizer.load_state_dict(state)
-    for key, values in loaded.by_tensor().items():
-        assert torch.allclose(values, expected[key], rtol=0, atol=1e-7), key
+    expect_equal(by_tensor(loaded.optimizer), expected)
 
 
 def test_a_state_without_notes_is_converted(ranks):
@@ -259,6 +326,58 @@ def equal_names():
         make(**NODES).load_state_dict(state)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.__version__ < "2.6", reason="needs named parameters")
 def test_equal_names_are_not_guessed_apart(ranks):
     ranks(2, equal_names)
+
+
+def with_placeholders(release, case):
+    make = runpy.run_path(str(FIXTURES / "generate_pytorch.py"))["model_and_parameters"]
+    saved = torch.load(FIXTURES / release / "pytorch" / f"{case}.pt", weights_only=True)
+    state = saved["optimizer"]
+    for options in {**OVERLAP, **NODES}, {}:  # the second loads what the first saves
+        model, parameters = make(case)
+        model.to(machine.device()).load_state_dict(saved["model"])
+        optimizer = scape.SparseAdamW(parameters, model=model, **DENSE, **options)
+        optimizer.load_state_dict(state)
+        exported = optimizer.adamw_state_dict()
+        for i, name in zip(exported["param_groups"][0]["params"], saved["exp_avg"]):
+            assert gap(exported["state"][i]["exp_avg"], saved["exp_avg"][name]) < 1e-7
+        state = copy.deepcopy(optimizer.state_dict())
+        model(torch.full((8,), float(dist.get_rank()), device=machine.device())).sum().backward()
+        optimizer.step()
+        assert optimizer.report()["step"] == 3
+
+
+@pytest.mark.filterwarnings("ignore:scape. the rank-local", "ignore:optimizer contains a param")
+@pytest.mark.parametrize(
+    "release, case",
+    [("ea9d5b1", "twice"), pytest.param("90aeb4c", "ignored", marks=pytest.mark.slow)],
+)
+def test_released_states_with_placeholders_are_converted(ranks, release, case):
+    ranks(2, with_placeholders, release, case)
+
+
+def among_replicas(folder):
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "fsdp"))
+
+    def make(**options):
+        model = fully_shard(mlp(), mesh=mesh["fsdp"])
+        return model, ours(model, SPARSE, process_group=mesh["replicas"].get_group(), **options)
+
+    saved = make()
+    train(*saved, 6)
+    dcp.save({"optimizer": saved[1]}, checkpoint_id=folder)
+    loaded = make(**OVERLAP)
+    dcp.load({"optimizer": loaded[1]}, checkpoint_id=folder)
+    expect_equal(by_tensor(loaded[1]), by_tensor(saved[1]))
+    train(*loaded, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs fully_shard")
+def test_the_replicas_of_an_fsdp2_model_exchange_their_parts(ranks, tmp_path):
+    ranks(4, among_replicas, tmp_path)

@@ -97,23 +97,31 @@ def there_and_back(options):
         train(model, second, range(5, 10))
     third = theirs(model)
     third.load_state_dict(through_a_file(second.adamw_state_dict()))
+    del second  # with overlap_backward it would take the gradients
     train(model, third, range(10, 15))
     assert gap(model, twin) < CLOSE
 
 
-@pytest.mark.parametrize("count, options", [(3, {}), (4, {"ranks_per_node": 2})])
+OVERLAP = {"overlap_backward": True, "buckets": 4}
+NODES = {"ranks_per_node": 2}
+
+
+@pytest.mark.parametrize(
+    "count, options",
+    [(3, {}), (4, NODES), (2, OVERLAP), pytest.param(4, OVERLAP | NODES, marks=pytest.mark.slow)],
+)
 def test_a_run_switches_from_adamw_and_back(ranks, count, options):
     ranks(count, there_and_back, options)
 
 
-def take_over():
-    models = mlp(), mlp()
+def take_over(options):
+    models, dense = (mlp(), mlp()), {**DENSE, **options}
     for model in models:
         optimizer = theirs(model)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         for step in range(8):
             if step == 3 and model is models[0]:
-                optimizer = scape.SparseAdamW.from_optimizer(optimizer, model=model, **DENSE)
+                optimizer = scape.SparseAdamW.from_optimizer(optimizer, model=model, **dense)
                 optimizer.load_state_dict(optimizer.state_dict())
             train(model, optimizer, [step])
             schedule.step()
@@ -126,18 +134,20 @@ def take_over():
         optimizer = theirs(model, lr=3e-3)
         train(model, optimizer, 30)
         before = loss(model, 99)
-        sparse = kind.from_optimizer(optimizer, **SPARSE)
+        sparse = kind.from_optimizer(optimizer, **SPARSE, **options)
         with pytest.raises(RuntimeError, match="this AdamW was replaced"):
             optimizer.step()
         train(model, sparse, range(30, 60))
         if kind is scape.SparseAdamW:
             optimizer.load_state_dict(sparse.adamw_state_dict())
+            del sparse
             train(model, optimizer, [60])
         assert loss(model, 99) < before
 
 
-def test_from_optimizer_keeps_moments_and_scheduler(ranks):
-    ranks(2, take_over)
+@pytest.mark.parametrize("options", [{}, pytest.param(OVERLAP, marks=pytest.mark.slow)])
+def test_from_optimizer_keeps_moments_and_scheduler(ranks, options):
+    ranks(2, take_over, options)
 
 
 def wrong_states():

@@ -1,7 +1,7 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
-# The step benchmark from the outside, through the released scripts that forward to it: every
-# workload once at a tiny size. The times mean nothing.
+# The step benchmark from the outside, also through the released scripts that forward to it: every
+# workload once at a tiny size.
 # Usage: step_cli.sh <absolute path of a python with scape, transformers and matplotlib>
 set -u
 program=$1
@@ -20,6 +20,26 @@ run() {
 says() {
   for pattern; do grep -q -E -e "$pattern" stdout || fail "no '$pattern'"; done
 }
+
+# step <arguments...>
+step() {
+  PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} "$program" -m bench.step "$@" > stdout 2> stderr
+}
+
+# Whole steps take at least their sleep. ZeRO-1 adds a broadcast of the other rank's weights.
+step --size 2 --layer-ms 15 --steps 2 --warmup 2 --rounds 1 || fail 'the default workload'
+says '^peer +step ms +added ms +over best dense +best dense added / added +CPU ms +MB ' \
+  '^ddp( +-?[0-9.]+){4,5} +8\.39 ' '^ddp-bf16( +-?[0-9.]+){4,5} +4\.19 ' \
+  '^ddp-zero( +-?[0-9.]+){4,5} +12\.58 ' '^scape( +-?[0-9.]+){4,5} +0\.1[0-9] ' \
+  '^scape:overlap_backward=True( +-?[0-9.]+){4,5} +0\.1[0-9] ' \
+  '^scape:overlap_backward=True,residual_dtype=bfloat16( +-?[0-9.]+){4,5} +0\.1[0-9] '
+awk '$1 == "alone" { slept = $2 >= 30 } END { exit !slept }' stdout || fail 'the layers did not sleep'
+step --layer-ms nan && fail 'a layer of nan ms ran'
+grep -q 'must be finite' stderr || fail 'a layer of nan ms'
+
+# Its own peers select the synthetic workload.
+step --peers scape fp32-tuned --help
+says '^The workload synthetic'
 
 # The ranks receive 4 bytes per parameter of a float32 all-reduce, and nothing of a hidden one.
 run bench/step_time.py --size 1 --steps 2 --warmup 3 --rounds 1 \

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times training steps of scape and of its dense peers, over loopback or slower links.
 
-    python -m bench.step                                  # synchronization and optimizer alone
+    python -m bench.step                                  # whole steps, with layers that sleep
     python -m bench.step --links loopback 10gbit 1gbit    # rates need root and iproute2
-    python -m bench.step --peers fp32-tuned scape:density=0.04,wire=float8
+    python -m bench.step --peers alone ddp scape:overlap_backward=True,density=0.04
     python -m bench.step --device cuda --ranks 8 --size 256
+    python -m bench.step --workload synthetic             # synchronization and optimizer alone
     python -m bench.step --workload pretrained            # whole steps of a language model
     python -m bench.step --workload gpt --links 1gbit     # time to a loss
     python -m bench.step --engine mpi                     # the C++ optimizer, without PyTorch
@@ -21,14 +22,25 @@ import importlib
 from . import mpi_engine, table
 from .launcher import LOOPBACK
 
-WORKLOADS = ("synthetic", "pretrained", "gpt")  # modules, each with a class WORKLOAD
+WORKLOADS = ("layers", "synthetic", "pretrained", "gpt")  # modules, each with a class WORKLOAD
+SYNTHETIC_PEERS = ("fp32-", "bf16-", "hidden")  # how the names of its own peers begin
+
+
+def default_workload(engine: str) -> str:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--peers", nargs="*", default=[])
+    peers = parser.parse_known_args()[0].peers
+    synthetic = engine == "mpi" or any(peer.startswith(SYNTHETIC_PEERS) for peer in peers)
+    return "synthetic" if synthetic else "layers"
 
 
 def main() -> None:
     choice = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    choice.add_argument("--workload", choices=WORKLOADS, default="synthetic")
+    default = "(default: layers; synthetic with its peers or with --engine mpi)"
+    choice.add_argument("--workload", choices=WORKLOADS, help=default)
     choice.add_argument("--engine", choices=["torch", "mpi"], default="torch")
     chosen, _ = choice.parse_known_args()
+    chosen.workload = chosen.workload or default_workload(chosen.engine)
     parser = argparse.ArgumentParser(
         parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -3,11 +3,22 @@
 
 from __future__ import annotations
 
+import ctypes
+import platform
 from pathlib import Path
 
 import torch
 
 MIB = 1 << 20
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
+
+
+def keep_freed_memory() -> None:
+    """Makes malloc reuse freed tensors without page faults, as a GPU's caching allocator does."""
+    if platform.libc_ver()[0] == "glibc":
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(M_TRIM_THRESHOLD, 1024 * MIB)
+        mallopt(M_MMAP_THRESHOLD, 32 * MIB)  # the most that it takes
 
 
 def status_mib(field: str) -> float:

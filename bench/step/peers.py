@@ -10,6 +10,7 @@ from typing import Any
 import scape
 import torch
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from .table import ALONE
@@ -17,7 +18,8 @@ from .workload import Peer
 
 MAX_NORM = 1.0
 DDP, DEFAULTS, HOOK, MASTERS, SCAPE = "ddp", "ddp-defaults", "ddp-bf16", "ddp-masters", "scape"
-KINDS = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, SCAPE)
+ZERO = "ddp-zero"
+KINDS = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, SCAPE)
 
 
 @dataclass
@@ -27,14 +29,20 @@ class Training:
     update: Callable[[], object]  # what follows the backward pass
 
 
-def dense(model: torch.nn.Module, method: str, adamw: dict[str, Any]) -> Training:
-    ddp = DistributedDataParallel(model, gradient_as_bucket_view=method != DEFAULTS)
+def dense(
+    model: torch.nn.Module, method: str, adamw: dict[str, Any], bucket_mib: int | None
+) -> Training:
+    buckets = {"bucket_cap_mb": bucket_mib} if bucket_mib else {}
+    ddp = DistributedDataParallel(model, gradient_as_bucket_view=method != DEFAULTS, **buckets)
     if method == HOOK:
         # Builds of torch without CUDA refuse the hook by its name, though gloo can run it.
         ddp.register_comm_hook(None, lambda _, bucket: bf16_compress_hook(None, bucket))
     weights = list(model.parameters())
     masters = [p.detach().float() for p in weights] if method == MASTERS else []
-    optimizer = torch.optim.AdamW(masters or weights, **adamw, fused=True)
+    if method == ZERO:
+        optimizer = ZeroRedundancyOptimizer(weights, torch.optim.AdamW, **adamw, fused=True)
+    else:
+        optimizer = torch.optim.AdamW(masters or weights, **adamw, fused=True)
     for master in masters:
         master.grad = torch.zeros_like(master)
 
@@ -50,13 +58,17 @@ def dense(model: torch.nn.Module, method: str, adamw: dict[str, Any]) -> Trainin
 
 
 def training_of(
-    model: torch.nn.Module, peer: Peer, adamw: dict[str, Any], sparse: dict[str, Any]
+    model: torch.nn.Module,
+    peer: Peer,
+    adamw: dict[str, Any],
+    sparse: dict[str, Any],
+    ddp_bucket_mib: int | None = None,
 ) -> Training:
     """`sparse` has scape's further arguments, which the peer's options override."""
     if peer.kind == ALONE:
         return Training(model, None, lambda: None)
     if not peer.is_scape:
-        return dense(model, peer.kind, adamw)
+        return dense(model, peer.kind, adamw, ddp_bucket_mib)
     options = {**adamw, "max_grad_norm": MAX_NORM, **sparse, **peer.options}
     optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
     return Training(model, optimizer, optimizer.step)

@@ -4,6 +4,7 @@
 step ms      median over the timed steps, on the slower rank
 added ms     less the step of the peer "alone"
 over ...     speed-up over the fastest of those dense peers
+... / added  the time that the fastest of those adds, divided by this peer's
 model ms     the step by the cost model of bench/scaling
 CPU ms       rank 0's processor time; on GPUs the time to enqueue the step
 MB           payload received per step, in the mean over ranks
@@ -62,19 +63,25 @@ def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[
     """`baselines` names groups of peers, each for a column of speed-ups."""
     times = {name: r.step_ms for name, r in results.items()}
     fastest = {
-        f"over {title}": min(times[name] for name in names if name in times)
+        title: min(times[name] for name in names if name in times)
         for title, names in baselines.items()
         if times.keys() & names
     }
+
+    def gain(dense_ms: float, added: float | None) -> float | None:
+        return (dense_ms - times[ALONE]) / added if added and added > 0 else None
+
     curves = {name: r.curve for name, r in results.items() if r.curve and name != ALONE}
     target = max((min(p.loss for p in curve) for curve in curves.values()), default=0.0)
     rows = {}
     for name, r in results.items():
         reached = next((p for p in curves.get(name, ()) if p.loss <= target), None)
+        added = r.step_ms - times[ALONE] if ALONE in times else None
         columns = [
             ("step ms", r.step_ms, 2),
-            ("added ms", r.step_ms - times[ALONE] if ALONE in times else None, 2),
-            *((title, ms / r.step_ms, 2) for title, ms in fastest.items()),
+            ("added ms", added, 2),
+            *((f"over {title}", ms / r.step_ms, 2) for title, ms in fastest.items()),
+            *((f"{title} added / added", gain(ms, added), 2) for title, ms in fastest.items()),
             ("model ms", r.model_ms, 2),
             ("CPU ms", r.cpu_ms, 2),
             ("MB", r.received_mb, 2),

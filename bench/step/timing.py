@@ -24,6 +24,12 @@ def over_ranks(value: float, device: torch.device) -> list[float]:
     return [float(x) for x in values]
 
 
+def report_of(run: Run) -> dict[str, float]:
+    """scape's, which waits for the work that its last step left running."""
+    sparse = isinstance(run.optimizer, (scape.SparseAdamW, scape.SparseAdamS))
+    return dict(run.optimizer.report()) if run.optimizer and sparse else {}
+
+
 def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | None) -> list[float]:
     """Wall seconds of `count` steps on the slower rank, and this rank's CPU seconds."""
     gpu = device.type == "cuda"
@@ -40,13 +46,35 @@ def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | No
         cpu = host_time() - cpu
         synchronize()
         wall = time.perf_counter() - wall
+        if traffic:
+            report_of(run)  # so that the mask's all-gather has started, and counts
     return [max(over_ranks(wall, device)), cpu]
+
+
+def time_back_to_back(run: Run, warmup: int, count: int, device: torch.device) -> list[float]:
+    """Median milliseconds of a step on the slower rank, and of this rank's CPU per step."""
+    gpu = device.type == "cuda"
+    events, clocks = [], []
+    for _ in range(warmup + count):
+        run.step()
+        clocks.append((time.perf_counter(), time.process_time()))
+        if gpu:
+            events.append(torch.cuda.Event(enable_timing=True))
+            events[-1].record()
+    wall, cpu = (
+        [1e3 * (end - start) for start, end in zip(clock, clock[1:])]
+        for clock in zip(*clocks[warmup - 1 :])
+    )
+    if gpu:
+        torch.cuda.synchronize()
+        cpu = wall  # NCCL's threads spin
+        wall = [a.elapsed_time(b) for a, b in zip(events[warmup - 1 :], events[warmup:])]
+    return [max(over_ranks(statistics.median(wall), device)), statistics.median(cpu)]
 
 
 def phases_ms(run: Run, device: torch.device) -> list[float]:
     """Of scape's last step. On GPUs its report has only the times of enqueuing."""
-    sparse = isinstance(run.optimizer, (scape.SparseAdamW, scape.SparseAdamS))
-    report = run.optimizer.report() if run.optimizer and sparse and device.type == "cpu" else {}
+    report = report_of(run) if device.type == "cpu" else {}
     return [report[f"{phase}_ms"] for phase in PHASES if report]
 
 
@@ -69,9 +97,11 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
     evaluate = run.loss if workload.has_curve else None
     curve = [Point(0, 0, 0, mean(evaluate()))] if evaluate else []
     steps, seconds, rows = 0, 0.0, []
-    for count in [
-        n for of in (warmup, workload.args.steps) for n in intervals(of, workload.interval)
-    ]:
+    counts = [n for of in (warmup, workload.args.steps) for n in intervals(of, workload.interval)]
+    if workload.back_to_back:
+        times = time_back_to_back(run, warmup, workload.args.steps, device)
+        counts, rows = [], [[*times, *phases_ms(run, device)]]
+    for count in counts:
         wall, cpu = time_steps(run, count, device, traffic if evaluate else None)
         steps, seconds = steps + count, seconds + wall
         if evaluate:
@@ -90,6 +120,7 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
         warm = next(point for point in curve if point.step == warmup)
         received = (curve[-1].bytes - warm.bytes) / (steps - warmup)
     else:  # in a step of its own, because counting takes time
+        report_of(run)
         time_steps(run, 1, device, traffic)
         received = mean(traffic.received)
     return Result(

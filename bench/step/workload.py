@@ -54,6 +54,7 @@ class Workload(ABC):
     passes_options_on = False  # takes the options that the parser does not know
     pins_ranks = True  # to one core each
     interval = 1  # steps that run back to back between two readings of the clock
+    back_to_back = False  # in place of intervals: no barrier or pause between any two steps
     has_curve = False  # the loss is evaluated after every interval
     seconds = math.inf  # a run stops after the interval that exceeds them
 

@@ -1,0 +1,135 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The workload layers measures the time and memory that data parallelism adds to whole steps.
+
+Each layer has 2^20 parameters and sleeps in place of computing, as if it ran on an accelerator, so
+communication can overlap with it. Its gradient is Gaussian noise. "alone" is the forward and
+backward pass; the other peers add synchronization, clipping and AdamW. DDP uses
+gradient_as_bucket_view, clip_grad_norm_ and fused AdamW; "ddp-bf16" adds the bfloat16 hook, and
+"ddp-zero" shards AdamW's state (ZeRO-1). scape runs at 10 % density.
+
+Steps run back to back, so work that one leaves running delays the next. Memory includes weights and
+gradients. On CPUs, ranks pinned to one core each communicate over gloo. On GPUs, ranks communicate
+over NCCL, and a layer is a kernel that spins in one thread.
+
+--warmup is scape's, whose staleness bound acts from step 1.5 / density on. Dense peers take 3.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from . import memory, peers
+from .peers import DDP, HOOK, SCAPE, ZERO
+from .table import ALONE
+from .workload import Peer, Run, Workload
+
+SIDE = 1024
+LAYER = SIDE * SIDE  # parameters
+DENSE_WARMUP = 3
+LAYER_MS = {"cpu": 24.0, "cuda": 0.25}  # the latter: 16384 tokens at 400 TFLOP/s
+DDP_BUCKET_MIB = {"cpu": 8, "cuda": 128}  # NCCL needs longer messages to reach its bandwidth
+
+
+def sleeper(device: torch.device) -> Callable[[float], None]:
+    """A function that keeps the device's stream, or on a CPU the caller, idle for some seconds."""
+    if device.type == "cpu":
+        return time.sleep
+    cycles = 10**8
+    start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+    torch.cuda._sleep(cycles)  # raises the clock rate
+    start.record()
+    torch.cuda._sleep(cycles)
+    end.record()
+    end.synchronize()
+    rate = 1e3 * cycles / start.elapsed_time(end)
+    return lambda seconds: torch.cuda._sleep(int(rate * seconds))
+
+
+class Model(torch.nn.Module):  # type: ignore[misc]
+    def __init__(self, layers: int, layer_ms: float, device: torch.device) -> None:
+        super().__init__()
+        self.weights = torch.nn.ParameterList(
+            torch.full((SIDE, SIDE), 0.1, device=device) for _ in range(layers)
+        )
+        self.noise = torch.randn(2 * LAYER, device=device).mul_(1e-4)
+        self.random = random.Random(dist.get_rank())
+        self.sleep = sleeper(device)
+        self.forward_seconds = 1e-3 * layer_ms / 3
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        for weight in self.weights:
+            x = Layer.apply(x, weight, self)
+        return x
+
+
+class Layer(torch.autograd.Function):  # type: ignore[misc]
+    @staticmethod
+    def forward(ctx: Any, x: torch.Tensor, _weight: torch.Tensor, model: Model) -> torch.Tensor:
+        ctx.model = model
+        model.sleep(model.forward_seconds)
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx: Any, dy: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, None]:
+        model = ctx.model
+        model.sleep(2 * model.forward_seconds)
+        noise = model.noise.narrow(0, model.random.randrange(LAYER), LAYER)
+        return dy, noise.view(SIDE, SIDE).clone(), None
+
+
+class Layers(Workload):
+    kinds = (ALONE, DDP, HOOK, ZERO, SCAPE)
+    imports = ("torch.distributed.optim",)
+    back_to_back = True
+
+    def __init__(self, args: argparse.Namespace, other_options: list[str]) -> None:
+        super().__init__(args, other_options)
+        if min(args.size, args.warmup) < 1:
+            raise ValueError("--size and --warmup must be at least 1")
+        self.layer_ms = LAYER_MS[args.device] if args.layer_ms is None else args.layer_ms
+        if not 0 <= self.layer_ms < math.inf:
+            raise ValueError("--layer-ms must be finite and at least 0")
+
+    @staticmethod
+    def add_arguments(parser: argparse.ArgumentParser) -> None:
+        add = parser.add_argument
+        add("--size", type=int, default=16, help="layers, or parameters / 2^20 (default: 16)")
+        add("--layer-ms", type=float, help="forward and backward (default: 24; on GPUs 0.25)")
+        parser.set_defaults(steps=9, warmup=18, rounds=3)
+
+    def default_peers(self) -> Sequence[str]:
+        overlapped = f"{SCAPE}:overlap_backward=True"
+        return [*self.kinds, overlapped, f"{overlapped},residual_dtype=bfloat16"]
+
+    def variants(self, folder: Path) -> Iterator[str]:
+        size = self.args.size
+        yield f"{size * LAYER:,} parameters, {size * self.layer_ms:g} ms of sleep per step"
+
+    def warmup(self, peer: Peer) -> int:
+        return super().warmup(peer) if peer.is_scape else DENSE_WARMUP
+
+    def start(self, peer: Peer, device: torch.device) -> Run:
+        memory.keep_freed_memory()
+        model = Model(self.args.size, self.layer_ms, device)
+        sparse = {"density": 0.1, "ramp_steps": 0}
+        training = peers.training_of(model, peer, {}, sparse, DDP_BUCKET_MIB[device.type])
+
+        def step() -> None:
+            training.module(torch.ones(1, device=device, requires_grad=True)).sum().backward()
+            training.update()
+            (training.optimizer or model).zero_grad()
+
+        noise_mib = model.noise.nbytes / memory.MIB
+        return Run(step, self.args.size * LAYER, training.optimizer, input_mib=noise_mib)
+
+
+WORKLOAD = Layers

@@ -14,6 +14,7 @@
 #include <scape/checkpoint.hpp>
 #include <scape/scape.hpp>
 
+#include "support/bucket_rig.hpp"
 #include "support/raises.hpp"
 #include "support/released_checkpoint.hpp"
 #include "support/sweep.hpp"
@@ -189,6 +190,31 @@ TEST_CASE("master weights of c2d1980 keep their bits, also through a save before
     for (std::size_t j = 0; j < n; ++j) master[j] += f.want.weights[j];
     CHECK(bitwise_equal(master, f.want.master_weights));
     f.streams = saved;
+  }
+}
+
+TEST_CASE("released checkpoints load into buckets, whose next step is the one without them") {
+  for (auto const& r : {format2_master, format2_adamw, recipe{"ea9d5b1/adamw-lag2", 2, 31}}) {
+    fixture f(r);
+    f.options.format = wire::float32;  // quantization blocks depend on the shards
+    f.options.master_weights = true;
+    on_fixture(savers, f, [&](trainer<adamw>& t) {
+      t.load_streams(f.streams);
+      auto options = f.options;
+      options.buckets = 2;
+      auto cut = make_optimizer<adamw>(t.comm, t.l, options);
+      std::vector<std::istringstream> files(f.streams.begin(), f.streams.end());
+      std::vector<std::istream*> all(files.size());
+      std::ranges::transform(files, all.begin(), [](auto& in) { return &in; });
+      cut.load(all);
+      auto weights = t.weights;
+      auto const g = gradient(f, weights, f.calls, t.comm.rank());
+      cut.set_arguments({.lr = lr});
+      buckets::add_tensors(cut, cut.context(), g, buckets::backwards(t.l));
+      cut.finish_step(weights);
+      t.step();
+      CHECK(bitwise_equal(weights, t.weights));
+    });
   }
 }
 

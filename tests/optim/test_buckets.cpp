@@ -134,6 +134,31 @@ TEST_CASE("a bucket is sent as soon as it and the later ones are complete") {
   });
 }
 
+TEST_CASE("at density 1, buckets give the bits of step() with groups, scales and 16-bit weights") {
+  layout const l(3000, 3,
+                 {{.name = "a", .offset = 0, .length = 1000, .group = 2, .lr_scale = 0.5F},
+                  {.name = "b", .offset = 1000, .length = 500, .decay_scale = 0},
+                  {.name = "c", .offset = 1500, .length = 1500, .group = 1}});
+  std::vector<group_arguments> const groups = {{0.01F, 0.1F}, {0.02F, 0}, {0.03F, 0.2F}};
+  thread_backend::ranks(3, [&](auto& comm) {
+    host_pool pool(2);
+    sparse_optimizer_options o{.density = 1, .format = wire::float32, .master_weights = true};
+    auto whole = make_optimizer<adams>(comm, l, o);
+    o.buckets = 5;
+    auto cut = make_optimizer<adams>(comm, l, o, &pool);
+    auto const start = initial_weights(l.size());
+    std::vector<bfloat16> want(start.begin(), start.end()), got = want;
+    for (int t = 0; t < 3; ++t) {
+      auto const gradient = normal_gradient(9, comm.rank(), t, l.size());
+      whole.step(want, gradient, {.groups = groups});
+      add_tensors(cut, cut.context(), gradient, backwards(l));
+      cut.set_arguments({.groups = groups});
+      cut.finish_step(got);
+    }
+    CHECK(same_bits(got, want));
+  });
+}
+
 TEST_CASE("a spike is clipped by its tensor's norm, and the other tensors are not") {
   thread_backend::ranks(1, [](auto& comm) {
     auto o = exact_options(0);

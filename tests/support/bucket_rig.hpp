@@ -48,8 +48,8 @@ inline std::vector<std::size_t> shuffled(layout const& l, int seed) {
   return order;
 }
 
-template <class T>
-std::span<T> tensor_in(layout const& l, std::size_t tensor, std::span<T> flat) {
+template <class T, std::size_t N>
+std::span<T> tensor_in(layout const& l, std::size_t tensor, std::span<T, N> flat) {
   return flat.subspan(at(l.spans()[tensor].offset), at(l.spans()[tensor].length));
 }
 

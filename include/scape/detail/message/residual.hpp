@@ -27,7 +27,7 @@ struct residual_pointer {
   }
   template <class T>
   [[nodiscard]] bool holds() const noexcept {
-    return is_float ? std::is_same_v<T, float> : std::is_same_v<T, bfloat16>;
+    return is_float ? std::is_same_v<T, float> : is_16_bit_float<T> && !has_half_range<T>;
   }
   //! Calls f(float*) or f(bfloat16*).
   template <class F>

@@ -66,7 +66,9 @@ def saves_and_resumes(folder, framework):
             script(folder / "failed", {}, saved)
 
 
-@pytest.mark.parametrize("framework", RUNS)
+@pytest.mark.parametrize(
+    "framework", ["Trainer", pytest.param("Accelerate", marks=pytest.mark.slow), "Lightning"]
+)
 def test_saving_resuming_rotation_and_bad_files(launch, framework):
     launch(saves_and_resumes, framework)
 
@@ -83,14 +85,25 @@ def resume_both(folder, framework, options):
     assert torch.equal(*weights)
 
 
-@pytest.mark.parametrize(
-    "framework",
-    ["Accelerate", *(pytest.param(f, marks=pytest.mark.slow) for f in ("Trainer", "Lightning"))],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", RUNS)
 def test_other_ranks_load_the_same_as_from_one_file(launch, framework):
     launch(save_both, framework)
     launch(resume_both, framework, {}, count=3)
     launch(resume_both, framework, {}, count=1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"ranks_per_node": 2},
+        pytest.param({"overlap_backward": True, "buckets": 2}, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_another_sharding_loads_the_same_as_from_one_file(launch, options):
+    launch(save_both, "Accelerate")
+    launch(resume_both, "Accelerate", options)
 
 
 def prepared(**options):
@@ -157,6 +170,7 @@ def each_node(folder):
 
 
 @pytest.mark.gloo_only("both ranks act as local rank 0, and would share its GPU")
+@pytest.mark.slow
 def test_each_node_keeps_its_ranks_files(launch):
     launch(each_node)
 
@@ -221,6 +235,7 @@ def taken_elsewhere(folder):
         fit(folder, APART, Module(), callbacks=ModelCheckpoint(folder / "no"), plugins=OwnIO())
 
 
+@pytest.mark.slow
 def test_lightning_consolidates_for_plugins_and_loggers(launch):
     launch(taken_elsewhere)
 
@@ -235,5 +250,6 @@ def by_url(folder):
     assert not [*(folder / "run").iterdir()]
 
 
+@pytest.mark.slow
 def test_lightning_saves_to_a_url(launch):
     launch(by_url)

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Callable, NoReturn
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 import accelerate
@@ -18,45 +18,14 @@ from accelerate.utils import OPTIMIZER_NAME
 
 from ..local_state import own_tensors
 from ..optimizer import SparseOptimizer
-from ..rank_files import Folder, Location, located
+from ..rank_files import Folder, Location
 from ..rank_local import Entry, RankLocal, patterns_of
 from . import untrained_models
-from .clipping import DeferredClipping
-from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
+from .conversion import Conversion, follow_run_length, repoint
+from .prepared_optimizer import PreparedOptimizer
 from .saving import remove_earlier_files, state_to_save, wait_for_all_ranks
 
 __all__ = ["Accelerator"]
-
-
-class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
-    """What `prepare` returns for an optimizer. Its attribute `optimizer` is scape's."""
-
-    def __init__(self, optimizer: SparseOptimizer, scaler: torch.amp.GradScaler | None) -> None:
-        share_loss_scale(scaler, optimizer)
-        super().__init__(optimizer, device_placement=False, scaler=scaler)
-        self.clipping = DeferredClipping(optimizer)
-        self.state_to_save: dict[str, Any] | None = None
-        self.file_to_load: Path | None = None
-
-    def step(self, closure: Callable[[], float] | None = None) -> None:
-        if not self.gradient_state.sync_gradients:
-            return
-        self.clipping.check()
-        self.clipping.warn_if_clipped_locally()
-        super().step(closure)
-        self.clipping.finish()
-
-    def zero_grad(self, set_to_none: bool | None = None) -> None:
-        super().zero_grad(set_to_none)
-        if self.gradient_state.sync_gradients:
-            self.clipping.withdraw()
-
-    def state_dict(self) -> Any:
-        return super().state_dict() if self.state_to_save is None else self.state_to_save
-
-    def load_state_dict(self, state_dict: Any) -> None:
-        file = self.file_to_load
-        super().load_state_dict(state_dict if file is None else located(state_dict, file))
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
@@ -99,6 +68,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._conversion = conversion
         self._uses_scape = dist.is_initialized()
         self._total_steps: int | None = None  # where a Trainer knows them
+        self._max_grad_norm: float | None = None  # likewise
         self._arguments: tuple[Any, ...] = ()  # of the current call of prepare
         self._without_optimizer: WeakSet[torch.nn.Module] = WeakSet()
 
@@ -220,8 +190,23 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def _prepared_optimizers(self) -> list[PreparedOptimizer]:
         return [opt for opt in self._optimizers if isinstance(opt, PreparedOptimizer)]
 
+    @contextmanager
+    def no_sync(self, model: torch.nn.Module) -> Iterator[None]:
+        """With overlap_backward, the optimizers of `model` only accumulate inside."""
+        with ExitStack() as stack:
+            stack.enter_context(super().no_sync(model))
+            for prepared in self._prepared_optimizers():
+                if prepared.optimizer.overlap_backward and prepared.trains(model):
+                    stack.enter_context(prepared.optimizer.no_sync())
+            yield
+
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        super().backward(loss, **kwargs)
+        with ExitStack() as stack:
+            for prepared in self._prepared_optimizers():
+                stack.enter_context(prepared.clipping.announcing(self._max_grad_norm))
+                if not self.sync_gradients:  # no step follows, also with sync_each_batch
+                    stack.enter_context(prepared.optimizer.no_sync())
+            super().backward(loss, **kwargs)
         self._watch_gradients()
         for model in list(self._without_optimizer):
             if all(p.grad is None for p in model.parameters()):
@@ -249,15 +234,22 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     ) -> Any:
         """Makes the next `optimizer.step()` clip the ranks' mean gradient. Every rank calls it.
         Returns that gradient's norm, estimated with a standard error of 3 %."""
+        tensors = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        taking = [o for o in self._prepared_optimizers() if o.clipping.has_taken_gradients()]
+        taken = {p for prepared in taking for p in prepared.clipping.parameters()}
         if not (self._uses_scape and self.sync_gradients):  # DDP has not averaged yet either
-            return super().clip_grad_norm_(parameters, max_norm, norm_type)
+            if not taken.isdisjoint(tensors):
+                raise RuntimeError(
+                    "scape: with overlap_backward the gradients of unfinished accumulation cannot "
+                    "be clipped; call clip_grad_norm_ only if accelerator.sync_gradients"
+                )
+            return super().clip_grad_norm_(tensors, max_norm, norm_type)
         if float(norm_type) != 2:
             raise ValueError(f"scape: norm_type is {norm_type}, but only the 2-norm can be clipped")
-        tensors = [parameters] if isinstance(parameters, torch.Tensor) else parameters
         given = {p for p in tensors if p.requires_grad}
         for prepared in self._prepared_optimizers():
             own = set(prepared.clipping.parameters())
-            if own <= given and all(p.grad is None for p in given - own):
+            if own <= given and all(p.grad is None and p not in taken for p in given - own):
                 self.unscale_gradients(prepared)
                 prepared.clipping.request(max_norm)
                 return prepared.clipping.norm()

@@ -3,30 +3,27 @@
 
 from __future__ import annotations
 
-import inspect
 import math
-import traceback
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, Callable
 
 import torch
 from lightning.pytorch import Trainer
-from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
-from lightning.pytorch.plugins import TorchCheckpointIO
-from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities import rank_zero_info
+from lightning.pytorch.utilities.model_helpers import is_overridden
 
+from ..backward import displace_others
 from ..local_state import own_tensors, warn_of_rank_0
 from ..optimizer import SparseOptimizer
-from ..rank_files import INDEX, Location, located, with_rank_local
+from ..rank_files import with_rank_local
 from ..rank_local import DDP_LIST, RankLocal
 from ..state import restore_rank_local
-from .checkpoint_files import CheckpointFiles
 from .clipping import DeferredClipping
 from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
-from .saving import state_to_save, wait_for_all_ranks, whole_state
+from .freed_gradients import allowing_gradients, refusing_gradients
+from .lightning_checkpoints import CheckpointingStrategy, unwrapped
 
 __all__ = ["ScapeStrategy"]
 
@@ -42,7 +39,7 @@ STRATEGY_ARGUMENTS = (
 )
 
 
-class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
+class ScapeStrategy(CheckpointingStrategy):
     """DDPStrategy with scape in place of DDP and AdamW.
 
     It converts each torch.optim.AdamW of `configure_optimizers`; an optimizer of scape's is used as
@@ -62,10 +59,9 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
     def __init__(self, **options: Any) -> None:
         launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
         self._conversion = Conversion(options)
-        self._clippings: dict[torch.optim.Optimizer, DeferredClipping] = {}
-        self._new_stems: set[str] = set()  # of rank files whose checkpoint is not written yet
-        self._has_explained_files = False
-        super().__init__(**launch)
+        self._clippings: dict[SparseOptimizer, DeferredClipping] = {}
+        self._converted: list[SparseOptimizer] = []  # as opposed to the script's own
+        super().__init__(self._conversion.consolidate, **launch)
 
     @classmethod
     def register_strategies(cls, strategy_registry: Any) -> None:
@@ -129,16 +125,52 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
     def _convert_optimizers(self) -> None:
         if all(isinstance(optimizer, _MockOptimizer) for optimizer in self.optimizers):
             return
+        given = self.optimizers
         self.optimizers = [
             self._conversion(optimizer, self._run_length, model=self.lightning_module)
-            for optimizer in self.optimizers
+            for optimizer in given
         ]
-        self._clippings = {optimizer: DeferredClipping(optimizer) for optimizer in self.optimizers}
+        self._converted = [optimizer for optimizer in self.optimizers if optimizer not in given]
+        with_norm = self._may_ask_for_norm()
+        self._clippings = {o: DeferredClipping(o, with_norm) for o in self.optimizers}
         for optimizer in self.optimizers:
             share_loss_scale(self._scaler, optimizer)
             for config in self.lr_scheduler_configs:
                 repoint(config.scheduler, optimizer)
         self.precision_plugin.clip_gradients = self._clip_gradients
+        self.precision_plugin._after_closure = self._after_closure
+        self.precision_plugin.post_backward = self._after_backward
+
+    def _may_ask_for_norm(self) -> bool:
+        module = self.lightning_module
+        hooked = (module, *module.trainer.callbacks)
+        return not module.automatic_optimization or any(
+            is_overridden("on_before_optimizer_step", instance) for instance in hooked
+        )
+
+    def _after_closure(self, *args: Any, **kwargs: Any) -> None:
+        plugin, hooks = self.precision_plugin, "on_before_optimizer_step or a clipping hook"
+        with refusing_gradients(self._clippings, hooks):
+            type(plugin)._after_closure(plugin, *args, **kwargs)
+
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for optimizer in self._clippings:
+                stack.enter_context(optimizer.no_sync())
+            yield
+
+    def backward(self, *args: Any, **kwargs: Any) -> Any:
+        limit = self.lightning_module.trainer.gradient_clip_val
+        with ExitStack() as stack:
+            for clipping in self._clippings.values():
+                stack.enter_context(clipping.announcing(limit))
+            return super().backward(*args, **kwargs)
+
+    def _after_backward(self, *args: Any, **kwargs: Any) -> Any:
+        plugin = self.precision_plugin
+        with refusing_gradients(self._clippings, "on_after_backward"):
+            return type(plugin).post_backward(plugin, *args, **kwargs)
 
     @property
     def _scaler(self) -> Any:
@@ -158,12 +190,14 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
     ) -> None:
         if clip_val > 0:
             _expect_norm(gradient_clip_algorithm)
-            self._clippings[_unwrapped(optimizer)].request(clip_val)
+            with allowing_gradients():
+                self._clippings[unwrapped(optimizer)].request(clip_val)
 
     def gradient_norm(self, optimizer: Any) -> torch.Tensor:
         """Returns the norm of the ranks' mean gradient before clipping, estimated with a standard
         error of 3 %. Every rank calls it, in `on_before_optimizer_step`."""
-        return self._clippings[_unwrapped(optimizer)].norm()
+        with allowing_gradients():
+            return self._clippings[unwrapped(optimizer)].norm()
 
     def post_backward(self, closure_loss: torch.Tensor) -> None:
         if self._scaler is None:  # unscaling changes the gradients too
@@ -186,94 +220,15 @@ class ScapeStrategy(DDPStrategy):  # type: ignore[misc]
         self._clippings[optimizer].finish()
         return result
 
-    def optimizer_state(self, optimizer: Any) -> Any:
-        sparse = _unwrapped(optimizer)
-        if not isinstance(sparse, SparseOptimizer):
-            return super().optimizer_state(optimizer)
-        wait_for_all_ranks()
-        path = _path_being_saved()
-        if path is None or (consolidate := self._consolidates()):
-            return whole_state(sparse, self.is_global_zero)
-        files = CheckpointFiles(path)
-        state = state_to_save(
-            sparse, files.folder, files.new_stem(), self.is_global_zero, consolidate
-        )
-        if INDEX in state:
-            self._new_stems.add(state[INDEX]["stem"])
-            if not self._has_explained_files:
-                self._has_explained_files = True
-                rank_zero_info(
-                    f"scape: the optimizer's state is in the files {path}.*, one per rank. Copy "
-                    "them with a checkpoint, or use ScapeStrategy(consolidate_checkpoints=True)"
-                )
-        return state
-
-    def _consolidates(self) -> bool | None:
-        """A plugin or a logger that takes the checkpoint elsewhere knows of one file only."""
-        consolidate = self._conversion.consolidate
-        if type(self.checkpoint_io) is not TorchCheckpointIO:
-            if consolidate is False:
-                raise ValueError(
-                    "scape: with consolidate_checkpoints=False the ranks' files would bypass "
-                    f"{type(self.checkpoint_io).__name__}; remove one of the two"
-                )
-            return True
-        loggers = self.lightning_module.trainer.loggers
-        uploads = any(getattr(logger, "_log_model", False) for logger in loggers)
-        if consolidate is None and self.broadcast(uploads):  # rank 0 alone may have a logger
-            return True
-        return consolidate
-
-    def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: Location, storage_options: Any = None
-    ) -> None:
-        with self._removing_rank_files(filepath):
-            super().save_checkpoint(checkpoint, filepath, storage_options)
-
-    def remove_checkpoint(self, filepath: Location) -> None:
-        with self._removing_rank_files(filepath):
-            super().remove_checkpoint(filepath)
-
-    @contextmanager
-    def _removing_rank_files(self, path: Location) -> Iterator[None]:
-        """Deletes the rank files to which the checkpoint does not refer any more afterwards."""
-        new, self._new_stems = self._new_stems, set()
-        if not (self.is_global_zero and type(self.checkpoint_io) is TorchCheckpointIO):
-            yield
-            return
-        files = CheckpointFiles(path)
-        earlier = files.stems_in_use()
-        try:
-            yield
-        finally:
-            files.remove_unused(earlier | new)
-
-    def load_checkpoint(self, checkpoint_path: Location, *args: Any, **kwargs: Any) -> Any:
-        checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
-        if states := checkpoint.get("optimizer_states"):
-            checkpoint["optimizer_states"] = [located(state, checkpoint_path) for state in states]
-        return checkpoint
-
     def teardown(self) -> None:
-        self.precision_plugin.__dict__.pop("clip_gradients", None)
+        for name in ("clip_gradients", "_after_closure", "post_backward"):
+            self.precision_plugin.__dict__.pop(name, None)
         for clipping in self._clippings.values():
-            clipping.withdraw()
-        self._clippings = {}
+            clipping.close()
+        for optimizer in self._converted:  # or it would take the gradients of any later pass
+            displace_others(None, (p.tensor for p in optimizer._parameters))
+        self._clippings, self._converted = {}, []
         super().teardown()
-
-
-def _path_being_saved() -> Location | None:
-    """Lightning collects the optimizers' states before it tells the strategy the path. None where
-    a script collects them, which may put them anywhere."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code is inspect.unwrap(Trainer.save_checkpoint).__code__:
-            path: Location | None = frame.f_locals.get("filepath")
-            return path
-    return None
-
-
-def _unwrapped(optimizer: Any) -> Any:
-    return optimizer.optimizer if isinstance(optimizer, LightningOptimizer) else optimizer
 
 
 def _expect_norm(algorithm: str) -> None:

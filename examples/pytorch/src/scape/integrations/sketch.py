@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from ..communicator import explain_errors
+from ..parameters import Parameter
 from ..tensor_table import TensorTable, elements
 
 BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
@@ -47,30 +48,50 @@ def _pieces(table: TensorTable) -> Iterator[torch.Tensor]:
         yield torch.cat(parts)
 
 
-@torch.no_grad()  # type: ignore[untyped-decorator]
-def mean_gradient_norm(
-    tables: Sequence[TensorTable],
-    group: dist.ProcessGroup | None,
-    local_square: torch.Tensor | None = None,
-) -> torch.Tensor:
-    """Collective. Takes a few launches per PIECE elements of the gradients. The result is the
-    same on all ranks, and is not finite if a gradient is not. `local_square`, of one element, is
-    the squared norm of rank-local gradients, which are not averaged."""
-    signs, places = _signs(tables[0].device), random.Random(0)
-    folded = torch.zeros_like(signs)
-    for piece in (piece for table in tables for piece in _pieces(table)):
+class Sketch:
+    """Of this rank's gradient. All ranks add the same elements in the same way."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._signs = _signs(device)
+        self._folded = torch.zeros_like(self._signs)
+
+    def add_tables(self, tables: Sequence[TensorTable]) -> None:
+        """Adds what is in `grad`, with a few launches per PIECE elements."""
+        places = random.Random(0)
+        for piece in (piece for table in tables for piece in _pieces(table)):
+            self._add(piece, places)
+
+    def add_gradient(self, parameter: Parameter, gradient: torch.Tensor) -> None:
+        """For gradients that come one by one, in any order and any number of times."""
+        self._add(elements(gradient), random.Random(parameter.name))
+
+    def clear(self) -> None:
+        self._folded.zero_()
+
+    def mean_norm(
+        self,
+        group: dist.ProcessGroup | None,
+        local_square: torch.Tensor | None,
+        loss_scale: torch.Tensor | None = None,
+    ) -> torch.Tensor:
+        """Collective. The result is the same on all ranks, and is not finite if a gradient is not.
+        `local_square`, of one element, is the squared norm of rank-local gradients, which are not
+        averaged. `loss_scale` is that of the gradients that were added."""
+        sketch = (self._folded * self._signs).view(-1, BINS).sum(0)
+        if loss_scale is not None:
+            sketch /= loss_scale
+        if local_square is not None:
+            sketch = torch.cat([sketch, local_square.float()])
+        with explain_errors():
+            dist.all_reduce(sketch, group=group)
+        norm = sketch[:BINS].norm() / dist.get_world_size(group)
+        return norm if local_square is None else norm.hypot(sketch[BINS].sqrt())
+
+    def _add(self, piece: torch.Tensor, places: random.Random) -> None:
         blocks, rest = divmod(piece.numel(), BLOCK)
         first_sign, offset = places.randrange(BLOCK - blocks), places.randrange(BLOCK - rest)
         whole, tail = piece.split([blocks * BLOCK, rest])
         if blocks:
-            folded += signs[first_sign : first_sign + blocks].to(whole) @ whole.reshape(
-                blocks, BLOCK
-            )
-        folded[offset : offset + rest].add_(tail, alpha=places.choice((-1, 1)))
-    sketch = folded.mul_(signs).view(-1, BINS).sum(0)
-    if local_square is not None:
-        sketch = torch.cat([sketch, local_square.float()])
-    with explain_errors():
-        dist.all_reduce(sketch, group=group)
-    norm = sketch[:BINS].norm() / dist.get_world_size(group)
-    return norm if local_square is None else norm.hypot(sketch[BINS].sqrt())
+            signs = self._signs[first_sign : first_sign + blocks].to(whole)
+            self._folded += signs @ whole.reshape(blocks, BLOCK)
+        self._folded[offset : offset + rest].add_(tail, alpha=places.choice((-1, 1)))

@@ -10,15 +10,28 @@ from typing import Any
 import torch
 import transformers
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+from transformers.trainer_callback import CallbackHandler
 from transformers.utils import check_torch_load_is_safe
 
 from ..local_state import saved_tensors, warn_of_rank_0
 from ..rank_files import located, with_rank_local
 from ..state import restore_rank_local
-from .accelerate import Accelerator, PreparedOptimizer, refuse_parallelism
+from .accelerate import Accelerator, refuse_parallelism
 from .conversion import Conversion, repoint
+from .freed_gradients import refusing_gradients
+from .prepared_optimizer import PreparedOptimizer
 
 __all__ = ["Trainer"]
+
+EVENTS_WITH_GRADIENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
+
+
+class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
+    def call_event(self, event: str, *args: Any, **kwargs: Any) -> Any:
+        sparse = getattr(self.optimizer, "optimizer", None)
+        optimizers = [sparse] if event in EVENTS_WITH_GRADIENTS else []
+        with refusing_gradients(optimizers, f"a callback's {event}"):
+            return super().call_event(event, *args, **kwargs)
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -42,6 +55,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if "max_grad_norm" in (scape or {}):
             raise ValueError("scape: set max_grad_norm in TrainingArguments")
         super().__init__(*args, **kwargs)
+        if type(self.callback_handler) is CallbackHandler:
+            self.callback_handler.__class__ = GuardedCallbacks
 
     def create_accelerator_and_postprocess(self) -> None:
         for name in ("deepspeed", "fsdp"):
@@ -59,8 +74,16 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.accelerator._start(self._conversion)
 
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
+        optimizer = self.optimizer
+        if isinstance(optimizer, PreparedOptimizer) and optimizer.clipping.has_taken_gradients():
+            raise RuntimeError(
+                "scape: training ended in the middle of a step, and overlap_backward cannot take "
+                "that step's gradients back. Resume from a checkpoint with a new Trainer; after "
+                "auto_find_batch_size, set a smaller batch size"
+            )
         values = super().set_initial_training_values(*args, **kwargs)
         self.accelerator._total_steps = values[-1]
+        self.accelerator._max_grad_norm = self.args.max_grad_norm
         return values
 
     def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:

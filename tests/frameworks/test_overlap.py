@@ -1,0 +1,222 @@
+# SPDX-License-Identifier: Apache-2.0
+"""overlap_backward under every framework."""
+
+import math
+from unittest.mock import patch
+
+import lightning
+import machine
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+import workload as w
+from accelerate.utils import GradientAccumulationPlugin
+from scape.feed import Feed
+from scape.integrations.accelerate import Accelerator
+from scape.integrations.trainer import Trainer
+from scripts import SCRIPTS, training_arguments
+from small_runs import Module, Regression, fit, own_row, rows
+from test_against_ddp import distance, relative_distance, same_on_all_ranks
+from test_lightning import TwoOptimizers
+from test_lightning import fit as fit_batches
+
+OVERLAP = {"overlap_backward": True, "buckets": 3}
+DENSE = {**w.DENSE, **OVERLAP}
+
+
+def raises(message):
+    return pytest.raises((RuntimeError, ValueError), match=f"^scape: .*{message}")
+
+
+def sparse_options(framework):
+    limit = {"max_grad_norm": w.MAX_NORM} if framework == "Accelerate" else {}
+    return {**OVERLAP, "density": 0.1, "residual_dtype": "bfloat16", **limit}
+
+
+def true_norms(run):
+    """Fills a list with the norm of each step's mean gradient."""
+    sums, norms = {}, []
+    for p in run.trained:
+        p.register_hook(lambda g, p=p: sums.update({p: sums.get(p, 0) + g.float()}))
+
+    def on_step():
+        mean = w.flat(sums.pop(p) for p in run.trained) / dist.get_world_size()
+        dist.all_reduce(mean)
+        norms.append(mean.norm().item())
+
+    run.on_step = on_step
+    return norms
+
+
+def compare(folder, framework):
+    script, options = SCRIPTS[framework], sparse_options(framework)
+    ddp = script(w.Run(folder / "ddp"))
+    dense = script(w.Run(folder / "dense", DENSE))
+    assert dense.lrs == ddp.lrs
+    assert min(ddp.norms) > w.MAX_NORM
+    assert dense.norms == pytest.approx(ddp.norms, rel=1e-5)
+
+    sparse = script(w.Run(folder / "sparse", options))
+    assert same_on_all_ranks(sparse.weights()) and sparse.densities[-1] < 0.15
+    resumed = w.Run(folder / "resumed", options, resume=sparse.folder)
+    norms = true_norms(resumed)
+    with patch.object(Feed, "begin", autospec=True, side_effect=Feed.begin) as begin:
+        script(resumed)
+    assert [call.args[2] for call in begin.call_args_list] == [w.MAX_NORM] * len(norms)
+    assert resumed.norms == pytest.approx(norms, rel=0.12)  # four standard errors
+    assert distance(resumed, sparse) == 0
+    return distance(dense, ddp)
+
+
+@pytest.mark.parametrize(
+    "framework",
+    ["Accelerate", *(pytest.param(f, marks=pytest.mark.slow) for f in ("Trainer", "Lightning"))],
+)
+def test_weights_norms_and_resume(launch, record_property, framework):
+    worst = max(launch(compare, framework))
+    record_property(f"{framework}, overlap_backward", f"{worst:.1e} from DDP's weights")
+    assert worst <= 1e-6
+
+
+def variant_resumes(folder, framework, variant):
+    def run(name, **arguments):
+        run = w.Run(folder / name, sparse_options(framework), variant, **arguments)
+        run.model.gradient_checkpointing_enable({"use_reentrant": True})
+        return SCRIPTS[framework](run)
+
+    first = run("first")
+    assert same_on_all_ranks(first.weights()) and all(map(math.isfinite, first.norms))
+    assert distance(run("resumed", resume=first.folder), first) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("framework", "variant"),
+    [("Trainer", "lora"), ("Accelerate", "bf16-autocast"), ("Lightning", "bf16-weights")],
+)
+def test_resume_with_reentrant_checkpointing(launch, framework, variant):
+    launch(variant_resumes, framework, variant)
+
+
+def overflow_on_one_rank(folder, framework):
+    runs = {"ddp": None, "dense": DENSE, "sparse": sparse_options(framework)}
+    ddp, dense, sparse = (
+        SCRIPTS[framework](w.Run(folder / name, options, "fp16-scaler", overflow_at=3))
+        for name, options in runs.items()
+    )
+    for run in (dense, sparse):
+        assert run.scaler.get_scale() == ddp.scaler.get_scale() == 512
+        assert run.lrs == ddp.lrs
+        assert same_on_all_ranks(run.weights())
+        assert not math.isfinite(run.norms[3])
+    assert sparse.norms[0] == pytest.approx(ddp.norms[0], rel=0.12)
+    assert dense.norms[4:] == pytest.approx(ddp.norms[4:], rel=1e-2)
+    assert relative_distance(dense, ddp) <= 0.01
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", SCRIPTS)
+def test_float16_overflow_skips_the_step_on_all_ranks(launch, framework):
+    launch(overflow_on_one_rank, framework)
+
+
+def prepared(accelerator):
+    model = Regression()
+    return accelerator, *accelerator.prepare(model, w.adamw(model.parameters()))
+
+
+def under_accelerate(folder):
+    def backward():
+        accelerator.backward(model(own_row())["loss"])
+
+    plugin = GradientAccumulationPlugin(num_steps=2, sync_each_batch=True)
+    accelerator, model, optimizer = prepared(
+        Accelerator(gradient_accumulation_plugin=plugin, scape=DENSE)
+    )
+    with accelerator.accumulate(model):
+        backward()
+        with raises("only if accelerator.sync_gradients"):
+            accelerator.clip_grad_norm_(model.parameters(), 1)
+    with accelerator.accumulate(model):
+        backward()
+        optimizer.step()
+    expected = w.flat(model.parameters())
+
+    accelerator = Accelerator(gradient_accumulation_steps=2, scape=DENSE)
+    _, model, optimizer = prepared(accelerator)
+    with accelerator.no_sync(model):
+        backward()
+    with raises("not possible between a backward pass and step"):
+        accelerator.save_state(folder)
+    backward()
+    assert all(p.grad is None for p in model.parameters())
+    with raises("a step cannot be dropped"):
+        optimizer.zero_grad()
+    with raises("clipping by value"):
+        accelerator.clip_grad_value_(model.parameters(), 1)
+    _, other, second = prepared(accelerator)
+    accelerator.backward(other(own_row())["loss"])
+    with raises("exactly the parameters of one"):
+        accelerator.clip_grad_norm_([*model.parameters(), *other.parameters()], 1)
+    optimizer.step(), second.step()
+    assert torch.equal(w.flat(model.parameters()), expected)
+
+    accelerator, model, optimizer = prepared(Accelerator(scape={**OVERLAP, "total_steps": 4}))
+    backward()
+    with pytest.warns(UserWarning, match="^scape: .*also pass max_grad_norm=0.5"):
+        accelerator.clip_grad_norm_(model.parameters(), 0.5)
+    optimizer.step()
+
+
+def test_accumulation_and_refusals_under_accelerate(launch):
+    launch(under_accelerate)
+
+
+class ReadsGradients(transformers.TrainerCallback):
+    def on_pre_optimizer_step(self, args, state, control, model, **kwargs):
+        self.largest = [p.grad.max() for p in model.parameters() if p.grad is not None]
+
+
+def under_trainer(folder):
+    args, callbacks = training_arguments(folder), [ReadsGradients()]
+    trainer = Trainer(Regression(), args, train_dataset=rows(), callbacks=callbacks, scape=DENSE)
+    with raises("on_pre_optimizer_step uses the gradient of 'layers.0.weight'"):
+        trainer.train()
+    with raises("training ended in the middle of a step"):
+        trainer.train()
+
+
+def test_refusals_under_trainer(launch):
+    launch(under_trainer)
+
+
+class LogsNorms(Module):
+    def on_before_optimizer_step(self, optimizer):
+        self.log_dict(lightning.pytorch.utilities.grad_norm(self, 2))
+
+
+class Zeroes(lightning.Callback):
+    def on_after_backward(self, trainer, module):
+        module.model.layers[0].bias.grad = None
+
+
+def under_lightning(folder):
+    with raises("on_before_optimizer_step .*uses the gradient of 'model.layers.0.weight'"):
+        fit(folder, DENSE, LogsNorms())
+    with raises("on_after_backward uses the gradient of 'model.layers.0.bias'"):
+        fit(folder, DENSE, Module(), callbacks=Zeroes(), enable_checkpointing=False)
+
+    module = Module()
+    trainer = fit(folder, DENSE, module)
+    module.to(machine.device()).model(own_row())["loss"].backward()
+    assert trainer.optimizers and all(p.grad is not None for p in module.parameters())
+
+    ddp = {"strategy": "ddp_find_unused_parameters_true"}
+    _, expected = fit_batches(folder, None, TwoOptimizers(), gradient_clip_val=None, **ddp)
+    _, weights = fit_batches(folder, DENSE, TwoOptimizers(), gradient_clip_val=None)
+    assert (weights - expected).abs().max() <= 1e-6
+
+
+def test_manual_optimization_and_refusals_under_lightning(launch):
+    launch(under_lightning)

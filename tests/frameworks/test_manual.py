@@ -8,6 +8,7 @@ on forked ranks and checks its effect.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import gc
@@ -138,7 +139,7 @@ def training_state(seed):
     return {"model": model, "opt": opt, "schedule": CosineAnnealingLR(opt, STEPS)}
 
 
-@scenario("micro_batches")
+@scenario(r"GPT\(config\)")
 def own_loop(block):
     after = block(
         GPT=mlp,
@@ -150,6 +151,22 @@ def own_loop(block):
     )
     assert loss_of(after.model) < loss_of(mlp())
     expect_synchronized(after.model, after.opt)
+
+
+@scenario(r"opt\.no_sync\(\)")
+def overlap(block):
+    model = mlp()
+    after = block(
+        scape=scape,
+        model=model,
+        steps=0,
+        micro_batches=[batch(), batch()],
+        loss=nn.functional.mse_loss,
+        nullcontext=contextlib.nullcontext,
+    )
+    assert after.opt.overlap_backward and all(p.grad is None for p in model.parameters())
+    train(model, after.opt)
+    expect_synchronized(model, after.opt)
 
 
 @scenario(r"trainer = Trainer\(")

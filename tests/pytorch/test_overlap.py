@@ -316,7 +316,6 @@ def with_fsdp2():
 
 def on_four_ranks():
     is_ddp_with_accumulation(ranks_per_node=2)
-    in_any_order(ranks_per_node=2)
     if torch.__version__ >= "2.6":
         with_fsdp2()
 
@@ -327,6 +326,7 @@ def test_with_nodes_and_with_fsdp2(ranks):
 
 def more_with_nodes():
     is_ddp_with_accumulation(ranks_per_node=4)
+    in_any_order(ranks_per_node=2)
     with_a_late_nan(ranks_per_node=2)
     with_a_loss_scale(ranks_per_node=2)
     resumes_after_a_change_of_density(ranks_per_node=2)

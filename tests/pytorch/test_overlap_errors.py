@@ -47,6 +47,7 @@ def between_backward_and_step():
         refused = [
             (lambda: loss(model, 9).backward(), "a second backward pass"),
             (optimizer.no_sync()(lambda: loss(model, 9).backward()), "a second backward pass"),
+            (theirs(model).step, "has taken the gradients of this AdamW"),
             (optimizer.zero_grad, "cannot be dropped"),
             (optimizer.state_dict, "between a backward pass and step"),
             (optimizer.adamw_state_dict, "between a backward pass and step"),

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch.autograd import Variable
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from . import loss_scale
@@ -58,7 +59,7 @@ class BackwardHooks:
         self._on_nodes: list[RemovableHandle] = []
         weakref.finalize(self, _remove, self._hooked)
         _all.add(self)
-        _guard_clipping()
+        _guard_against_misuse()
 
     def watch(self, parameters: Iterable[Parameter]) -> None:
         for p in parameters:
@@ -186,10 +187,22 @@ def displace_others(own: BackwardHooks | None, tensors: Iterable[torch.Tensor]) 
             _remove(hooks._hooked)
 
 
+def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    if not type(optimizer).__module__.startswith("torch.optim."):  # others may wrap scape's
+        return
+    tensors = [p for group in optimizer.param_groups for p in group["params"]] if _all else []
+    if any(hooks.has_taken(tensors) for hooks in list(_all)):
+        raise RuntimeError(
+            "scape: an optimizer with overlap_backward has taken the gradients of this "
+            f"{type(optimizer).__name__}; delete scape's before the backward pass"
+        )
+
+
 @functools.cache
-def _guard_clipping() -> None:
-    """clip_grad_norm_ would find no gradients and return 0. From torch 2.6 it calls this function,
-    however it was imported."""
+def _guard_against_misuse() -> None:
+    """torch's optimizers and clip_grad_norm_ would find no gradients, and do nothing."""
+    register_optimizer_step_pre_hook(_refuse_other_step)
+    # From torch 2.6, clip_grad_norm_ calls this function, however it was imported.
     module = torch.nn.utils.clip_grad
     if (clip := getattr(module, "_clip_grads_with_norm_", None)) is None:
         return

@@ -46,7 +46,7 @@ class Feed:
         self.closed: list[bool] = []
         self.places: dict[int, int] = {}
         self.scale: torch.Tensor | None = None
-        self._audited: dict[int, torch.Tensor] = {}  # gradients, or the checksums of freed ones
+        self._audited: list[torch.Tensor] = []
 
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None, audit: bool
@@ -58,6 +58,9 @@ class Feed:
         self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
         self.worker.submit(partial(self._begin, max_norm, self.scale), self.scale)
         self._settings, self._audit = settings, audit
+        self._audited = []
+        if audit and self._groups is not None:  # checksums stand in for the gradients
+            self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
         self.places = {id(p.tensor): k for k, p in enumerate(self.parameters) if p.listed}
         self.closed, self._used = [False] * len(self.parameters), set[Parameter]()
         self._turn = len(self.parameters) - 1
@@ -75,8 +78,8 @@ class Feed:
     def add(self, k: int, gradient: torch.Tensor, last: bool) -> None:
         """Leaves `gradient` as it is."""
         p, now = self.parameters[k], last and k == self._turn
-        if self._audit:
-            self._audited[k] = gradient if self._groups is None else checksum(gradient)
+        if self._audit and self._groups is None:
+            self._audited.append(gradient)
         if self._settings[p.group].maximize:
             gradient = -gradient
         self.worker.submit(partial(self._add, k, gradient, now), gradient)
@@ -109,7 +112,8 @@ class Feed:
         self.worker.wait()
         self._comm.wait()
         used = [p.listed and p in self._used for b in self._buckets for p in b.parameters]
-        return used, [self._audited.pop(k) for k in sorted(self._audited)]
+        audited, self._audited, self._audit = self._audited, [], False
+        return used, audited
 
     def select(self, wait_for_masks: bool) -> None:
         """Starts the top-k and the all-gather of the next masks."""
@@ -158,6 +162,8 @@ class Feed:
 
     def _add(self, k: int, gradient: torch.Tensor | None, last: bool) -> None:
         bucket, i = self._slots[k]
+        if self._audit and self._groups is not None and gradient is not None:
+            self._audited[0][k] = checksum(gradient)
         with explain_errors():
             bucket.add_gradient(i, gradient, last)
 

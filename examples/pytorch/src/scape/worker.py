@@ -111,7 +111,7 @@ class ThreadWorker(Worker):
         with backlog.changed:
             # The thread may be waiting for a rank that waits for this backward pass, as in
             # SyncBatchNorm, so the bound gives way while the thread makes no progress.
-            while size and backlog.bytes >= QUEUED_BYTES and not backlog.stalled:
+            while size and backlog.bytes > max(QUEUED_BYTES - size, 0) and not backlog.stalled:
                 backlog.stalled = not backlog.changed.wait(PATIENCE_SECONDS)
             backlog.count, backlog.bytes = backlog.count + 1, backlog.bytes + size
             backlog.jobs.put((job, size))

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 import workload as w
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import TorchCheckpointIO
 from scape import rank_files
+from scape.integrations import lightning_checkpoints
 from scape.integrations.accelerate import Accelerator
 from small_runs import RUNS, SAVED, Module, Regression, fit, own_row
 
@@ -35,8 +35,9 @@ def once(function, *args):
 
 def saves_and_resumes(folder, framework):
     script, name = RUNS[framework]
+    apart, whole = (APART, {}) if framework == "Lightning" else ({}, WHOLE)  # {}: the default
     with patch.object(scape.SparseAdamW, "consolidate_state_dict", side_effect=AssertionError):
-        expected = script(folder / "first", {})
+        expected = script(folder / "first", apart)
     once(shutil.move, folder / "first", folder / "moved")
     saved = folder / "moved" / name
     files = files_of(saved)
@@ -46,11 +47,11 @@ def saves_and_resumes(folder, framework):
         assert torch.equal(script(folder / "resumed", {}, saved), expected)
     assert [call.args[1] for call in read.call_args_list] == [dist.get_rank()]
 
-    script(folder / "rotated", {}, keep=1)
+    script(folder / "rotated", apart, keep=1)
     assert len([*(folder / "rotated").rglob("*.rank-*")]) == 2
     assert not [*folder.rglob(".scape*")]
 
-    script(folder / "whole", WHOLE)
+    script(folder / "whole", whole)
     assert not [*(folder / "whole").rglob("*.rank-*")]
     assert torch.equal(script(folder / "from whole", {}, folder / "whole" / name), expected)
 
@@ -74,7 +75,7 @@ def test_saving_resuming_rotation_and_bad_files(launch, framework):
 
 
 def save_both(folder, framework):
-    for name, options in (("apart", {}), ("whole", WHOLE)):
+    for name, options in (("apart", APART), ("whole", WHOLE)):
         RUNS[framework][0](folder / name, options)
 
 
@@ -183,7 +184,7 @@ def expect_resume(folder, checkpoint, expected):
 
 def moved_checkpoints(folder):
     module, saver = Module(), ModelCheckpoint(folder / "run", "{step}", save_top_k=-1)
-    trainer = fit(folder, {}, module, callbacks=saver)
+    trainer = fit(folder, APART, module, callbacks=saver)
     expected, saved = w.flat(module.parameters()), folder / "run" / f"step={SAVED}.ckpt"
     once(os.symlink, saved, folder / "link.ckpt")
     expect_resume(folder, folder / "link.ckpt", expected)
@@ -226,23 +227,25 @@ class OwnIO(TorchCheckpointIO):
 
 
 def taken_elsewhere(folder):
-    logger = CSVLogger(folder)
-    logger._log_model = True  # as WandbLogger(log_model=True) has
-    for changes in ({"plugins": OwnIO()}, {"logger": logger, "log_every_n_steps": 1}):
-        fit(folder, {}, Module(), callbacks=ModelCheckpoint(folder / [*changes][0]), **changes)
-    assert len([*folder.rglob("*.ckpt")]) == 2 and not [*folder.rglob("*.rank-*")]
+    with (
+        patch.object(lightning_checkpoints, "LARGE_STATE_BYTES", 0),
+        patch.object(lightning_checkpoints, "rank_zero_warn") as warn,
+    ):
+        fit(folder, {}, Module(), callbacks=ModelCheckpoint(folder / "one"), plugins=OwnIO())
+    assert "consolidate_checkpoints=False" in warn.call_args.args[0]
+    assert len([*folder.rglob("*.ckpt")]) == 1 and not [*folder.rglob("*.rank-*")]
     with pytest.raises(ValueError, match="^scape: .*would bypass OwnIO"):
         fit(folder, APART, Module(), callbacks=ModelCheckpoint(folder / "no"), plugins=OwnIO())
 
 
 @pytest.mark.slow
-def test_lightning_consolidates_for_plugins_and_loggers(launch):
+def test_lightning_consolidates_by_default_and_warns_of_a_large_state(launch):
     launch(taken_elsewhere)
 
 
 def by_url(folder):
     module, url = Module(), f"file://{folder}/run/saved.ckpt"
-    trainer = fit(folder, {}, module, callbacks=None, enable_checkpointing=False)
+    trainer = fit(folder, APART, module, callbacks=None, enable_checkpointing=False)
     trainer.save_checkpoint(url)
     assert len(files_of(folder / "run" / "saved.ckpt")) == 2
     expect_resume(folder, url, w.flat(module.parameters()))

@@ -48,8 +48,8 @@ class ScapeStrategy(CheckpointingStrategy):
     Args:
         **options: keyword arguments of scape.SparseAdamW, such as `density`. `ramp_steps` defaults
             to a quarter of `total_steps`, and that to `trainer.estimated_stepping_batches`.
-            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` the
-            .ckpt file holds the optimizer's state, in place of one file per rank. DDPStrategy's
+            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=False` each
+            rank writes its part of the optimizer's state beside the .ckpt file. DDPStrategy's
             arguments for launching, such as `timeout` and `start_method`, are passed on.
     """
 

@@ -13,19 +13,20 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.core.optimizer import LightningOptimizer
 from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
-from lightning.pytorch.utilities import rank_zero_info
+from lightning.pytorch.utilities import rank_zero_warn
 
 from ..optimizer import SparseOptimizer
 from ..rank_files import INDEX, Location, located
 from .checkpoint_files import CheckpointFiles
 from .saving import state_to_save, wait_for_all_ranks, whole_state
 
+LARGE_STATE_BYTES = 8 << 30  # about a minute at 1 Gbit/s
+
 
 class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
     def __init__(self, consolidate: bool | None, **launch: Any) -> None:
         self._consolidate = consolidate
         self._new_stems: set[str] = set()  # of rank files whose checkpoint is not written yet
-        self._has_explained_files = False
         super().__init__(**launch)
 
     def optimizer_state(self, optimizer: Any) -> Any:
@@ -34,37 +35,29 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
             return super().optimizer_state(optimizer)
         wait_for_all_ranks()
         path = _path_being_saved()
-        if path is None or (consolidate := self._consolidates()):
+        if path is None or self._consolidates(sparse):
             return whole_state(sparse, self.is_global_zero)
         files = CheckpointFiles(path)
-        state = state_to_save(
-            sparse, files.folder, files.new_stem(), self.is_global_zero, consolidate
-        )
+        state = state_to_save(sparse, files.folder, files.new_stem(), self.is_global_zero, False)
         if INDEX in state:
             self._new_stems.add(state[INDEX]["stem"])
-            if not self._has_explained_files:
-                self._has_explained_files = True
-                rank_zero_info(
-                    f"scape: the optimizer's state is in the files {path}.*, one per rank. Copy "
-                    "them with a checkpoint, or use ScapeStrategy(consolidate_checkpoints=True)"
-                )
         return state
 
-    def _consolidates(self) -> bool | None:
-        """A plugin or a logger that takes the checkpoint elsewhere knows of one file only."""
-        consolidate = self._consolidate
-        if type(self.checkpoint_io) is not TorchCheckpointIO:
-            if consolidate is False:
-                raise ValueError(
-                    "scape: with consolidate_checkpoints=False the ranks' files would bypass "
-                    f"{type(self.checkpoint_io).__name__}; remove one of the two"
-                )
-            return True
-        loggers = self.lightning_module.trainer.loggers
-        uploads = any(getattr(logger, "_log_model", False) for logger in loggers)
-        if consolidate is None and self.broadcast(uploads):  # rank 0 alone may have a logger
-            return True
-        return consolidate
+    def _consolidates(self, optimizer: SparseOptimizer) -> bool:
+        """By default it does, because scripts, plugins and loggers copy a .ckpt file alone."""
+        if self._consolidate is False and type(self.checkpoint_io) is not TorchCheckpointIO:
+            raise ValueError(
+                "scape: with consolidate_checkpoints=False the ranks' files would bypass "
+                f"{type(self.checkpoint_io).__name__}; remove one of the two"
+            )
+        gathered = self.world_size * optimizer.memory()["residual"]
+        if self._consolidate is None and gathered > LARGE_STATE_BYTES:
+            rank_zero_warn(
+                f"scape: rank 0 gathers over {gathered >> 30} GiB for each checkpoint while the "
+                "others wait, which may exceed their timeout; with "
+                "ScapeStrategy(consolidate_checkpoints=False) each rank writes its own file"
+            )
+        return self._consolidate is not False
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: Location, storage_options: Any = None

@@ -52,6 +52,7 @@ void check_against_reference(int ranks, double density) {
     reference_step want(true, l, o, r.current_weights());
     for (int t = 0; t < 4; ++t) {
       std::vector<std::vector<float>> sums;
+      sums.reserve(at(ranks));
       for (int p = 0; p < ranks; ++p) {
         sums.push_back(
             make_vector(l.size(), [&](auto j) { return normal(1, p, t, j) + normal(2, p, t, j); }));

@@ -126,13 +126,13 @@ class hierarchical_optimizer {
   template <class T = float>
   [[nodiscard]] std::span<T> gradient_buffer(std::int64_t tensor) {
     auto const op = who("hierarchical_optimizer::gradient_buffer");
-    detail::expect(stage_.has_value(), op, "this needs options.buckets");
-    detail::expect(stage_->gradient().template holds<T>(), op,
+    if (!stage_) op.fail("this needs options.buckets");
+    auto const all = stage_->gradient();
+    detail::expect(all.template holds<T>(), op,
                    "the buffer has the type of options.residual_format");
     auto const& span = detail::expect_tensor(op, layout_, tensor);
     auto const length = span.policy == span_policy::frozen ? 0 : span.length;
-    return {reinterpret_cast<T*>(stage_->gradient().data) + span.offset,
-            static_cast<std::size_t>(length)};
+    return {reinterpret_cast<T*>(all.data) + span.offset, static_cast<std::size_t>(length)};
   }
   template <class Weights>
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {

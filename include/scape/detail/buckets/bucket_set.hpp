@@ -31,17 +31,17 @@ template <communicator C>
 struct bucket {
   using context_type = typename C::context_type;
 
-  static void add_storage(workspace_size& size, scape::layout const& l) {
+  static void add_storage(workspace_size& size, scape::layout const& l, wire format) {
     scaled_groups<context_type>::add_storage(size, l);
     size.add<topk_hint>(most_per_shard(l, &scape::layout::groups));
-    size.add<mask_word>(l.mask_words());
+    size.add<mask_word>(l.mask_words()).add_bytes(incoming_bytes(l, format));
   }
-  [[nodiscard]] static std::size_t message_bytes(scape::layout const& l, wire format) {
-    return workspace_size()
-        .add_bytes(transfer_buffers::most_shared_bytes(l, format))
-        .add_bytes(mask_index<context_type>::bytes(l, l.shards()))
-        .template add<double>(window_count(l.max_shard_size()))
-        .bytes();
+  [[nodiscard]] static std::size_t incoming_bytes(scape::layout const& l, wire format) {
+    auto const most = transfer_buffers::most_bytes(l, format);
+    workspace_size size;
+    size.add<std::byte>(most.own).add<std::byte>(most.received);
+    size.add<double>(window_count(l.max_shard_size()));
+    return size.add_bytes(mask_index<context_type>::bytes(l, l.shards())).bytes();
   }
   //! Refers to `l` and `config`.
   bucket(caller op, scape::layout const& l, step_config const& config, arena& storage)
@@ -49,9 +49,16 @@ struct bucket {
         scaled(op, l, op.rank, storage),
         hints(storage.take<topk_hint>(std::ssize(l.groups(op.rank)))),
         mask(storage.take<mask_word>(l.mask_words())),
+        incoming(storage.take<std::byte>(
+            static_cast<std::int64_t>(incoming_bytes(l, config.options.format)))),
         densities(l, config),
         plan(l.plan(1)),
         next_plan(plan) {}
+
+  //! From when it is sent until the end of the update.
+  [[nodiscard]] transfer<C>& exchange() {
+    return *sent;  // NOLINT(bugprone-unchecked-optional-access)
+  }
 
   scape::layout const* layout;
   index_range awaited;           //!< the elements of the model whose gradients it needs
@@ -64,14 +71,15 @@ struct bucket {
   scaled_groups<context_type> scaled;
   std::span<topk_hint> hints;
   std::span<mask_word> mask;
-  std::span<std::byte> messages;
+  std::span<std::byte> incoming;  //!< the mask's index, and all messages for this rank's shard
+  std::span<std::byte> outgoing;  //!< within bucket_set::pool
   density_schedule densities;
   send_plan plan, next_plan;
 
   // Within a step.
   int missing = 0;  //!< tensors whose last gradient has not come
   step_in_flight flight;
-  std::optional<transfer<C>> exchange;  //!< first the all-to-all, then the all-gather
+  std::optional<transfer<C>> sent;  //!< first the all-to-all, then the all-gather
   typename runtime<context_type>::marker weights_ready;
 };
 
@@ -83,7 +91,7 @@ class bucket_set {
 
   static void add_storage(workspace_size& size, layout const& model,
                           std::span<layout const> layouts, step_config const& config) {
-    for (auto const& l : layouts) bucket<C>::add_storage(size, l);
+    for (auto const& l : layouts) bucket<C>::add_storage(size, l, config.options.format);
     auto const ranks = layouts[0].shards();
     size.add_bytes(slot_bytes(layouts, config))
         .add_bytes(slot_bytes(layouts, config))
@@ -92,8 +100,7 @@ class bucket_set {
         .template add<double>(std::ssize(layouts))
         .template add<std::int64_t>((std::ssize(layouts) + 1) * ranks)
         .template add<group_arguments>(model.parameter_groups())
-        .template add<float>(longest_shard(layouts))
-        .add_bytes(shared_bytes(layouts, config));
+        .add_bytes(pool_bytes(layouts, config));
   }
   //! For the norm of a tensor.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& model) {
@@ -112,13 +119,12 @@ class bucket_set {
         squares(storage.take<double>(std::ssize(layouts))),
         first_words(storage.take<std::int64_t>((std::ssize(layouts) + 1) * op.size)),
         arguments(storage.take<group_arguments>(model.parameter_groups())),
-        skipped_sums(storage.take<float>(longest_shard(layouts))),
-        shared(storage.take<std::byte>(static_cast<std::int64_t>(shared_bytes(layouts, config)))),
+        pool(storage.take<std::byte>(static_cast<std::int64_t>(pool_bytes(layouts, config)))),
         added(model.spans().size()),
         travelling(layouts[0].plan(1)),
         first_words_(at(op.size), 0) {
     auto const awaited = cut_buckets(model.size(), where.part.count, config.options.buckets);
-    arena messages(shared, op);
+    arena outgoing(pool, op);
     std::int64_t begin = 0, owned = 0;
     for (auto const& l : layouts) {
       auto const number = buckets.size();
@@ -128,8 +134,8 @@ class bucket_set {
       b.begin = std::exchange(begin, begin + l.size());
       b.owned_begin = std::exchange(owned, owned + l.shard_size(op.rank));
       b.trained = trained_runs(l, op.rank, b.owned_begin);
-      b.messages = messages.take<std::byte>(
-          static_cast<std::int64_t>(bucket<C>::message_bytes(l, config.options.format)));
+      b.outgoing =
+          outgoing.take<std::byte>(transfer_buffers::most_bytes(l, config.options.format).others);
       for (int p = 0; p < op.size; ++p)
         first_words_.push_back(first_word(number, p) + mask_words(l.shard_size(p)));
     }
@@ -156,6 +162,13 @@ class bucket_set {
     return first_words_[b * terms.size() + at(rank)];
   }
 
+  //! Where bucket b is all-gathered. Neighbours take different halves of the pool.
+  [[nodiscard]] std::span<std::byte> gather_room(caller op, std::size_t b,
+                                                 std::int64_t bytes) const {
+    return arena(pool.subspan(b % 2 * (pool.size() / 2)), op).take<std::byte>(bytes);
+  }
+  [[nodiscard]] bool has_sent() const noexcept { return open && unsent < buckets.size(); }
+
   //! Orders the context's work after all that runs beside it.
   void join(caller op, context_type const& ctx) {
     residual.join(op, ctx);
@@ -168,10 +181,10 @@ class bucket_set {
     runtime::drain(op, ctx, comm);
     for (auto& b : buckets) {
       try {
-        if (b.exchange) b.exchange->wait(ctx);
+        if (b.sent) b.sent->wait(ctx);
       } catch (std::exception const&) {  // NOLINT(bugprone-empty-catch): the next operation tells
       }
-      b.exchange.reset();
+      b.sent.reset();
     }
   }
   //! Continues at `call`, between two steps.
@@ -207,8 +220,9 @@ class bucket_set {
   std::span<double> squares;
   std::span<std::int64_t> first_words;
   std::span<group_arguments> arguments;  //!< for an update that overlaps with the next forward pass
-  std::span<float> skipped_sums;
-  std::span<std::byte> shared;  //!< the buckets' messages; between two steps, the top-k's scratch
+  //! In turn: the outgoing messages of all buckets, the all-gathers of two, the sums of a skipped
+  //! step, the top-k's scratch memory, and the decoding of the mask.
+  std::span<std::byte> pool;
 
   typename runtime::beside aside;  //!< for kernels and collectives beside the model's work
   typename runtime::beside wire;   //!< for collectives beside these kernels
@@ -226,25 +240,26 @@ class bucket_set {
  private:
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  static std::int64_t longest_shard(std::span<layout const> layouts) noexcept {
-    return std::ranges::max_element(layouts, {}, &layout::max_shard_size)->max_shard_size();
-  }
   static std::size_t slot_bytes(std::span<layout const> layouts, step_config const& config) {
     if (!uses_device_memory<context_type> || !config.options.offload_residual) return 0;
     return config.residual_type().bytes(
         std::ranges::max_element(layouts, {}, &layout::size)->size());
   }
-  static std::size_t shared_bytes(std::span<layout const> layouts, step_config const& config) {
-    workspace_size messages;
+  static std::size_t pool_bytes(std::span<layout const> layouts, step_config const& config) {
+    workspace_size outgoing;
     std::size_t most = lagged_mask_allgather<C>::scratch_bytes(owners_layout(layouts));
     for (auto const& l : layouts) {
-      messages.add_bytes(bucket<C>::message_bytes(l, config.options.format));
-      workspace_size selection;
+      auto const messages = transfer_buffers::most_bytes(l, config.options.format);
+      outgoing.add<std::byte>(messages.others);
+      workspace_size gathered, sums, selection;
+      gathered.add<std::byte>(messages.gathered);
+      sums.add<float>(l.max_shard_size());
       selection.add<mask_word>(l.words_per_shard()).add<mask_word>(l.words_per_shard());
-      most =
-          std::max(most, selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l)).bytes());
+      selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
+      auto const halves = std::min<std::size_t>(layouts.size(), 2);
+      most = std::max({most, halves * gathered.bytes(), sums.bytes(), selection.bytes()});
     }
-    return std::max(most, messages.bytes());
+    return std::max(most, outgoing.bytes());
   }
   static run_list ranges_of(geometry const& where) {
     run_list ranges;

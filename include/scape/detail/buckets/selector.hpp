@@ -32,10 +32,10 @@ class bucket_selector : step_context<C> {
  public:
   explicit bucket_selector(base const& step) noexcept : base(step) {}
 
-  //! `work` has bucket_set::shared as its scratch memory.
+  //! `work` has bucket_set::pool as its scratch memory.
   void run(context_type const& work) const {
     set_.residual.join(op_, work);
-    for (auto const& b : set_.buckets) take_back_if_skipped(work, b);  // while their messages exist
+    for (auto const& b : set_.buckets) take_back_if_skipped(work, b);
     send_next_mask(work);
   }
 
@@ -47,7 +47,7 @@ class bucket_selector : step_context<C> {
     change_ages(work, b, -1, taken);
     if (!s_.lossy) return;
     auto const shard = b.flight.shards.only(rank()).unless(taken);
-    auto* const sums = set_.skipped_sums.data();
+    auto* const sums = arena(work.scratch, op_).take<float>(shard.count(0)).data();
     reduce_messages(op_, work, shard, options().format, b.flight.received, sums);
     auto const first = b.layout->begin(rank());
     (s_.arrays.residual + (b.begin + first)).visit([&]<class T>(T* own) {

@@ -163,17 +163,20 @@ class bucket_sender : step_context<C> {
     auto const work = without_scratch(Node::exists ? set_.aside.after(op_, ctx_) : ctx_);
     auto const residual = set_.residual.of(op_, work, number);
     if constexpr (Node::exists) {
-      if (!first) set_.buckets[number + 1].exchange->wait(work);
+      if (!first) set_.buckets[number + 1].exchange().wait(work);
       auto inner = work;
       auto const* const mean = node_->reduce_scatter(op_, inner, number);
       judge(inner, mean, b.layout->size());
       accumulate(op_, work, mean, residual, b.layout->size(),
                  as_judged(draw_of_node, b.model_begin));
     }
-    arena memory(b.messages, op_);
+    arena memory(b.incoming, op_);
     auto const shards = masked(work, number, memory);
-    auto& values = b.exchange.emplace(s_.who(op_.operation), *s_.comm, shards, options().format);
-    auto const buffers = transfer_buffers::shared(memory, values.sizes());
+    auto& values = b.sent.emplace(s_.who(op_.operation), *s_.comm, shards, options().format);
+    auto const& sizes = values.sizes();
+    transfer_buffers const buffers{
+        memory.take<std::byte>(sizes.own), b.outgoing.first(at(sizes.total - sizes.own)),
+        memory.take<std::byte>(sizes.received()), set_.gather_room(op_, number, sizes.gathered())};
     values.start_exchange(work, buffers, residual,
                           {.beside = &set_.wire, .all_beside = !Node::exists});
     b.flight = {shards, {}, nullptr, buffers.gathered, memory.rest()};
@@ -183,7 +186,7 @@ class bucket_sender : step_context<C> {
   void wait_for_mask() const {
     timed const waiting("scape::mask", set_.report.milliseconds.mask);
     if (!s_.slots.started()) expect_alike({}, 0);  // the sizes of all messages depend on it
-    s_.masks.complete(op_, ctx_, s_.slots.calls());
+    s_.masks.complete(op_, s_.for_masks(ctx_), s_.slots.calls());
     if constexpr (Node::exists) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
   }
   [[nodiscard]] masked_shards masked(context_type const& work, std::size_t number,
@@ -206,7 +209,7 @@ class bucket_sender : step_context<C> {
     if constexpr (optimizer_state<C>::on_host &&
                   requires(typename C::handle_type & handle) { handle.ready(ctx_); }) {
       for (auto b = set_.buckets.size(); b > set_.unsent; --b) {
-        if (!set_.buckets[b - 1].exchange->ready(without_scratch(ctx_))) return;
+        if (!set_.buckets[b - 1].exchange().ready(without_scratch(ctx_))) return;
       }
     }
   }

@@ -103,10 +103,10 @@ class bucket_step : step_context<C> {
       timed const selecting("scape::select", s_.report.milliseconds.select);
       bool const capturing = runtime::is_capturing(op_, ctx_);
       auto work = aside && !capturing ? set_.aside.after(op_, ctx_) : ctx_;
-      work.scratch = set_.shared;
+      work.scratch = set_.pool;
       bucket_selector<C, Rule>(*this).run(work);
       if (capturing) {  // a capture must join every stream that it forks
-        s_.masks.ring().wait_all(ctx_);
+        s_.masks.ring().wait_all(work);
         set_.join(op_, ctx_);
       }
       s_.report.bytes.mask = s_.masks.received_bytes();
@@ -138,7 +138,7 @@ class bucket_step : step_context<C> {
     auto& b = set_.buckets[number];
     {
       timed const waiting("scape::reduce_scatter", set_.report.milliseconds.reduce_scatter);
-      b.flight.received = b.exchange->finish_exchange(without_scratch(ctx_));
+      b.flight.received = b.exchange().finish_exchange(without_scratch(ctx_));
     }
     timed const summing("scape::sum", set_.report.milliseconds.rebuild);
     measure_job const job{state(), options().format, b.flight.received,
@@ -183,11 +183,11 @@ class bucket_step : step_context<C> {
       auto const start = [&] {
         if (b == count || ranks() == 1) return;
         auto& next = set_.buckets[b];
-        next.exchange->start_gather(set_.wire.after(op_, work), next.flight.gathered);
+        next.exchange().start_gather(set_.wire.after(op_, work), next.flight.gathered);
       };
       if (b > 0) {
         auto& done = set_.buckets[b - 1];
-        auto const messages = done.exchange->finish_gather(work);
+        auto const messages = done.exchange().finish_gather(work);
         if constexpr (!Node::exists) start();
         apply(work, done, messages, weights);
         if constexpr (Node::exists) node_->all_gather(op_, work, b - 1, weights);
@@ -211,7 +211,7 @@ class bucket_step : step_context<C> {
         .group_scalars = s_.arguments.group_scalars};
     auto const& step = b.flight;
     encoded_values const values{step.received, options().format,
-                                b.exchange->own_block(step.gathered).data(), step.sums};
+                                b.exchange().own_block(step.gathered).data(), step.sums};
     update_shard<Rule>(op_, work, step.shards.only(rank()).unless(&state()->skipped), job, values);
   }
   template <class Weights>
@@ -228,8 +228,8 @@ class bucket_step : step_context<C> {
     std::int64_t sent = 0;
     for (auto& b : set_.buckets) {
       sent += b.plan.total();
-      report_traffic(r, b.exchange->sizes());
-      b.exchange.reset();
+      report_traffic(r, b.exchange().sizes());
+      b.sent.reset();
     }
     r.bytes.control = std::int64_t{sizeof(step_terms)} * (ranks() - 1);
     report_density(r, sent, s_.layout.size());

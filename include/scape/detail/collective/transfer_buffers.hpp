@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <limits>
 #include <span>
 #include <vector>
 
@@ -81,19 +82,29 @@ struct transfer_buffers {
     return {own, all.first(static_cast<std::size_t>(sizes.total - sizes.own)),
             memory.take<std::byte>(sizes.received()), all};
   }
-  //! The most that shared() takes without trailers, on any rank and for any mask.
-  [[nodiscard]] static std::size_t most_shared_bytes(layout const& layout, wire format) {
-    std::int64_t all = 0, longest = 0;
+  //! The most bytes of each buffer without trailers, on any rank and for any mask.
+  struct bounds {
+    std::int64_t own = 0, others = 0, received = 0, gathered = 0;
+  };
+  [[nodiscard]] static bounds most_bytes(layout const& layout, wire format) {
+    std::int64_t all = 0, longest = 0, shortest = std::numeric_limits<std::int64_t>::max();
     for (int p = 0; p < layout.shards(); ++p) {
       auto const n = layout.shard_size(p);
       auto const size = message_shape(format, n, n).bytes();
       all += size;
       longest = std::max(longest, size);
+      shortest = std::min(shortest, size);
     }
+    return {longest, all - shortest, (layout.shards() - 1) * longest,
+            padded_total(all, longest, layout.shards())};
+  }
+  //! The most that shared() takes.
+  [[nodiscard]] static std::size_t most_shared_bytes(layout const& layout, wire format) {
+    auto const most = most_bytes(layout, format);
     return workspace_size()
-        .add<std::byte>(padded_total(all, longest, layout.shards()))
-        .add<std::byte>((layout.shards() - 1) * longest)
-        .add<std::byte>(longest)
+        .add<std::byte>(most.gathered)
+        .add<std::byte>(most.received)
+        .add<std::byte>(most.own)
         .bytes();
   }
 };

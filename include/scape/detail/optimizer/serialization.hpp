@@ -41,7 +41,7 @@ void save_state(optimizer_state<C>& s, typename C::context_type const& ctx, std:
   auto const op = s.who("sparse_optimizer::save");
   s.expect_ready(op, ctx);
   s.join(ctx);
-  s.order.guarded([&] { s.masks.ring().wait_all(ctx); });
+  s.order.guarded([&] { s.masks.ring().wait_all(s.for_masks(ctx)); });
   auto const now = s.observe(ctx);
   auto const& o = s.config.options;
   stored_header header{.rank = op.rank,
@@ -69,7 +69,8 @@ template <communicator C>
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
   if (s.buckets) s.buckets->drain(op, ctx, *s.comm);
   // Within a step the masks take the memory of its messages.
-  if (!s.masks.ring().drain(ctx, *s.comm) || s.order.next == step_part::update || s.within_step())
+  if (!s.masks.ring().drain(s.for_masks(ctx), *s.comm) || s.order.next == step_part::update ||
+      s.within_step())
     s.order.next = step_part::none;
   auto const& o = s.config.options;
   return {

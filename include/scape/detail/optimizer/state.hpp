@@ -63,10 +63,7 @@ struct optimizer_state {
   }
   [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
-    if (auto const owners = owners_of(layouts_of(l, config, within))) {
-      return std::max(bucket_set<C>::scratch_bytes(model_of(l, within)),
-                      lagged_mask_allgather<C>::scratch_bytes(*owners));
-    }
+    if (config.options.buckets > 0) return bucket_set<C>::scratch_bytes(model_of(l, within));
     workspace_size passes, messages, norm;
     passes.add_bytes(mask_index<context_type>::bytes(l, l.shards()));
     passes.add<double>(window_count(l.max_shard_size()));
@@ -165,6 +162,11 @@ struct optimizer_state {
     history.clear(op);
     if (buckets) buckets->resume(op, slots.calls());
   }
+  //! The context with the scratch memory in which masks are decoded.
+  [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {
+    if (buckets) ctx.scratch = buckets->pool;
+    return ctx;
+  }
   //! Orders the context's work after what the buckets run beside it.
   void join(context_type const& ctx) {
     if (buckets) buckets->join(who(), ctx);
@@ -177,9 +179,10 @@ struct optimizer_state {
   }
   void synchronize(context_type const& ctx) {
     join(ctx);
-    if (order.next != step_part::update && masks.ring().in_flight()) {  // else messages are there
+    bool const has_messages = order.next == step_part::update || (buckets && buckets->has_sent());
+    if (!has_messages && masks.ring().in_flight()) {  // which lie where masks are decoded
       expect_scratch(who(), ctx.scratch.size(), needed_scratch);
-      order.guarded([&] { masks.ring().wait_all(ctx); });
+      order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
     }
     runtime::synchronize(who(), ctx, *comm);
   }
@@ -227,7 +230,7 @@ struct optimizer_state {
 
  private:
   static scape::layout const& model_of(scape::layout const& l, state_placement const& within) {
-    return within.model == nullptr ? l : *within.model;
+    return *(within.model == nullptr ? &l : within.model);
   }
   //! None without options.buckets.
   static std::vector<scape::layout> layouts_of(scape::layout const& l, step_config const& config,

@@ -42,8 +42,10 @@ scape::pytorch::process_group group_over(C& comm, typename C::context_type const
     return std::accumulate(c.begin(), c.end(), std::int64_t{0});
   };
   auto const waiter = [&ctx](typename C::handle_type&& handle) {
-    return
-        [&ctx, h = std::make_shared<typename C::handle_type>(std::move(handle))] { h->wait(ctx); };
+    return [&ctx, h = std::make_shared<typename C::handle_type>(std::move(handle))](bool) {
+      h->wait(ctx);
+      return true;
+    };
   };
   return {.rank = comm.rank(),
           .size = comm.size(),

@@ -38,8 +38,8 @@ namespace scape::pytorch {
 using address = std::uintptr_t;
 using addresses = std::vector<address>;
 using counts = std::vector<std::int64_t>;
-//! Completes an operation that was started.
-using waiter = std::function<void()>;
+//! Completes an operation that was started. Unless it `blocks`, it may decline and return false.
+using waiter = std::function<bool(bool blocks)>;
 
 //! What the caller's process group does, and whose memory it does it with. See concepts.hpp for the
 //! two operations.
@@ -62,7 +62,11 @@ class group_communicator {
    public:
     explicit handle_type(waiter wait) noexcept : wait_(std::move(wait)) {}
     void wait(Context const&) {
-      if (auto const wait = std::exchange(wait_, nullptr)) wait();
+      if (auto const wait = std::exchange(wait_, nullptr)) wait(true);
+    }
+    bool ready(Context const&) {
+      if (wait_ && wait_(false)) wait_ = nullptr;
+      return !wait_;
     }
 
    private:

@@ -14,6 +14,8 @@ import torch.distributed as dist
 
 from .heap import off_main_heap
 
+Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
+
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
 
 # torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
@@ -104,13 +106,19 @@ class Communicator:
             for work in [*first, *works]:
                 work.wait()
 
+    def _complete(self, works: Sequence[dist.Work], blocks: bool) -> bool:
+        if not (blocks or all(work.is_completed() for work in works)):
+            return False
+        self.wait(*works)
+        return True
+
     def _start(self, collective: Callable[..., dist.Work], *args: Any) -> dist.Work:
         start = partial(collective, *args, group=self.group, async_op=True)
         return start() if self.memory.is_cuda else off_main_heap(start)
 
     def exchange(
         self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
-    ) -> Callable[[], object]:
+    ) -> Waiter:
         self.received += sum(recv_counts) - recv_counts[self.rank]
         work = self._start(
             dist.all_to_all_single,
@@ -119,16 +127,16 @@ class Communicator:
             list(recv_counts),
             list(send_counts),
         )
-        return partial(self.wait, work)
+        return partial(self._complete, [work])
 
-    def all_gather(self, send: int, recv: int, counts: Sequence[int]) -> Callable[[], object]:
+    def all_gather(self, send: int, recv: int, counts: Sequence[int]) -> Waiter:
         own, result = self.at(send, counts[self.rank]), self.at(recv, sum(counts))
         if self.nccl and min(counts) != max(counts):
             return self._padded_all_gather(own, result, counts)
         self.received += result.numel() - own.numel()
         if self.nccl:
             work = dist.all_gather_into_tensor(result, own, self.group, async_op=True)
-            return partial(self.wait, work)
+            return partial(self._complete, [work])
 
         # Twice as fast as gloo's all-gather, which goes through a copy.
         blocks = result.split(list(counts))
@@ -139,11 +147,11 @@ class Communicator:
             for rank, block in enumerate(blocks)
             if block.numel() > 0
         ]
-        return partial(self.wait, *works)
+        return partial(self._complete, works)
 
     def _padded_all_gather(
         self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]
-    ) -> Callable[[], object]:
+    ) -> Waiter:
         """For blocks too unequal for the optimizer to pad in its own memory, which torch would send
         with one broadcast per rank. Only one may be in flight; masks have equal blocks."""
         longest = max(counts)
@@ -155,9 +163,10 @@ class Communicator:
         self.received += padded.numel() - longest
         work = dist.all_gather_into_tensor(padded, blocks[self.rank], self.group, async_op=True)
 
-        def finish() -> None:
+        def finish(_: bool) -> bool:
             self.wait(work)
             torch.cat([block[:count] for block, count in zip(blocks, counts)], out=result)
+            return True
 
         return finish
 

@@ -8,6 +8,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from queue import SimpleQueue
 
 import torch
@@ -70,6 +71,9 @@ class _Backlog:
         self.process = os.getpid()
 
     def run(self) -> None:
+        # On a shared core, a job would otherwise preempt the backward pass that submits it.
+        with suppress(AttributeError, OSError):  # only Linux has this policy
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         while (item := self.jobs.get()) is not None:
             size = item[1]
             try:

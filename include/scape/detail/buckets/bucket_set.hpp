@@ -162,10 +162,18 @@ class bucket_set {
     return first_words_[b * terms.size() + at(rank)];
   }
 
-  //! Where bucket b is all-gathered. Neighbours take different halves of the pool.
-  [[nodiscard]] std::span<std::byte> gather_room(caller op, std::size_t b,
-                                                 std::int64_t bytes) const {
-    return arena(pool.subspan(b % 2 * (pool.size() / 2)), op).take<std::byte>(bytes);
+  //! Gives each bucket room in the pool for its all-gather. Returns true if all may be in flight at
+  //! once, which needs `apart` and short messages. Otherwise neighbours take different halves.
+  bool place_gathers(caller op, bool apart) {
+    workspace_size all;
+    for (auto& b : buckets) all.add<std::byte>(b.exchange().sizes().gathered());
+    apart = apart && all.bytes() <= pool.size();
+    arena rooms(pool, op);
+    for (std::size_t number = 0; auto& b : buckets) {
+      if (!apart) rooms = arena(pool.subspan(number++ % 2 * (pool.size() / 2)), op);
+      b.flight.gathered = rooms.take<std::byte>(b.exchange().sizes().gathered());
+    }
+    return apart;
   }
   [[nodiscard]] bool has_sent() const noexcept { return open && unsent < buckets.size(); }
 
@@ -188,8 +196,9 @@ class bucket_set {
     }
   }
   //! Continues at `call`, between two steps.
-  SCAPE_COLD void resume(caller op, std::int64_t call) {
-    bucket_facts const fresh;
+  SCAPE_COLD void resume(caller op, std::int64_t call, rule_scalars const& scalars) {
+    bucket_facts fresh{.for_sums = {.scalars = scalars}};
+    begin_step{&fresh.for_sums, op.size}();
     runtime::copy(op, facts, &fresh, sizeof(fresh));
     for (auto& b : buckets) {
       std::vector<topk_hint> const none(b.hints.size());
@@ -229,12 +238,13 @@ class bucket_set {
 
   // Where the step stands.
   static constexpr int complete = -1;
-  std::vector<int> added;  //!< by tensor: its gradients so far, or `complete`
-  std::size_t unsent = 0;  //!< the buckets before this one
-  bool open = false;       //!< from the first gradient until the update
-  bool selects = false;    //!< from the update until the top-k
-  bool marked = false;     //!< the last update has recorded bucket::weights_ready
-  send_plan travelling;    //!< the counts of the mask that travels
+  std::vector<int> added;    //!< by tensor: its gradients so far, or `complete`
+  std::size_t unsummed = 0;  //!< the buckets before this one
+  std::size_t unsent = 0;    //!< the buckets before this one
+  bool open = false;         //!< from the first gradient until the update
+  bool selects = false;      //!< from the update until the top-k
+  bool marked = false;       //!< the last update has recorded bucket::weights_ready
+  send_plan travelling;      //!< the counts of the mask that travels
   step_report report;
 
  private:

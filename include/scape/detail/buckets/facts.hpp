@@ -19,6 +19,8 @@ struct bucket_facts {
   float coefficient = 0;  //!< of that gradient in the residual
   bool dropped = false;   //!< it is not finite
   bool taken = true;      //!< the step is not skipped
+  step_state for_sums =
+      {};  //!< of a step that is taken and not clipped: sums come before both are known
 };
 
 //! Runs once the norm of a gradient is in `square`.
@@ -41,16 +43,6 @@ struct judge_gradient {
 struct step_terms {
   double squared_norm;
   double nonfinite;
-};
-
-//! Until the ranks have heard of each other, the step counts as taken.
-struct begin_sums {
-  step_state* state;
-  int ranks;
-  SCAPE_HOST_DEVICE void operator()() const {
-    state->nonfinite = 0;
-    begin_step{state, ranks}();
-  }
 };
 
 struct write_terms {
@@ -81,9 +73,10 @@ struct add_terms {
 struct decide_step {
   step_state* state;
   bucket_facts* facts;
+  int ranks;
   double max_norm;
   SCAPE_HOST_DEVICE void operator()() const {
-    state->skipped = state->nonfinite != 0;
+    begin_step{state, ranks}();
     facts->taken = !state->skipped;
     if (state->skipped) state->squared_norm = 0;
     clip{state, max_norm}();

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Adds gradients to the residual, and starts the all-to-all of each bucket that they complete.
+//! Adds gradients to the residual, starts the all-to-all of each bucket that they complete, and
+//! takes the norm of what arrives.
 
 #include <algorithm>
 #include <cstddef>
@@ -34,6 +35,7 @@ class bucket_sender : step_context<C> {
   using base::noise;
   using base::op_;
   using base::options;
+  using base::rank;
   using base::ranks;
   using base::s_;
   using base::set_;
@@ -75,6 +77,10 @@ class bucket_sender : step_context<C> {
     send_complete_buckets();
   }
 
+  void sum_the_rest() const {
+    while (set_.unsummed > 0) sum(--set_.unsummed);
+  }
+
   SCAPE_COLD void expect_alike(std::span<group_arguments const> groups,
                                std::uint64_t weights_hash) const {
     auto own = start_record_of(op_, s_.model(), s_.config, groups, s_.slots.calls(),
@@ -104,7 +110,7 @@ class bucket_sender : step_context<C> {
     set_.join(op_, ctx_);  // the top-k reads the residual
     std::ranges::fill(set_.added, 0);
     for (auto& b : set_.buckets) b.missing = b.tensors;
-    set_.unsent = set_.buckets.size();
+    set_.unsummed = set_.unsent = set_.buckets.size();
     set_.report = {};
     set_.residual.begin_step(op_, ctx_);
   }
@@ -174,12 +180,13 @@ class bucket_sender : step_context<C> {
     auto const shards = masked(work, number, memory);
     auto& values = b.sent.emplace(s_.who(op_.operation), *s_.comm, shards, options().format);
     auto const& sizes = values.sizes();
-    transfer_buffers const buffers{
-        memory.take<std::byte>(sizes.own), b.outgoing.first(at(sizes.total - sizes.own)),
-        memory.take<std::byte>(sizes.received()), set_.gather_room(op_, number, sizes.gathered())};
+    transfer_buffers const buffers{memory.take<std::byte>(sizes.own),
+                                   b.outgoing.first(at(sizes.total - sizes.own)),
+                                   memory.take<std::byte>(sizes.received()),
+                                   {}};
     values.start_exchange(work, buffers, residual,
                           {.beside = &set_.wire, .all_beside = !Node::exists});
-    b.flight = {shards, {}, nullptr, buffers.gathered, memory.rest()};
+    b.flight = {shards, {}, nullptr, {}, memory.rest()};
     set_.residual.retire(op_, work, number);
     change_ages(work, b, 1, nullptr);
   }
@@ -204,14 +211,29 @@ class bucket_sender : step_context<C> {
     mask_index<context_type>::build(op_, work, shards, memory);
     return shards;
   }
-  //! Threads and MPI move data only within calls.
+  //! On the host, sums what has arrived. Threads and MPI also move data only within calls.
   void make_progress() const {
     if constexpr (optimizer_state<C>::on_host &&
                   requires(typename C::handle_type & handle) { handle.ready(ctx_); }) {
-      for (auto b = set_.buckets.size(); b > set_.unsent; --b) {
+      for (auto b = set_.unsummed; b > set_.unsent; --b) {
         if (!set_.buckets[b - 1].exchange().ready(without_scratch(ctx_))) return;
+        if (options().max_norm > 0 && b == set_.unsummed)
+          sum(--set_.unsummed);  // it may be set later
       }
     }
+  }
+  void sum(std::size_t number) const {
+    auto& b = set_.buckets[number];
+    {
+      timed const waiting("scape::reduce_scatter", set_.report.milliseconds.reduce_scatter);
+      b.flight.received = b.exchange().finish_exchange(without_scratch(ctx_));
+    }
+    timed const summing("scape::sum", set_.report.milliseconds.rebuild);
+    measure_job const job{&set_.facts->for_sums, options().format, b.flight.received,
+                          s_.arrays.age.data() + b.owned_begin,
+                          options().max_norm > 0 ? &set_.squares[number] : nullptr};
+    arena scratch(b.flight.scratch, op_);
+    b.flight.sums = sum_and_measure(op_, ctx_, b.flight.shards.only(rank()), job, scratch);
   }
 
   Node* node_;

@@ -22,7 +22,6 @@
 #include <scape/detail/buckets/selector.hpp>
 #include <scape/detail/buckets/sender.hpp>
 #include <scape/detail/checkpoint/master_weights.hpp>
-#include <scape/detail/host/norm.hpp>
 #include <scape/detail/host/update.hpp>
 #include <scape/detail/optimizer/agreement.hpp>
 #include <scape/detail/optimizer/report.hpp>
@@ -62,8 +61,7 @@ class bucket_step : step_context<C> {
   void reduce() const {
     sender().send_the_rest();
     if constexpr (Node::exists) set_.aside.join(op_, ctx_);
-    runtime::run(op_, ctx_, begin_sums{state(), ranks()});
-    for (auto b = set_.buckets.size(); b > 0; --b) sum(b - 1);
+    sender().sum_the_rest();
     gather_terms();
     if constexpr (Node::exists) node_->share_terms(op_, ctx_, state());
     s_.order.next = step_part::update;
@@ -78,7 +76,7 @@ class bucket_step : step_context<C> {
     expect_weights(weights);
     s_.order.begin(op_, step_part::update);
     if (!s_.slots.started()) start_with(weights);
-    runtime::run(op_, ctx_, decide_step{state(), set_.facts, options().max_norm});
+    runtime::run(op_, ctx_, decide_step{state(), set_.facts, ranks(), options().max_norm});
     s_.history.push(op_, ctx_, state(), s_.masks.ring().global(s_.slots.calls()).data());
 
     bool const overlaps = options().overlap_forward && !runtime::is_capturing(op_, ctx_);
@@ -134,19 +132,6 @@ class bucket_step : step_context<C> {
  private:
   [[nodiscard]] bucket_sender<C, Node> sender() const noexcept { return {*this, node_}; }
 
-  void sum(std::size_t number) const {
-    auto& b = set_.buckets[number];
-    {
-      timed const waiting("scape::reduce_scatter", set_.report.milliseconds.reduce_scatter);
-      b.flight.received = b.exchange().finish_exchange(without_scratch(ctx_));
-    }
-    timed const summing("scape::sum", set_.report.milliseconds.rebuild);
-    measure_job const job{state(), options().format, b.flight.received,
-                          s_.arrays.age.data() + b.owned_begin,
-                          options().max_norm > 0 ? &set_.squares[number] : nullptr};
-    arena scratch(b.flight.scratch, op_);
-    b.flight.sums = sum_and_measure(op_, ctx_, b.flight.shards.only(rank()), job, scratch);
-  }
   void gather_terms() const {
     auto const own = set_.terms.subspan(at(rank()), 1);
     auto const measured = options().max_norm > 0 ? static_cast<int>(set_.squares.size()) : 0;
@@ -177,6 +162,15 @@ class bucket_step : step_context<C> {
   void update_buckets(context_type const& work, Weights const& weights,
                       group_arguments const* groups, bool marks) const {
     auto const count = set_.buckets.size();
+    if (set_.place_gathers(op_, optimizer_state<C>::on_host && !Node::exists && ranks() > 1)) {
+      for (auto& b : set_.buckets) {  // no rank waits for another until it has updated all
+        rebuild(work, b, weights, groups);
+        b.exchange().start_gather(work, b.flight.gathered);
+      }
+      timed const gathering("scape::all_gather", set_.report.milliseconds.all_gather);
+      for (auto& b : set_.buckets) apply(work, b, b.exchange().finish_gather(work), weights);
+      return;
+    }
     for (std::size_t b = 0; b <= count; ++b) {
       if (b < count) rebuild(work, set_.buckets[b], weights, groups);
       timed const gathering("scape::all_gather", set_.report.milliseconds.all_gather);

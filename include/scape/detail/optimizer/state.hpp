@@ -160,7 +160,7 @@ struct optimizer_state {
     slots.resume(steps + skipped);
     masks.resume(op, slots.calls());
     history.clear(op);
-    if (buckets) buckets->resume(op, slots.calls());
+    if (buckets) buckets->resume(op, slots.calls(), fresh.scalars);
   }
   //! The context with the scratch memory in which masks are decoded.
   [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {

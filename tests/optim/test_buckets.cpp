@@ -129,7 +129,7 @@ TEST_CASE("a bucket is sent as soon as it and the later ones are complete") {
     CHECK(comm.exchanges.calls == 4);
     auto const before = comm.gathers.calls;
     opt.finish_step(weights);
-    CHECK(comm.gathers.calls - before == 4 + 2);  // one of norm and skip flag, one of the mask
+    CHECK(comm.gathers.calls - before == 3);  // of norm and skip flag, the changes, and the mask
     opt.synchronize();
   });
 }

@@ -162,18 +162,10 @@ class bucket_set {
     return first_words_[b * terms.size() + at(rank)];
   }
 
-  //! Gives each bucket room in the pool for its all-gather. Returns true if all may be in flight at
-  //! once, which needs `apart` and short messages. Otherwise neighbours take different halves.
-  bool place_gathers(caller op, bool apart) {
-    workspace_size all;
-    for (auto& b : buckets) all.add<std::byte>(b.exchange().sizes().gathered());
-    apart = apart && all.bytes() <= pool.size();
-    arena rooms(pool, op);
-    for (std::size_t number = 0; auto& b : buckets) {
-      if (!apart) rooms = arena(pool.subspan(number++ % 2 * (pool.size() / 2)), op);
-      b.flight.gathered = rooms.take<std::byte>(b.exchange().sizes().gathered());
-    }
-    return apart;
+  //! Where bucket b is all-gathered on its own. Neighbours take different halves of the pool.
+  [[nodiscard]] std::span<std::byte> gather_room(caller op, std::size_t b) {
+    arena half(pool.subspan(b % 2 * (pool.size() / 2)), op);
+    return half.take<std::byte>(buckets[b].exchange().sizes().gathered());
   }
   [[nodiscard]] bool has_sent() const noexcept { return open && unsent < buckets.size(); }
 

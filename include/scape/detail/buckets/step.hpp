@@ -86,12 +86,14 @@ class bucket_step : step_context<C> {
       groups = set_.arguments.data();
     }
     auto const work = without_scratch(overlaps ? set_.aside.after(op_, ctx_) : ctx_);
-    update_buckets(work, weights.data(), groups, overlaps);
+    auto const block = joint_block();
+    block > 0 ? update_together(work, weights.data(), groups, block)
+              : update_in_turn(work, weights.data(), groups, overlaps);
     set_.marked = overlaps;
     set_.open = false;
     set_.selects = true;
     s_.order.next = step_part::check;
-    report();
+    report(block);
   }
 
   //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `aside`.
@@ -157,22 +159,49 @@ class bucket_step : step_context<C> {
     }
   }
 
+  //! On the host a collective costs more than overlapping it gains, so all buckets share one
+  //! all-gather if the pool holds that. Returns a rank's bytes in it, or 0.
+  [[nodiscard]] std::int64_t joint_block() const {
+    if (!optimizer_state<C>::on_host || Node::exists || ranks() == 1) return 0;
+    std::int64_t block = 0, total = 0;
+    for (auto& b : set_.buckets) {
+      block += b.exchange().sizes().longest;
+      total += b.exchange().sizes().total;
+    }
+    bool const fits = ranks() * block <= std::ssize(set_.pool);
+    return fits && padded_total(total, block, ranks()) == ranks() * block ? block : 0;
+  }
+  template <class Weights>
+  void update_together(context_type const& work, Weights const& weights,
+                       group_arguments const* groups, std::int64_t block) const {
+    auto const all = set_.pool.first(at(ranks() * block));
+    auto const own = all.subspan(at(rank() * block), at(block));
+    for (auto* message = own.data(); auto& b : set_.buckets) {
+      rebuild(work, b, weights, groups, message);
+      message += b.exchange().sizes().longest;
+    }
+    timed const gathering("scape::all_gather", set_.report.milliseconds.all_gather);
+    auto& counts = byte_counts::zeroed(ranks()).recv;
+    std::ranges::fill(counts, block);
+    s_.comm->all_gather(work, std::as_bytes(own), all, counts).wait(work);
+    for (auto* first = all.data(); auto& b : set_.buckets) {
+      apply(work, b, {.format = options().format, .data = first, .own = rank(), .stride = block},
+            weights);
+      first += b.exchange().sizes().longest;
+    }
+  }
   //! One bucket's changes travel while the next is updated and the one before is applied.
   template <class Weights>
-  void update_buckets(context_type const& work, Weights const& weights,
+  void update_in_turn(context_type const& work, Weights const& weights,
                       group_arguments const* groups, bool marks) const {
     auto const count = set_.buckets.size();
-    if (set_.place_gathers(op_, optimizer_state<C>::on_host && !Node::exists && ranks() > 1)) {
-      for (auto& b : set_.buckets) {  // no rank waits for another until it has updated all
-        rebuild(work, b, weights, groups);
-        b.exchange().start_gather(work, b.flight.gathered);
-      }
-      timed const gathering("scape::all_gather", set_.report.milliseconds.all_gather);
-      for (auto& b : set_.buckets) apply(work, b, b.exchange().finish_gather(work), weights);
-      return;
-    }
     for (std::size_t b = 0; b <= count; ++b) {
-      if (b < count) rebuild(work, set_.buckets[b], weights, groups);
+      if (b < count) {
+        auto& next = set_.buckets[b];
+        next.flight.gathered = set_.gather_room(op_, b);
+        rebuild(work, next, weights, groups,
+                next.exchange().own_block(next.flight.gathered).data());
+      }
       timed const gathering("scape::all_gather", set_.report.milliseconds.all_gather);
       auto const start = [&] {
         if (b == count || ranks() == 1) return;
@@ -192,7 +221,7 @@ class bucket_step : step_context<C> {
   }
   template <class Weights>
   void rebuild(context_type const& work, bucket<C>& b, Weights const& weights,
-               group_arguments const* groups) const {
+               group_arguments const* groups, std::byte* message) const {
     timed const rebuilding("scape::rebuild", set_.report.milliseconds.rebuild);
     auto const own = weights + (b.model_begin + b.layout->begin(rank()));
     update_job<decltype(read_only(weights)), Weights> const job{
@@ -204,8 +233,7 @@ class bucket_step : step_context<C> {
         .weights = own,
         .group_scalars = s_.arguments.group_scalars};
     auto const& step = b.flight;
-    encoded_values const values{step.received, options().format,
-                                b.exchange().own_block(step.gathered).data(), step.sums};
+    encoded_values const values{step.received, options().format, message, step.sums};
     update_shard<Rule>(op_, work, step.shards.only(rank()).unless(&state()->skipped), job, values);
   }
   template <class Weights>
@@ -216,7 +244,7 @@ class bucket_step : step_context<C> {
     unpack(op_, work, b.flight.shards.unless(&state()->skipped), messages,
            apply_to<Weights>{weights + b.model_begin, options().format == wire::float32});
   }
-  void report() const {
+  void report(std::int64_t block) const {
     auto& r = s_.report = set_.report;
     r.step = s_.slots.calls();
     std::int64_t sent = 0;
@@ -225,6 +253,7 @@ class bucket_step : step_context<C> {
       report_traffic(r, b.exchange().sizes());
       b.sent.reset();
     }
+    if (block > 0) r.bytes.parameters = r.bytes.weights = block * (ranks() - 1);
     r.bytes.control = std::int64_t{sizeof(step_terms)} * (ranks() - 1);
     report_density(r, sent, s_.layout.size());
   }

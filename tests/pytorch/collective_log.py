@@ -38,6 +38,9 @@ class Call:
         self.pending.wait()
         self.pending = None
 
+    def is_completed(self) -> bool:
+        return self.pending is None or self.pending.is_completed()
+
     def received(self) -> int:
         """An upper bound of the payload bytes that this rank receives."""
         if self.name == "broadcast" and self.arguments["src"] == dist.get_rank():

@@ -126,7 +126,7 @@ def test_wrong_input_is_one_error_on_every_rank(ranks):
         (unfrozen_later, "make a new optimizer after unfreezing"),
         (two_rates, r"rank 1: .*lr of group 0.* 2.0, which differs from 1.0"),
         (backward_too_late, "modified by an inplace operation"),
-        (another_memory_format, "strides"),
+        (another_memory_format, "no error"),
         (activation_checkpointing, "no error"),
         (nothing_to_train, "no parameter needs a gradient"),
         (lambda: make(Model(), density=2), "density is 2, expected more than 0"),

@@ -22,10 +22,11 @@ namespace scape::detail {
 
 struct start_record {
   std::array<double, 8> numbers;
-  std::array<std::int32_t, 10> settings;
+  std::array<std::int32_t, 12> settings;
   std::array<std::uint64_t, 6> hashes;
   static constexpr std::size_t masks = 3;  //!< of the hashes
 };
+static_assert(sizeof(start_record) % 16 == 0, "NCCL copies other blocks byte by byte");
 
 //! Of bytes in the context's memory.
 template <class Context>

@@ -160,7 +160,7 @@ __global__ void __launch_bounds__(window_threads, 3)
 
 //! Touches the selected elements alone.
 template <class Code, class T>
-__global__ void __launch_bounds__(window_threads)
+__global__ void __launch_bounds__(window_threads, 4)
     send_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const*,
                   T* residual) {
   auto const shard = shards.current();

@@ -150,8 +150,8 @@ NB_MODULE(_core, m) {
 
   nb::call_guard<nb::gil_scoped_release> const without_gil;
   nb::class_<optimizer>(m, "Optimizer")
-      .def("add_gradient", &optimizer::add_gradient, "tensor"_a, "address"_a, "last"_a, "stream"_a,
-           without_gil)
+      .def("add_gradient", &optimizer::add_gradient, "tensor"_a, "address"_a, "type"_a, "last"_a,
+           "stream"_a, without_gil)
       .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)

@@ -101,6 +101,9 @@ struct loaded_state {
   std::function<void()> restore;  //!< takes it over
 };
 
+//! Of the weights, and of the gradients that check() takes.
+enum class element_type : std::uint8_t { float32, bfloat16, float16 };
+
 //! One of the optimizers below. `stream` is the address of a CUDA stream, and 0 on the host.
 class optimizer {
  public:
@@ -126,8 +129,9 @@ class optimizer {
   [[nodiscard]] virtual shard_state shard() const = 0;
   virtual void set_max_norm(float max_norm) = 0;
 
-  //! With buckets: see sparse_optimizer::add_gradient().
-  virtual void add_gradient(std::int64_t tensor, address gradient, bool last, address stream) = 0;
+  //! With buckets: see sparse_optimizer::add_gradient(). `element` need not be that of the weights.
+  virtual void add_gradient(std::int64_t tensor, address gradient, element_type element, bool last,
+                            address stream) = 0;
   //! A step is all three, in this order. The tensors stay where they are until it is done, and
   //! a gradient at address 0 is zero. Further groups of ranks may add up what memory() has; with
   //! buckets, both sums after reduce().
@@ -162,9 +166,6 @@ struct tensor {
   bool sparse;                                   //!< or always sent
   std::optional<double> density = std::nullopt;  //!< of its own
 };
-
-//! Of weights and gradient alike.
-enum class element_type : std::uint8_t { float32, bfloat16, float16 };
 
 //! The caller's vectors.
 struct vectors {
@@ -219,10 +220,11 @@ class optimizer_of final : public optimizer {
             optimizer_.ages()};
   }
   void set_max_norm(float max_norm) override { optimizer_.set_max_norm(max_norm); }
-  void add_gradient(std::int64_t tensor, address gradient, bool last, address stream) override {
+  void add_gradient(std::int64_t tensor, address gradient, element_type element, bool last,
+                    address stream) override {
     auto const length = gradient == 0 ? 0 : detail::expect_tensor(who(), layout_, tensor).length;
     select(stream);
-    with_type([&]<class T>(T) {
+    with_type(element, [&]<class T>(T) {
       std::span const values(reinterpret_cast<T const*>(gradient),
                              static_cast<std::size_t>(length));
       optimizer_.add_gradient(context(stream), tensor, values, last);
@@ -239,7 +241,7 @@ class optimizer_of final : public optimizer {
     }
     for (auto t = tensor_count() - 1; t >= 0; --t) {
       auto const gradient = gradients_[static_cast<std::size_t>(t)];
-      if (gradient != 0) add_gradient(t, gradient, true, stream);
+      if (gradient != 0) add_gradient(t, gradient, element_type_, true, stream);
     }
   }
   void reduce(address stream) override {
@@ -366,8 +368,8 @@ class optimizer_of final : public optimizer {
     return {reinterpret_cast<std::byte*>(group_.allocate(bytes)), bytes};
   }
   template <class F>
-  void with_type(F const& f) const {
-    switch (element_type_) {
+  static void with_type(element_type element, F const& f) {
+    switch (element) {
       case element_type::float32:
         return f(float{});
       case element_type::bfloat16:
@@ -379,7 +381,7 @@ class optimizer_of final : public optimizer {
   //! Calls f with the weights and the gradient of the step that has begun.
   template <class F>
   void with_tensors(F const& f) const {
-    with_type([&]<class T>(T) { f(at<T>(weights_), at<T const>(gradients_)); });
+    with_type(element_type_, [&]<class T>(T) { f(at<T>(weights_), at<T const>(gradients_)); });
   }
   template <class T>
   [[nodiscard]] std::vector<std::span<T>> at(addresses const& all) const {

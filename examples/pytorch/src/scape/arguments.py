@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from numbers import Integral
+from numbers import Integral, Real
 from typing import Any
 
 import torch
@@ -29,10 +29,20 @@ def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> N
         raise ValueError("model is a DistributedDataParallel; hand over its module, and remove DDP")
 
 
+def check_divide_factor(factor: object) -> None:
+    if factor is None:
+        return
+    if isinstance(factor, bool) or not isinstance(factor, Real):
+        raise TypeError(f"gradient_divide_factor is {factor!r}, expected a number or None")
+    if not 1e-20 < float(factor) < 1e20:  # float32 must hold its product with a loss scale
+        raise ValueError(f"gradient_divide_factor is {factor}, expected a positive number")
+
+
 def engine_buckets(
-    buckets: int | None, overlap_backward: bool, options: dict[str, Any]
+    buckets: int | None, overlap_backward: bool, options: dict[str, Any], always: bool
 ) -> int | None:
-    """Returns 0 where no buckets are used, and else `buckets`. Raises like check_arguments."""
+    """Returns 0 where no buckets are used, and else `buckets`. They are `always` used for a
+    trainer's own gradient buffer. Raises like check_arguments."""
     if not isinstance(overlap_backward, bool):
         raise TypeError(f"overlap_backward is {overlap_backward!r}, expected True or False")
     if (dtype := options["residual_dtype"]) not in ("float32", "bfloat16"):
@@ -42,11 +52,12 @@ def engine_buckets(
             raise TypeError(f"buckets is {buckets!r}, expected a whole number or None")
         if not 0 < buckets <= MOST_BUCKETS:
             raise ValueError(f"buckets is {buckets}, expected 1 to {MOST_BUCKETS}")
-    if not overlap_backward and dtype == "float32":
+    if not (overlap_backward or always) and dtype == "float32":
         if buckets is not None:
             raise ValueError("buckets needs overlap_backward=True or residual_dtype='bfloat16'")
         return 0
     if options["lag"] == 0:
-        option = "overlap_backward" if overlap_backward else "residual_dtype='bfloat16'"
+        option = "this trainer" if always else "residual_dtype='bfloat16'"
+        option = "overlap_backward" if overlap_backward else option
         raise ValueError(f"{option} needs the mask before the gradients, so lag must be 1 or more")
     return None if buckets is None else int(buckets)

@@ -13,7 +13,8 @@ import torch.distributed as dist
 
 from .communicator import Communicator, as_bytes, explain_errors
 from .control import differing
-from .parallel import ModelParts, is_distributed, mesh_groups, ranks_of
+from .declared import Declared
+from .parallel import ModelParts, Ranks, is_distributed, mesh_groups, ranks_of
 from .parameters import Parameter, local, plain_name
 from .rank_local import RankLocal
 
@@ -57,7 +58,11 @@ class Audit:
         parts: ModelParts,
         parameters: Sequence[Parameter],
         rank_local: RankLocal,
+        declared: Declared,
+        elsewhere: set[torch.Tensor],
     ) -> None:
+        """The tensors of `elsewhere` are other optimizers' to check."""
+        self._declared, self._elsewhere = declared, elsewhere
         self._replicas, self._parts, self._parameters = replicas, parts, parameters
         self._model, self._rank_local = rank_local.model, rank_local
         self._device = replicas.memory.device
@@ -89,7 +94,7 @@ class Audit:
         if self._due:
             self._check_gradients(gradients, has_gradient)
             own = self._rank_local.tensors()
-            self._check_parameters(own)
+            self._check_parameters(own | self._elsewhere)
             self._find_changing_buffers(own)
         if self._changing:
             self._replicas.broadcast_together([getattr(*place) for place in self._changing])
@@ -186,17 +191,38 @@ class Audit:
                 f"ranks have different {listed(changed)}; change weights alike on all ranks",
                 "changed",
             )
+        self._check_copies(names, sums)
+
+    def _check_copies(
+        self, names: Mapping[torch.Tensor, str], sums: Mapping[torch.Tensor, int]
+    ) -> None:
+        """Within this replica of the model."""
+        split = {p.tensor: p.split for p in self._parameters}
+        split = {**self._declared.split_over(t for t in names if t not in split), **split}
+
+        def is_copied(p: torch.Tensor, ranks: Ranks) -> bool:
+            if is_distributed(p):
+                return ranks in map(ranks_of, mesh_groups(p, replicated=True))
+            return ranks not in map(ranks_of, split[p])
+
         for ranks, group in self._parts.meshes.items():
-            copies = {
-                names[p]: sums[p]
-                for p in names
-                if not is_distributed(p) or ranks in map(ranks_of, mesh_groups(p, replicated=True))
-            }
+            copies = {names[p]: sums[p] for p in names if is_copied(p, ranks)}
             if apart := self._differing(group, copies):
                 self.warn(
                     f"ranks {list(ranks)} have different {listed(apart)}, which the gradient norm "
-                    "takes for copies; give them the same values and gradients on all these ranks",
+                    "takes for copies; give them the same values and gradients on all these ranks, "
+                    "or name them in split",
                     ("copies", ranks),
+                )
+        for group in self._declared.tied_groups:
+            tied = [p for p in self._parameters if p.tied is group]
+            by_place = {str(i): sums.get(p.tensor) for i, p in enumerate(tied)}
+            if apart := [tied[int(i)].name for i in self._differing(group, by_place)]:
+                self.warn(
+                    f"ranks {list(ranks_of(group))} have different {listed(apart)}, which are "
+                    "tied; give the copies the same values and options, and sum their gradients "
+                    "over these ranks before step()",
+                    ("tied", ranks_of(group)),
                 )
 
     def _find_changing_buffers(self, own: set[torch.Tensor]) -> None:

@@ -155,7 +155,7 @@ class BackwardHooks:
         for k in reversed(feed.places.values()):
             if not feed.closed[k] and feed.parameters[k].tensor.grad is not None:
                 self._add(feed, k, last=True)
-        feed.close(range(len(feed.parameters)))
+        feed.close([k for k, p in enumerate(feed.parameters) if p.tied is None])
 
     def _forget_pass(self) -> None:
         for key, count in self._counts.items():

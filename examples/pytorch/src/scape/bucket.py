@@ -19,7 +19,6 @@ from .communicator import Communicator, explain_errors
 from .engine import Engine, Span
 from .groups import Settings
 from .node import Node, Slices
-from .parallel import split_ranks
 from .parameters import Parameter
 from .sliced_node import SlicedNode
 from .tensor_table import TensorTable, elements
@@ -32,10 +31,10 @@ def sort_into_buckets(
     parameters: Sequence[Parameter], order: Sequence[Parameter] | None
 ) -> list[list[Parameter]]:
     """A replicated tensor must not compete in a top-k with split ones: its copies would part.
-    Each list is in the given `order`, if there is one."""
+    Nor must a tied one, for the same reason. Each list is in the given `order`, if there is one."""
     buckets: dict[object, list[Parameter]] = {}
     for p in parameters:
-        buckets.setdefault((p.tensor.dtype, split_ranks(p.tensor)), []).append(p)
+        buckets.setdefault((p.tensor.dtype, p.split_ranks(), p.tied), []).append(p)
     if order is not None:
         places = {p: k for k, p in enumerate(order)}
         return [sorted(bucket, key=places.__getitem__) for bucket in buckets.values()]
@@ -65,11 +64,13 @@ class Bucket:
         between: dist.ProcessGroup | None,
         within: dist.ProcessGroup | None,
         engine_buckets: int | None,
+        divisor: float,
     ) -> None:
         """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync.
-        `engine_buckets` is 0 for none, and None for the default."""
-        self.parameters = parameters
-        self.split = split_ranks(parameters[0].tensor)
+        `engine_buckets` is 0 for none, and None for the default. The step takes the ranks' mean
+        gradient, divided by `divisor`."""
+        self.parameters, self._divisor = parameters, divisor
+        self.split, self.tied = parameters[0].split_ranks(), parameters[0].tied
         self.table = TensorTable(parameters)
         if engine_buckets is None:
             length = sum(p.length for p in parameters)
@@ -122,20 +123,18 @@ class Bucket:
 
     def begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
         """Begins a step of an engine with buckets. `scale` is GradScaler's."""
-        engine = self.engine
-        engine.set_max_norm(max_norm)
-        engine.divisor[:] = 1 if scale is None else scale
+        self.engine.set_max_norm(max_norm)
+        self._set_divisor(scale)
 
     def add_gradient(self, i: int, gradient: torch.Tensor | None, last: bool) -> None:
         """Collective if `last`, which must come for the parameters from the last to the first."""
-        core, stream = self.engine.core, self.engine.stream()
         if not isinstance(self.node, SlicedNode):
-            core.add_gradient(i, 0 if gradient is None else gradient.data_ptr(), last, stream)
+            self.engine.add_gradient(i, gradient, last)
             return
         if gradient is not None:
             self.node.add(i, gradient)
         for j, mean in self.node.close(i) if last else ():
-            core.add_gradient(j, mean.data_ptr(), True, stream)
+            self.engine.add_gradient(j, mean, last=True)
 
     def select(self, wait_for_masks: bool) -> None:
         """Collective. Ends a step of an engine with buckets."""
@@ -157,9 +156,11 @@ class Bucket:
         """`scale` is GradScaler's."""
         engine = self.engine
         if self.table.dtype == torch.float16 and not engine.buckets:  # in place it would underflow
-            engine.divisor[:] = 1 if scale is None else scale
-        elif scale is not None and (scaled := _distinct(self.gradients)):
-            torch._foreach_div_(scaled, scale.reshape(()))
+            self._set_divisor(scale)
+        elif not engine.buckets:
+            self._set_divisor(None)
+            if scale is not None and (scaled := _distinct(self.gradients)):
+                torch._foreach_div_(scaled, scale.reshape(()))
         rows = [array("f", group[:5]).tobytes() for group in groups]
         data = bytearray().join([rows[p.group] for p in self.parameters])
         values = torch.frombuffer(data, dtype=torch.float32).view(-1, 5)
@@ -256,6 +257,9 @@ class Bucket:
         if self.node:
             parts["scratch"] += self.node.scratch_bytes()
         return parts
+
+    def _set_divisor(self, scale: torch.Tensor | None) -> None:
+        self.engine.divisor[:] = self._divisor if scale is None else scale * self._divisor
 
     def _owned(self, i: int) -> list[tuple[slice, slice]]:
         """Like pieces(), but second in _weights(i)."""

@@ -9,8 +9,8 @@ from .planner import fit_states
 
 
 class LoadPlanner(DefaultLoadPlanner):
-    """For torch.distributed.checkpoint.load, where a run had another number of ranks:
-    brings the state of all ranks to every one."""
+    """For torch.distributed.checkpoint.load, where a run of release 0.3 or earlier had another
+    number of ranks: brings the state of all replicas to every one. Later states need no planner."""
 
     def set_up_planner(self, state_dict: Any, metadata: Any = None, *args: Any, **kw: Any) -> None:
         fit_states(state_dict, metadata, all_ranks=True)

@@ -25,6 +25,7 @@ from .communicator import Communicator
 Validated = tuple[int, Callable[[], None]]
 
 RESIDUAL_SLACK = 512  # bytes, for its alignment
+_ELEMENT_TYPES = {getattr(torch, element.name): element for element in ElementType}
 _VIEWS = (
     *("nonfinite", "squared_norm", "arguments", "settings", "steps", "divisor"),
     *("first_moment", "second_moment", "weight_residual", "ages", "_residual"),
@@ -83,6 +84,13 @@ class Engine:
     def stream(self) -> int:
         memory = self._comm.memory
         return torch.cuda.current_stream(memory.device).cuda_stream if memory.is_cuda else 0
+
+    def add_gradient(self, i: int, gradient: torch.Tensor | None, last: bool) -> None:
+        """For an engine with buckets. The gradient need not have the dtype of the weights."""
+        address, dtype = (
+            (0, self._dtype) if gradient is None else (gradient.data_ptr(), gradient.dtype)
+        )
+        self.core.add_gradient(i, address, _ELEMENT_TYPES[dtype], last, self.stream())
 
     def owned(self, begin: int, end: int) -> list[tuple[slice, slice]]:
         """This rank's runs of a range of the layout: in the state, and counted from `begin`."""
@@ -160,7 +168,7 @@ class Engine:
             threads=torch.get_num_threads(),
             boundaries=boundaries,
             master_weights=self.weight_residual_kept,
-            type=ElementType[str(self._dtype).removeprefix("torch.")],
+            type=_ELEMENT_TYPES[self._dtype],
             residual=residual,
             buckets=self.buckets,
             bfloat16_residual=self._residual_dtype == torch.bfloat16,

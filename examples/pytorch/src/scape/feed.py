@@ -28,7 +28,8 @@ class Feed:
     Attributes:
         in_step: true from begin() until the engines take over.
         closed: per parameter, whether this step takes no more gradients for it.
-        places: of the parameters that the groups list, by the id of their tensors.
+        places: of the parameters that the groups list, by the id of their tensors. Tied ones are
+            left out: the trainer has yet to sum their gradients, which finish() takes.
         scale: the loss scale of this step's gradients.
     """
 
@@ -61,7 +62,8 @@ class Feed:
         self._audited = []
         if audit and self._groups is not None:  # checksums stand in for the gradients
             self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
-        self.places = {id(p.tensor): k for k, p in enumerate(self.parameters) if p.listed}
+        early = (k for k, p in enumerate(self.parameters) if p.listed and p.tied is None)
+        self.places = {id(self.parameters[k].tensor): k for k in early}
         self.closed, self._used = [False] * len(self.parameters), set[Parameter]()
         self._turn = len(self.parameters) - 1
         self.in_step = True

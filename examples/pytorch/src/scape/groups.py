@@ -8,9 +8,11 @@ from typing import Any, NamedTuple
 
 # Arguments of the optimizer that a group cannot have for itself.
 OPTIMIZER_ONLY = (
+    "also_steps",
     "block_length",
     "broadcast_buffers",
     "buckets",
+    "gradient_divide_factor",
     "lag",
     "max_grad_norm",
     "offload_residual",
@@ -22,6 +24,8 @@ OPTIMIZER_ONLY = (
     "rank_local",
     "ranks_per_node",
     "residual_dtype",
+    "split",
+    "tied",
     "wire",
 )
 

@@ -19,7 +19,8 @@ import torch
 from .audit import fingerprint, listed
 from .local_optimizer import LocalOptimizer
 from .parameters import Parameter, local
-from .rank_local import RankLocal, full_name, named_tensors
+from .rank_local import RankLocal
+from .selection import full_name, named_tensors
 
 _CRC_BYTES = 4
 Tensors = dict[str, torch.Tensor]

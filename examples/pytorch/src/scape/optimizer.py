@@ -8,15 +8,19 @@ import torch
 import torch.distributed as dist
 
 from .adamw_state import export_state
-from .arguments import check_arguments, engine_buckets
+from .arguments import check_arguments, check_divide_factor, engine_buckets
 from .audit import listed
 from .backward import CANNOT_DROP, BackwardHooks, Observer
+from .declared import ByGroup, Declared
+from .joint import optimizers_of
 from .optimizer_base import on_own_device
 from .optimizer_state import OptimizerWithState
 from .parameters import local
 from .planner import extend_default_planner
-from .rank_local import Entry, RankLocal, entries_of
+from .rank_local import RankLocal
 from .second_optimizer import SecondOptimizer
+from .selection import Entry, entries_of
+from .step import Request, take_step
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -95,6 +99,18 @@ class SparseOptimizer(OptimizerWithState):
             `overlap_backward` or a bfloat16 residual.
         residual_dtype: "float32", or "bfloat16", which saves 2 bytes per parameter and needs a `lag`
             of 1 or more. torch's dtypes work too.
+        split: for tensor or expert parallelism with plain tensors: maps a process group to the
+            parameters of which each of its ranks has a part, listed as for `rank_local`. All other
+            plain tensors count as copies on these ranks, and need equal gradients there.
+        tied: likewise maps a group of pipeline stages to the parameters that each has a copy of,
+            such as tied embeddings. Sum their gradients over the group before `step`; the copies
+            then stay bitwise equal and count once in the norm. Needs `pipeline_group`.
+        gradient_divide_factor: the sum of the replicas' gradients is divided by it. By default it
+            is their number; 1 sums them. Rank-local gradients are not divided.
+        also_steps: optimizers of this package for the parameters that have another
+            `process_group`, such as experts. `step` steps them too, with this optimizer's
+            `max_grad_norm` and `pipeline_group`, one norm and one decision to skip. Their own
+            `step` may follow, and does nothing.
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
@@ -124,6 +140,10 @@ class SparseOptimizer(OptimizerWithState):
         overlap_backward: bool = False,
         buckets: int | None = None,
         residual_dtype: str | torch.dtype = "float32",
+        split: ByGroup | None = None,
+        tied: ByGroup | None = None,
+        gradient_divide_factor: float | None = None,
+        also_steps: SparseOptimizer | Iterable[SparseOptimizer] | None = None,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -147,10 +167,16 @@ class SparseOptimizer(OptimizerWithState):
         self._overwrite_warning = None
         self._process_group, self._pipeline_group = process_group, pipeline_group
         self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
+        self._divide_factor, self._followers = gradient_divide_factor, []
+        self._stepped_by_leader = False
         error = None
         try:
             check_arguments(self._options, model)
-            self._buckets = engine_buckets(buckets, overlap_backward, self._options)
+            check_divide_factor(gradient_divide_factor)
+            own_buffer = self._gradient_name != "grad"
+            self._buckets = engine_buckets(buckets, overlap_backward, self._options, own_buffer)
+            self._declared = Declared(split, tied, model)
+            self._followers = optimizers_of(also_steps, SparseOptimizer)
             if overlap_backward:
                 self._hooks = BackwardHooks(self._feed_for, self._gradient_observers)
             self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
@@ -210,11 +236,17 @@ class SparseOptimizer(OptimizerWithState):
         in_both = set(theirs)
         if both := [p.name for p in self._parameters if p.listed and p.tensor in in_both]:
             raise ValueError(f"scape: both optimizers have {listed(both)}")
-        own = self._rank_local.tensors(theirs)
+        if self._declared.names_any(theirs):
+            raise ValueError(
+                "scape: split and tied do not extend to a second optimizer; make its parameters "
+                "DTensors, or leave them to this one"
+            )
+        own, replicas = self._rank_local.tensors(theirs), self._sync.replicas
         for p in theirs:
             if p not in own:
-                self._sync.replicas.broadcast(local(p))
-        self._sync.add_second(SecondOptimizer(optimizer, self._sync.replicas, own))
+                replicas.broadcast(local(p))
+        factor = self._divide_factor or replicas.size
+        self._sync.add_second(SecondOptimizer(optimizer, replicas, own, factor))
 
     @property
     def overlap_backward(self) -> bool:
@@ -225,20 +257,22 @@ class SparseOptimizer(OptimizerWithState):
     def no_sync(self) -> Iterator[None]:
         """With `overlap_backward`, backward passes inside only accumulate and send nothing. Without
         it no backward pass sends anything, and this has no effect."""
-        if self._hooks is None:
-            yield
-            return
-        self._hooks.accumulating += 1
+        hooks = [opt._hooks for opt in (self, *self._followers) if opt._hooks is not None]
+        for each in hooks:
+            each.accumulating += 1
         try:
             yield
         finally:
-            self._hooks.accumulating -= 1
+            for each in hooks:
+                each.accumulating -= 1
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
         if self._hooks is not None and self._sync.in_step:
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
+        for other in self._followers:
+            other.zero_grad(set_to_none)
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
@@ -255,25 +289,42 @@ class SparseOptimizer(OptimizerWithState):
     @torch.no_grad()
     @on_own_device
     def _take_step(self) -> None:
+        found_inf, self._found_inf = self._found_inf, None
+        if self._led_by() is None:
+            self._step_all(found_inf is not None or hasattr(self, "found_inf"))
+        elif not self._stepped_by_leader:
+            raise RuntimeError(
+                "scape: this optimizer is in another one's also_steps; call step() of that one"
+            )
+        self._stepped_by_leader = False
+        if found_inf is not None:
+            found_inf.copy_(self._sync.buckets[0].engine.nonfinite[0] != 0)
+
+    def _step_all(self, scaled: bool) -> None:
+        optimizers = [self, *self._followers]
+        requests = [optimizer._request_step(scaled) for optimizer in optimizers]
+        try:
+            take_step(requests, self._max_norm(), getattr(self, "grad_scale", None))
+        finally:
+            for optimizer in optimizers:
+                if optimizer._hooks is not None and not optimizer._sync.in_step:
+                    optimizer._hooks.end_step()
+        for optimizer in optimizers:
+            optimizer._removed_entries, optimizer._stepped_by_leader = 0, True
+        for optimizer in self._followers:
+            optimizer._opt_called = True  # or its schedulers warn that it has not stepped
+
+    def _request_step(self, scaled: bool) -> Request:
         self._replace_overwrite_warning(None)
         self._follow_changes()
         self._listing.expect_frozen()
         settings = self._settings()
         self._warn_of_ignored_options()
-        scale = getattr(self, "grad_scale", None)
-        found_inf, self._found_inf = self._found_inf, None
         if self._hooks is not None:
-            self._expect_usable_gradients(found_inf is not None or hasattr(self, "found_inf"))
+            self._expect_usable_gradients(scaled)
             self._watch_parameters()
         self._has_state, self._consolidated = True, None
-        try:
-            self._sync.step(settings, float(self.max_grad_norm or 0), scale, self._removed_entries)
-        finally:
-            if self._hooks is not None and not self._sync.in_step:
-                self._hooks.end_step()
-        self._removed_entries = 0
-        if found_inf is not None:
-            found_inf.copy_(self._sync.buckets[0].engine.nonfinite[0] != 0)
+        return Request(self._sync, settings, self._removed_entries)
 
     def _expect_usable_gradients(self, scaled: bool) -> None:
         """For overlap_backward. `scaled` says whether a GradScaler has called the step."""
@@ -302,6 +353,9 @@ class SparseOptimizer(OptimizerWithState):
         device = self._sync.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
         if self._hooks is None:
+            gradients = (p.grad for p in self._tensors_of_followers() if p.grad is not None)
+            for gradient in map(local, gradients):
+                flag += ~gradient.to_dense().isfinite().all()
             self._sync.any_rank(flag)
         else:
             self._found_inf = flag.zero_()

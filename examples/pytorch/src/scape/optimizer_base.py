@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import weakref
 from contextlib import nullcontext
 from functools import wraps
 from typing import Any, Callable, TypeVar, cast
@@ -14,9 +15,11 @@ from . import loss_scale, topology
 from .audit import Audit, listed
 from .backward import BackwardHooks, displace_others
 from .communicator import Communicator, expect_agreement, expect_backend
+from .declared import Declared
 from .engine import expect_kernels
 from .feed import Feed
 from .groups import Settings, settings_of, unsupported
+from .joint import expect_joinable
 from .listing import Listing
 from .local_optimizer import LocalOptimizer
 from .local_state import OverwriteWarning
@@ -58,6 +61,22 @@ class OptimizerBase(torch.optim.Optimizer):
     _buckets: int | None  # of each engine: 0 for none, None for the default
     _hooks: BackwardHooks | None  # with overlap_backward
     _overwrite_warning: OverwriteWarning | None
+    _declared: Declared
+    _divide_factor: float | None
+    _followers: list[OptimizerBase]  # also_steps
+
+    _gradient_name = "grad"  # an integration may name its trainer's own buffer
+    _leader: weakref.ref[OptimizerBase] | None = None
+
+    def _led_by(self) -> OptimizerBase | None:
+        """The optimizer that has this one in `also_steps`."""
+        return self._leader and self._leader()
+
+    def _max_norm(self) -> float:
+        return float((self._led_by() or self).max_grad_norm or 0)
+
+    def _tensors_of_followers(self) -> set[torch.Tensor]:
+        return {p for other in self._followers for g in other.param_groups for p in g["params"]}
 
     def _build(self, error: Exception | None = None) -> None:
         """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
@@ -68,22 +87,37 @@ class OptimizerBase(torch.optim.Optimizer):
             if error is not None:
                 raise error
             facts["overlap_backward"], facts["buckets"] = self._hooks is not None, self._buckets
+            facts["gradient_divide_factor"] = self._divide_factor and float(self._divide_factor)
+            facts["the number of optimizers in also_steps"] = len(self._followers)
             facts["broadcast_buffers"] = not self._rank_local.all_buffers
             for g, values in enumerate(self._settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
-            survey = Survey(self.param_groups, self._rank_local, group)
+            declared, elsewhere = self._declared, self._tensors_of_followers()
+            survey = Survey(self.param_groups, self._rank_local, group, declared, elsewhere)
+            for p in survey.entries:
+                p.gradient_name = self._gradient_name
             expect_backend(group, survey.device)
             if survey.device.type == "cuda":
                 expect_kernels()
             topology.check_request(ranks_per_node, group, bool(survey.split))
             facts.update(survey.facts())
             parts = ModelParts(group, self._pipeline_group)
-            parts.include(p.tensor for p in survey.synced)
+            parts.include((p.tensor for p in survey.synced), declared.split_groups)
+            declared.check_groups(group, parts.pipeline)
+            expect_joinable(self, parts)
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)
         if parts.pipeline is not None:
             expect_agreement([parts.pipeline], {"max_grad_norm": self.max_grad_norm})
+        expect_agreement(declared.split_groups, survey.split_facts())
+        for stages in declared.tied_groups:
+            options = {**self._options, "buckets": self._buckets}
+            expect_agreement([stages], {**survey.tied_facts(stages), **options})
+        for other in self._followers:
+            other._leader, other._sync.parts.stage = weakref.ref(self), parts.stage
+        if (leader := self._led_by()) is not None:
+            parts.stage = leader._sync.parts.stage
 
         replicas = Communicator(group, survey.device)
         self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
@@ -114,8 +148,12 @@ class OptimizerBase(torch.optim.Optimizer):
         """Collective. Makes the buckets, with a state before the first step."""
         survey = self._survey
         synced = with_placeholders(survey.entries, survey.synced) if placeholders else survey.synced
-        audit = Audit(replicas, parts, synced, self._rank_local)
-        how = self._node_size, self._overlap_masks, self._buckets, self._private
+        elsewhere, overlap_masks = self._tensors_of_followers(), self._overlap_masks
+        audit = Audit(replicas, parts, synced, self._rank_local, self._declared, elsewhere)
+        if overlap_masks is None and self._followers and self._private is None:
+            overlap_masks = False  # their groups are used next
+        divisor = (self._divide_factor or replicas.size) / replicas.size
+        how = self._node_size, overlap_masks, self._buckets, self._private, divisor
         if hasattr(self, "_sync"):
             self._sync.settle("loading a state")
         sync = Sync(synced, own, replicas, parts, audit, *how)
@@ -131,7 +169,7 @@ class OptimizerBase(torch.optim.Optimizer):
         return [settings_of(group, self._options["density"]) for group in self.param_groups]
 
     def _watch_parameters(self) -> None:
-        if self._hooks is not None and not self._hooks.displaced:
+        if self._hooks is not None and not self._hooks.displaced and self._gradient_name == "grad":
             self._hooks.watch(p for bucket in self._sync.buckets for p in bucket.parameters)
 
     @on_own_device
@@ -143,7 +181,7 @@ class OptimizerBase(torch.optim.Optimizer):
         if not any(p.tensor is tensor and p.listed for p in self._parameters):
             return None
         self._listing.expect_frozen()
-        self._sync.begin(self._settings(), float(self.max_grad_norm or 0), loss_scale.current())
+        self._sync.begin(self._settings(), self._max_norm(), loss_scale.current())
         self._has_state, self._consolidated = True, None
         return self._sync.feed
 
@@ -179,7 +217,7 @@ class OptimizerBase(torch.optim.Optimizer):
                 names = listed([p.name for p in self._parameters if p.group == g])
                 self._audit.warn(f"group {g} ({names}) is trained without its {option}")
         parts = self._sync.parts
-        if self.max_grad_norm and parts.pipeline is None and parts.has_other_stages():
+        if self.max_grad_norm and parts.stage is None and parts.has_other_stages():
             self._audit.warn(
                 "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "
                 "hold other pipeline stages of this model, pass pipeline_group"

@@ -57,8 +57,10 @@ class ModelParts:
     """The ranks that hold the other parts of this rank's replica of the model.
 
     Attributes:
-        meshes: the groups of the DTensors' mesh dimensions, but for those between replicas.
+        meshes: the groups that tensors are split over, and those of the DTensors' other mesh
+            dimensions, but for those between replicas.
         pipeline: the ranks of the other stages, if any.
+        stage: this rank's place in the pipeline and the length of that, if known.
     """
 
     def __init__(
@@ -75,32 +77,47 @@ class ModelParts:
                     "pipeline_group and process_group share more than this rank; process_group "
                     "is the ranks with the same stage"
                 )
+        self.stage = None if pipeline is None else (dist.get_rank(pipeline), pipeline.size())
 
-    def include(self, tensors: Iterable[torch.Tensor]) -> None:
-        for mesh in dict.fromkeys(t.device_mesh for t in tensors if is_distributed(t)):
-            for group in mesh.get_all_groups():
-                if not self._replicas.issuperset(ranks_of(group)):
-                    self.meshes.setdefault(ranks_of(group), group)
+    def include(
+        self, tensors: Iterable[torch.Tensor], declared: Iterable[dist.ProcessGroup] = ()
+    ) -> None:
+        meshes = dict.fromkeys(t.device_mesh for t in tensors if is_distributed(t))
+        for group in [*(g for mesh in meshes for g in mesh.get_all_groups()), *declared]:
+            if not self._replicas.issuperset(ranks_of(group)):
+                self.meshes.setdefault(ranks_of(group), group)
 
     @property
     def groups(self) -> list[dist.ProcessGroup]:
         return [*self.meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
 
-    def has_other_stages(self) -> bool:
-        """Whether the job has ranks that are neither replicas nor in the meshes."""
-        reached = len(self._replicas) * math.prod(map(len, self.meshes))
-        return self.pipeline is not None or reached < dist.get_world_size()
+    def stage_size(self) -> int:
+        """How many ranks are replicas, in the meshes, or in the replicas' meshes."""
+        return len(self._replicas) * math.prod(map(len, self.meshes))
 
-    def add(self, value: torch.Tensor) -> None:
-        """Collective. Adds `value` up over all parts, in place."""
+    def has_other_stages(self) -> bool:
+        return self.pipeline is not None or self.stage_size() < dist.get_world_size()
+
+    def position(self) -> tuple[object, ...]:
+        """Where this rank is within its replica, whatever the number of replicas."""
+        return self.stage, *sorted((dist.get_rank(g), g.size()) for g in self.meshes.values())
+
+    def add_within_stage(self, value: torch.Tensor) -> None:
+        """Collective. Adds `value` up over the meshes, in place."""
         with explain_errors():
-            for group in self.groups:
+            for group in self.meshes.values():
                 dist.all_reduce(value, group=group)
+
+    def add_over_stages(self, value: torch.Tensor) -> None:
+        """Collective, in place."""
+        if self.pipeline is not None:
+            with explain_errors():
+                dist.all_reduce(value, group=self.pipeline)
 
     def squared_norm(
         self, squares: Sequence[torch.Tensor], splits: Sequence[Sequence[Ranks]]
     ) -> torch.Tensor:
-        """Collective. Returns the whole model's squared norm, the same on all ranks.
+        """Collective. Returns this stage's squared norm, the same on all its ranks.
 
         Each of `squares` has one element and is of tensors that are split over its `splits`. The
         other mesh dimensions hold copies, which count once.
@@ -112,7 +129,4 @@ class ModelParts:
                 for i, split in enumerate(splits):
                     if ranks not in split:
                         total[i] /= len(ranks)
-            total = total.sum(0, keepdim=True)
-            if self.pipeline is not None:
-                dist.all_reduce(total, group=self.pipeline)
-        return total
+        return total.sum(0, keepdim=True)

@@ -3,13 +3,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Iterable
 
 import torch
 import torch.distributed as dist
 
-from .parallel import is_distributed, mesh_groups
+from .parallel import Ranks, describe, is_distributed, mesh_groups, ranks_of
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -33,6 +33,9 @@ class Parameter:
     shared: bool = False  # another tensor has the same memory
     # A placeholder only fills a place in the layout: `tensor` is no one's, and never listed.
     placeholder: bool = False
+    split: list[dist.ProcessGroup] = field(default_factory=list)  # of a plain tensor
+    tied: dist.ProcessGroup | None = None  # the stages that have a copy
+    gradient_name: str = "grad"  # a trainer may accumulate in a buffer of its own
 
     @property
     def length(self) -> int:
@@ -50,7 +53,18 @@ class Parameter:
 
     def split_over(self) -> list[dist.ProcessGroup]:
         """The groups whose ranks have a part each, in the same order on all ranks."""
-        return mesh_groups(self.tensor, replicated=False)
+        return self.split or mesh_groups(self.tensor, replicated=False)
+
+    def split_ranks(self) -> tuple[Ranks, ...]:
+        return tuple(map(ranks_of, self.split_over()))
+
+    def describe(self) -> str:
+        """Which elements of which tensor this rank has."""
+        parts = (f", part {dist.get_rank(group)} of {group.size()}" for group in self.split)
+        return describe(self.tensor) + "".join(parts)
+
+    def gradient(self) -> torch.Tensor | None:
+        return getattr(self.tensor, self.gradient_name)
 
 
 def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -> list[Parameter]:
@@ -111,13 +125,15 @@ def separate(
 
 def in_forward_order(parameters: list[Parameter], model: torch.nn.Module | None) -> list[Parameter]:
     """A guess at the order in which the forward pass uses them. One that is placed too late holds
-    back all buckets before it, so those whose place is unknown come first. Placeholders are last."""
+    back all buckets before it, so those whose place is unknown come first, after the tied ones,
+    whose gradients are complete only at the step. Placeholders are last."""
     real = [p for p in parameters if not p.placeholder]
     if model is not None:
         places = {tensor: k for k, tensor in enumerate(model.parameters())}
         real.sort(key=lambda p: places.get(p.tensor, -1))
     elif len({p.group for p in real}) > 1:  # biases and norms tend to have a group of their own
         real.sort(key=lambda p: p.tensor.dim() > 1)
+    real.sort(key=lambda p: p.tied is None)
     return real + [p for p in parameters if p.placeholder]
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint import DefaultLoadPlanner, Metadata
 
+from .replica_keys import all_replicas, ranks_to_load, replicas_in
 from .state import KEY, find_parts, rank_of
 
 
@@ -39,7 +40,7 @@ def extend_default_planner() -> None:
 
 
 def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) -> None:
-    """Gives scape's entries the saved keys and lengths, for the ranks that they have or for all."""
+    """Gives scape's entries the saved keys and lengths, of the ranks that they need or of all."""
     saved = metadata.state_dict_metadata
     for path, node in _dicts(state_dict, ""):
         if f"{path}state.ranks" in saved and isinstance(node.get("state"), dict):
@@ -67,8 +68,8 @@ def _fit_parts(
         return [name for name in names if rank_of(name).isdigit()]
 
     own, there = parts(node, prefix), parts(saved, path + prefix)
-    ranks = set(map(rank_of, own))
-    wanted = [name for name in there if all_ranks or rank_of(name) in ranks]
+    ranks = _saved_ranks(own, there, all_ranks)
+    wanted = [name for name in there if rank_of(name) in ranks]
     if not wanted:
         return  # torch names the missing key
     for name in set(own).difference(wanted):
@@ -77,6 +78,18 @@ def _fit_parts(
         size = saved[path + prefix + name].size
         if name not in own or node[prefix + name].shape != size:
             node[prefix + name] = torch.empty(size, dtype=torch.uint8, device="cpu")
+
+
+def _saved_ranks(own: list[str], there: list[str], all_ranks: bool) -> set[str]:
+    """Those to load, from the keys of a state's parts and of the checkpoint's."""
+    ranks = {
+        rank
+        for replica in replicas_in(own)
+        for rank in (
+            all_replicas(there, replica.part) if all_ranks else ranks_to_load(there, replica)
+        )
+    }
+    return ranks or set(map(rank_of, there if all_ranks else own))
 
 
 def _fit_release_0_2(

@@ -15,7 +15,7 @@ from .audit import listed
 from .engine import Validated
 from .engine_state import EngineState, Header
 from .local_state import LocalState, OverwriteWarning
-from .parallel import describe
+from .replica_keys import all_replicas, replicas_in, this_replica
 from .state import Parts, bucket_key, rank_of, read_notes
 from .state_conversion import Conversion
 from .state_layout import flat_starts, layout_of
@@ -96,6 +96,12 @@ class SavedState:
     def _find_keys(self) -> dict[int, str]:
         """Of the parts that this rank can use, by their rank among the replicas that saved them:
         all of them, or its own."""
+        replica = this_replica(self._sync)
+        if len(every := all_replicas(self._parts, replica.part)) == self._ranks:
+            return dict(enumerate(every))
+        alike = [r.rank for r in replicas_in(self._parts) if r[1:] == replica[1:]]
+        if self._same and len(alike) == 1:
+            return {replica.number: alike[0]}
         saved = sorted({rank_of(key) for key in self._parts if key != "ranks"}, key=int)
         own, rank = str(dist.get_rank()), self._sync.replicas.rank
         split = bool(self._sync.parts.meshes)
@@ -104,8 +110,9 @@ class SavedState:
             return dict(enumerate(saved)) if whole else {rank: own}
         if split:
             raise ValueError(
-                f"the state has the parts of ranks {saved}, and a model that is split over "
-                "ranks needs each rank's own; start as many ranks as saved it"
+                f"the state has the parts of ranks {saved}, which are not all replicas of this "
+                "rank's part of the model; split the model as it was saved and load with "
+                "torch.distributed.checkpoint. A state of release 0.3 needs the same ranks"
             )
         if self._ranks != len(saved):
             raise ValueError(
@@ -205,7 +212,7 @@ class SavedState:
     def _check_notes(self) -> None:
         saved = self._notes.get("buckets", [{"sharding": {}}])
         there = {name: text for notes in saved for name, text in notes["sharding"].items()}
-        here = {p.name: describe(p.tensor) for bucket in self._buckets for p in bucket.parameters}
+        here = {p.name: p.describe() for bucket in self._buckets for p in bucket.parameters}
         for p in self._sync.local.parameters:
             if p.name in there and p.name not in here:
                 raise ValueError(f"parameter '{p.name}' was synced and is rank-local now{ADVICE}")

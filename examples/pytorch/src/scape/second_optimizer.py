@@ -19,9 +19,15 @@ class SecondOptimizer:
     It skips a step, by finding no gradients, if one is not finite or if scape has just skipped."""
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, replicas: Communicator, own: set[torch.Tensor]
+        self,
+        optimizer: torch.optim.Optimizer,
+        replicas: Communicator,
+        own: set[torch.Tensor],
+        divide_factor: float,
     ) -> None:
-        """The gradients of its `own`, rank-local parameters are not averaged."""
+        """The ranks' gradients are summed and divided by `divide_factor`, except for those of its
+        `own`, rank-local parameters."""
+        self._divide_factor = divide_factor
         self.optimizer, self._replicas, self._own = optimizer, replicas, own
         self._watch = GradientWatch(optimizer)
         self._skip = replicas.memory.new_zeros(1, dtype=torch.float64)
@@ -114,7 +120,8 @@ class SecondOptimizer:
             p.grad = torch.zeros_like(p) if p.grad is None else placed_like(p.grad, p)
             by_type.setdefault(p.grad.dtype, []).append(local(p.grad))
         for gradients in by_type.values():
-            flat = torch.cat([gradient.flatten() for gradient in gradients]).div_(comm.size)
+            flat = torch.cat([gradient.flatten() for gradient in gradients])
+            flat.div_(self._divide_factor)
             comm.received += 2 * flat.nbytes * (comm.size - 1) // comm.size
             with explain_errors():
                 dist.all_reduce(flat, group=comm.group)

@@ -8,7 +8,8 @@ first parameter's entry holds everything and the others a 0:
                "<global rank>": the first bucket's state as bytes, in the C++ checkpoint format,
                "<global rank>-1": the second bucket's, and so on,
                "<global rank>-notes": compressed JSON; see own_parts(),
-               "<global rank>-local": its rank-local tensors, if any; see local_state}}
+               "<global rank>-local": its rank-local tensors, if any; see local_state,
+               "<global rank>-replica-...": one byte; see replica_keys}}
 
 Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. All values
 are tensors, because it misplaces others below an integer key. In 0.2, "state" itself was this dict,
@@ -30,7 +31,7 @@ import torch.distributed as dist
 
 from .communicator import Communicator, explain_errors
 from .local_state import LocalState, pack
-from .parallel import describe
+from .replica_keys import this_replica
 from .state_layout import layout_of
 from .state_transfer import gather_objects
 from .sync import Sync
@@ -83,7 +84,7 @@ def own_parts(sync: Sync, groups: Sequence[dict[str, Any]], placeholders: bool) 
         "groups": [plain_options(group) for group in groups],
         "buckets": [
             {
-                "sharding": {p.name: describe(p.tensor) for p in bucket.parameters},
+                "sharding": {p.name: p.describe() for p in bucket.parameters},
                 "starts": layout_of(bucket).starts,
                 "steps": bucket.engine.steps.tolist(),
                 "withheld": sorted(bucket.withheld),
@@ -97,6 +98,7 @@ def own_parts(sync: Sync, groups: Sequence[dict[str, Any]], placeholders: bool) 
         parts[bucket_key(rank, b)] = bucket.engine.core.save(bucket.engine.stream())
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
+    parts[this_replica(sync).key] = torch.zeros(1, dtype=torch.uint8, device="cpu")
     if (own := pack(sync.local)) is not None:
         parts[f"{rank}-local"] = own
     return parts

@@ -8,9 +8,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .declared import Declared
 from .parallel import describe
-from .parameters import mark_shared, separate, trained
-from .rank_local import RankLocal, named_tensors
+from .parameters import Parameter, mark_shared, separate, trained
+from .rank_local import RankLocal
+from .selection import named_tensors
 
 
 class Survey:
@@ -28,13 +30,19 @@ class Survey:
         groups: list[dict[str, Any]],
         rank_local: RankLocal,
         replicas: dist.ProcessGroup | None,
+        declared: Declared,
+        elsewhere: set[torch.Tensor],
     ) -> None:
+        """The tensors of `elsewhere` belong to optimizers with other replicas."""
         self.entries = trained(groups, rank_local.model)
         tensors = [p.tensor for p in self.entries]
         rank_local.note_replicas(tensors, replicas)
         own = rank_local.tensors(tensors)
         self.synced, self.local = separate(self.entries, own)
-        known, self.others = {*tensors, *own}, {}
+        declared.mark(self.synced, self.local)
+        if both := [p.name for p in self.entries if p.tensor in elsewhere]:
+            raise ValueError(f"parameter '{both[0]}' is also in an optimizer of also_steps")
+        known, self.others = {*tensors, *own, *elsewhere}, {}
         for name, tensor in named_tensors(rank_local.model):
             if tensor not in known:
                 known.add(tensor)
@@ -56,13 +64,31 @@ class Survey:
             count = sum(p.group == g for p in self.local)
             facts[f"the count of rank-local parameters in group {g}"] = count
         for i, p in enumerate(self.synced):
-            facts[f"the trained parameter '{p.name}'"] = f"number {i}, with {_kind(p.tensor)}"
+            facts[f"the trained parameter '{p.name}'"] = f"number {i}, with {_declared_kind(p)}"
         for i, (name, tensor) in enumerate(self.others.items()):
             facts[f"the shared buffer or untrained parameter '{name}'"] = (
                 f"number {i}, with {_kind(tensor)}"
             )
         facts["the count of parameters that the groups list"] = len(self.entries)
         return facts
+
+    def split_facts(self) -> dict[str, Any]:
+        """For the ranks that a model is split over, whose tensors may have other names."""
+        kinds = dict.fromkeys(
+            (p.tensor.dtype, len(p.split_over()), bool(p.tied)) for p in self.synced
+        )
+        return {"the list of (dtype, dimensions split over, tied) of the parameters": [*kinds]}
+
+    def tied_facts(self, group: dist.ProcessGroup) -> dict[str, Any]:
+        """For the stages that share tensors."""
+        return {
+            "the list of tied tensors": [_declared_kind(p) for p in self.synced if p.tied is group]
+        }
+
+
+def _declared_kind(p: Parameter) -> str:
+    parts = p.describe().removeprefix(describe(p.tensor))
+    return _kind(p.tensor) + parts + ("" if p.tied is None else ", tied")
 
 
 def _kind(tensor: torch.Tensor) -> str:

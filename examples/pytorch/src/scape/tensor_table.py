@@ -75,7 +75,7 @@ class TensorTable:
 
     def gradients(self) -> tuple[list[torch.Tensor], list[bool]]:
         """Also returns which parameters have one. The others get an empty tensor."""
-        found = [p.tensor.grad if p.listed else None for p in self.parameters]
+        found = [p.gradient() if p.listed else None for p in self.parameters]
         for i in self._by_name if self._has_dtensors else ():
             if found[i] is not None:
                 found[i] = local(placed_like(found[i], self.parameters[i].tensor))
@@ -84,8 +84,8 @@ class TensorTable:
 
     def gradient(self, i: int) -> torch.Tensor:
         """Of one parameter that has one."""
-        tensor = self.parameters[i].tensor
-        return self._dense(i, local(placed_like(tensor.grad, tensor)).detach())
+        p = self.parameters[i]
+        return self._dense(i, local(placed_like(p.gradient(), p.tensor)).detach())
 
     def copied_bytes(self) -> int:
         """Of the weights that weights() copies."""
@@ -100,6 +100,8 @@ class TensorTable:
         return [*map(local, tensors)] if self._has_dtensors else tensors
 
     def _dense(self, i: int, gradient: torch.Tensor) -> torch.Tensor:
+        if self.parameters[i].gradient_name != "grad":  # contiguous, and perhaps of a wider type
+            return gradient
         dense = gradient.to_dense() if gradient.is_sparse else gradient
         return dense if self._fits(i, dense) else self._copy(i, dense)
 

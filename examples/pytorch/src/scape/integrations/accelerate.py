@@ -19,7 +19,8 @@ from accelerate.utils import OPTIMIZER_NAME
 from ..local_state import own_tensors
 from ..optimizer import SparseOptimizer
 from ..rank_files import Folder, Location
-from ..rank_local import Entry, RankLocal, patterns_of
+from ..rank_local import RankLocal
+from ..selection import Entry, patterns_of
 from . import untrained_models
 from .conversion import Conversion, follow_run_length, repoint
 from .prepared_optimizer import PreparedOptimizer

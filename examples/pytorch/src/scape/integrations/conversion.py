@@ -15,7 +15,7 @@ import torch
 from ..amp import GradScaler
 from ..local_state import saved_tensors
 from ..optimizer import SparseAdamW, SparseOptimizer
-from ..rank_local import entries_of
+from ..selection import entries_of
 
 _follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import gc
 import json
 import os
@@ -20,7 +19,6 @@ import socket
 import subprocess
 import sys
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import lightning
@@ -34,48 +32,16 @@ import transformers
 import workload
 from conftest import as_launched
 from forking import need_gpus
+from manual_blocks import ROOT, manual_blocks
 from torch import nn
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.data import DataLoader
 
-ROOT = Path(__file__).parents[2]
 STEPS = 8
-
-
-@dataclasses.dataclass
-class Block:
-    page: Path
-    line: int  # of the opening fence
-    code: str
-
-    def __str__(self):
-        return f"{self.page.name}:{self.line}"
-
-    @property
-    def script(self):
-        """The file name of a whole script, or None."""
-        named = re.match(r"# (\w+\.py)\n", self.code)
-        return named and named[1]
-
-    def __call__(self, **names):
-        """Runs the block with these globals, and returns them. Tracebacks point into the page."""
-        names["__name__"] = "manual"
-        exec(compile("\n" * self.line + self.code, self.page, "exec"), names)
-        return SimpleNamespace(**names)
-
-
-def find_blocks():
-    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]:
-        text = page.read_text(encoding="utf-8")
-        for match in re.finditer(r"^```(python|diff)\n(.*?)^```", text, re.M | re.S):
-            code = match[2]
-            if match[1] == "diff":
-                code = re.sub(r"^(-.*|[+ ])", "", code, flags=re.M)
-            yield Block(page, text.count("\n", 0, match.start()) + 1, code)
-
-
-BLOCKS = list(find_blocks())
+WITH_OWN_TESTS = ("launching.md", "megatron.md", "paci_pytorch.md", "torchtitan.md")
+PAGES = [p for p in sorted(ROOT.glob("docs/*.md")) if p.name not in WITH_OWN_TESTS]
+BLOCKS = [b for page in [ROOT / "README.md", *PAGES] for b in manual_blocks(page, "python|diff")]
 SCENARIOS = []
 
 

@@ -1,0 +1,206 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Trains a Llama in a PACI pipeline, with scape's optimizer among the replicas of each stage:
+
+torchrun --nproc_per_node=4 train_llama.py --stages 2
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import random
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import scape
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from llama_stage import LlamaStage, next_token_loss, untie
+from paci_schedule import SchedulePACI
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.pipelining import PipelineStage
+from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text} is not positive")
+    return int(text)
+
+
+def parse(argv: list[str] | None = None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    sources = Path(torch.nn.__file__).parent
+    add("--text", type=Path, default=sources, help="a file or a folder; default: torch.nn's code")
+    add("--model", help="a pretrained Llama's folder or name; default: a small new one, on bytes")
+    add("--untie", action="store_true", help="trains tied embeddings as two matrices")
+    add("--stages", type=positive, default=2, help="each has ranks / stages replicas")
+    add("--window", type=positive, default=4, help="micro-batches per optimizer step")
+    add("--batch", type=positive, default=2, help="sequences per micro-batch")
+    add("--context", type=positive, default=64, help="tokens per sequence")
+    add("--steps", type=positive, default=100)
+    add("--lr", type=float, default=3e-3, help="the peak; a pretrained model needs far less")
+    add("--density", type=float, default=0.1, help="share of the parameters that scape sends")
+    add("--autocast", action="store_true", help="computes in bfloat16")
+    add("--recompute", action="store_true", help="activation checkpointing of each layer")
+    add("--out", type=Path, help="a folder for checkpoints, which all ranks share")
+    add("--save-every", type=positive, metavar="STEPS", help="default: only at the end")
+    add("--resume", type=Path, metavar="CHECKPOINT", help="such as OUT/step-50")
+    add("--log-every", type=positive, default=10, metavar="STEPS")
+    add("--seed", type=int, default=1)
+    args = parser.parse_args(argv)
+    if args.save_every and not args.out:
+        parser.error("--save-every needs --out")
+    if not args.text.exists():
+        parser.error(f"there is no {args.text}")
+    if args.resume and not (args.resume / ".metadata").is_file():
+        parser.error(f"{args.resume} is not a complete checkpoint")
+    return args
+
+
+def make_llama(args: argparse.Namespace) -> LlamaForCausalLM:
+    torch.manual_seed(args.seed)
+    if args.model:
+        llama = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    else:
+        sizes = {"hidden_size": 64, "intermediate_size": 192, "num_attention_heads": 4}
+        layers = max(4, args.stages)
+        llama = LlamaForCausalLM(LlamaConfig(vocab_size=256, num_hidden_layers=layers, **sizes))
+    if args.untie:
+        untie(llama)
+    if args.recompute:
+        llama.gradient_checkpointing_enable({"use_reentrant": False})
+    return llama
+
+
+def read_tokens(args: argparse.Namespace) -> torch.Tensor:
+    files = [args.text] if args.text.is_file() else sorted(args.text.rglob("*"))
+    text = b"".join(p.read_bytes() for p in files if p.is_file() and p.suffix != ".pyc")
+    tokens = text
+    if args.model:
+        tokenizer = AutoTokenizer.from_pretrained(args.model)
+        tokens = tokenizer(text.decode(errors="replace"), verbose=False).input_ids
+    if len(tokens) <= args.context:
+        raise ValueError(f"{args.text} has {len(tokens)} tokens, too few for --context")
+    if args.model:
+        return torch.tensor(tokens)
+    return torch.frombuffer(bytearray(tokens), dtype=torch.uint8)
+
+
+class Training:
+    """One rank's stage, optimizer and data."""
+
+    def __init__(self, args: argparse.Namespace, device: torch.device) -> None:
+        replicas, rest = divmod(dist.get_world_size(), args.stages)
+        if rest:
+            raise ValueError(
+                f"{dist.get_world_size()} ranks are no multiple of {args.stages} stages"
+            )
+        # Consecutive ranks form a pipeline, so that the sparse sync is what crosses machines.
+        names = ("replica", "stage")
+        mesh = init_device_mesh(device.type, (replicas, args.stages), mesh_dim_names=names)
+        self.replica, self.index = mesh.get_coordinate()
+        self.args, self.device, self.step = args, device, 0
+        self.tokens = read_tokens(args)
+        self.module = LlamaStage(make_llama(args), self.index, args.stages, args.autocast)
+        self.module.to(device)
+        stage = PipelineStage(
+            self.module, self.index, args.stages, device, group=mesh.get_group("stage")
+        )
+        self.schedule = SchedulePACI(stage, args.window, next_token_loss)
+
+        # Stages step at different times, so each clips and skips by itself, as scape warns.
+        warnings.filterwarnings("ignore", "scape: max_grad_norm and skipped steps do not cover")
+        self.optimizer = scape.SparseAdamW(
+            self.module.parameters(),
+            density=args.density,
+            ramp_steps=args.steps // 4,
+            max_grad_norm=1.0,
+            process_group=mesh.get_group("replica"),
+            model=self.module,
+            overlap_masks=False,  # no collective may outlast the step and meet a transfer
+        )
+
+    def batches(self, steps: range) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """They depend only on the step and the replica, so a checkpoint needs no data position."""
+        args = self.args
+        for step in steps:
+            draw = random.Random(f"{args.seed} {step} {self.replica}").randrange
+            for _ in range(args.window):
+                starts = [draw(len(self.tokens) - args.context) for _ in range(args.batch)]
+                rows = torch.stack([self.tokens[i : i + args.context + 1] for i in starts])
+                rows = rows.long().to(self.device, non_blocking=True)
+                yield rows[:, :-1].contiguous(), rows[:, 1:].contiguous()
+
+    def train_until(self, end: int) -> None:
+        """The pipeline is full in between, and empty afterwards."""
+        args, steps, losses = self.args, range(self.step, end), []
+        torch.manual_seed(hash((args.seed, self.step, dist.get_rank())))  # for dropout
+        for loss in self.schedule.windows(self.batches(steps), len(steps)):
+            warm_up = (self.step + 1) / max(1, args.steps // 10)
+            decay = 0.55 + 0.45 * math.cos(math.pi * self.step / args.steps)
+            self.optimizer.param_groups[0]["lr"] = args.lr * min(warm_up, decay)
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.step += 1
+            if loss is not None and self.replica == 0:
+                losses.append(loss)
+                if self.step % args.log_every == 0 or self.step == end:
+                    print(f"step {self.step:5}  loss {torch.stack(losses).mean():.4f}", flush=True)
+                    losses.clear()
+
+    def state(self) -> dict[str, Any]:
+        return {"model": self.module, f"optimizer-{self.index}": self.optimizer}
+
+    def save(self, folder: Path) -> None:
+        run = {"step": self.step, "stages": self.args.stages}
+        dcp.save({**self.state(), **run}, checkpoint_id=folder)
+
+    def load(self, folder: Path) -> None:
+        run = {"step": 0, "stages": 0}
+        dcp.load(run, checkpoint_id=folder)
+        if run["stages"] != self.args.stages:
+            raise ValueError(f"{folder} needs --stages {run['stages']}")
+        if run["step"] >= self.args.steps:
+            raise ValueError(f"{folder} is at step {run['step']}; raise --steps to go on")
+        dcp.load(self.state(), checkpoint_id=folder)
+        self.step = run["step"]
+
+
+def train(args: argparse.Namespace, device: torch.device) -> Training:
+    training = Training(args, device)
+    if args.resume:
+        training.load(args.resume)
+    every = args.save_every or args.steps
+    while training.step < args.steps:
+        training.train_until(min((training.step // every + 1) * every, args.steps))
+        if args.out:
+            training.save(args.out / f"step-{training.step}")
+    if training.replica == 0:
+        drift, bound = training.schedule.max_drift, training.schedule.drift_bound
+        print(f"stage {training.index}: drift {drift}, bound {bound}\n", end="", flush=True)
+    return training
+
+
+def main() -> None:
+    args = parse()
+    on_gpu = torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    device = torch.device("cpu")
+    if on_gpu:
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if on_gpu else "gloo")
+    train(args, device)
+    dist.barrier()  # the last stage finishes first
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,92 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs examples/pytorch/paci/train_llama.py."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import re
+import sys
+from pathlib import Path
+
+import machine
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+ROOT = Path(__file__).parents[2]
+sys.path.append(str(ROOT / "examples" / "pytorch" / "paci"))
+
+import train_llama  # noqa: E402
+
+SHORT = ["--steps=16", "--window=2", "--context=16", "--log-every=4"]
+
+
+def train(folder, *flags):
+    args = train_llama.parse([*SHORT, *(flag.format(folder) for flag in flags)])
+    with contextlib.redirect_stdout(io.StringIO()) as log:
+        training = train_llama.train(args, machine.device())
+    return training.module.state_dict(), losses_in(log.getvalue()), training.optimizer.report()
+
+
+def losses_in(log):
+    return [float(loss) for loss in re.findall(r"loss (\S+)", log)]
+
+
+def same(a, b):
+    return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
+
+
+def expect_learning_and_resuming(launch, *flags):
+    flags = [*flags, "--save-every=10"]
+    whole = launch(train, *flags, "--out={}/whole", count=4)
+    resumed = launch(train, *flags, "--out={}/resumed", "--resume={}/whole/step-10", count=4)
+    losses = whole[1][1]
+    assert losses[-1] < losses[0] - 0.5
+    assert resumed[1][1] == losses[-2:]
+    for rank, (weights, _, report) in enumerate(whole):
+        assert report["density"] < 0.2 and report["skipped_steps"] == 0
+        assert same(weights, whole[rank % 2][0])
+        assert same(weights, resumed[rank][0])
+    return {**whole[0][0], **whole[1][0]}
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_two_stages_of_two_sparse_replicas_learn_and_resume_bitwise(launch, tmp_path):
+    weights = expect_learning_and_resuming(launch)
+    llama = train_llama.make_llama(train_llama.parse([]))
+    dcp.load({"model": llama}, checkpoint_id=tmp_path / "whole" / "step-16")
+    assert same(llama.state_dict(), weights)
+
+
+@pytest.mark.slow
+def test_a_pretrained_model_with_tied_embeddings_dropout_autocast_and_recomputing(launch, tmp_path):
+    words = ["the", "quick", "brown", "fox", "jumps", "over", "a", "lazy", "dog"]
+    tokenizer = Tokenizer(models.WordLevel({w: i for i, w in enumerate(words)}, unk_token="a"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(tmp_path / "model")
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    extras = {"tie_word_embeddings": True, "attention_dropout": 0.1}
+    config = LlamaConfig(vocab_size=len(words), num_hidden_layers=3, **sizes, **extras)
+    LlamaForCausalLM(config).save_pretrained(tmp_path / "model")
+    (tmp_path / "fox").write_text(" ".join(words * 20))
+    flags = ["--model={}/model", "--text={}/fox", "--lr=1e-2", "--autocast", "--recompute"]
+    expect_learning_and_resuming(launch, *flags, "--untie")
+
+
+def refused(folder, message, *flags):
+    with pytest.raises(ValueError, match=message):
+        train(folder, *flags)
+
+
+@pytest.mark.slow
+def test_a_restart_may_change_replicas_and_steps_but_not_stages(launch):
+    before = launch(train, "--out={}", count=4)[1][1]
+    after = launch(train, "--resume={}/step-16", "--steps=32", count=2)[1][1]
+    assert len(after) == 4 and after[-1] < before[-1]
+    launch(refused, "needs --stages 2", "--resume={}/step-16", "--stages=1")
+    launch(refused, "raise --steps", "--resume={}/step-16")
+    launch(refused, "no multiple of 3", "--stages=3")

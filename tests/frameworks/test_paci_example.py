@@ -90,3 +90,4 @@ def test_a_restart_may_change_replicas_and_steps_but_not_stages(launch):
     launch(refused, "needs --stages 2", "--resume={}/step-16", "--stages=1")
     launch(refused, "raise --steps", "--resume={}/step-16")
     launch(refused, "no multiple of 3", "--stages=3")
+    launch(refused, "too few for --context", "--context=100000000")

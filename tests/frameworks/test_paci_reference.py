@@ -184,7 +184,7 @@ def expect_reference(launch, run, right, *wrong):
         assert rank["drift"] == (math.ceil((run.stages - 1 - s) / run.window),) * 3
 
 
-@pytest.mark.parametrize("window", [1, 2, 4])
+@pytest.mark.parametrize("window", [2, *(pytest.param(a, marks=pytest.mark.slow) for a in (1, 4))])
 def test_four_stages_equal_the_serial_reference_and_not_weight_stashing(launch, window):
     expect_reference(launch, Run(window), "new", "old")
 

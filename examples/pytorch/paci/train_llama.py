@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import scape
 import torch
 import torch.distributed as dist
@@ -83,15 +84,14 @@ def make_llama(args: argparse.Namespace) -> LlamaForCausalLM:
 def read_tokens(args: argparse.Namespace) -> torch.Tensor:
     files = [args.text] if args.text.is_file() else sorted(args.text.rglob("*"))
     text = b"".join(p.read_bytes() for p in files if p.is_file() and p.suffix != ".pyc")
-    tokens = text
     if args.model:
         tokenizer = AutoTokenizer.from_pretrained(args.model)
-        tokens = tokenizer(text.decode(errors="replace"), verbose=False).input_ids
+        tokens = torch.tensor(tokenizer(text.decode(errors="replace"), verbose=False).input_ids)
+    else:
+        tokens = torch.from_numpy(np.frombuffer(bytearray(text), np.uint8))
     if len(tokens) <= args.context:
         raise ValueError(f"{args.text} has {len(tokens)} tokens, too few for --context")
-    if args.model:
-        return torch.tensor(tokens)
-    return torch.frombuffer(bytearray(tokens), dtype=torch.uint8)
+    return tokens
 
 
 class Training:

@@ -50,7 +50,7 @@ def parse() -> argparse.Namespace:
     add("--stages", type=int, default=4)
     add("--windows", type=int, nargs="+", default=[4, 8], help="micro-batches per step")
     add("--micro-batches", type=int, default=96, help="of a timed run")
-    add("--forward-ms", type=float, default=100, help="a backward pass sleeps twice as long")
+    add("--forward-ms", type=float, default=300, help="a backward pass sleeps twice as long")
     add("--width", type=int, default=256, help="of the Llama, which has two layers per stage")
     add("--tokens", type=int, default=512, help="of the Llama's micro-batch")
     args = parser.parse_args()

@@ -14,6 +14,17 @@ if(TARGET quickstart)
   add_test(NAME compose COMMAND compose)
   set_tests_properties(quickstart compose PROPERTIES LABELS unit TIMEOUT 600)
 endif()
+if(TARGET cpp17_trainer)
+  add_executable(cpp17_trainer_checks cpp17_trainer.cpp)
+  target_link_libraries(cpp17_trainer_checks PRIVATE sparse_adamw)
+  target_include_directories(cpp17_trainer_checks PRIVATE ${PROJECT_SOURCE_DIR}/examples)
+  set_target_properties(cpp17_trainer_checks PROPERTIES CXX_STANDARD 17)
+  add_test(NAME cpp17_trainer COMMAND cpp17_trainer_checks cpp17_trainer_checkpoints)
+  set_tests_properties(cpp17_trainer PROPERTIES LABELS unit TIMEOUT 600)
+  if(CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")  # for the tests alone; manual.porting runs the program
+    set_target_properties(cpp17_trainer PROPERTIES EXCLUDE_FROM_ALL ON)
+  endif()
+endif()
 
 # Where the build is only for the tests, the matrix products are still worth optimizing.
 if(TARGET scape_gpt AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")

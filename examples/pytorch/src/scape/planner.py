@@ -8,7 +8,7 @@ scape's entries to the file.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, wraps
 from typing import Any
 
@@ -17,6 +17,15 @@ from torch.distributed.checkpoint import DefaultLoadPlanner, Metadata
 
 from .replica_keys import all_replicas, ranks_to_load, replicas_in
 from .state import KEY, find_parts, rank_of
+
+
+class Template(dict[str, Any]):
+    """A state to load into that stays empty until the checkpoint is known. `entries` gets the keys
+    that were saved in its place, and returns the entries to load."""
+
+    def __init__(self, entries: Callable[[set[str]], Mapping[str, Any]]) -> None:
+        super().__init__()
+        self.entries = entries
 
 
 @cache
@@ -43,6 +52,8 @@ def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) 
     """Gives scape's entries the saved keys and lengths, of the ranks that they need or of all."""
     saved = metadata.state_dict_metadata
     for path, node in _dicts(state_dict, ""):
+        if isinstance(node, Template) and not node:
+            node.update(node.entries({key[len(path) :] for key in saved if key.startswith(path)}))
         if f"{path}state.ranks" in saved and isinstance(node.get("state"), dict):
             _fit_release_0_2(node, path, saved, all_ranks)
         for key in [key for key in node if f".{path}{key}".endswith(f".{KEY}.ranks")]:

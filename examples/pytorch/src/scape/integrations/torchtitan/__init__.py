@@ -1,0 +1,17 @@
+# SPDX-License-Identifier: Apache-2.0
+"""torchtitan's Trainer, with scape in place of AdamW and of the all-reduce between replicas.
+
+    from scape.integrations.torchtitan import Trainer
+
+    config = Trainer.Config(..., scape={"density": 0.1})
+
+See docs/torchtitan.md in the repository.
+"""
+
+from ..pretraining import expect_release
+
+expect_release("torchtitan", "0.4")
+
+from .trainer import Trainer  # noqa: E402
+
+__all__ = ["Trainer"]

@@ -1,0 +1,142 @@
+# SPDX-License-Identifier: Apache-2.0
+"""torchtitan's training engine, with scape's step and its overlap with the backward pass."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from contextlib import nullcontext
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import spmd_types
+import torch
+import torch.distributed as dist
+from torchtitan.components.loss import ChunkedLossWrapper
+from torchtitan.components.optim import Optim
+from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
+
+from ...optimizer import SparseOptimizer
+from ..pretraining import Options
+from .optimizers import Optimizers
+from .replicas import take_over_replicas
+from .settings import options_of
+
+if TYPE_CHECKING:
+    from .trainer import Trainer
+
+logger = logging.getLogger(__name__)
+
+
+class SparseOptim(Optim):  # type: ignore[misc]
+    """Keeps torchtitan's schedulers and EMA, and replaces its clipping and its optimizers."""
+
+    optimizers: Optimizers
+
+    def __init__(self, config: Optim.Config, options: Options, **arguments: Any) -> None:
+        super().__init__(config, **arguments)
+        dense, context = self.optimizers, self.parallelism_context
+        model, stages = torch.nn.ModuleList(dense.model_parts), context.get_optional_mesh("pp")
+        sparse = options.optimizer_class(
+            [group for adamw in dense for group in adamw.param_groups],
+            max_grad_norm=config.max_norm,
+            process_group=take_over_replicas(model, context),
+            pipeline_group=None if stages is None else stages.get_group(),
+            model=model,
+            gradient_divide_factor=1,  # the loss is divided by the tokens of all replicas
+            **options.arguments,
+        )
+        self.optimizers = Optimizers(dense, sparse, options.save_adamw_state)
+        logger.info("scape: %s replaces AdamW, with %s", type(sparse).__name__, options.arguments)
+        if not context.dp_replicate_enabled:
+            logger.warning("scape saves no traffic with data_parallel_replicate_degree=1")
+
+    def _update(self, loss: torch.Tensor) -> torch.Tensor:
+        self.optimizers.step()
+        sparse = self.optimizers.sparse
+        skipped = sparse._sync.buckets[0].engine.nonfinite[0] != 0
+        # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
+        torch._assert_async(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
+        return sparse.gradient_norm()
+
+
+class Engine(TrainingEngine):  # type: ignore[misc]
+    """Unlike torchtitan's Optim, it sees the whole config, the microbatches and each load."""
+
+    def __init__(self, config: Trainer.Config, **arguments: Any) -> None:
+        self._options = options_of(config)
+        self._passes_left = self._steps_here = 0
+        super().__init__(config, **arguments)
+
+    @property
+    def _sparse(self) -> SparseOptimizer:
+        optimizers: Optimizers = self.optim.optimizers
+        return optimizers.sparse
+
+    def _initialize_optim(self) -> None:
+        if self.config.create_seed_checkpoint:  # takes no step, and has its model on the CPU
+            super()._initialize_optim()
+            return
+        self.optim = SparseOptim(
+            self.config.optim,
+            self._options,
+            model_parts=self.model_parts,
+            parallelism_context=self.parallelism_context,
+            training_steps=self.config.training.steps,
+            pp_has_last_stage=self.pp_has_last_stage,
+        )
+        self.model_cls._register_optimizer_hooks(
+            self.optim.optimizers, self.model_parts, self.parallelism_context
+        )
+        self._head = self._head_of_chunked_loss()
+
+    def load_checkpoint(self) -> bool:
+        with self.optim.optimizers.loading():
+            return bool(super().load_checkpoint())
+
+    def forward_backward(self, **arguments: Any) -> ForwardBackwardResult:
+        if self._steps_here == 1 and (private := self._sparse._private) is not None:
+            # torchtitan has just done so for the groups that it knows.
+            timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
+            dist.set_timeout(timeout, private.between)
+        self._steps_here += 1
+        self._passes_left = len(arguments["microbatch_groups"])
+        return super().forward_backward(**arguments)
+
+    def _non_pp_forward_backward_microbatch(self, **arguments: Any) -> torch.Tensor:
+        """Like torchtitan's, but only the step's last backward pass sends. ChunkedLossWrapper runs
+        passes of its own while it computes the loss."""
+        sparse = self._sparse
+        if not sparse.overlap_backward:
+            return super()._non_pp_forward_backward_microbatch(**arguments)
+        self._passes_left -= 1
+        typechecking = self.config.debug.spmd_typechecking
+        with self.parallelism_context.activate_spmd(typechecking=typechecking):
+            with sparse.no_sync():
+                loss, self.loss_metrics = self.loss_fn(
+                    self.model_parts[0](arguments["inputs"], **arguments["model_kwargs"]),
+                    arguments["labels"],
+                    **arguments["loss_kwargs"],
+                )
+            with (
+                spmd_types.no_typecheck(),
+                sparse.no_sync() if self._passes_left else nullcontext(),
+            ):
+                if not self._passes_left:
+                    self._close_head()
+                loss.backward()
+        return loss
+
+    def _close_head(self) -> None:
+        """Buckets leave from the last to the first, so all would wait for the end of the pass."""
+        feed = self._sparse._sync.feed
+        if feed is not None and feed.in_step:
+            feed.close([feed.places[id(p)] for p in self._head])
+
+    def _head_of_chunked_loss(self) -> list[torch.Tensor]:
+        """The parameters whose gradients are complete before the model's backward pass."""
+        if not isinstance(self.loss_fn, ChunkedLossWrapper) or self.parallelism_context.pp_enabled:
+            return []
+        model = self.model_parts[0]
+        uses = Counter(id(p) for _, p in model.named_parameters(remove_duplicate=False))
+        return [p for p in model.lm_head.parameters() if p.requires_grad and uses[id(p)] == 1]

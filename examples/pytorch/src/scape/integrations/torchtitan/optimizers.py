@@ -1,0 +1,113 @@
+# SPDX-License-Identifier: Apache-2.0
+"""scape's optimizer in the form that torchtitan steps, hooks into and saves.
+
+In a checkpoint, "optimizer" has torchtitan's entries "param_groups.<parameter>.<option>", the
+ranks' parts of state.py under "scape", and with `save_adamw_state` also torchtitan's
+"state.<parameter>.<step or moment>".
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+
+import torch
+from torchtitan.components.optim import OptimizersContainer
+
+from ...adamw_state import MOMENTS
+from ...optimizer import SparseAdamW, SparseOptimizer
+from ...planner import Template
+from ...replica_keys import ranks_to_load, this_replica
+from ...state import KEY, find_parts
+
+_NOT_SAVED = ("params", "param_names", "capturable")  # of a group, by torchtitan
+
+
+class Optimizers(OptimizersContainer):  # type: ignore[misc]
+    """The configured AdamWs stay for the schedulers and never step. They share their groups with
+    `sparse`, one optimizer for all patterns and all of this rank's stages."""
+
+    def __init__(
+        self, dense: OptimizersContainer, sparse: SparseOptimizer, save_adamw_state: bool
+    ) -> None:
+        self.optimizers, self.model_parts = dense.optimizers, dense.model_parts
+        self.sparse, self._save_adamw_state, self._loading = sparse, save_adamw_state, False
+        self._named = {
+            name: p
+            for group in sparse.param_groups
+            for name, p in zip(group["param_names"], group["params"])
+        }
+        self._post_init(list(self._named.values()))
+        for adamw in self.optimizers:
+            adamw._opt_called = True  # or its scheduler warns that it has not stepped
+
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:
+        return self.sparse.step(closure)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self.sparse.zero_grad(set_to_none)
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Inside, state_dict() is only there to be loaded into, and adapts to the checkpoint."""
+        self._loading = True
+        try:
+            yield
+        finally:
+            self._loading = False
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._loading:
+            return Template(self._entries_to_load)
+        entries = {**self._group_entries(), **self._scape_entries()}
+        if self._save_adamw_state:
+            state = cast(SparseAdamW, self.sparse).adamw_state_dict()["state"]
+            for i, name in enumerate(self._named):
+                entries.update({f"state.{name}.{key}": value for key, value in state[i].items()})
+        return entries
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if KEY in state_dict:
+            state = {0: {KEY: state_dict[KEY]}}
+        else:
+            state = {
+                i: {key: state_dict[f"state.{name}.{key}"] for key in ("step", *MOMENTS)}
+                for i, name in enumerate(self._named)
+            }
+        groups = torch.optim.Optimizer.state_dict(self.sparse)["param_groups"]
+        for group in groups:
+            prefix = f"param_groups.{group['param_names'][0]}"
+            group.update({k: state_dict[f"{prefix}.{k}"] for k in group if k not in _NOT_SAVED})
+        self.sparse.load_state_dict({"state": state, "param_groups": groups})
+
+    def _group_entries(self) -> dict[str, Any]:
+        return {
+            f"param_groups.{name}.{option}": value
+            for group in self.sparse.param_groups
+            for name in group["param_names"]
+            for option, value in group.items()
+            if option not in _NOT_SAVED
+        }
+
+    def _scape_entries(self) -> dict[str, Any]:
+        return {KEY: dict(find_parts(self.sparse.state_dict()["state"]) or {})}
+
+    def _entries_to_load(self, saved: set[str]) -> dict[str, Any]:
+        entries = self._group_entries()
+        parts = [key.removeprefix(f"{KEY}.") for key in saved if key.startswith(f"{KEY}.")]
+        has_moments = all(f"state.{name}.step" in saved for name in self._named)
+        if parts and (not has_moments or ranks_to_load(parts, this_replica(self.sparse._sync))):
+            return {**entries, **self._scape_entries()}
+        if parts:
+            warnings.warn(
+                "scape: the checkpoint's model was split in another way, so only AdamW's state is "
+                "loaded; the error-feedback residual is lost and the sparsity warm-up begins anew",
+                stacklevel=1,
+            )
+        for name, p in self._named.items():
+            entries[f"state.{name}.step"] = torch.zeros((), device="cpu")
+            for moment in MOMENTS:
+                entries[f"state.{name}.{moment}"] = torch.empty_like(p, dtype=torch.float32)
+        return entries

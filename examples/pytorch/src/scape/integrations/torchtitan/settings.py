@@ -1,0 +1,71 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads scape's options from a torchtitan config, and refuses what scape cannot follow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.optim import AdamW, Optim, OptimizersContainer
+from torchtitan.components.optim.optim import GradientClipper
+from torchtitan.distributed import cuda_graph
+from torchtitan.quantization.utils import has_quantization
+
+from ..pretraining import Options
+
+if TYPE_CHECKING:
+    from .trainer import Trainer
+
+
+def options_of(config: Trainer.Config) -> Options:
+    """With the defaults that follow from the config. Raises TypeError or ValueError."""
+    options = Options(config.scape)
+    if refused := list(_unsupported(config)):
+        raise ValueError(f"scape does not support {'; nor '.join(refused)}")
+    arguments = options.arguments
+    arguments.setdefault("ramp_steps", config.training.steps // 4)
+    obstacle = _obstacle_to_overlap(config)
+    arguments.setdefault("overlap_backward", not obstacle and arguments.get("lag") != 0)
+    if arguments["overlap_backward"] and obstacle:
+        raise ValueError(f"scape: overlap_backward does not work with {obstacle}")
+    return options
+
+
+def _unsupported(config: Trainer.Config) -> Iterator[str]:
+    optim = config.optim
+    replaced = [
+        ("optim", optim, Optim),
+        ("optim.optimizer", optim.optimizer, OptimizersContainer),
+        ("optim.gradient_clipper", optim.gradient_clipper, GradientClipper),
+        *(("optim.optimizer.optimizers", each, AdamW) for each in optim.optimizer.optimizers),
+    ]
+    for name, value, kind in replaced:
+        if type(value) is not kind.Config:
+            yield f"{type(value).__qualname__} in {name}: it replaces only {kind.__name__}"
+        elif kind is AdamW and value.moment_dtype != "parameter":
+            yield f"moment_dtype={value.moment_dtype!r}: its moments are float32, and sharded"
+    if optim.enable_cuda_graph:
+        yield "optim.enable_cuda_graph: its step cannot be captured"
+    if optim.max_norm == 0:
+        yield "optim.max_norm=0, which zeroes all gradients: math.inf turns clipping off"
+    if config.training.enable_cpu_offload:
+        yield "training.enable_cpu_offload: its option offload_residual saves GPU memory"
+    if config.comm.backend != "default":
+        yield f"comm.backend={config.comm.backend!r}: it needs real process groups"
+    if not isinstance(config.checkpointer, (CheckpointManager.Config, type(None))):
+        yield f"{type(config.checkpointer).__qualname__} in checkpointer: use CheckpointManager"
+    if config.dist_moe_runtime is not None:
+        yield "dist_moe_runtime, with which it has not been tested"
+    if has_quantization(config.model):
+        yield "quantized layers in model, with which it has not been tested"
+
+
+def _obstacle_to_overlap(config: Trainer.Config) -> str | None:
+    if config.parallelism.pipeline_parallel_degree > 1:
+        return "pipeline parallelism, where FSDP reduces gradients only after the backward passes"
+    if config.sdc_replayer is not None:
+        return "sdc_replayer, which runs backward passes that no step follows"
+    if not config.training.disable_cuda_graphs and cuda_graph.cuda_graphs_supported():
+        return "CUDA graphs of the backward pass; set training.disable_cuda_graphs"
+    return None

@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What is refused, before any process group exists, and the defaults."""
+
+import importlib
+import json
+from dataclasses import dataclass
+from functools import reduce
+
+import pytest
+import scape
+import scape.integrations.torchtitan
+import torch
+import torchtitan.trainer
+from scape.integrations.torchtitan import Trainer, settings
+from titan_runs import RECIPE
+from torchtitan.components.checkpointer.torch_checkpointing import TorchCheckpointingManager
+from torchtitan.components.optim import Adam, AdamW, Optim, OptimizersContainer
+from torchtitan.components.optim.optim import GradientClipper
+from torchtitan.config import Configurable
+from torchtitan.distributed import cuda_graph
+from torchtitan.observability.sdc_replayer import SDCReplayer
+
+
+def subclassed(kind, **values):
+    return dataclass(kw_only=True, slots=True)(type("Custom", (kind.Config,), {}))(**values)
+
+
+def config_with(changes, **options):
+    config = Trainer.Config.from_config(RECIPE.dense(), scape=options)
+    for path, value in changes.items():
+        *parents, name = path.split(".")
+        setattr(reduce(getattr, parents, config), name, value)
+    return config
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "message"),
+    [
+        ("optim", subclassed(Optim), "Custom in optim:"),
+        ("optim.optimizer", subclassed(OptimizersContainer), "Custom in optim.optimizer:"),
+        ("optim.gradient_clipper", subclassed(GradientClipper), "in optim.gradient_clipper"),
+        ("optim.optimizer.optimizers", [Adam.Config(pattern="")], "Adam.Config in optim"),
+        (
+            "optim.optimizer.optimizers",
+            [AdamW.Config(pattern="", moment_dtype="bfloat16")],
+            "moment_dtype='bfloat16'",
+        ),
+        ("optim.enable_cuda_graph", True, "optim.enable_cuda_graph"),
+        ("optim.max_norm", 0, "optim.max_norm=0"),
+        ("training.enable_cpu_offload", True, "training.enable_cpu_offload"),
+        ("comm.backend", "fake", "comm.backend='fake'"),
+        ("checkpointer", TorchCheckpointingManager.Config(), "TorchCheckpointingManager"),
+        ("dist_moe_runtime", Configurable.Config(), "dist_moe_runtime"),
+    ],
+)
+def test_unsupported_settings(path, value, message):
+    with pytest.raises(ValueError, match=f"scape does not support .*{message}"):
+        Trainer(config_with({path: value}))
+
+
+def test_quantized_layers(monkeypatch):
+    monkeypatch.setattr(settings, "has_quantization", lambda model: True)  # torchao is missing
+    with pytest.raises(ValueError, match="quantized layers"):
+        config_with({}).build()
+
+
+def test_options_that_belong_to_torchtitan():
+    with pytest.raises(TypeError, match="'lr' is not one of the options"):
+        config_with({}, lr=0.1).build()
+
+
+def test_other_trainers():
+    config = subclassed(torchtitan.trainer.Trainer, model=None)
+    with pytest.raises(TypeError, match="Custom; other trainers"):
+        Trainer.Config.from_config(config)
+
+
+def test_other_releases(monkeypatch):
+    monkeypatch.setattr("importlib.metadata.version", lambda name: "0.5.0")
+    with pytest.raises(ImportError, match="needs torchtitan 0.4 and found 0.5.0"):
+        importlib.reload(scape.integrations.torchtitan)
+
+
+def test_defaults():
+    arguments = settings.options_of(config_with({"training.steps": 1000})).arguments
+    assert arguments == {"ramp_steps": 250, "overlap_backward": True}
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "message"),
+    [
+        ("parallelism.pipeline_parallel_degree", 2, "pipeline parallelism"),
+        ("sdc_replayer", SDCReplayer.Config(), "sdc_replayer"),
+        ("training.disable_cuda_graphs", False, "CUDA graphs"),
+    ],
+)
+def test_overlap_is_off_or_refused(monkeypatch, path, value, message):
+    monkeypatch.setattr(cuda_graph, "cuda_graphs_supported", lambda: True)
+    assert settings.options_of(config_with({path: value})).arguments["overlap_backward"] is False
+    with pytest.raises(ValueError, match=f"overlap_backward does not work with {message}"):
+        settings.options_of(config_with({path: value}, overlap_backward=True))
+
+
+def test_the_config_can_be_logged():
+    config = config_with({}, optimizer_class=scape.SparseAdamS, residual_dtype=torch.bfloat16)
+    assert json.loads(json.dumps(config.to_dict()))["scape"]["residual_dtype"] == "torch.bfloat16"

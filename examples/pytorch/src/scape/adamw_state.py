@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -46,20 +46,57 @@ def export_state(sync: Sync) -> Entries:
 
 def gather_entry(bucket: Bucket, i: int, step: int, replicas: Communicator) -> dict[str, Any]:
     """Collective. AdamW's entry for one parameter; AdamS gives a second moment of zeros."""
-    p, engine = bucket.parameters[i], bucket.engine
-    entry = {"step": torch.tensor(float(step), device="cpu")}
-    for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
-        whole = shard.new_zeros(p.length)
-        for state, own in bucket.pieces(i) if shard.numel() else ():
-            whole[own] = shard[state]
-        with explain_errors():
-            dist.all_reduce(whole, group=replicas.group)
-        if is_distributed(p.tensor):
-            entry[name] = torch.empty_like(p.tensor, dtype=torch.float32)
-            local(entry[name]).copy_(_shaped(whole, p))
-        else:
-            entry[name] = _shaped(whole.cpu(), p)
-    return entry
+    shards = bucket.engine.first_moment, bucket.engine.second_moment
+    moments = {name: _gather(bucket, i, shard, replicas) for name, shard in zip(MOMENTS, shards)}
+    return {"step": torch.tensor(float(step), device="cpu"), **moments}
+
+
+def _gather(bucket: Bucket, i: int, shard: torch.Tensor, replicas: Communicator) -> torch.Tensor:
+    """Collective. One parameter's elements of an array that the replicas have shards of."""
+    p = bucket.parameters[i]
+    whole = shard.new_zeros(p.length)
+    for state, own in bucket.pieces(i) if shard.numel() else ():
+        whole[own] = shard[state]
+    with explain_errors():
+        dist.all_reduce(whole, group=replicas.group)
+    if not is_distributed(p.tensor):
+        return _shaped(whole.cpu(), p)
+    values = torch.empty_like(p.tensor, dtype=torch.float32)
+    local(values).copy_(_shaped(whole, p))
+    return values
+
+
+def _scatter(bucket: Bucket, i: int, shard: torch.Tensor, values: torch.Tensor) -> None:
+    """The inverse of _gather(). An empty shard, such as AdamS's second moment, stays so."""
+    p, pieces = bucket.parameters[i], bucket.pieces(i)
+    values = local(placed_like(values, p.tensor))
+    if pieces and shard.numel():
+        whole = shard.new_empty(p.length)
+        _shaped(whole, p).copy_(values)
+        for state, own in pieces:
+            shard[state] = whole[own]
+
+
+def master_weights(sync: Sync) -> dict[torch.Tensor, torch.Tensor]:
+    """Collective. Of the plain 16-bit parameters, in float32 on the CPU."""
+    return {
+        p.tensor: _gather(bucket, i, bucket.engine.weight_residual, sync.replicas)
+        + p.tensor.detach().cpu()
+        for bucket in sync.buckets
+        for i, p in enumerate(bucket.parameters)
+        if p.tensor.dtype != torch.float32
+    }
+
+
+def set_master_weights(sync: Sync, masters: Mapping[torch.Tensor, torch.Tensor]) -> None:
+    """Of plain parameters. The model must have its weights: scape keeps the difference."""
+    sync.settle("setting the master weights")
+    for bucket in sync.buckets:
+        for i, p in enumerate(bucket.parameters):
+            if (master := masters.get(p.tensor)) is not None:
+                rest = master.detach().to(p.tensor.device, torch.float32) - p.tensor.detach()
+                _scatter(bucket, i, bucket.engine.weight_residual, rest)
+                bucket.engine.has_moved = True
 
 
 class AdamWState:
@@ -111,14 +148,8 @@ class AdamWState:
                 if (entry := self._entries.get(p.tensor)) is None:
                     continue
                 engine.steps[i] = int(entry["step"])
-                pieces = bucket.pieces(i)
                 for name, shard in zip(MOMENTS, (engine.first_moment, engine.second_moment)):
-                    moment = local(placed_like(entry[name], p.tensor))
-                    if pieces and shard.numel():  # AdamS has no second moment
-                        whole = shard.new_empty(p.length)
-                        _shaped(whole, p).copy_(moment)
-                        for state, own in pieces:
-                            shard[state] = whole[own]
+                    _scatter(bucket, i, shard, entry[name])
 
 
 def _mesh(tensor: torch.Tensor) -> str:

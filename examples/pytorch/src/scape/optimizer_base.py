@@ -185,6 +185,12 @@ class OptimizerBase(torch.optim.Optimizer):
         self._has_state, self._consolidated = True, None
         return self._sync.feed
 
+    def _add_gradient(self, tensor: torch.Tensor) -> None:
+        """For an integration with a buffer of its own, once that has a parameter's whole gradient."""
+        feed = self._sync.feed if self._sync.in_step else self._feed_for(tensor)
+        if feed is not None and (k := feed.places.get(id(tensor))) is not None:
+            feed.add(k, feed.take(k), last=True)
+
     def _follow_listing(self) -> None:
         if (unknown := self._listing.follow(self.param_groups)) is not None:
             if self._has_state:

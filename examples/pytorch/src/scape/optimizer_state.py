@@ -144,7 +144,7 @@ class OptimizerWithState(OptimizerBase):
             ours = {k: tuple(v) if k == "betas" else v for k, v in ours.items()}
             groups.append({**theirs, **ours, "params": range(len(current["params"]))})
             replaced = plain_options(theirs) != plain_options(groups[-1])
-            if replaced and self._sync.parts.pipeline is None:
+            if replaced and self._sync.parts.stage is None:
                 self._audit.warn(
                     f"the state's options of group {g} are not those that this rank saved, and are "
                     "taken for another pipeline stage's; to change options, set them after loading"

@@ -1,0 +1,221 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Saves and loads scape's state through Megatron's dist_checkpointing.
+
+Each part of a rank's state (see scape/state.py) is a tensor of bytes under the key
+"optimizer.scape.<section>.<part>". Section 0 is the dense parameters, and 1 the experts. The
+options of the groups are where Megatron's Adam has them.
+
+What to load depends on the checkpoint: its number of replicas, and whether it is Adam's. So the
+request is a ShardedTensorFactory, which `load` builds after it has named the directory.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, partial, wraps
+from typing import Any
+
+import torch
+from megatron.core.dist_checkpointing import ShardedTensor, serialization
+from megatron.core.dist_checkpointing.dict_utils import extract_matching_values
+from megatron.core.dist_checkpointing.mapping import (
+    ShardedTensorFactory,
+    apply_factories,
+    apply_factory_merges,
+)
+from megatron.core.optimizer.optimizer import MegatronOptimizer
+
+from ...adamw_state import set_master_weights
+from ...optimizer import SparseOptimizer
+from ...replica_keys import ranks_to_load, replicas_in, this_replica
+from ...state import KEY, find_parts, rank_of
+from .adam_entries import AdamEntries, saved_groups, steps_of
+
+_directory = ""  # that dist_checkpointing has opened last
+
+
+@dataclass
+class Section:
+    """The groups of the dense parameters or of the experts. All ranks have all groups, also empty
+    ones, and an optimizer if one has parameters."""
+
+    groups: list[dict[str, Any]]
+    optimizer: SparseOptimizer | None = None
+
+    def parameters(self) -> list[torch.Tensor]:
+        return [p for group in self.groups for p in group["params"]]
+
+
+@cache
+def _watch_loads() -> None:
+    """Wraps the function with which `load` begins, once."""
+    verify = serialization.verify_checkpoint
+
+    @wraps(verify)
+    def noting(checkpoint_dir: object) -> Any:
+        global _directory
+        _directory = str(checkpoint_dir)
+        return verify(checkpoint_dir)
+
+    serialization.verify_checkpoint = noting
+
+
+def _prefix(number: int) -> str:
+    return f"optimizer.{KEY}.{number}."
+
+
+class _Request:
+    """What one section loads: {"parts": scape's} or {"adam": AdamEntries.to_load()}."""
+
+    def __init__(self, section: Section, number: int, model_state: dict[str, Any]) -> None:
+        self._section, self._number = section, number
+        self._adam = [
+            AdamEntries(section.groups, model_state, p) for p in (f"chained_{number}.", "")
+        ]
+        self._factories: dict[Any, Any] = {}
+
+    def factory(self) -> ShardedTensorFactory:
+        merge = partial(apply_factory_merges, x2=self._factories)
+        return ShardedTensorFactory(_prefix(self._number), torch.empty(0), self._build, merge)
+
+    def _build(self, prefix: str, *_: object) -> dict[str, Any]:
+        assert self._section.optimizer is not None
+        saved = serialization.load_tensors_metadata(_directory)
+        sizes = {k[len(prefix) :]: v.global_shape for k, v in saved.items() if k.startswith(prefix)}
+        own = this_replica(self._section.optimizer._sync)
+        if ranks := set(ranks_to_load(sizes, own)):
+            parts = {
+                key: torch.empty(size, dtype=torch.uint8, device="cpu")
+                for key, size in sizes.items()
+                if rank_of(key) in ranks
+            }
+            copy = 0 if replicas_in(parts)[0].of == own.of else own.number
+            return {"parts": _sharded(parts, prefix, copy)}
+        adam = next((entries for entries in self._adam if entries.are_in([*saved])), None)
+        if adam is None:
+            raise ValueError(f"scape: {_directory} {_NOT_SPLIT_ALIKE if sizes else _NO_STATE}")
+        if sizes:
+            warnings.warn(
+                "scape: the model was split otherwise when it was saved, so the optimizer loads "
+                "Adam's moments, and the sparsity warm-up begins anew",
+                stacklevel=2,
+            )
+        request = {"adam": adam.to_load([*saved])}
+        nested, _ = extract_matching_values(request, lambda x: isinstance(x, ShardedTensorFactory))
+        self._factories.update(nested)  # such as those of gated linear units
+        apply_factories(request)
+        return request
+
+
+_NOT_SPLIT_ALIKE = (
+    "is of another model, or of other degrees of tensor, pipeline or expert parallelism. Only the "
+    "number of replicas may change, unless it was saved with save_adamw_state=True"
+)
+_NO_STATE = (
+    "has no state of scape's and none of Adam's by parameter. The distributed optimizer writes "
+    "that with distrib_optim_sharding_type='fully_reshardable' "
+    "(--dist-ckpt-optim-fully-reshardable)"
+)
+
+
+def _sharded(parts: Mapping[str, torch.Tensor], prefix: str, copy: int) -> dict[str, Any]:
+    """`copy` numbers the ranks that read the same parts."""
+    return {
+        key: ShardedTensor.from_rank_offsets(prefix + key, values, replica_id=copy)
+        for key, values in parts.items()
+    }
+
+
+class Checkpoints:
+    """As with Megatron's ChainedOptimizer, the state of several sections is a dict by number."""
+
+    def __init__(self, sections: Sequence[Section], bf16: bool, with_adam: bool) -> None:
+        self._sections, self._bf16, self._with_adam = sections, bf16, with_adam
+        _watch_loads()
+
+    def to_save(self, model_state: dict[str, Any], metadata: Mapping[str, Any]) -> dict[Any, Any]:
+        """Collective."""
+        prefixed = len(self._sections) > 1 and not metadata.get("chained_optim_avoid_prefix")
+        states = []
+        for number, section in enumerate(self._sections):
+            state: dict[str, Any] = {"param_groups": saved_groups(section.groups)}
+            parts = {}
+            if section.optimizer is not None:
+                parts = {**(find_parts(section.optimizer.state_dict()["state"]) or {})}
+                del parts["ranks"]
+            if self._with_adam:
+                adam = AdamEntries(section.groups, model_state, f"chained_{number}." * prefixed)
+                state = adam.to_save(section.optimizer, self._steps(), self._bf16)
+            if parts:
+                state[KEY] = _sharded(parts, _prefix(number), copy=0)
+            states.append(state)
+        return self._chained(states)
+
+    def to_load(self, model_state: dict[str, Any]) -> dict[Any, Any]:
+        return self._chained(
+            [
+                {KEY: _Request(section, number, model_state).factory()} if section.optimizer else {}
+                for number, section in enumerate(self._sections)
+            ]
+        )
+
+    def restore(self, loaded: dict[Any, Any]) -> None:
+        """Collective."""
+        states = [loaded] if len(self._sections) == 1 else [loaded.get(n, {}) for n in range(2)]
+        pairs = [(s, state, self._options(s, state)) for s, state in zip(self._sections, states)]
+        steps = steps_of(states[0].get("optimizer", states[0]))  # rank 0 may have had no experts
+        for section, state, options in pairs:
+            if section.optimizer is None:
+                for group, saved in zip(section.groups, options):
+                    group.update(saved, params=group["params"])
+            else:
+                _restore(section, state[KEY], options, steps)
+
+    def _steps(self) -> int:
+        """Megatron has one count for all parameters."""
+        optimizer = self._sections[0].optimizer
+        assert optimizer is not None
+        return int(optimizer._sync.buckets[0].engine.steps.max())
+
+    @staticmethod
+    def _chained(states: list[dict[str, Any]]) -> dict[Any, Any]:
+        return states[0] if len(states) == 1 else dict(enumerate(states))
+
+    @staticmethod
+    def _options(section: Section, state: dict[str, Any]) -> list[dict[str, Any]]:
+        """The saved groups in the order of the section's, with the numbers of its parameters."""
+        saved = state.get("optimizer", state).get("param_groups")
+        request = state.get(KEY, {})
+        if saved is None or (section.optimizer and request.keys().isdisjoint(("parts", "adam"))):
+            raise ValueError(
+                "scape: this is not a state of this optimizer; pass what dist_checkpointing.load "
+                "returns for sharded_state_dict(..., is_loading=True). Expert parallelism cannot "
+                "be turned on or off at a restart"
+            )
+        listed = [{**group, "params": []} for group in saved]
+        found = MegatronOptimizer._filter_and_reorder_param_groups(section.groups, listed)
+        options, first = [], 0
+        for group, theirs in zip(section.groups, found):
+            numbers = range(first, first := first + len(group["params"]))
+            options.append({**{k: theirs[k] for k in group if k in theirs}, "params": [*numbers]})
+        return options
+
+
+def _restore(
+    section: Section, loaded: dict[str, Any], groups: list[dict[str, Any]], steps: int
+) -> None:
+    """`loaded` answers a _Request. `steps` are those of Adam."""
+    optimizer = section.optimizer
+    assert optimizer is not None
+    if (parts := loaded.get("parts")) is not None:
+        parts = {**parts, "ranks": replicas_in(parts)[0].of}
+        optimizer.load_state_dict({"state": {0: {KEY: parts}}, "param_groups": groups})
+        return
+    entries = loaded["adam"]
+    adam = {i: {**entry, "step": steps} for i, entry in entries.items()}
+    optimizer.load_state_dict({"state": adam, "param_groups": groups})
+    numbered = enumerate(section.parameters())
+    masters = {p: entries[i]["master"] for i, p in numbered if "master" in entries[i]}
+    set_master_weights(optimizer._sync, masters)

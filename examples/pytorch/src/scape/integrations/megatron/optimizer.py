@@ -1,0 +1,209 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A MegatronOptimizer that steps scape's optimizers: one for experts, and one for the rest."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NoReturn
+
+import torch
+from megatron.core import optimizer as megatron
+from megatron.core.optimizer.optimizer import MegatronOptimizer
+from megatron.core.process_groups_config import ProcessGroupCollection
+
+from ...adamw_state import set_master_weights
+from ...communicator import expect_agreement
+from ...optimizer import SparseOptimizer
+from ..pretraining import Options
+from .checkpoint import Checkpoints, Section
+from .gradients import Handover, changes_after_backward, is_tied, reading_main_grad
+from .settings import expect_supported
+
+
+def get_megatron_optimizer(
+    config: megatron.OptimizerConfig,
+    model_chunks: Sequence[Any],
+    config_overrides: Mapping[Any, Any] | None = None,
+    use_gloo_process_groups: bool = True,
+    pg_collection: ProcessGroupCollection | None = None,
+    dump_param_to_param_group_map: str | None = None,
+    param_group_process_group: torch.distributed.ProcessGroup | None = None,
+    *,
+    scape: Mapping[str, Any] | None = None,
+) -> MegatronOptimizer:
+    """In place of megatron.core.optimizer's function of this name, with its arguments. Every rank
+    calls it. From then on the chunks no longer reduce their gradients between replicas.
+
+    Args:
+        scape: `density`, `ramp_steps`, `wire`, `block_length`, `lag`, `buckets`, `residual_dtype`,
+            `offload_residual` and `overlap_masks`, as for scape.SparseAdamW; `optimizer_class`;
+            and `save_adamw_state`, with which Megatron's own Adam can load the checkpoints too.
+
+    Raises:
+        ValueError: on all ranks, for an option or a setting of Megatron's that is not supported.
+            Nothing has changed then.
+    """
+    error = None
+    try:
+        options = Options(scape)
+        groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
+        expect_supported(config, model_chunks, groups, options)
+        if dump_param_to_param_group_map is not None:
+            raise ValueError("dump_param_to_param_group_map is not supported")
+    except (TypeError, ValueError) as e:
+        error = type(e)(str(e).removeprefix("scape: "))
+    expect_agreement([param_group_process_group], {}, error)
+    config.validate()
+    if config_overrides is None:
+        config_overrides = megatron.get_standard_config_overrides(config)
+    megatron.check_config_overrides_consistency(config, config_overrides)
+    param_groups = megatron._get_param_groups(
+        model_chunks, config, config_overrides, param_group_process_group
+    )
+    return ScapeOptimizer(config, model_chunks, param_groups, groups, options)
+
+
+def _named_parameters(chunks: Sequence[Any]) -> tuple[dict[str, torch.Tensor], set[torch.Tensor]]:
+    """The trained ones in the reverse of the order in which they are sent, and those of them whose
+    gradients are final after the backward pass."""
+    named, early = {}, set()
+    for c, chunk in enumerate(chunks):
+        for name, p in chunk.module.named_parameters():
+            if p.requires_grad:
+                named[f"{c}.{name.removeprefix('module.')}"] = p  # of Float16Module
+                if not changes_after_backward(name, p, chunk):
+                    early.add(p)
+    return dict(sorted(named.items(), key=lambda item: item[1] in early)), early
+
+
+def _split_by_tensor_parallelism(section: Section) -> list[torch.Tensor]:
+    return [p for p in section.parameters() if getattr(p, "tensor_model_parallel", False)]
+
+
+class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
+    """Its `optimizer` is scape's, for `report()` and `memory()`. With expert parallelism, `experts`
+    is that of the experts, or None on a stage without any."""
+
+    is_stub_optimizer = False
+
+    def __init__(
+        self,
+        config: megatron.OptimizerConfig,
+        chunks: Sequence[Any],
+        param_groups: list[dict[str, Any]],
+        groups: ProcessGroupCollection,
+        options: Options,
+    ) -> None:
+        first, (named, early) = chunks[0], _named_parameters(chunks)
+        overlaps = first.ddp_config.overlap_grad_reduce
+        # Megatron divides the experts' gradients, too, by the number of all replicas.
+        factor = 1 if first.config.calculate_per_token_loss else first.dp_cp_group.size()
+        adam = {"lr": config.lr, "weight_decay": config.weight_decay, "eps": config.adam_eps}
+        adam["betas"] = config.adam_beta1, config.adam_beta2
+        common = {"gradient_divide_factor": factor, "overlap_backward": overlaps}
+
+        def build(section: Section, **arguments: Any) -> SparseOptimizer:
+            # Not the whole model: scape would broadcast and audit what the other section trains.
+            model, own = torch.nn.Module(), set(section.parameters())
+            model._parameters.update({name: p for name, p in named.items() if p in own})
+            kind = reading_main_grad(options.optimizer_class)
+            arguments = {**adam, **options.arguments, **common, **arguments}
+            return kind(section.groups, model=model, **arguments)
+
+        for group in param_groups:
+            group.update({**adam, **group})
+        dense, experts = (
+            Section([g for g in param_groups if g["is_expert_parallel"] == is_expert])
+            for is_expert in (False, True)
+        )
+        if experts.parameters():
+            split = {first.ep_group: experts.parameters()}
+            split[groups.expt_tp] = _split_by_tensor_parallelism(experts)
+            experts.optimizer = build(experts, process_group=first.expt_dp_group, split=split)
+        tied = [p for p in dense.parameters() if is_tied(p)]
+        dense.optimizer = build(
+            dense,
+            process_group=first.dp_cp_group,
+            pipeline_group=first.pp_group if first.pp_group.size() > 1 else None,
+            split={first.tp_group: _split_by_tensor_parallelism(dense)},
+            tied={groups.embd: tied} if tied else None,
+            max_grad_norm=config.clip_grad if config.clip_grad > 0 else math.inf,
+            also_steps=experts.optimizer,
+        )
+        super().__init__(dense.optimizer, config)
+        self.experts = experts.optimizer
+        self._sections = [dense, experts] if experts.groups else [dense]
+        self._checkpoints = Checkpoints(self._sections, config.bf16, options.save_adamw_state)
+        owners = {p: s.optimizer for s in self._sections if s.optimizer for p in s.parameters()}
+        self._handover = Handover(chunks, {p: owners[p] for p in early if overlaps})
+        self._loss_scale = torch.ones(1, device=dense.parameters()[0].device)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for section in self._sections for group in section.groups]
+
+    def get_parameters(self) -> list[torch.Tensor]:
+        return [p for section in self._sections for p in section.parameters()]
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self.optimizer.zero_grad(set_to_none)
+
+    def get_loss_scale(self) -> torch.Tensor:
+        return self._loss_scale
+
+    def prepare_grads(self) -> bool:
+        return False
+
+    def step_with_ready_grads(self) -> bool:
+        """Clips too. Returns False if all ranks have skipped the step; waits for the device."""
+        self.optimizer.step()
+        self._handover.end_step()
+        return bool(self.optimizer._sync.buckets[0].engine.nonfinite.item() == 0)
+
+    def step(self) -> tuple[bool, float | None, None]:
+        """Returns whether the step was taken, and the norm of the mean of what was sent."""
+        taken = self.step_with_ready_grads()
+        return taken, self.get_grad_norm() if taken else None, None
+
+    def get_grad_norm(self) -> float:
+        """Of the last step."""
+        return float(self.optimizer.gradient_norm())
+
+    def reload_model_params(self, state_dict: object = None) -> None:
+        """The master weights become the model's, and changes that were not yet sent are dropped."""
+        if state_dict is not None:
+            raise ValueError("scape: master weights cannot be loaded from a model's state_dict")
+        for section in self._sections:
+            if section.optimizer is not None:
+                set_master_weights(section.optimizer._sync, {p: p for p in section.parameters()})
+
+    def sharded_state_dict(
+        self,
+        model_sharded_state_dict: dict[str, Any],
+        is_loading: bool = False,
+        metadata: Mapping[str, Any] | None = None,
+    ) -> dict[Any, Any]:
+        """For dist_checkpointing; every rank calls it. Its `load` needs `is_loading=True`."""
+        if is_loading:
+            return self._checkpoints.to_load(model_sharded_state_dict)
+        return self._checkpoints.to_save(model_sharded_state_dict, metadata or {})
+
+    def load_state_dict(self, state_dict: dict[Any, Any]) -> None:
+        """Takes what dist_checkpointing has loaded, after the model has its weights."""
+        self._checkpoints.restore(state_dict)
+
+    def state_dict(self, *_: object, **__: object) -> NoReturn:
+        raise RuntimeError(
+            "scape: every replica has another shard of the state; save sharded_state_dict() with "
+            "dist_checkpointing (--ckpt-format torch_dist)"
+        )
+
+    def clip_grad_norm(self, clip_grad: float) -> NoReturn:
+        raise RuntimeError("scape: step() clips by OptimizerConfig.clip_grad; call only that")
+
+    def count_zeros(self) -> NoReturn:
+        raise RuntimeError("scape: no rank has the mean gradient, so its zeros cannot be counted")
+
+    def offload_to_cpu(self) -> NoReturn:
+        raise RuntimeError("scape: the state cannot be moved; see the option offload_residual")

@@ -1,0 +1,119 @@
+# SPDX-License-Identifier: Apache-2.0
+"""From and to Megatron's Adam, and restarts with other numbers of ranks."""
+
+import pytest
+import torch
+from megatron.core import parallel_state
+from megatron.core.dist_checkpointing.strategies.fully_parallel import (
+    FullyParallelLoadStrategyWrapper,
+)
+from megatron.core.dist_checkpointing.strategies.torch import TorchDistLoadShardedStrategy
+from small_gpt import EXACT, SPARSE, Run, start
+from test_training import EXPERTS
+
+pytestmark = pytest.mark.slow
+GATED = {"gated_linear_unit": True, "activation_func": torch.nn.functional.silu}
+BOTH = {"save_adamw_state": True}
+
+
+def switch(folder, layout, options):
+    start(**layout)
+    dense = Run(**options).train(3).save(folder / "adam").train(3)
+    ours = Run({**EXACT, **BOTH}, seed=1, **options).load(folder / "adam").train(3)
+    assert ours.distance(dense) < 1e-5
+    ours.save(folder / "both")
+    back = Run(seed=2, **options).load(folder / "both").train(3)
+    assert back.distance(dense.train(3)) < 1e-5
+    assert Run(EXACT, seed=3, **options).load(folder / "both").train(3).distance(ours.train(3)) == 0
+
+
+@pytest.mark.parametrize(
+    ("layout", "options"),
+    [({"tp": 2}, GATED), ({"pp": 2, "ep": 2}, {**EXPERTS, "moe_layer_freq": [0, 1]})],
+    ids=["tp", "stages and experts"],
+)
+def test_a_run_switches_from_adam_and_back(ranks, tmp_path, layout, options):
+    ranks(4, switch, tmp_path, layout, options)
+
+
+def adams_state(run):
+    """By the model's parameter: the moments and the master weights of Megatron's optimizer."""
+    state = run.optimizer.optimizer.state
+    masters = [p.main_param for p in run.parameters()]
+    return [(state[p]["exp_avg"], state[p]["exp_avg_sq"], state[p]["step"], p) for p in masters]
+
+
+def sixteen_bits(folder):
+    start()
+    dense = Run(bf16=True).train(3).save(folder / "adam")
+    Run({**SPARSE, **BOTH}, bf16=True, seed=1).load(folder / "adam").save(folder / "both")
+    back = Run(bf16=True, seed=2).load(folder / "both")
+    torch.testing.assert_close(adams_state(back), adams_state(dense), rtol=0, atol=0)
+
+    sharded = {"use_distributed_optimizer": True}
+    for kind in ("fully_reshardable", "dp_reshardable"):
+        Run(bf16=True, ddp=sharded, adam=sharded).train(3).save(
+            folder / kind, distrib_optim_sharding_type=kind
+        )
+    ours = Run({**SPARSE, **BOTH}, bf16=True, seed=1)
+    with pytest.raises(ValueError, match="fully_reshardable"):
+        ours.load(folder / "dp_reshardable")
+    ours.load(folder / "fully_reshardable").save(folder / "converted")
+    back = Run(bf16=True, seed=2).load(folder / "converted")
+    torch.testing.assert_close(adams_state(back), adams_state(dense))
+
+
+def test_master_weights_and_the_distributed_optimizer_carry_over(ranks, tmp_path):
+    ranks(2, sixteen_bits, tmp_path)
+
+
+def moments(run):
+    optimizers = [o for o in (run.optimizer.optimizer, run.optimizer.experts) if o is not None]
+    return [optimizer.adamw_state_dict()["state"] for optimizer in optimizers]
+
+
+def before_restart(folder, layout, options, scape):
+    start(**layout)
+    return moments(Run(scape, **options).train(7).save(folder))
+
+
+def after_restart(folder, layout, options):
+    start(**layout)
+    replicas = parallel_state.get_data_parallel_group()
+    strategy = FullyParallelLoadStrategyWrapper(TorchDistLoadShardedStrategy(), replicas)
+    run = Run(SPARSE, seed=1, **options).load(folder, sharded_strategy=strategy)
+    loaded = moments(run)
+    assert run.train(3).copies_are_equal() and run.optimizer.optimizer.report()["step"] == 9
+    return loaded
+
+
+@pytest.mark.parametrize(
+    ("layout", "options", "before", "after", "old_rank"),
+    [
+        ({}, {}, 2, 3, [0, 0, 0]),
+        ({"tp": 2}, {}, 4, 2, [0, 1]),
+        ({"pp": 2}, {}, 2, 4, [0, 0, 1, 1]),
+        ({"ep": 2}, EXPERTS, 4, 2, [0, 1]),
+    ],
+    ids=["replicas", "tp", "pp", "experts"],
+)
+def test_a_restart_with_other_replicas(ranks, tmp_path, layout, options, before, after, old_rank):
+    saved = ranks(before, before_restart, tmp_path / "saved", layout, options, SPARSE)
+    loaded = ranks(after, after_restart, tmp_path / "saved", layout, options)
+    torch.testing.assert_close(loaded, [saved[rank] for rank in old_rank], rtol=0, atol=0)
+
+
+def split_otherwise(folder):
+    start(pp=2)
+    with pytest.raises(ValueError, match="Only the number of replicas may change"):
+        Run(SPARSE).load(folder / "scape")
+    with pytest.warns(UserWarning, match="loads Adam's moments"):
+        run = Run(SPARSE, seed=1).load(folder / "both")
+    assert all(entry["step"] == 7 for entry in moments(run)[0].values())
+    assert run.train(2).copies_are_equal()
+
+
+def test_another_split_needs_adams_state(ranks, tmp_path):
+    for name, scape in ("scape", SPARSE), ("both", {**SPARSE, **BOTH}):
+        ranks(2, before_restart, tmp_path / name, {"tp": 2}, {}, scape)
+    ranks(2, split_otherwise, tmp_path)

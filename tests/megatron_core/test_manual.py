@@ -1,0 +1,81 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs the recipes of docs/megatron.md."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch.distributed as dist
+from manual_blocks import ROOT, manual_blocks
+from small_gpt import Run, start
+
+pytestmark = pytest.mark.slow
+OWN_SCRIPT, PRETRAIN = manual_blocks("megatron.md", "python|diff")
+
+
+def own_script():
+    start()
+    run = Run()
+    run.optimizer = OWN_SCRIPT(config=run.optimizer.config, model_chunks=run.chunks, steps=8).optimizer
+    assert run.train(4).copies_are_equal()
+    return run.optimizer.optimizer.report()["density"]
+
+
+def test_the_lines_for_an_own_script(ranks):
+    assert ranks(2, own_script) == [pytest.approx(0.1, abs=0.03)] * 2
+
+
+def pretrain(sparse, *flags):
+    """Returns the weights and the last step's report."""
+    import pretrain_bytes  # takes seconds, which the quick tests need not wait
+    from megatron.training import training
+
+    os.environ.update(RANK=str(dist.get_rank()), WORLD_SIZE="2", LOCAL_RANK="0")
+    if sparse:
+        PRETRAIN(steps=8)
+    build, run = training.get_megatron_optimizer, SimpleNamespace()
+
+    def keep(config, chunks, **arguments):
+        run.model, run.optimizer = chunks[0], build(config, chunks, **arguments)
+        return run.optimizer
+
+    training.get_megatron_optimizer = keep
+    pretrain_bytes.main("--train-iters", "8", "--bf16", *map(str, flags))
+    weights = [p.detach().float().tolist() for p in run.model.parameters()]
+    return weights, run.optimizer.optimizer.report() if sparse else None
+
+
+def test_the_lines_for_megatron_lm(ranks, tmp_path):
+    ours, theirs = tmp_path / "scape", tmp_path / "adam"
+    saving = "--save-interval", 5, "--save"
+    whole = ranks(2, pretrain, True, "--overlap-grad-reduce", *saving, ours)
+    assert whole[0][0] == whole[1][0] and whole[0][1]["density"] < 0.13
+    assert ranks(2, pretrain, True, "--load", ours, "--ckpt-step", 5)[0][0] == whole[0][0]
+
+    sharded = "--use-distributed-optimizer", "--dist-ckpt-optim-fully-reshardable"
+    ranks(2, pretrain, False, *sharded, "--no-ckpt-load-validate-sharding-integrity", *saving, theirs)
+    switched = ranks(2, pretrain, True, "--load", theirs, "--ckpt-step", 5)
+    assert switched[0][0] == switched[1][0] and switched[0][1]["step"] == 2
+
+
+def test_the_commands_without_a_gpu(tmp_path):
+    (block,) = (b for b in manual_blocks("megatron.md", "sh") if "on_cpu.py" in b.code)
+    for name in ("examples", "tests"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+    first, second = (
+        subprocess.run(
+            [*launcher, "--local-addr=127.0.0.1", *shlex.split(line)[1:]],
+            cwd=tmp_path,
+            stdout=subprocess.PIPE,
+            text=True,
+            check=True,
+        ).stdout
+        for line in block.code.splitlines()
+    )
+    assert "step 50:" in first and "resumed after step 50" in second
+    assert float(re.search(r"step 100: loss (\S+), density 0.11", second)[1]) < 3

@@ -25,6 +25,9 @@ elseif(SCAPE_SANITIZE)
       own_communicator packed_bitmask partitioned_topk_mask sparse_optimizer bounded_staleness
       threads two_levels wire workspace xxh64 buckets checkpoint_geometry)
 endif()
+if(NOT SCAPE_TEST_ALL)
+  list(FILTER sanitized EXCLUDE REGEX ^compat_)
+endif()
 list(TRANSFORM sanitized PREPEND test_)
 
 set(alone test_fast_math test_rotated_adam)  # with flags of their own

@@ -228,6 +228,25 @@ def split_model(block):
     expect_sparse(opt)
 
 
+@scenario("also_steps=", ranks=4)
+def plain_tensors_and_experts(block):
+    mesh = dist.device_mesh.init_device_mesh(machine.device().type, (2, 2, 1))
+    stages, replicas, alone = (mesh.get_group(i) for i in range(3))
+    dense = nn.ModuleDict({"embedding": mlp(), "mlp": mlp(1)})
+    stage = nn.ModuleDict({"dense": dense, "experts": mlp(dist.get_rank())})
+    groups = {"replicas": replicas, "expert_group": replicas, "stages": stages}
+    groups.update(first_and_last=stages, expert_replicas=alone, tp_group=alone)
+    made = block(scape=scape, stage=stage, steps=STEPS, **groups)
+    for _ in range(STEPS):
+        loss_of(nn.Sequential(*dense.values(), stage.experts)).backward()
+        for p in dense.embedding.parameters():
+            dist.all_reduce(p.grad, group=stages)
+        made.opt.step()
+        made.opt.zero_grad()
+    expect_synchronized(dense.embedding, made.opt)
+    expect_sparse(made.experts_opt)
+
+
 @scenario(r"dcp\.save\(")
 def distributed_checkpoint(block):
     saved, fresh = training_state(0), training_state(1)

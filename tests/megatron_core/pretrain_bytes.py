@@ -8,7 +8,6 @@ import sys
 from types import SimpleNamespace
 
 import torch
-from megatron.core import parallel_state
 from megatron.core.enums import ModelType
 from megatron.training import global_vars, initialize, pretrain, training
 from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
@@ -20,10 +19,10 @@ FLAGS = f"""
     --num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length {LENGTH}
     --max-position-embeddings {LENGTH} --micro-batch-size 2 --global-batch-size 8
     --hidden-dropout 0 --attention-dropout 0 --lr 2e-3 --adam-eps 1e-5 --log-interval 1
-    --tokenizer-type NullTokenizer --vocab-size 255 --num-workers 0 --eval-iters 0 --eval-interval 99
+    --tokenizer-type NullTokenizer --vocab-size 255 --num-workers 0
     --transformer-impl local --use-cpu-initialization --no-masked-softmax-fusion
     --no-gradient-accumulation-fusion --no-persist-layer-norm --no-rope-fusion
-    --no-save-rng --no-load-rng --no-one-logger
+    --no-save-rng --no-load-rng --no-one-logger --eval-iters 0 --eval-interval 99
 """.split()
 
 

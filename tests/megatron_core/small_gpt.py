@@ -78,7 +78,7 @@ def _gpt(config, chunk):
 class Run:
     """With Megatron's own optimizer unless `scape` has options. `model` is TransformerConfig's."""
 
-    def __init__(self, scape=None, ddp=(), adam=(), seed=0, **model):
+    def __init__(self, scape=None, ddp=(), adam=(), seed=0, aligned=False, **model):
         self.config = config = _config(**model)
         torch.manual_seed(seed)
         chunks = config.virtual_pipeline_model_parallel_size
@@ -99,6 +99,9 @@ class Run:
         if ddp.overlap_grad_reduce:
             no_sync = [chunk.no_sync for chunk in self.chunks]
             config.no_sync_func = no_sync if chunks else no_sync[0]
+        if aligned:  # Megatron-LM's default with overlap_grad_reduce
+            start_sync = [chunk.start_grad_sync for chunk in self.chunks]
+            config.grad_sync_func = start_sync if chunks else start_sync[0]
         self.schedule = OptimizerParamScheduler(
             self.optimizer, 2e-4, 2e-3, 2e-4, 2, 200, "cosine", 0.05, 0.1, 10, "linear"
         )

@@ -67,6 +67,18 @@ def test_master_weights_and_the_distributed_optimizer_carry_over(ranks, tmp_path
     ranks(2, sixteen_bits, tmp_path)
 
 
+def lengths():
+    start()
+    run = Run(SPARSE)
+    states = (run.train(1).optimizer.sharded_state_dict({})["scape"] for _ in range(12))
+    return {tuple(part.global_shape for part in state.values()) for state in states}
+
+
+def test_all_saves_have_one_structure(ranks):
+    """Which --ckpt-assume-constant-structure relies on."""
+    assert [*map(len, ranks(2, lengths))] == [1, 1]
+
+
 def moments(run):
     optimizers = [o for o in (run.optimizer.optimizer, run.optimizer.experts) if o is not None]
     return [optimizer.adamw_state_dict()["state"] for optimizer in optimizers]

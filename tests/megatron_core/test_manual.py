@@ -20,7 +20,9 @@ OWN_SCRIPT, PRETRAIN = manual_blocks("megatron.md", "python|diff")
 def own_script():
     start()
     run = Run()
-    run.optimizer = OWN_SCRIPT(config=run.optimizer.config, model_chunks=run.chunks, steps=8).optimizer
+    run.optimizer = OWN_SCRIPT(
+        config=run.optimizer.config, model_chunks=run.chunks, steps=8
+    ).optimizer
     assert run.train(4).copies_are_equal()
     return run.optimizer.optimizer.report()["density"]
 
@@ -57,7 +59,9 @@ def test_the_lines_for_megatron_lm(ranks, tmp_path):
     assert ranks(2, pretrain, True, "--load", ours, "--ckpt-step", 5)[0][0] == whole[0][0]
 
     sharded = "--use-distributed-optimizer", "--dist-ckpt-optim-fully-reshardable"
-    ranks(2, pretrain, False, *sharded, "--no-ckpt-load-validate-sharding-integrity", *saving, theirs)
+    ranks(
+        2, pretrain, False, *sharded, "--no-ckpt-load-validate-sharding-integrity", *saving, theirs
+    )
     switched = ranks(2, pretrain, True, "--load", theirs, "--ckpt-step", 5)
     assert switched[0][0] == switched[1][0] and switched[0][1]["step"] == 2
 

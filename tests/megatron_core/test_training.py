@@ -75,11 +75,12 @@ def feature(folder, layout, options):
     if options.get("calculate_per_token_loss"):
         return
 
-    overlapped = Run(SPARSE, ddp=OVERLAP, **options).train(8)
-    overlapped.backward()
-    assert overlapped.optimizer.optimizer._sync.in_step  # gradients are on their way
-    overlapped.optimizer.step()
-    assert overlapped.distance(sparse) == 0
+    for aligned in (False, True) if "pp" in layout else (False,):
+        overlapped = Run(SPARSE, ddp=OVERLAP, aligned=aligned, **options).train(8)
+        overlapped.backward()
+        assert overlapped.optimizer.optimizer._sync.in_step  # gradients are on their way
+        overlapped.optimizer.step()
+        assert overlapped.distance(sparse) == 0
 
 
 FEATURES = {

@@ -4,6 +4,8 @@
     from scape.integrations.trainer import Trainer  # Hugging Face Transformers
     from scape.integrations.accelerate import Accelerator
     from scape.integrations.lightning import ScapeStrategy
+    from scape.integrations.megatron import get_megatron_optimizer
+    from scape.integrations.torchtitan import Trainer
 
-See docs/frameworks.md in the repository.
+See frameworks.md, megatron.md and torchtitan.md in docs/ of the repository.
 """

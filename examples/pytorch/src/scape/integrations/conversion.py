@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import weakref
 from collections.abc import Mapping
 from numbers import Integral
@@ -14,8 +13,9 @@ import torch
 
 from ..amp import GradScaler
 from ..local_state import saved_tensors
-from ..optimizer import SparseAdamW, SparseOptimizer
+from ..optimizer import SparseOptimizer
 from ..selection import entries_of
+from .options import as_dict, keyword_arguments, pop_optimizer_class
 
 _follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 
@@ -29,9 +29,7 @@ class Conversion:
     """
 
     def __init__(self, options: Mapping[str, Any] | None) -> None:
-        if not isinstance(options, (Mapping, type(None))):
-            raise TypeError(f"scape: the options are {options!r}, expected a dict")
-        self._given = dict(options or {})
+        self._given = as_dict(options)
         self.consolidate: bool | None = self._given.pop("consolidate_checkpoints", None)
         if not isinstance(self.consolidate, (bool, type(None))):
             raise TypeError(
@@ -40,20 +38,14 @@ class Conversion:
             )
         self._options = dict(self._given)
         self._total_steps = self._options.pop("total_steps", None)
-        self._class = self._options.pop("optimizer_class", SparseAdamW)
+        self._class = pop_optimizer_class(self._options)
         if self._total_steps is not None and not (
             isinstance(self._total_steps, Integral) and int(self._total_steps) > 0
         ):
             raise ValueError(
                 f"scape: total_steps is {self._total_steps!r}, expected a positive integer"
             )
-        if not (isinstance(self._class, type) and issubclass(self._class, SparseOptimizer)):
-            raise TypeError(
-                f"scape: optimizer_class is {self._class!r}, expected scape.SparseAdamW or "
-                "scape.SparseAdamS"
-            )
-        arguments = inspect.signature(SparseOptimizer.__init__).parameters.values()
-        known = [a.name for a in arguments if a.kind is a.KEYWORD_ONLY and a.name != "model"]
+        known = [name for name in keyword_arguments() if name != "model"]
         for name in self._options:
             if name not in known:
                 raise TypeError(

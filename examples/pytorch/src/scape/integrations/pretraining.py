@@ -3,12 +3,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from importlib import metadata
 from typing import Any
 
-from ..optimizer import SparseAdamW, SparseOptimizer
+from ..optimizer import SparseAdamW
+from .options import as_dict, keyword_arguments, pop_optimizer_class
 
 # Arguments of the optimizer that follow from the framework's own settings.
 _FROM_THE_FRAMEWORK = (
@@ -41,26 +41,16 @@ class Options:
     """
 
     def __init__(self, options: Mapping[str, Any] | None) -> None:
-        if not isinstance(options, (Mapping, type(None))):
-            raise TypeError(f"scape: the options are {options!r}, expected a dict")
-        self.arguments = dict(options or {})
-        self.optimizer_class = self.arguments.pop("optimizer_class", SparseAdamW)
+        self.arguments = as_dict(options)
+        self.optimizer_class = pop_optimizer_class(self.arguments)
         self.save_adamw_state = self.arguments.pop("save_adamw_state", False)
-        kind = self.optimizer_class
-        if not (isinstance(kind, type) and issubclass(kind, SparseOptimizer)):
-            raise TypeError(
-                f"scape: optimizer_class is {kind!r}, expected scape.SparseAdamW or "
-                "scape.SparseAdamS"
-            )
         if not isinstance(self.save_adamw_state, bool):
             raise TypeError(
                 f"scape: save_adamw_state is {self.save_adamw_state!r}, expected True or False"
             )
-        if self.save_adamw_state and not issubclass(kind, SparseAdamW):
+        if self.save_adamw_state and not issubclass(self.optimizer_class, SparseAdamW):
             raise TypeError("scape: save_adamw_state needs SparseAdamW; AdamS has no second moment")
-        signature = inspect.signature(SparseOptimizer.__init__).parameters.values()
-        keywords = (a.name for a in signature if a.kind is a.KEYWORD_ONLY)
-        known = [name for name in keywords if name not in _FROM_THE_FRAMEWORK]
+        known = [name for name in keyword_arguments() if name not in _FROM_THE_FRAMEWORK]
         for name in self.arguments:
             if name not in known:
                 raise TypeError(

@@ -120,6 +120,18 @@ _NO_STATE = (
 )
 
 
+def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
+    """With the same lengths in every step, since Megatron may reuse the plan of an earlier save.
+    Only the notes vary, and zlib ignores what follows them."""
+    parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
+    del parts["ranks"]
+    key = next(key for key in parts if key.endswith("-notes"))
+    room = sum(len(p.name) + 256 for p in optimizer._parameters)
+    room += 2048 * len(optimizer.param_groups)
+    parts[key] = torch.cat([parts[key], parts[key].new_zeros(max(room - len(parts[key]), 0))])
+    return parts
+
+
 def _sharded(parts: Mapping[str, torch.Tensor], prefix: str, copy: int) -> dict[str, Any]:
     """`copy` numbers the ranks that read the same parts."""
     return {
@@ -143,8 +155,7 @@ class Checkpoints:
             state: dict[str, Any] = {"param_groups": saved_groups(section.groups)}
             parts = {}
             if section.optimizer is not None:
-                parts = {**(find_parts(section.optimizer.state_dict()["state"]) or {})}
-                del parts["ranks"]
+                parts = _parts_of(section.optimizer)
             if self._with_adam:
                 adam = AdamEntries(section.groups, model_state, f"chained_{number}." * prefixed)
                 state = adam.to_save(section.optimizer, self._steps(), self._bf16)

@@ -27,11 +27,13 @@ EXACT = {"density": 1, "wire": "float32"}
 SPARSE = {"density": 0.1, "ramp_steps": 4}
 
 
-def start(tp=1, pp=1, chunks=None, ep=1):
+def start(tp=1, pp=1, chunks=None, ep=1, **layout):
     """A warning of scape's is an error from now on."""
     warnings.simplefilter("ignore")
     warnings.filterwarnings("error", "scape")
-    parallel_state.initialize_model_parallel(tp, pp, chunks, expert_model_parallel_size=ep)
+    parallel_state.initialize_model_parallel(
+        tp, pp, chunks, expert_model_parallel_size=ep, **layout
+    )
 
 
 def largest(value):

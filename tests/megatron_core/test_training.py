@@ -87,7 +87,7 @@ FEATURES = {
     "replicas": (2, {}, {}),
     "per-token loss": (4, {"pp": 2}, {"calculate_per_token_loss": True}),
     "sequence parallelism": (4, {"tp": 2}, {"sequence_parallel": True, "qk_layernorm": True}),
-    "three stages": (6, {"pp": 3}, {}),
+    "three stages within a replica": (6, {"pp": 3, "order": "tp-cp-ep-pp-dp"}, {}),
     "interleaved stages": (4, {"pp": 2, "chunks": 2}, {}),
     "experts": (4, {"ep": 2}, EXPERTS),
     "a stage without experts": (4, {"ep": 2, "pp": 2}, {**EXPERTS, "moe_layer_freq": [0, 1]}),

@@ -130,6 +130,8 @@ def check_source(word: str, arguments: list[str]) -> Iterator[str]:
         stages = re.findall(r"^(\w+)\(\) {", script, re.M)
         stages += [*re.findall(r"^  \[(\w+)\]='", script, re.M), "all", "extras"]  # and groups
         yield from (f".ci/run has no stage {stage}" for stage in arguments if stage not in stages)
+    elif arguments and arguments[0].endswith(".py"):  # a launcher
+        yield from check_source(arguments[0], arguments[1:])
     elif path.suffix == ".py":
         yield from missing_flags(name, arguments, read([path]))
 

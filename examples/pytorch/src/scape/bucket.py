@@ -158,7 +158,8 @@ class Bucket:
         if self.table.dtype == torch.float16 and not engine.buckets:  # in place it would underflow
             self._set_divisor(scale)
         elif not engine.buckets:
-            self._set_divisor(None)
+            if self._divisor != 1:  # which an engine starts with
+                self._set_divisor(None)
             if scale is not None and (scaled := _distinct(self.gradients)):
                 torch._foreach_div_(scaled, scale.reshape(()))
         rows = [array("f", group[:5]).tobytes() for group in groups]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The arguments `split` and `tied`, which say of plain tensors what a DTensor knows itself."""
+"""The arguments `split` and `tied`, which declare how plain tensors are sharded or shared."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class Declared:
         for p in parameters:
             groups = [group for group in tied if p.tensor in tied[group]]
             if len(groups) > 1:
-                raise ValueError(f"parameter '{p.name}' is tied over two groups; give one of all")
+                raise ValueError(f"parameter '{p.name}' is tied in two groups; merge them")
             if split[p.tensor] and is_distributed(p.tensor):
                 raise ValueError(f"parameter '{p.name}' is a DTensor; leave it out of split")
             p.split, p.tied = split[p.tensor], next(iter(groups), None)

@@ -92,10 +92,11 @@ class ModelParts:
         return [*self.meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
 
     def stage_size(self) -> int:
-        """How many ranks are replicas, in the meshes, or in the replicas' meshes."""
+        """The number of ranks of this pipeline stage, over all replicas."""
         return len(self._replicas) * math.prod(map(len, self.meshes))
 
     def has_other_stages(self) -> bool:
+        """Whether the job has ranks that are neither replicas nor in the meshes."""
         return self.pipeline is not None or self.stage_size() < dist.get_world_size()
 
     def position(self) -> tuple[object, ...]:

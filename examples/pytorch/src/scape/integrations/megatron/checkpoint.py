@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial, wraps
+from itertools import count
 from typing import Any
 
 import torch
@@ -153,14 +154,11 @@ class Checkpoints:
         states = []
         for number, section in enumerate(self._sections):
             state: dict[str, Any] = {"param_groups": saved_groups(section.groups)}
-            parts = {}
-            if section.optimizer is not None:
-                parts = _parts_of(section.optimizer)
             if self._with_adam:
                 adam = AdamEntries(section.groups, model_state, f"chained_{number}." * prefixed)
                 state = adam.to_save(section.optimizer, self._steps(), self._bf16)
-            if parts:
-                state[KEY] = _sharded(parts, _prefix(number), copy=0)
+            if section.optimizer is not None:
+                state[KEY] = _sharded(_parts_of(section.optimizer), _prefix(number), copy=0)
             states.append(state)
         return self._chained(states)
 
@@ -207,10 +205,10 @@ class Checkpoints:
             )
         listed = [{**group, "params": []} for group in saved]
         found = MegatronOptimizer._filter_and_reorder_param_groups(section.groups, listed)
-        options, first = [], 0
+        options, numbers = [], count()
         for group, theirs in zip(section.groups, found):
-            numbers = range(first, first := first + len(group["params"]))
-            options.append({**{k: theirs[k] for k in group if k in theirs}, "params": [*numbers]})
+            known = {key: theirs[key] for key in group if key in theirs}
+            options.append({**known, "params": [next(numbers) for _ in group["params"]]})
         return options
 
 

@@ -46,7 +46,16 @@ if(SCAPE_CUDA)
   target_compile_definitions(scape_cuda PRIVATE SCAPE_NO_DEPRECATED)
   target_compile_options(scape_cuda PRIVATE -std=c++20 --threads=0)
   set_target_properties(scape_cuda PROPERTIES POSITION_INDEPENDENT_CODE ON CUDA_VISIBILITY_PRESET hidden)
-  target_link_libraries(_core PRIVATE scape_cuda CUDA::cudart_static ${CMAKE_DL_LIBS})
+  string(TOUPPER "${CMAKE_CUDA_RUNTIME_LIBRARY}" runtime)
+  if(runtime STREQUAL "SHARED")
+    set(cudart CUDA::cudart)
+  elseif(runtime MATCHES "^(STATIC)?$")
+    set(cudart CUDA::cudart_static)  # works with a torch for any CUDA version
+  else()
+    message(FATAL_ERROR "CMAKE_CUDA_RUNTIME_LIBRARY must be Static or Shared, "
+                        "not ${CMAKE_CUDA_RUNTIME_LIBRARY}")
+  endif()
+  target_link_libraries(_core PRIVATE scape_cuda ${cudart} ${CMAKE_DL_LIBS})
   target_include_directories(_core PRIVATE ${CUDAToolkit_INCLUDE_DIRS})
 endif()
 

@@ -3,7 +3,7 @@
 
 A test that uses the fixture `ranks` or `device_type` has a case `cpu`, over gloo, and a case
 `cuda`, over NCCL with one GPU per rank. The marks `gloo_only` and `gpu_only` leave one out.
-Both suites' conftest.py import the fixtures and hooks from here.
+Each suite's conftest.py imports the fixtures and hooks from here.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
 
+import case_rules
 import machine
 import pytest
 import torch
@@ -138,9 +139,13 @@ def pytest_configure(config: pytest.Config) -> None:
         "gloo_only(reason): the test has no case on GPUs",
         "gpu_only: the test has no case on CPUs",
         "gpu: is set on every case on GPUs, for -m",
-        "slow: a long case or a repeat, which CI runs only in `.ci/run all`",
+        "not_emulated(reason): the emulator cannot run the test's case on GPUs",
+        "core: CI runs the test's case on emulated GPUs every time, not only in rotation",
+        "slow: a long case or a repeat, which CI runs only in rotation",
     ):
         config.addinivalue_line("markers", mark)
+    if not config.pluginmanager.is_registered(case_rules):
+        config.pluginmanager.register(case_rules)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -28,6 +28,11 @@ def on_gpu() -> bool:
     return _device.type == "cuda"
 
 
+def emulated() -> bool:
+    """Whether the GPUs are those of `gpuless torch`."""
+    return "libgpuless" in os.environ.get("LD_PRELOAD", "")
+
+
 @functools.cache
 def gpu_count() -> int:
     """Asks CUDA in a child process, because NVML also lists GPUs that torch cannot use."""

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import socket
 import warnings
@@ -18,7 +19,17 @@ import torch.distributed as dist
 from .communicator import explain_errors
 
 Subgroups = tuple[dist.ProcessGroup, dist.ProcessGroup]
-_NCCL_SETTINGS = ("cga_cluster_size", "min_ctas", "max_ctas", "net_name", "traffic_class")
+_NOT_INHERITED = {
+    # These identify a group, and say where its communicator comes from.
+    "group_name",
+    "group_desc",
+    "comm_name",
+    "global_ranks_in_group",
+    "split_from",
+    "split_color",
+    "enable_reconfigure",  # the new group would have no communicator until its reconfigure()
+    "config",  # is copied setting by setting
+}
 
 # torch keeps every group until it is destroyed, so optimizers share theirs.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, timedelta], Subgroups]]
@@ -88,12 +99,18 @@ def inherited(options: Any) -> Any:
     """A group's NCCL settings for a new one, which torch gives the defaults. None for gloo."""
     if not hasattr(options, "config"):
         return None
-    copy = type(options)(is_high_priority_stream=options.is_high_priority_stream)
-    copy._timeout = options._timeout
-    for name in _NCCL_SETTINGS:
-        if (value := getattr(options.config, name, None)) is not None:
-            setattr(copy.config, name, value)
+    copy = type(options)()
+    _copy_settings(options, copy)
+    _copy_settings(options.config, copy.config)
     return copy
+
+
+def _copy_settings(source: object, target: object) -> None:
+    """Copies every writable property that has a value, so also those that a later torch adds."""
+    for name, member in inspect.getmembers(type(source)):
+        writable = isinstance(member, property) and member.fset is not None
+        if writable and name not in _NOT_INHERITED and (value := getattr(source, name)) is not None:
+            setattr(target, name, value)
 
 
 def options_of(group: dist.ProcessGroup, device: torch.device) -> Any:

@@ -49,6 +49,7 @@ if(SCAPE_CUDA)
   string(TOUPPER "${CMAKE_CUDA_RUNTIME_LIBRARY}" runtime)
   if(runtime STREQUAL "SHARED")
     set(cudart CUDA::cudart)
+    set_property(TARGET _core APPEND PROPERTY INSTALL_RPATH ${CUDAToolkit_LIBRARY_DIR})
   elseif(runtime MATCHES "^(STATIC)?$")
     set(cudart CUDA::cudart_static)  # works with a torch for any CUDA version
   else()

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -67,7 +68,7 @@ FURTHER = [
 ]
 
 
-@pytest.mark.parametrize("variant", ["float32", *FURTHER])
+@pytest.mark.parametrize("variant", [pytest.param("float32", marks=pytest.mark.core), *FURTHER])
 @pytest.mark.parametrize("framework", SCRIPTS)
 def test_bytes_weights_and_resume(launch, record_property, framework, variant):
     ranks = launch(compare, SCRIPTS[framework], variant)
@@ -79,7 +80,8 @@ def test_bytes_weights_and_resume(launch, record_property, framework, variant):
         "on the same gradients; resumed {resumed:g}".format(**result),
     )
     # DDP sends bfloat16 gradients for bfloat16 weights, which halves its bytes and not scape's.
-    assert result["bytes"] <= (0.06 if variant == "bf16-weights" else 0.03)
+    if not machine.emulated():  # where the model is smaller than a step's fixed bytes
+        assert result["bytes"] <= (0.06 if variant == "bf16-weights" else 0.03)
     assert result["resumed"] == 0
     assert result["shadow"] <= 1e-6
     if variant.startswith("bf16"):

@@ -26,7 +26,8 @@ def gradients():
     yield "many equal layers", [shared[:256].clone() for _ in range(12)]
     yield "one spike", [torch.zeros(300_000).index_fill(0, torch.tensor([7]), 1e6)]
     yield "bfloat16, transposed", [shared.bfloat16().t()]
-    yield "sparse", [row.to_sparse()]
+    if not machine.emulated():  # the emulator has no sparse tensors
+        yield "sparse", [row.to_sparse()]
 
 
 def estimate(tensors, missing=()):

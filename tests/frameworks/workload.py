@@ -19,6 +19,7 @@ STEPS_PER_EPOCH = 4
 SAVED_STEP = 8
 ACCUMULATION = 2
 BATCH = 2
+WIDTH = machine.size(192, emulated=16)
 LR = 1e-3
 # With AdamW's default of 1e-8, a gradient that happens to be as small turns a rounding error into
 # up to 7e-6 between two runs. Which weight that hits depends on the data and on the processor.
@@ -79,15 +80,16 @@ def llama(variant="float32"):
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=128,
-        hidden_size=192,
-        intermediate_size=384,
+        hidden_size=WIDTH,
+        intermediate_size=2 * WIDTH,
         num_hidden_layers=1,
         num_attention_heads=4,
         use_cache=False,
     )
     model = LlamaForCausalLM(config)
     if variant == "lora":
-        return get_peft_model(model, LoraConfig(r=96, lora_alpha=96, target_modules="all-linear"))
+        lora = LoraConfig(r=WIDTH // 2, lora_alpha=WIDTH // 2, target_modules="all-linear")
+        return get_peft_model(model, lora)
     return model.bfloat16() if variant == "bf16-weights" else model
 
 

@@ -16,6 +16,7 @@ import torch
 os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 
 BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
+_EMULATED = "libgpuless" in os.environ.get("LD_PRELOAD", "")
 _device = torch.device("cpu")
 
 
@@ -30,7 +31,12 @@ def on_gpu() -> bool:
 
 def emulated() -> bool:
     """Whether the GPUs are those of `gpuless torch`."""
-    return "libgpuless" in os.environ.get("LD_PRELOAD", "")
+    return _EMULATED
+
+
+def size(usual, *, emulated):
+    """The emulator's race check takes about a second per step and 100,000 parameters."""
+    return emulated if _EMULATED else usual
 
 
 @functools.cache

@@ -229,6 +229,7 @@ def test_an_inf_on_one_rank_makes_all_skip_and_lower_the_scale(ranks, unscale):
     assert ranks(2, overflow, scape.GradScaler, unscale) == [expected, expected]
 
 
+@pytest.mark.core
 def test_with_the_scaler_of_torch_all_skip_too(ranks):
     for answer in ranks(2, overflow, torch.amp.GradScaler, False):
         assert [skipped for skipped, _, _ in answer] == [False, False, True, False]

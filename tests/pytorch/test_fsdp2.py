@@ -164,5 +164,6 @@ def step_beside_fsdp2() -> None:
         assert not any(call.pending or call.beside_another_group for call in calls)
 
 
+@pytest.mark.core
 def test_no_collective_is_running_when_fsdp2_starts_its_own(ranks):
     ranks(4, step_beside_fsdp2)

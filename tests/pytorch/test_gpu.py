@@ -12,7 +12,7 @@ from reference import SPARSE, mlp, no_warning, one_warning, ours, train
 from torch import nn
 
 pytestmark = pytest.mark.gpu_only
-SHAPES = (300, 257), (64, 1024), (129,)
+SHAPES = machine.size(((300, 257), (64, 1024), (129,)), emulated=((9, 257), (2, 1024), (129,)))
 
 
 def stepped(device, kind=scape.SparseAdamW, dtype=torch.float32, around=None, **options):
@@ -81,7 +81,7 @@ def on_side_streams():
     assert torch.equal(stepped(machine.device(), around=SideStream), stepped(machine.device()))
 
 
-@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.core)])
 def test_a_step_runs_on_the_current_stream(ranks, count):
     ranks(count, on_side_streams)
 
@@ -102,13 +102,13 @@ def offloaded():
     assert torch.equal(stepped(device, offload_residual=True), stepped(device))
     sizes = []
     for offload in False, True:
-        model = nn.Linear(2048, 2048, bias=False).to(device)
+        model = nn.Linear(2048, machine.size(2048, emulated=32), bias=False).to(device)
         optimizer = ours(model, SPARSE, offload_residual=offload)
         sizes.append(sum(b.comm.memory.nbytes for b in optimizer._sync.buckets))
     assert sizes[0] - sizes[1] == pytest.approx(4 * model.weight.numel(), rel=0.01)
 
 
-@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.core)])
 def test_an_offloaded_residual_frees_gpu_memory_and_changes_no_bit(ranks, count):
     ranks(count, offloaded)
 
@@ -131,7 +131,7 @@ def without_waiting():
         assert not busy.query(), options
 
 
-@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.core), 2])
 def test_an_ordinary_step_does_not_wait_for_the_device(ranks, count):
     ranks(count, without_waiting)
 

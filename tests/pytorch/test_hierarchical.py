@@ -85,6 +85,7 @@ def overflow() -> None:
         assert run.weights() == expected
 
 
+@pytest.mark.core
 def test_an_inf_in_one_slice_makes_all_skip(ranks: Ranks) -> None:
     ranks(4, overflow)
 

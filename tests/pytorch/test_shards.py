@@ -85,6 +85,7 @@ def change_density(folder: Path) -> None:
     assert tree["model"]["norm.bias"] is foreign
 
 
+@pytest.mark.core
 def test_a_state_of_another_density_loads_whole(ranks: Ranks, tmp_path: Path) -> None:
     ranks(2, change_density, tmp_path)
 

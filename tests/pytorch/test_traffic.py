@@ -13,6 +13,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from traffic import Traffic
 
 STEPS = 4
+WIDTH = machine.size(1024, emulated=192)
 
 
 def written():
@@ -22,7 +23,7 @@ def written():
 
 def training(method):
     """Returns the module to call and its optimizer."""
-    model = nn.Linear(1024, 1024, bias=False).to(machine.device())
+    model = nn.Linear(WIDTH, WIDTH, bias=False).to(machine.device())
     if method == "scape":
         return model, scape.SparseAdamW(model.parameters(), ramp_steps=0)
     ddp = nn.parallel.DistributedDataParallel(model)
@@ -39,7 +40,7 @@ def count_steps():
 
     def train(steps):
         for _ in range(steps):
-            module(torch.randn(64, 1024).to(machine.device())).square().mean().backward()
+            module(torch.randn(64, WIDTH).to(machine.device())).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
         dist.barrier()
@@ -58,8 +59,8 @@ def count_steps():
 
 def test_it_counts_ddp_its_hooks_and_scape_as_the_kernel_does(ranks):
     results = ranks(2, count_steps)
-    n = 1024 * 1024
-    expected = {"DDP": 4 * n, "fp16 hook": 2 * n, "PowerSGD": 4 * 2 * 16 * 1024}
+    n = WIDTH * WIDTH
+    expected = {"DDP": 4 * n, "fp16 hook": 2 * n, "PowerSGD": 4 * 2 * 16 * WIDTH}
     for method in results[0]:
         received, sent = (sum(counts[method] for counts in results) / 2).tolist()
         assert received == expected[method] if method in expected else 0 < received < 0.03 * 4 * n

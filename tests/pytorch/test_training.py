@@ -25,7 +25,7 @@ def train_dense() -> float:
     dense = torch.optim.AdamW(theirs.groups(), 2e-3, (0.9, 0.95))
     schedules = [torch.optim.lr_scheduler.CosineAnnealingLR(o, 100) for o in (sparse, dense)]
     worst = 0.0
-    for step in range(100):
+    for step in range(machine.size(100, emulated=8)):
         for model in (ours, ddp):
             for micro_batch in range(2):
                 (loss(model, 2 * step + micro_batch) / 2).backward()
@@ -47,8 +47,9 @@ def test_density_1_is_the_dense_optimizer(ranks, count):
 
 
 def train_sparse(kind: type, wire: str) -> tuple[list[float], list[int], list[float]]:
-    model = Model()
-    optimizer = kind(model.parameters(), 3e-3, ramp_steps=25, wire=wire, model=model)
+    width, lr, steps = machine.size((64, 3e-3, 100), emulated=(32, 1.5e-2, 40))
+    model = Model(width)
+    optimizer = kind(model.parameters(), lr, ramp_steps=steps // 4, wire=wire, model=model)
     losses, received = [], []
 
     def backward() -> float:
@@ -57,7 +58,7 @@ def train_sparse(kind: type, wire: str) -> tuple[list[float], list[int], list[fl
         value.backward()
         return value.item()
 
-    for _ in range(100):
+    for _ in range(steps):
         losses.append(optimizer.step(backward))
         received.append(optimizer.report()["bytes"])
     weights = torch.cat([p.flatten() for p in model.parameters()])
@@ -125,6 +126,7 @@ def train_embedding() -> bool:
     return torch.equal(*weights)
 
 
+@pytest.mark.not_emulated("sparse tensors")
 def test_sparse_gradients_do_the_same(ranks):
     assert ranks(2, train_embedding) == [True, True]
 

@@ -3,8 +3,8 @@
 """Runs clang-tidy, shellcheck, ruff and mypy.
 
 Checks the given files, or all files that .ci/lint_exempt.txt does not list. A header is checked
-through the sources that include it, or by itself if none does. CLANG_TIDY
-names another clang-tidy.
+through the sources that include it, or by itself if none does. With --changed, clang-tidy checks
+the paths on standard input and one includer of each header. CLANG_TIDY names another clang-tidy.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from pathlib import Path
 
-from lint_units import INCLUDE_FOLDERS, Unit, outermost, plan_units
+from lint_units import INCLUDE_FOLDERS, Unit, nearest_includer, outermost, plan_units
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
@@ -55,12 +55,15 @@ def relative(path: str) -> str:
     return os.path.relpath(Path(path).resolve(), ROOT)
 
 
+def all_files() -> list[str]:
+    return sorted(
+        f"{parent}/{name}" for top in FOLDERS for parent, _, names in os.walk(top) for name in names
+    )
+
+
 def all_new_files() -> list[str]:
     exempt = set(Path(".ci/lint_exempt.txt").read_text().splitlines())
-    found = {
-        f"{parent}/{name}" for top in FOLDERS for parent, _, names in os.walk(top) for name in names
-    }
-    return sorted(found - exempt)
+    return [file for file in all_files() if file not in exempt]
 
 
 class ClangTidy:
@@ -179,6 +182,18 @@ def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool
     return all(results)
 
 
+def lint_changed_cpp(files: list[str], changed: set[str], jobs: int) -> bool:
+    """Templates are checked only where a source instantiates them."""
+    chosen = [file for file in files if file in changed]
+    parsed = [file for file in all_files() if not any(fnmatch(file, p) for p in NOT_PARSED)]
+    headers = [file for file in chosen if file.endswith((".hpp", ".cuh"))]
+    includers: list[str] = []
+    for header in headers:
+        if source := nearest_includer(header, parsed, preferred=[*chosen, *includers]):
+            includers.append(source)
+    return lint_cpp(chosen, tuple(sorted(set(includers) - set(chosen))), jobs)
+
+
 def passes(command: list[str], files: list[str]) -> bool:
     if not files:
         return True
@@ -221,6 +236,7 @@ def main() -> int:
     parser.add_argument("files", nargs="*", type=relative)
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--install-only", action="store_true", help="only install ruff and mypy")
+    parser.add_argument("--changed", action="store_true", help="read the changed paths")
     arguments = parser.parse_args()
     os.chdir(ROOT)
     for file in arguments.files:
@@ -231,8 +247,11 @@ def main() -> int:
         install_python_tools()
         return 0
     files = arguments.files or all_new_files()
-    more_sources = () if arguments.files else INSTANTIATING
-    results = [lint_shell(files), lint_python(files), lint_cpp(files, more_sources, arguments.jobs)]
+    results = [lint_shell(files), lint_python(files)]
+    if arguments.changed:
+        results.append(lint_changed_cpp(files, set(sys.stdin.read().splitlines()), arguments.jobs))
+    else:
+        results.append(lint_cpp(files, () if arguments.files else INSTANTIATING, arguments.jobs))
     return 0 if all(results) else 1
 
 

@@ -23,6 +23,7 @@ INCLUDE_FOLDERS = (
     "bench/primitives/cuda",
 )
 QUOTED_INCLUDE = re.compile(r'^#include "(.*?)"', re.MULTILINE)
+ANY_INCLUDE = re.compile(r'^#include ["<](.*?)[">]', re.MULTILINE)
 HEADER_INCLUDE = re.compile(r'^#include (?!".*\.inc")', re.MULTILINE)
 # The blank line before the first code and its comment.
 END_OF_INCLUDES = re.compile(r"^(?=\n(?://.*\n)*[\w\[])", re.MULTILINE)
@@ -54,6 +55,23 @@ def with_headers(file: Path) -> frozenset[Path]:
     """The file and what it includes with quotes, which leaves out the library."""
     headers = (find_header(name, file) for name in QUOTED_INCLUDE.findall(text_of(file)))
     return frozenset({file}).union(*(with_headers(header) for header in headers if header))
+
+
+@cache
+def included_by(file: Path) -> frozenset[Path]:
+    """The project's headers that the file names itself."""
+    headers = (find_header(name, file) for name in ANY_INCLUDE.findall(text_of(file)))
+    return frozenset(header for header in headers if header)
+
+
+def nearest_includer(header: str, files: list[str], preferred: list[str]) -> str | None:
+    """A source among `files` that includes the header: a preferred one, or else the nearest."""
+    rest = {f: Path(f).resolve() for f in files if f.endswith((".hpp", ".cuh", ".cpp", ".cu"))}
+    reached, sources = {Path(header).resolve()}, []
+    while layer := [file for file, path in rest.items() if included_by(path) & reached]:
+        reached = {rest.pop(file) for file in layer}
+        sources += [file for file in layer if file.endswith((".cpp", ".cu"))]
+    return min(sources, key=lambda source: source not in preferred, default=None)
 
 
 def outermost(files: list[str]) -> list[str]:

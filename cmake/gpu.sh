@@ -5,9 +5,11 @@
 : "${source:?}" "${jobs:?}" "${build_tools:?}" "${example_libraries:?}"
 gpu_build=$source/build/gpu
 gpu_tools=$source/build/gpu-tools
-# "pytorch" stands for the PyTorch package; all other targets are CMake's.
+# "pytorch" stands for the PyTorch package and "programs" for all of C++; other targets are CMake's.
 # shellcheck disable=SC2086 # a list of targets
-programs=$(printf '%s\n' ${SCAPE_GPU_TARGETS:-} | sed '/^pytorch$/d' | paste -s -d ' ' -)
+targets=$(printf '%s\n' ${SCAPE_GPU_TARGETS:-programs pytorch})
+programs=$(echo "$targets" | sed '/^pytorch$/d' | paste -s -d ' ' -)
+if echo "$targets" | grep -qx programs; then programs=; fi
 
 # install_wheels <folder> <requirement>...: for tools that distributions have only in old versions.
 install_wheels() {
@@ -188,16 +190,31 @@ if torch.version.cuda: print(*(p for p in sys.path if p.endswith("-packages")), 
     fail "pip could not install torch numpy $*"
 }
 
+# Sets $gpuless, the emulator's launcher, which lies beside its libraries. Fails without its part for torch.
+find_torch_emulator() {
+  runtime=$(ldd "$gpu_build/list_devices" | grep -o '/[^ ]*/libcudart[^ ]*' | head -n 1)
+  gpuless=${runtime%/*}/../bin/gpuless
+  "$gpuless" torch true 2>/dev/null
+}
+
+# on_devices <command>...
+on_devices() { if $emulated; then "$gpuless" torch "$@"; else "$@"; fi; }
+
 # Sets $gpus.
 count_torch_gpus() {
   "$python" -c 'import torch; print("== torch", torch.__version__, "for CUDA", torch.version.cuda)'
-  gpus=$("$python" -c 'import torch; torch.cuda.init(); print(torch.cuda.device_count())') ||
+  gpus=$(on_devices "$python" -c 'import torch; torch.cuda.init(); print(torch.cuda.device_count())') ||
     fail 'this torch cannot use the GPUs: install one that suits the driver for python3, and' \
       "remove $environment"
 }
 
 # prepare_pytorch <pip argument>...
 prepare_pytorch() {
+  runtime=Static
+  if $emulated; then
+    runtime=Shared
+    unset LD_BIND_NOW # torch names functions that the emulator lacks
+  fi
   install_python 'scikit-build-core>=0.10' 'nanobind>=2.0' "$@"
   count_torch_gpus
   say "building the PyTorch package for $architectures, the first time for minutes"
@@ -210,22 +227,42 @@ prepare_pytorch() {
     "--config-settings=cmake.define.nanobind_DIR=$("$python" -m nanobind --cmake_dir)" \
     "--config-settings=cmake.define.CUDAToolkit_ROOT=$toolkit" \
     "--config-settings=cmake.define.CMAKE_CUDA_ARCHITECTURES=$architectures" \
+    "--config-settings=cmake.define.CMAKE_CUDA_RUNTIME_LIBRARY=$runtime" \
     >"$gpu_build/pytorch.log" 2>&1 || {
     tail -n 60 "$gpu_build/pytorch.log"
     fail "the PyTorch package could not be built; see $gpu_build/pytorch.log"
   }
 }
 
+# install_suite <folder in tests>: what it needs beyond tests/frameworks.
+install_suite() {
+  case $1 in
+    megatron_core) set -- -r "$source/tests/$1/requirements.txt" ;;
+    torchtitan) set -- --no-deps -r "$source/tests/$1/requirements.txt" ;;
+    *) return 0 ;;
+  esac
+  "$python" -m pip install --quiet --disable-pip-version-check "$@"
+}
+
 pytorch_test() {
   prepare_pytorch -r "$source/tests/frameworks/requirements.txt"
   failed=
-  for suite in pytorch frameworks; do
+  for suite in pytorch frameworks megatron_core torchtitan; do
+    if [ $suite = megatron_core ] && ! "$python" -c 'import sys; exit(sys.version_info < (3, 12))'; then
+      say "tests/$suite is skipped: Megatron-Core needs Python 3.12 as python3"
+      continue
+    fi
     say "running tests/$suite"
     status=0
     # shellcheck disable=SC2086 # a list of options
-    "$python" -m pytest -m gpu -rfEs "$source/tests/$suite" ${SCAPE_PYTEST_OPTIONS:-} || status=$?
-    # With 5, the options have selected nothing in this suite.
-    case $status:${SCAPE_PYTEST_OPTIONS:-} in 0:* | 5:?*) ;; *) failed="$failed tests/$suite" ;; esac
+    install_suite $suite &&
+      on_devices "$python" -m pytest -m gpu -rfEs "$source/tests/$suite" ${SCAPE_PYTEST_OPTIONS:-} ||
+      status=$?
+    # With 5, the options or the slice have selected nothing in this suite.
+    case $status:${SCAPE_PYTEST_OPTIONS:-}${SCAPE_TEST_SLICE:-} in
+      0:* | 5:?*) ;;
+      *) failed="$failed tests/$suite" ;;
+    esac
   done
   [ -z "$failed" ] || fail "tests failed in$failed"
 }
@@ -259,11 +296,13 @@ run_programs() {
 # run_parts test|bench
 run_parts() {
   failures=0
-  if [ -z "${SCAPE_GPU_TARGETS:-}" ] || [ -n "$programs" ]; then attempt run_programs "$1"; fi
-  if ! echo "${SCAPE_GPU_TARGETS:-pytorch}" | tr ' ' '\n' | grep -qx pytorch; then
+  if [ "$targets" != pytorch ]; then attempt run_programs "$1"; fi
+  if ! echo "$targets" | grep -qx pytorch; then
     say 'the PyTorch package is skipped: SCAPE_GPU_TARGETS does not name pytorch'
-  elif $emulated; then
-    say 'the PyTorch package is skipped: torch does not run on emulated devices'
+  elif $emulated && [ "$1" = bench ]; then
+    say 'the PyTorch package is skipped: its times on emulated devices mean nothing'
+  elif $emulated && ! find_torch_emulator; then
+    say 'the PyTorch package is skipped: the emulator was built without GPULESS_TORCH'
   else
     attempt "pytorch_$1"
   fi

@@ -3,4 +3,4 @@ import pytest
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "slow: a long case, which CI runs only in `.ci/run all`")
+    config.addinivalue_line("markers", "slow: a long case, which CI runs only in rotation")

@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCE_FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
 SOURCE_SUFFIXES = (".cpp", ".cu", ".cuh", ".hpp", ".py", ".sh")
 EXTERNAL_MODULES = ("pip", "pytest", "venv")
+CI_COMMANDS = ("all", "extras", "plan", "slice")
 GOOGLE_BENCHMARK = ("counters_tabular", "filter", "min_time", "out")
 # Source folders whose programs are built in a folder of another name.
 OUTPUT_FOLDERS = {
@@ -47,7 +48,7 @@ def sources(paths: Iterable[Path]) -> str:
 CMAKE_FILES = [ROOT / "CMakeLists.txt", *ROOT.glob("cmake/*.cmake")]
 CMAKE_FILES += [path for path in files(*SOURCE_FOLDERS) if path.name == "CMakeLists.txt"]
 BOOTSTRAP = read([ROOT / "cmake/bootstrap.sh", ROOT / "cmake/gpu.sh"])
-SETTINGS = read([*CMAKE_FILES, ROOT / ".ci/run"])
+SETTINGS = read([*CMAKE_FILES, ROOT / ".ci/run", ROOT / "tests/pytorch/case_rules.py"])
 SETTINGS += sources(files("bench", "cmake", "examples", "include", "tests/support"))
 PRESETS = {
     kind: {preset["name"] for preset in presets if not preset.get("hidden")}
@@ -130,7 +131,7 @@ def check_source(word: str, arguments: list[str]) -> Iterator[str]:
     elif name == ".ci/run":
         script = read([path, *path.parent.glob("*.sh")])
         stages = re.findall(r"^(\w+)\(\) {", script, re.M)
-        stages += [*re.findall(r"^  \[(\w+)\]='", script, re.M), "all", "extras"]  # and groups
+        stages += [*re.findall(r"^  \[(\w+)\]='", script, re.M), *CI_COMMANDS]  # and groups
         yield from (f".ci/run has no stage {stage}" for stage in arguments if stage not in stages)
     elif arguments and arguments[0].endswith(".py"):  # a launcher
         yield from check_source(arguments[0], arguments[1:])

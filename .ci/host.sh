@@ -1,0 +1,167 @@
+# SPDX-License-Identifier: Apache-2.0
+# shellcheck shell=bash
+# Read by .ci/run. The stages that need neither CUDA nor torch.
+: "${jobs:?}"
+
+# Prints a flag that lets GCC use 1 GB before it collects garbage. The code is the same.
+less_gc() {
+  if [[ $("${CXX:-c++}" -v 2>&1) == *'gcc version'* ]]; then
+    echo --param=ggc-min-heapsize=1000000
+  fi
+}
+
+fast_linker() {
+  if command -v ld.lld >/dev/null; then echo -fuse-ld=lld; fi
+}
+
+tools() {
+  sh cmake/bootstrap.sh install g++ cmake ninja-build clang clang-format clang-tidy doxygen lld \
+    pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev libfmt-dev libopenmpi-dev \
+    openmpi-bin libmpich-dev mpich python3-venv shellcheck
+  sh cmake/bootstrap.sh install clang-tidy-22 ||
+    echo 'no clang-tidy-22: the lint stage will list the CUDA files as not parsed'
+}
+
+# bootstrap test|test-all
+bootstrap() {
+  CXXFLAGS="-Werror $(less_gc)" LDFLAGS=$(fast_linker) sh cmake/bootstrap.sh "$1"
+}
+
+tests() { bootstrap test; }
+tests_extras() { bootstrap test-all; }
+
+# The manual's links, names and commands. The tests stage has them too.
+docs() {
+  sh tests/docs.sh .
+  python3 tests/docs/commands.py
+}
+
+# The API reference, and two ways to use an installation. test-all has the others.
+package() {
+  local way build=$PWD/build/package
+  cmake -S . -B "$build" -G Ninja -DSCAPE_BUILD_{TESTS,EXAMPLES,BENCH}=OFF
+  cmake --build "$build" --target api_docs
+  for way in pkg_config binary_archives; do
+    cmake "-DWAY=$way" "-DSOURCE=$PWD" "-DBUILD=$build" "-DWORK=$build/$way" -DGENERATOR=Ninja \
+      "-DVERSION=$(sed -n 's/^Version: //p' "$build/scape.pc")" "-DCXX=${CXX:-c++}" \
+      -P tests/consumer/check.cmake | sed '/^-- Installing/d'
+  done
+}
+
+format() {
+  git ls-files --cached --others --exclude-standard '*.hpp' '*.cpp' '*.cuh' '*.cu' |
+    xargs clang-format --dry-run -Werror
+}
+
+# All headers together, without a warning from clang in either mode.
+tidy() {
+  local flags=(-std=c++20 -Wall -Wextra -Wconversion -Wshadow -Werror -Iinclude
+    -include scape/scape.hpp)
+  clang++ "${flags[@]}" -DSCAPE_NO_DEPRECATED -fsyntax-only examples/quickstart/quickstart.cpp
+  clang-tidy --quiet examples/quickstart/quickstart.cpp -- "${flags[@]}"
+}
+
+lint_tools() {
+  python3 -u .ci/lint.py --install-only
+}
+
+# clang-tidy, shellcheck, ruff and mypy on every file that .ci/lint_exempt.txt does not list.
+lint() {
+  python3 .ci/lint_self_test.py
+  python3 -u .ci/lint.py --jobs "$jobs"
+}
+
+lint_changed() { changed_paths | python3 -u .ci/lint.py --jobs "$jobs" --changed; }
+
+# build_tests <preset> <target>...
+build_tests() {
+  local flags=(-DSCAPE_WERROR=ON "-DSCAPE_TEST_ALL=${test_all:-OFF}" -DCMAKE_CXX_FLAGS_RELEASE=-O1)
+  # The asan preset asks for AVX2.
+  [ "$(uname -m)" = x86_64 ] || flags+=('-DCMAKE_CXX_FLAGS_DEBUG=-O1 -g1')
+  LDFLAGS=$(fast_linker) cmake --preset "$1" -G Ninja "${flags[@]}"
+  cmake --build "build/$1" --parallel "$jobs" --target "${@:2}"
+}
+
+# run_tests <folder in build> <ctest argument>...
+run_tests() {
+  ctest --test-dir "build/$1" --output-on-failure --no-tests=error --parallel $((jobs + 1)) "${@:2}"
+}
+
+asan_build() { build_tests asan asan_tests; }
+tsan_build() { build_tests tsan tsan_tests; }
+
+# sanitize asan|tsan
+sanitize() {
+  "$1_build"
+  sampled 10 run_tests "$1" --label-regex "^$1\$"
+}
+
+asan() { sanitize asan; }
+tsan() { sanitize tsan; }
+
+# These add the deprecated calls.
+asan_extras_build() { test_all=ON asan_build; }
+tsan_extras_build() { test_all=ON tsan_build; }
+asan_extras() { test_all=ON asan; }
+tsan_extras() { test_all=ON tsan; }
+
+# The communicator with MPICH: the tests above use Open MPI. Compiled for the oldest machine of the
+# architecture, for which top-k has a path of its own.
+mpich_build() { CXXFLAGS=$(less_gc) build_tests mpich mpich_tests; }
+
+mpich() {
+  mpich_build
+  run_tests mpich --label-regex '^mpich$'
+}
+
+mpich_extras_build() { test_all=ON mpich_build; }
+mpich_extras() { test_all=ON mpich; }
+
+# Only the host tests of earlier releases' names and programs. The tests stage has them too.
+compat_tests() {
+  CXXFLAGS=$(less_gc) build_tests default tests_compat tests/compat/all
+  run_tests default --tests-regex '^test_compat'
+  run_tests default/tests/compat
+}
+
+# build_benchmarks <target>...
+build_benchmarks() {
+  CXXFLAGS=$(less_gc) LDFLAGS=$(fast_linker) \
+    cmake --preset bench -G Ninja -DSCAPE_MPI=ON -DCMAKE_CXX_FLAGS_RELEASE=-O0
+  cmake --build build/bench --parallel "$jobs" --target "$@"
+}
+
+bench_build() { build_benchmarks bench_step collectives_threads; }
+bench_extras_build() { build_benchmarks all; }
+
+open_mpi=(mpirun.openmpi --allow-run-as-root --oversubscribe --mca btl 'self,vader'
+  --mca btl_vader_single_copy_mechanism none)
+
+# time_kernels <program>
+time_kernels() {
+  "$1" --benchmark_min_time=0.001 \
+    --benchmark_filter='normal/10%|adams/10%|small|float4/10%|:10/|pack|count' | grep manual_time
+}
+
+# time_collectives <command>...: these verify their results and fail on a wrong element.
+time_collectives() {
+  SCAPE_BENCH_ELEMENTS=20000 SCAPE_BENCH_CALLS=2 SCAPE_BENCH_RANKS=3 "$@" |
+    grep -E 'dense|10%/float4|wrong=[^0]'
+}
+
+# A kernel's benchmark and a collective's, to see that they run; the times mean nothing.
+bench() {
+  local programs=$PWD/build/bench/bench
+  bench_build
+  time_kernels "$programs/bench_step"
+  time_collectives "$programs/collectives/collectives_threads"
+}
+
+bench_extras() {
+  local benchmark programs=$PWD/build/bench/bench
+  bench_extras_build
+  sh tests/network_cli.sh "$programs/network/network" "${open_mpi[@]}"
+  sh tests/scaling_cli.sh "$programs/scaling/scaling"
+  for benchmark in "$programs"/bench_*; do time_kernels "$benchmark"; done
+  time_collectives "${open_mpi[@]}" -n 3 "$programs/collectives/collectives_mpi"
+}

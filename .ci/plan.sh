@@ -1,0 +1,126 @@
+# SPDX-License-Identifier: Apache-2.0
+# shellcheck shell=bash
+# Read by .ci/run. Decides which stages a run takes.
+: "${turn:?}"
+slices=7
+
+# Pages whose code blocks are compiled.
+cpp_pages=$(grep -lE '^```(cpp|cmake)' README.md docs/*.md | xargs)
+package='examples/pytorch/ tests/pytorch/'
+host_tests='tests/primitives/ tests/optim/ tests/comm/ tests/checkpoint/'
+cuda_tests='tests/cuda/ tests/nccl/ bench/primitives/cuda/ examples/pytorch/cpp/'
+
+# A stage runs when its slice has its turn, or when a changed path starts with one of its paths.
+# A change that no line names, such as one in include/, selects all lines that have paths; "shared"
+# stands for these alone. The cost is in CPU-seconds, with the stage's build. This is the order.
+table() {
+  cat <<END | sed '/^#/d'
+# stage              slice   cost  paths
+format               always     5
+docs                 always     5  README.md CHANGELOG.md CONTRIBUTING.md docs/
+tidy                 3         40  shared
+tests                0        600  $cpp_pages $host_tests tests/mpi/ bench/
+tests_extras         0        700
+package              3         40  shared
+wheel                always   250
+pytorch              always   350  $package
+frameworks           1        300  $package tests/frameworks/ README.md docs/
+megatron             2        100  $package tests/megatron_core/
+torchtitan           2        100  $package tests/torchtitan/
+pytorch_gpu          always   600
+pytorch_gpu_extras   1        300
+pytorch_extras       1        200
+frameworks_extras    1        300
+megatron_extras      2        300
+torchtitan_extras    2        300
+wheel_extras         2        200
+convergence          3        250
+convergence_extras   3        150
+step_timer           3        100
+bench                3         50  bench/ tests/convergence/
+bench_extras         3        250
+asan                 4        250  $host_tests
+asan_extras          4        400
+tsan                 4        150  $host_tests
+tsan_extras          4        250
+mpich_extras         2        250
+cuda_tests           5        900  $cpp_pages $cuda_tests
+cuda_schedules       5        500
+cuda_compat          6        400
+cuda_compat_extras   6        400
+cuda_examples        4        500
+cuda_benchmarks      6        250
+cuda_headers         3         30  shared
+cuda_headers_extras  3        200
+lint_changed         always    30
+lint                 1        400  shared
+END
+}
+
+# The first stage is left out where the second runs, which does all of it.
+declare -A contained_in=(
+  [asan]=asan_extras [tsan]=tsan_extras [bench]=bench_extras [lint_changed]=lint
+)
+
+# Since SCAPE_CI_BASE, committed or not. Prints nothing if that is unset or unknown.
+changed_paths() {
+  local base
+  base=$(git merge-base "${SCAPE_CI_BASE:-}" HEAD 2>/dev/null) || return 0
+  git diff --name-only --no-renames "$base"
+  git ls-files --others --exclude-standard
+}
+
+# starts_with_any <path> <prefixes>
+starts_with_any() {
+  local prefix
+  for prefix in $2; do [[ $1 != "$prefix"* ]] || return 0; done
+  return 1
+}
+
+# Without a changed path there is no telling what has been tested, so that selects everything too.
+selects_everything() {
+  local path named changed
+  changed=$(changed_paths) named=$(table | awk '{ for (i = 4; i <= NF; i++) print $i }')
+  [ -n "$changed" ] || return 0
+  while read -r path; do starts_with_any "$path" "$named" || return 0; done <<<"$changed"
+  return 1
+}
+
+# has_changed <prefixes>
+has_changed() {
+  local path
+  while read -r path; do
+    if starts_with_any "$path" "$1"; then return; fi
+  done < <(changed_paths)
+  return 1
+}
+
+# is_chosen default|slice|extras|all <slice> <paths>
+is_chosen() {
+  case $1:$2 in
+    all:* | default:always | default:"$((turn % slices))") ;;
+    default:*) [ -n "$3" ] && { $everything || has_changed "$3"; } ;;
+    slice:*) [ -z "$3" ] && [ "$2" = $((turn % slices)) ] ;;
+    extras:*) [ -z "$3" ] && [ "$2" != always ] ;;
+  esac
+}
+
+# make_plan default|slice|extras|all: sets $planned, and prints it.
+make_plan() {
+  local stage slice cost paths total=0 everything=false selection="changes since ${SCAPE_CI_BASE:-}"
+  local -A chosen=()
+  if selects_everything; then everything=true selection='all paths'; fi
+  while read -r stage slice cost paths; do
+    is_stage "$stage" || refuse "the table names $stage, which is no stage"
+    if is_chosen "$1" "$slice" "$paths"; then chosen[$stage]=1; fi
+  done < <(table)
+  printf '######## %s run: %s; turn %d, so slice %d of %d\n' \
+    "$1" "$selection" "$turn" $((turn % slices)) "$slices"
+  planned=()
+  while read -r stage slice cost paths; do
+    if [ -n "${chosen[$stage]:-}" ] && [ -z "${chosen[${contained_in[$stage]:-none}]:-}" ]; then
+      planned+=("$stage") total=$((total + cost))
+    fi
+  done < <(table)
+  printf '%s\n' "${planned[*]}" "about $total CPU-seconds" | fold -s -w 100
+}

@@ -185,7 +185,8 @@ def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool
 def lint_changed_cpp(files: list[str], changed: set[str], jobs: int) -> bool:
     """Templates are checked only where a source instantiates them."""
     chosen = [file for file in files if file in changed]
-    parsed = [file for file in all_files() if not any(fnmatch(file, p) for p in NOT_PARSED)]
+    linted = [file for file in files if not any(fnmatch(file, p) for p in NOT_PARSED)]
+    parsed = [*linted, *INSTANTIATING, *(f for f in all_files() if f.endswith((".hpp", ".cuh")))]
     headers = [file for file in chosen if file.endswith((".hpp", ".cuh"))]
     includers: list[str] = []
     for header in headers:

@@ -9,10 +9,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ._storage import expect_present
 from .bucket import Bucket
 from .communicator import Communicator, explain_errors
 from .parallel import describe, is_distributed, placed_like
-from .parameters import Parameter, local
+from .parameters import local
 from .sync import Sync
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
@@ -26,13 +27,14 @@ def is_adamw_state(state_dict: dict[str, Any]) -> bool:
     )
 
 
-def _shaped(elements: torch.Tensor, p: Parameter) -> torch.Tensor:
-    like = p.packed()
+def _shaped(elements: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
     return elements.as_strided(like.shape, like.stride())
 
 
 def export_state(sync: Sync) -> Entries:
     """Collective. Plain tensors' moments are on the CPU; those of DTensors are DTensors."""
+    for bucket in sync.buckets:
+        bucket.table.expect_shapes()
     entries = {
         p.tensor: gather_entry(bucket, i, step, sync.replicas)
         for bucket in sync.buckets
@@ -53,32 +55,35 @@ def gather_entry(bucket: Bucket, i: int, step: int, replicas: Communicator) -> d
 
 def _gather(bucket: Bucket, i: int, shard: torch.Tensor, replicas: Communicator) -> torch.Tensor:
     """Collective. One parameter's elements of an array that the replicas have shards of."""
-    p = bucket.parameters[i]
-    whole = shard.new_zeros(p.length)
+    p, like = bucket.parameters[i], bucket.table.packed[i]
+    whole = shard.new_zeros(like.numel())
     for state, own in bucket.pieces(i) if shard.numel() else ():
         whole[own] = shard[state]
     with explain_errors():
         dist.all_reduce(whole, group=replicas.group)
     if not is_distributed(p.tensor):
-        return _shaped(whole.cpu(), p)
+        return _shaped(whole.cpu(), like)
     values = torch.empty_like(p.tensor, dtype=torch.float32)
-    local(values).copy_(_shaped(whole, p))
+    local(values).copy_(_shaped(whole, like))
     return values
 
 
 def _scatter(bucket: Bucket, i: int, shard: torch.Tensor, values: torch.Tensor) -> None:
     """The inverse of _gather(). An empty shard, such as AdamS's second moment, stays so."""
-    p, pieces = bucket.parameters[i], bucket.pieces(i)
+    p, like, pieces = bucket.parameters[i], bucket.table.packed[i], bucket.pieces(i)
     values = local(placed_like(values, p.tensor))
     if pieces and shard.numel():
-        whole = shard.new_empty(p.length)
-        _shaped(whole, p).copy_(values)
+        whole = shard.new_empty(like.numel())
+        _shaped(whole, like).copy_(values)
         for state, own in pieces:
             shard[state] = whole[own]
 
 
 def master_weights(sync: Sync) -> dict[torch.Tensor, torch.Tensor]:
     """Collective. Of the plain 16-bit parameters, in float32 on the CPU."""
+    for bucket in sync.buckets:
+        if bucket.table.dtype != torch.float32:
+            bucket.table.expect_unchanged()
     return {
         p.tensor: _gather(bucket, i, bucket.engine.weight_residual, sync.replicas)
         + p.tensor.detach().cpu()
@@ -91,6 +96,9 @@ def master_weights(sync: Sync) -> dict[torch.Tensor, torch.Tensor]:
 def set_master_weights(sync: Sync, masters: Mapping[torch.Tensor, torch.Tensor]) -> None:
     """Of plain parameters. The model must have its weights: scape keeps the difference."""
     sync.settle("setting the master weights")
+    for bucket in sync.buckets:
+        if any(p.tensor in masters for p in bucket.parameters):
+            bucket.table.expect_unchanged()
     for bucket in sync.buckets:
         for i, p in enumerate(bucket.parameters):
             if (master := masters.get(p.tensor)) is not None:
@@ -128,6 +136,7 @@ class AdamWState:
         for p in [*(p for b in sync.buckets for p in b.parameters), *sync.local.parameters]:
             for name in MOMENTS if p.tensor in self._entries else ():
                 moment = self._entries[p.tensor][name]
+                expect_present(moment, f"{name} of parameter '{p.name}'", ValueError)
                 if moment.shape != p.tensor.shape or _mesh(moment) != _mesh(p.tensor):
                     raise ValueError(
                         f"{name} of parameter '{p.name}' has {describe(moment)} on "

@@ -7,10 +7,12 @@ import hashlib
 import warnings
 import zlib
 from collections.abc import Collection, Mapping, Sequence
+from itertools import compress
 
 import torch
 import torch.distributed as dist
 
+from ._storage import absence, expect_present
 from .communicator import Communicator, as_bytes, explain_errors
 from .control import differing
 from .declared import Declared
@@ -19,6 +21,7 @@ from .parameters import Parameter, local, plain_name
 from .rank_local import RankLocal
 
 PERIOD = 128  # steps between audits, once the first ones have passed
+OFFLOADED = -(1 << 64)  # for the checksum or fingerprint of a tensor that is not in memory
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
@@ -43,14 +46,24 @@ def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
     return list(torch.stack(sums)[1:].tolist())
 
 
+def _weight_checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
+    """With OFFLOADED for those that are. Some offloaders leave an empty tensor."""
+    present = [tensor.numel() > 0 and not absence(tensor) for tensor in tensors]
+    sums = iter(checksums([*compress(tensors, present)], device))
+    return [next(sums) if is_present else OFFLOADED for is_present in present]
+
+
 def fingerprint(tensor: torch.Tensor) -> int:
     """Unlike a sum, it tells counts with one total apart. Copies the tensor to the host."""
+    if absence(tensor):
+        return OFFLOADED
     return zlib.crc32(as_bytes(local(tensor).to_dense()).cpu().numpy())
 
 
 class Audit:
     """Compares the ranks in steps 0, 1, 2, 4, ... and then every PERIOD, and warns once of each
-    finding. Buffers that differ are broadcast from then on, in every step."""
+    finding. Buffers that differ are broadcast from then on, in every step. A tensor that some rank
+    has offloaded is not compared."""
 
     def __init__(
         self,
@@ -68,7 +81,7 @@ class Audit:
         self._device = replicas.memory.device
         in_model = set(() if self._model is None else self._model.parameters())
         self._of_model = [p for p in parameters if p.tensor in in_model]
-        self._changing: list[tuple[torch.nn.Module, str]] = []  # buffers
+        self._changing: dict[tuple[torch.nn.Module, str], str] = {}  # buffers, with their names
         self._differences: torch.Tensor | None = None
         self._warned: set[object] = set()
         self.restart()
@@ -87,8 +100,15 @@ class Audit:
         step = self._steps
         return step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
 
+    def expect_buffers(self) -> None:
+        """Raises RuntimeError unless those that the next step broadcasts are in memory."""
+        for place, name in self._changing.items():
+            if (buffer := getattr(*place, None)) is not None:
+                expect_present(buffer, f"buffer '{name}', which each step broadcasts,")
+
     def before_step(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
         """Collective. The checksum() of a gradient may stand in for it."""
+        self.expect_buffers()
         self._due = self.is_next_due()
         self._steps += 1
         if self._due:
@@ -117,8 +137,9 @@ class Audit:
 
     def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
         """Collective. For after loading a state that does not have their values."""
-        sums = checksums([p.tensor for p in parameters], self._device)
-        if sums and self._replicas.size > 1 and self._same(self._replicas.group, sums):
+        sums = _weight_checksums([p.tensor for p in parameters], self._device)
+        same = sums and self._replicas.size > 1 and self._same(self._replicas.group, sums)
+        if same and set(sums) != {OFFLOADED}:
             self.warn(
                 f"the rank-local {listed([p.name for p in parameters])} are the same on all ranks, "
                 "and the loaded state does not have each rank's own; restore those yourself"
@@ -176,7 +197,7 @@ class Audit:
                     f"the model no longer has the {listed(gone)} that the optimizer trains; make "
                     "the optimizer after replacing parameters"
                 )
-        sums = dict(zip(names, checksums(list(names), self._device)))
+        sums = dict(zip(names, _weight_checksums(list(names), self._device)))
 
         apart = self._differing(self._replicas.group, {names[p]: sums[p] for p in names})
         ours = set(held.values())
@@ -227,7 +248,7 @@ class Audit:
 
     def _find_changing_buffers(self, own: set[torch.Tensor]) -> None:
         if self._model is None or self._rank_local.all_buffers:
-            self._changing = []
+            self._changing = {}
             return
         places = {
             f"{prefix}.{name}": (module, name)
@@ -246,11 +267,11 @@ class Audit:
                 f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
             )
         apart = self._differing(group, dict(zip(places, map(fingerprint, buffers))))
-        self._changing = [
-            place
+        self._changing = {
+            place: plain_name(name.lstrip("."))
             for name, place in places.items()
             if name not in unlike and (name in apart or place in self._changing)
-        ]
+        }
 
     def _same(self, group: dist.ProcessGroup | None, value: object) -> bool:
         digest = hashlib.blake2b(repr(value).encode(), digest_size=8).digest()
@@ -263,11 +284,12 @@ class Audit:
         return bool(torch.equal(bounds[0], ~bounds[1]))
 
     def _differing(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
-        """The keys whose values are not the same on all ranks of the group."""
+        """The keys whose values differ between the ranks and are OFFLOADED on none."""
         if self._same(group, own):
             return []
         every = [own] * dist.get_world_size(group)
         with explain_errors():
             dist.all_gather_object(every, own, group)
         keys = dict.fromkeys(key for values in every for key in values)
-        return [key for key in keys if any(values.get(key) != own.get(key) for values in every)]
+        found = {key: {values.get(key) for values in every} for key in keys}
+        return [key for key, values in found.items() if len(values) > 1 and OFFLOADED not in values]

@@ -8,6 +8,7 @@ from functools import partial
 
 import torch
 
+from ._storage import absence
 from .tensor_table import TensorTable
 
 
@@ -62,6 +63,6 @@ def _move_gradient(flat: weakref.ref[FlatGradient], i: int, parameter: torch.Ten
         return
     if (gradient.device, gradient.dtype, gradient.shape) != (here.device, here.dtype, here.shape):
         return  # the model was changed
-    if gradient.data_ptr() != here.data_ptr():
+    if gradient.data_ptr() != here.data_ptr() and not absence(gradient):  # else step() refuses it
         # A tensor of its own, as `parameter.grad.data` may be replaced.
         parameter.grad = here.copy_(gradient).detach()

@@ -10,6 +10,7 @@ from functools import partial
 import torch
 from torch.utils.hooks import unserializable_hook
 
+from ._storage import absence
 from .parameters import local
 
 
@@ -55,7 +56,7 @@ class GradientWatch:
         """Waits for the device if the gradients were zeroed in place, but only after a drop."""
         if self._on_change is not None:
             gradients = (local(p.grad) for p in self._parameters() if p.grad is not None)
-            self._report(cleared=not any(g.to_dense().any() for g in gradients))
+            self._report(cleared=all(absence(g) or not g.to_dense().any() for g in gradients))
 
 
 def _before_gradient(watch: weakref.ref[GradientWatch], _: torch.Tensor) -> None:

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.adamw import adamw
 
+from ._storage import OFFLOADING, expect_gradient, expect_like
 from .communicator import Communicator, explain_errors
 from .groups import Settings
 from .parameters import Parameter
@@ -33,6 +34,7 @@ class LocalOptimizer:
         self.parameters, self.rank_local, self._replicas = parameters, rank_local, replicas
         self._keeps_second_moment = rule == "adamw"
         self.state = {p: self._zero_state(p.tensor) for p in parameters}
+        self._packed = {p: p.packed() for p in parameters}
 
     def _zero_state(self, tensor: torch.Tensor) -> State:
         names = ["exp_avg"]
@@ -44,10 +46,28 @@ class LocalOptimizer:
     def with_gradient(self) -> list[Parameter]:
         return [p for p in self.parameters if p.listed and p.tensor.grad is not None]
 
+    def expect_unchanged(self) -> None:
+        """Raises RuntimeError unless step() can use the parameters that have a gradient."""
+        device = self._replicas.memory.device
+        for p in self.with_gradient():
+            expect_like(p.tensor, self._packed[p], f"parameter '{p.name}'")
+            if p.tensor.device != device:
+                raise RuntimeError(
+                    f"scape: the rank-local parameter '{p.name}' is on {p.tensor.device} and its "
+                    f"state on {device}. {OFFLOADING}"
+                )
+        self._expect_gradients()
+
+    def _expect_gradients(self) -> None:
+        for p in self.with_gradient():
+            expect_gradient(p.tensor.grad, self._packed[p].shape, f"parameter '{p.name}'")
+
     def own_square(self) -> torch.Tensor:
         """The squared norm of this rank's gradients, as one float64."""
+        self._expect_gradients()
         gradients = (p.tensor.grad.to_dense() for p in self.with_gradient())
-        norms = [torch.linalg.vector_norm(g, dtype=torch.float32) for g in gradients]
+        device = self._replicas.memory.device
+        norms = [torch.linalg.vector_norm(g, dtype=torch.float32).to(device) for g in gradients]
         if not norms:
             return self._replicas.memory.new_zeros(1, dtype=torch.float64)
         return torch.stack(norms).double().square().sum(0, keepdim=True)

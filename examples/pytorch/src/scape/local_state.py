@@ -16,7 +16,8 @@ from typing import Any
 
 import torch
 
-from .audit import fingerprint, listed
+from ._storage import OFFLOADING, expect_present
+from .audit import OFFLOADED, fingerprint, listed
 from .local_optimizer import LocalOptimizer
 from .parameters import Parameter, local
 from .rank_local import RankLocal
@@ -47,8 +48,24 @@ def saved_tensors(optimizer: LocalOptimizer) -> Tensors:
     return own_tensors(optimizer.rank_local, optimizer.parameters)
 
 
+def expect_in_memory(tensors: Tensors, error: type[Exception] = RuntimeError) -> None:
+    for name, tensor in tensors.items():
+        expect_present(tensor, f"the rank-local '{name}', whose values the state holds,", error)
+
+
+def expect_packable(optimizer: LocalOptimizer) -> None:
+    """Raises RuntimeError if pack() cannot read a tensor, or its result could not be loaded."""
+    expect_in_memory(saved_tensors(optimizer))
+    for p, state in optimizer.state.items():
+        if p.tensor.shape != state["exp_avg"].shape:
+            raise RuntimeError(
+                f"scape: the rank-local '{p.name}' has shape {tuple(p.tensor.shape)} and its "
+                f"moments {tuple(state['exp_avg'].shape)}. {OFFLOADING}"
+            )
+
+
 def pack(optimizer: LocalOptimizer) -> torch.Tensor | None:
-    """Returns bytes, or None if this rank has nothing of its own."""
+    """Returns bytes, or None if this rank has nothing of its own. Call expect_packable() first."""
     values = saved_tensors(optimizer)
     return encode(values, {p.name: s for p, s in optimizer.state.items()}) if values else None
 
@@ -92,7 +109,9 @@ class LocalState:
             raise ValueError(
                 f"the saved run and this one do not both train {listed(changed)} as rank-local"
             )
-        for name, tensor in saved_tensors(optimizer).items():
+        tensors = saved_tensors(optimizer)
+        expect_in_memory(self._targets(tensors), ValueError)
+        for name, tensor in tensors.items():
             shape = self.values.get(name, local(tensor)).shape
             if isinstance(tensor, torch.nn.Parameter) and shape != local(tensor).shape:
                 raise ValueError(
@@ -111,12 +130,15 @@ class LocalState:
                 "because they are not rank-local now",
                 stacklevel=2,
             )
-        restored = {name: tensor for name, tensor in tensors.items() if name in self.values}
-        return OverwriteWarning(optimizer.rank_local.model, restored)
+        return OverwriteWarning(optimizer.rank_local.model, self._targets(tensors))
+
+    def _targets(self, tensors: Tensors) -> Tensors:
+        return {name: tensor for name, tensor in tensors.items() if name in self.values}
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def restore_values(self, tensors: Tensors) -> None:
-        for name in self.values.keys() & tensors.keys():
+        expect_in_memory(self._targets(tensors))
+        for name in self._targets(tensors):
             tensor, value = local(tensors[name]), self.values[name]
             if tensor.shape != value.shape:  # a buffer that grows
                 tensor.resize_(value.shape)
@@ -147,7 +169,8 @@ class OverwriteWarning:
     def __call__(self, module: torch.nn.Module, _: object) -> None:
         own = {*module.parameters(False), *module.buffers(False)}
         here = (name for name, tensor in self._tensors.items() if tensor in own)
-        if lost := [n for n in here if fingerprint(self._tensors[n]) != self._restored[n]]:
+        now = {name: fingerprint(self._tensors[name]) for name in here}
+        if lost := [name for name in now if now[name] not in (self._restored[name], OFFLOADED)]:
             self._tensors = {}
             warnings.warn(
                 f"scape: the model's state has overwritten this rank's own {listed(lost)}, which "

@@ -10,6 +10,7 @@ from typing import Any, Iterable, Iterator
 import torch
 import torch.distributed as dist
 
+from ._storage import absence, expect_present
 from .parallel import Ranks, describe, is_distributed, mesh_groups, ranks_of
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -66,7 +67,13 @@ class Parameter:
         return describe(self.tensor) + "".join(parts)
 
     def gradient(self) -> torch.Tensor | None:
-        return None if self.hides_gradient else getattr(self.tensor, self.gradient_name)
+        try:
+            return None if self.hides_gradient else getattr(self.tensor, self.gradient_name)
+        except AttributeError:
+            raise RuntimeError(
+                f"scape: parameter '{self.name}' has no {self.gradient_name}; the trainer's "
+                "wrapper, which sets it, does not know this tensor"
+            ) from None
 
 
 @contextmanager
@@ -112,6 +119,7 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
                 )
             if any(placement.is_partial() for placement in getattr(p, "placements", ())):
                 raise ValueError(f"parameter '{name}' is a partial sum; replicate or shard it")
+            expect_present(p, f"parameter '{name}'", ValueError)
             found.append(Parameter(name, p, g))
     if not found:
         raise ValueError("no parameter needs a gradient")
@@ -168,7 +176,7 @@ def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> 
     extents = []
     for p, tensor in [*((p, p.tensor) for p in parameters), *((None, t) for t in others)]:
         tensor = local(tensor)
-        if tensor.layout == torch.strided and tensor.numel():
+        if tensor.layout == torch.strided and tensor.numel() and not absence(tensor):
             last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
             begin = tensor.data_ptr()
             extents.append((begin, begin + (last + 1) * tensor.element_size(), p))

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from ._core import parse_state
+from ._storage import expect_present
 from .adamw_state import gather_entry
 from .audit import listed
 from .engine import Validated
@@ -34,6 +35,8 @@ class SavedState:
     """
 
     def __init__(self, parts: Parts, sync: Sync) -> None:
+        for key in filter(lambda key: torch.is_tensor(parts[key]), parts):
+            expect_present(parts[key], f"the state's entry '{key}'", ValueError)
         self._parts, self._sync, self._buckets = parts, sync, sync.buckets
         self._ranks = int(parts["ranks"])
         self._same = self._ranks == sync.replicas.size

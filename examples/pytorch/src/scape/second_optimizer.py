@@ -6,10 +6,23 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
+from ._storage import OFFLOADING, expect_gradient, expect_present, has_backend
 from .communicator import Communicator, explain_errors
 from .gradient_watch import GradientWatch
 from .parallel import Ranks, mesh_groups, placed_like, split_ranks
-from .parameters import local
+from .parameters import local, plain_name
+
+
+def named_parameters(
+    optimizer: torch.optim.Optimizer, model: torch.nn.Module | None
+) -> dict[torch.Tensor, str]:
+    """Each with what a message calls it."""
+    names = {} if model is None else {p: name for name, p in model.named_parameters()}
+    return {
+        p: f"parameter '{plain_name(names.get(p, f'{g}.{i}'))}' of the second optimizer"
+        for g, group in enumerate(optimizer.param_groups)
+        for i, p in enumerate(group["params"])
+    }
 
 
 class SecondOptimizer:
@@ -24,11 +37,13 @@ class SecondOptimizer:
         replicas: Communicator,
         own: set[torch.Tensor],
         divide_factor: float,
+        model: torch.nn.Module | None = None,
     ) -> None:
         """The ranks' gradients are summed and divided by `divide_factor`, except for those of its
-        `own`, rank-local parameters."""
-        self._divide_factor = divide_factor
+        `own`, rank-local parameters. `model` names the parameters."""
+        self._divide_factor, self._model = divide_factor, model
         self.optimizer, self._replicas, self._own = optimizer, replicas, own
+        self._names: dict[torch.Tensor, str] = {}
         self._watch = GradientWatch(optimizer)
         self._skip = replicas.memory.new_zeros(1, dtype=torch.float64)
         self._follows = True  # whether scape's step has always come first
@@ -37,6 +52,30 @@ class SecondOptimizer:
 
     def parameters(self) -> list[torch.Tensor]:
         return [*dict.fromkeys(p for group in self.optimizer.param_groups for p in group["params"])]
+
+    def expect_usable(self) -> None:
+        """Raises RuntimeError unless the parameters that have a gradient can be stepped."""
+        device = self._replicas.memory.device
+        # Another library's optimizer may be the one that offloads the weights.
+        needs_weights = type(self.optimizer).__module__.startswith("torch.optim.")
+        for p in self.parameters():
+            if (gradient := p.grad) is None:
+                continue
+            name = self._names.get(p) or self._learn_names()[p]
+            if needs_weights:
+                expect_present(p, name)
+            expect_gradient(gradient, p.shape if needs_weights else gradient.shape, name)
+            if gradient.device == device or p in self._own:
+                continue
+            if not has_backend(self._replicas.group, gradient):
+                raise RuntimeError(
+                    f"scape: the gradient of {name} is on {gradient.device}, for which the process "
+                    f"group has no backend. {OFFLOADING}"
+                )
+
+    def _learn_names(self) -> dict[torch.Tensor, str]:
+        self._names = named_parameters(self.optimizer, self._model)
+        return self._names
 
     def join_step(self, needed: bool) -> bool:
         """Called by each of scape's steps. Returns whether it has averaged the gradients."""
@@ -84,6 +123,7 @@ class SecondOptimizer:
                 local(p.grad).mul_(factor)
 
     def _before_its_step(self, *_: object) -> None:
+        self.expect_usable()
         self._watch.check()
         self._watch.release()
         self._follows &= self._stepped

@@ -30,7 +30,7 @@ import torch
 import torch.distributed as dist
 
 from .communicator import Communicator, explain_errors
-from .local_state import LocalState, pack
+from .local_state import LocalState, expect_packable, pack
 from .replica_keys import this_replica
 from .state_layout import layout_of
 from .state_transfer import gather_objects
@@ -75,9 +75,17 @@ def plain_options(group: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
+def expect_describable(sync: Sync) -> None:
+    """Raises RuntimeError if own_parts() would give a state that cannot be loaded."""
+    for bucket in sync.buckets:
+        bucket.table.expect_shapes()
+    expect_packable(sync.local)
+
+
 def own_parts(sync: Sync, groups: Sequence[dict[str, Any]], placeholders: bool) -> Parts:
     """`placeholders` says whether the buckets are those of parameters.with_placeholders().
     A bucket's notes refer to the tensors in the order of its bytes; "starts" is Layout's."""
+    expect_describable(sync)
     notes = {
         "ranks_per_node": sync.ranks_per_node,
         "placeholders": placeholders,

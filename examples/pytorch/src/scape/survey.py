@@ -8,6 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ._storage import expect_present, has_backend
 from .declared import Declared
 from .parallel import describe
 from .parameters import Parameter, mark_shared, separate, trained
@@ -22,7 +23,8 @@ class Survey:
         entries: what the groups list and needs a gradient, as often as they list it.
         synced: of these, each tensor that is not rank-local, once.
         local: each rank-local one, once.
-        others: the model's other tensors that all ranks share, by name.
+        others: the model's other tensors that all ranks share, by name. Those on the meta device
+            have no values to share, and are left out.
     """
 
     def __init__(
@@ -43,12 +45,24 @@ class Survey:
         if both := [p.name for p in self.entries if p.tensor in elsewhere]:
             raise ValueError(f"parameter '{both[0]}' is also in an optimizer of also_steps")
         known, self.others = {*tensors, *own, *elsewhere}, {}
-        for name, tensor in named_tensors(rank_local.model):
-            if tensor not in known:
-                known.add(tensor)
-                self.others[name] = tensor
-        mark_shared(self.synced, [*self.others.values(), *own])
         self.device = tensors[0].device
+        self._on_meta: list[str] = []
+        for name, tensor in named_tensors(rank_local.model):
+            if tensor in known:
+                continue
+            known.add(tensor)
+            if tensor.is_meta:
+                self._on_meta.append(name)
+                continue
+            what = f"the buffer or untrained parameter '{name}', which gets rank 0's values,"
+            expect_present(tensor, what, ValueError)
+            if tensor.device.type != self.device.type and not has_backend(replicas, tensor):
+                raise ValueError(
+                    f"{what} is on {tensor.device}, for which the process group has no backend; "
+                    f"move it to {self.device}, or name it in rank_local"
+                )
+            self.others[name] = tensor
+        mark_shared(self.synced, [*self.others.values(), *own])
         self.split = [*dict.fromkeys(g for p in self.synced for g in p.split_over())]
 
     def has_unsynced_entries(self) -> bool:
@@ -65,6 +79,7 @@ class Survey:
             facts[f"the count of rank-local parameters in group {g}"] = count
         for i, p in enumerate(self.synced):
             facts[f"the trained parameter '{p.name}'"] = f"number {i}, with {_declared_kind(p)}"
+        facts["the list of tensors on the meta device"] = self._on_meta
         for i, (name, tensor) in enumerate(self.others.items()):
             facts[f"the shared buffer or untrained parameter '{name}'"] = (
                 f"number {i}, with {_kind(tensor)}"

@@ -16,6 +16,7 @@ from .saved_state import SavedState
 from .state import (
     KEY,
     Part,
+    expect_describable,
     find_parts,
     gather_parts,
     has_placeholders,
@@ -30,17 +31,27 @@ class OptimizerWithState(OptimizerBase):
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
         self._sync.settle("consolidate_state_dict()")
-        comm = self._sync.replicas
+        self._expect_consolidation(to)
+        self._follow_changes()
+        self._consolidated = None
+        self._consolidated = gather_parts(self._own_parts(), self._sync.replicas, to)
+
+    def _expect_consolidation(self, to: int) -> None:
+        size = self._sync.replicas.size
         if self._sync.parts.meshes:
             raise RuntimeError(
                 "scape: these ranks have different parts of the model, which one file cannot hold; "
                 "use torch.distributed.checkpoint"
             )
-        if not 0 <= to < comm.size:
-            raise ValueError(f"scape: to is {to}, expected a rank from 0 to {comm.size - 1}")
+        if not 0 <= to < size:
+            raise ValueError(f"scape: to is {to}, expected a rank from 0 to {size - 1}")
+
+    @on_own_device
+    def _expect_saveable(self) -> None:
+        """Raises what state_dict() would on this rank, without copying the state."""
+        self._sync.settle("saving a checkpoint")
         self._follow_changes()
-        self._consolidated = None
-        self._consolidated = gather_parts(self._own_parts(), comm, to)
+        expect_describable(self._sync)
 
     def release_consolidated_state(self) -> None:
         """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import posixpath
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Union
 
 import fsspec
@@ -96,22 +96,40 @@ def file_name(stem: str, rank: int, ranks: int) -> str:
 
 
 def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str) -> dict[str, Any]:
-    """Collective. Returns the index once all files are complete, or raises OSError on all ranks."""
+    """Collective. Returns the index once all files are complete, or raises OSError on all ranks.
+    Files of an earlier save are replaced only once all ranks have written."""
     rank, ranks = dist.get_rank(), dist.get_world_size()
     index = optimizer.state_dict()
     entry = index["state"][min(index["state"])]
     parts, entry[KEY] = dict(entry[KEY]), torch.tensor(0, device="cpu")
-    name, error = file_name(stem, rank, ranks), None
-    try:
-        folder.write(name, {"save": save, "parts": parts})
-    except Exception as e:  # the others are to hear of it, whatever it is
-        error = f"scape, rank {rank}: cannot write {folder.path(name)} ({e})"
-    results = gather((error, f"{rank}-local" in parts))
-    if problem := next((text for text, _ in results if text), None):
-        folder.remove([name] if folder.has(name) else [])
-        raise OSError(problem)
+    name = draft = file_name(stem, rank, ranks)
+
+    def together(action: Callable[[], None]) -> list[bool]:
+        error = None
+        try:
+            action()
+        except Exception as e:  # the others are to hear of it, whatever it is
+            error = f"scape, rank {rank}: cannot write {folder.path(name)} ({e})"
+        errors, has_own = zip(*gather((error, f"{rank}-local" in parts)))
+        if any(errors):
+            folder.remove([draft] if folder.has(draft) else [])
+            raise OSError(next(filter(None, errors)))
+        return list(has_own)
+
+    def write_draft() -> None:
+        nonlocal draft
+        if folder.has(name):
+            draft = f".scape-{save}-{rank}"
+        folder.write(draft, {"save": save, "parts": parts})
+
+    def replace() -> None:
+        if draft != name:
+            folder.fs.mv(folder.path(draft), folder.path(name))
+
+    together(write_draft)
+    has_own = together(replace)
     files = {"folder": folder.location, "stem": stem, "ranks": ranks, "save": save}
-    return {**index, INDEX: {**files, "rank_local": any(own for _, own in results)}}
+    return {**index, INDEX: {**files, "rank_local": any(has_own)}}
 
 
 def gather(own: Any) -> list[Any]:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import shutil
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import OPTIMIZER_NAME
 
-from ..local_state import own_tensors
+from ..local_state import expect_in_memory, own_tensors
 from ..optimizer import SparseOptimizer
 from ..rank_files import Folder, Location
 from ..rank_local import RankLocal
@@ -24,7 +25,7 @@ from ..selection import Entry, patterns_of
 from . import untrained_models
 from .conversion import Conversion, follow_run_length, repoint
 from .prepared_optimizer import PreparedOptimizer
-from .saving import remove_earlier_files, state_to_save, wait_for_all_ranks
+from .saving import _expect_saveable, remove_earlier_files, state_to_save
 
 __all__ = ["Accelerator"]
 
@@ -274,19 +275,23 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             )
         return super().join_uneven_inputs(joinables, even_batches)
 
-    def save_state(self, *args: Any, **kwargs: Any) -> Any:
-        """As Accelerate's, but every rank has to call it."""
+    def save_state(self, output_dir: Location | None = None, *args: Any, **kwargs: Any) -> Any:
+        """As Accelerate's, but every rank has to call it. A refused save changes no file."""
         each_node = self.project_configuration.save_on_each_node
         writes = self.is_local_main_process if each_node else self.is_main_process
+        automatic = self.project_configuration.automatic_checkpoint_naming
+        is_new = automatic or (output_dir is not None and not Path(output_dir).exists())
+        place = Path(self.project_dir, "checkpoints") if automatic else output_dir
+        self._expect_saveable(place, writes, self._untrained_rank_local())
 
         def save_shards(_models: object, _weights: object, folder: Location) -> None:
             for prepared, file in self._optimizer_files(folder):
-                self._save_shards(prepared, file, writes)
+                self._save_shards(prepared, file, writes, is_new)
 
         # Accelerate may choose the folder. The script's own hooks may read the optimizer's state.
         with self._saving(), self.register_save_state_pre_hook(save_shards) as hook:
             self._save_model_state_pre_hook.move_to_end(hook.id, last=False)
-            folder = super().save_state(*args, **kwargs)
+            folder = super().save_state(output_dir, *args, **kwargs)
         untrained_models.save(self._untrained_rank_local(), folder)
         return folder
 
@@ -314,22 +319,38 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             if isinstance(optimizer, PreparedOptimizer):
                 yield optimizer, Path(folder, f"{OPTIMIZER_NAME}{f'_{i}' if i else ''}.bin")
 
+    def _expect_saveable(
+        self, place: Location | None, writes: bool, untrained: dict[str, torch.Tensor]
+    ) -> None:
+        """Collective. `place` is the checkpoint's folder, or the one in which that will be made."""
+        if optimizers := [prepared.optimizer for prepared in self._prepared_optimizers()]:
+            folder = None if place is None else Folder(place)
+            _expect_saveable(optimizers, folder, writes, self._conversion.consolidate, untrained)
+        else:
+            expect_in_memory(untrained)
+
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Collective. Encloses `_save_shards` and the framework's own saving."""
-        if optimizers := self._prepared_optimizers():
-            wait_for_all_ranks()
+        """Encloses `_save_shards` and the framework's own saving."""
         try:
             yield
         finally:
-            for prepared in optimizers:
+            for prepared in self._prepared_optimizers():
                 prepared.state_to_save = None
 
-    def _save_shards(self, prepared: PreparedOptimizer, file: Path, writes: bool) -> None:
-        """Collective. Where `writes` is true, `state_dict` then gives what belongs into `file`."""
+    def _save_shards(
+        self, prepared: PreparedOptimizer, file: Path, writes: bool, is_new: bool
+    ) -> None:
+        """Collective. Where `writes` is true, `state_dict` then gives what belongs into `file`. If
+        this fails, a folder that `is_new` is deleted, or a restart would take it for the latest."""
         folder, stem = Folder.of(file)
         consolidate = self._conversion.consolidate
-        state = state_to_save(prepared.optimizer, folder, stem, writes, consolidate)
+        try:
+            state = state_to_save(prepared.optimizer, folder, stem, writes, consolidate)
+        except Exception:
+            if writes and is_new:
+                shutil.rmtree(file.parent, ignore_errors=True)
+            raise
         if writes:
             remove_earlier_files(folder, stem, state)
         prepared.state_to_save = state

@@ -18,7 +18,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from ..optimizer import SparseOptimizer
 from ..rank_files import INDEX, Location, located
 from .checkpoint_files import CheckpointFiles
-from .saving import state_to_save, wait_for_all_ranks, whole_state
+from .saving import _expect_saveable, state_to_save, whole_state
 
 LARGE_STATE_BYTES = 8 << 30  # about a minute at 1 Gbit/s
 
@@ -33,8 +33,11 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         sparse = unwrapped(optimizer)
         if not isinstance(sparse, SparseOptimizer):
             return super().optimizer_state(optimizer)
-        wait_for_all_ranks()
         path = _path_being_saved()
+        # Of all optimizers, or the rank files of the first would stay when the second is refused.
+        every = dict.fromkeys([sparse, *map(unwrapped, self.optimizers)])
+        own = [other for other in every if isinstance(other, SparseOptimizer)]
+        _expect_saveable(own, None, self.is_global_zero, not path or self._consolidate is not False)
         if path is None or self._consolidates(sparse):
             return whole_state(sparse, self.is_global_zero)
         files = CheckpointFiles(path)

@@ -11,6 +11,7 @@ import torch
 import transformers
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.trainer_callback import CallbackHandler
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.utils import check_torch_load_is_safe
 
 from ..local_state import saved_tensors, warn_of_rank_0
@@ -52,6 +53,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         self._conversion = Conversion(scape)
+        self._new_folder: Path | None = None  # while a checkpoint is saved into one
         if "max_grad_norm" in (scape or {}):
             raise ValueError("scape: set max_grad_norm in TrainingArguments")
         super().__init__(*args, **kwargs)
@@ -91,11 +93,25 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             repoint(self.lr_scheduler, self.optimizer.optimizer)
         return super().create_scheduler(*args, **kwargs)
 
+    def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:
+        """Trainer writes the model first, and a restart takes any such folder for a checkpoint."""
+        run = Path(self._get_output_dir(trial=trial))
+        folder = run / f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}"
+        self._new_folder = None if folder.exists() else folder
+        try:
+            if not self.args.save_only_model:
+                self.accelerator._expect_saveable(run, self.args.should_save, {})
+            return super()._save_checkpoint(model, trial, *args, **kwargs)
+        finally:
+            self._new_folder = None
+
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        writes, is_new = self.args.should_save, Path(output_dir) == self._new_folder
+        self.accelerator._expect_saveable(None, writes, {})  # a script may call this method itself
         with self.accelerator._saving():
             if isinstance(self.optimizer, PreparedOptimizer):
                 file = Path(output_dir, OPTIMIZER_NAME)
-                self.accelerator._save_shards(self.optimizer, file, self.args.should_save)
+                self.accelerator._save_shards(self.optimizer, file, writes, is_new)
             super()._save_optimizer_and_scheduler(output_dir)
         if self.args.load_best_model_at_end:  # which may read the file on every rank
             self.accelerator.wait_for_everyone()

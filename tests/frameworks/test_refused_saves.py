@@ -1,0 +1,202 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A save that scape refuses changes no file, so a restart finds the last complete checkpoint."""
+
+import os
+from contextlib import contextmanager
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+import transformers
+import workload as w
+from accelerate.utils import ProjectConfiguration
+from lightning.pytorch.callbacks import Callback, OnExceptionCheckpoint
+from scape.integrations.accelerate import Accelerator
+from scape.integrations.trainer import Trainer
+from scape.rank_files import Folder
+from scripts import training_arguments
+from small_runs import SAVED, STEPS, Module, Regression, fit, own_row, rows
+
+OVERLAP = {"overlap_backward": True}
+APART = {"consolidate_checkpoints": False}
+IN_STEP = "between a backward pass and step"
+UNREACHABLE = "which rank 1 does not reach"
+
+
+def contents(folder):
+    dist.barrier()
+    found = {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+    dist.barrier()
+    return found
+
+
+@contextmanager
+def refused(folder, problem, error=RuntimeError):
+    before = contents(folder)
+    with pytest.raises(error, match=f"^scape.*{problem}"):
+        yield
+    assert contents(folder) == before
+
+
+@contextmanager
+def full_disk_on_rank_1():
+    write = Folder.write
+
+    def failing(self, name, content):
+        write(self, name, content if dist.get_rank() != 1 else "half")
+        if dist.get_rank() == 1:
+            raise OSError("disk full")
+
+    with patch.object(Folder, "write", failing):
+        yield
+
+
+def enter_own_disk(folder):
+    """Relative paths then lead to another folder on each rank."""
+    own = folder / f"disk-{dist.get_rank()}"
+    own.mkdir(parents=True)
+    os.chdir(own)
+
+
+class Preempt(transformers.TrainerCallback):
+    def on_substep_end(self, args, state, control, **_):
+        control.should_training_stop = control.should_save = state.global_step == SAVED + 1
+
+
+def trainer_of(folder, options, *callbacks):
+    changes = {"max_steps": STEPS, "save_steps": SAVED, "logging_strategy": "no"}
+    args = training_arguments(folder, gradient_accumulation_steps=2, save_total_limit=1, **changes)
+    trainer = Trainer(
+        Regression(), args, train_dataset=rows(), callbacks=[*callbacks], scape=options
+    )
+    trainer.remove_callback(transformers.PrinterCallback)
+    return trainer
+
+
+def under_trainer(folder):
+    run = folder / "run"
+    with pytest.raises(RuntimeError, match=IN_STEP):
+        trainer_of(run, OVERLAP, Preempt()).train()
+    assert [path.name for path in run.iterdir()] == [f"checkpoint-{SAVED}"]
+    with full_disk_on_rank_1(), refused(run, "disk full", OSError):
+        trainer_of(run, OVERLAP).train(resume_from_checkpoint=True)
+    assert trainer_of(run, OVERLAP).train(resume_from_checkpoint=True).global_step == STEPS
+
+    enter_own_disk(folder)
+    with pytest.raises(ValueError, match=UNREACHABLE):
+        trainer_of("run", APART).train()
+    dist.barrier()
+    assert not [*folder.glob("disk-*/run/*")]
+
+
+def test_trainer(launch):
+    launch(under_trainer)
+
+
+def prepared(project=None, **options):
+    """Two models with an optimizer each, after one step."""
+    accelerator = Accelerator(project_config=project, scape={"total_steps": STEPS, **options})
+    pairs = [accelerator.prepare(m, w.adamw(m.parameters())) for m in (Regression(), Regression())]
+    for model, optimizer in pairs:
+        accelerator.backward(model(own_row())["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+    return accelerator, *pairs[1]
+
+
+def under_accelerate(folder):
+    run = folder / "run"
+    project = ProjectConfiguration(str(run), automatic_checkpoint_naming=True, total_limit=1)
+    accelerator, model, optimizer = prepared(project, rank_local="layers.2.bias", **OVERLAP)
+    accelerator.save_state()
+    dcp.save({"optimizer": optimizer.optimizer}, checkpoint_id=run / "dcp")
+
+    accelerator.backward(model(own_row())["loss"])
+    with refused(run, IN_STEP):
+        accelerator.save_state()
+    for name in "dcp", "new":
+        with refused(run, IN_STEP):
+            dcp.save({"optimizer": optimizer.optimizer}, checkpoint_id=run / name)
+    optimizer.step()
+
+    bias = model.layers[2].bias
+    values = bias.data
+    if dist.get_rank() == 1:
+        bias.data = values.clone()
+        bias.untyped_storage().resize_(0)
+    with refused(run, "'layers.2.bias'.*storage was freed"):
+        accelerator.save_state()
+    bias.data = values
+
+    before = contents(run)
+    if accelerator.is_main_process:
+        store = dist.distributed_c10d._get_default_store()
+        timeout = store.timeout
+        store.set_timeout(timedelta(seconds=0.05))
+        with pytest.raises(RuntimeError, match="save on every rank"):
+            accelerator.save_state()
+        store.set_timeout(timeout)
+    assert contents(run) == before
+
+    accelerator.save_state()
+    dist.barrier()
+    assert [path.name for path in (run / "checkpoints").iterdir()] == ["checkpoint_1"]
+    accelerator.load_state()
+
+
+def test_accelerate_and_torch_distributed_checkpoint(launch):
+    launch(under_accelerate)
+
+
+def unusable_folders(folder):
+    run = folder / "run"
+    accelerator, model, optimizer = prepared(**APART)
+    accelerator.save_state(run / "old")
+    with full_disk_on_rank_1():
+        for name in "old", "new":
+            with refused(run, "disk full", OSError):
+                accelerator.save_state(run / name)
+
+    enter_own_disk(run)
+    with refused(run, UNREACHABLE, ValueError):
+        accelerator.save_state("deep/state")
+
+    alone, _ = dist.new_subgroups(1)
+    with refused(run, "needs a process_group of all ranks", ValueError):
+        accelerator = Accelerator(scape={"total_steps": STEPS, "process_group": alone, **APART})
+        model = Regression()
+        accelerator.prepare(model, w.adamw(model.parameters()))
+        accelerator.save_state(run / "new")
+
+
+def test_rank_files_that_cannot_be_written(launch):
+    launch(unusable_folders)
+
+
+class FailInAccumulation(Callback):
+    def on_train_batch_start(self, trainer, module, batch, index):
+        if index == 1:
+            raise MemoryError
+
+
+def under_lightning(folder):
+    run = folder / "run"
+    plain = {"callbacks": None, "enable_checkpointing": False}
+    trainer = fit(folder, APART, Module(), **plain)
+    trainer.save_checkpoint(run / "last.ckpt")
+    more = {"accumulate_grad_batches": 2, "max_epochs": STEPS, "default_root_dir": folder}
+    for options in APART, {}:  # Lightning resumes from the file that the callback would overwrite
+        callbacks = [FailInAccumulation(), OnExceptionCheckpoint(run, "last")]
+        with refused(run, IN_STEP):
+            fit(folder, {**OVERLAP, **options}, Module(), callbacks=callbacks, **more)
+    with full_disk_on_rank_1(), refused(run, "disk full", OSError):
+        trainer.save_checkpoint(run / "last.ckpt")
+    enter_own_disk(run)
+    with refused(run, UNREACHABLE, ValueError):
+        trainer.save_checkpoint("deep/last.ckpt")
+
+
+def test_lightning(launch):
+    launch(under_lightning)

@@ -7,11 +7,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <string>
 #include <vector>
 
 #include <scape/scape.cuh>
 
 #include "cases/buckets.hpp"
+#include "cases/gradient_lists.hpp"
 #include "cases/node_buckets.hpp"
 #include "support/captured_graph.cuh"
 #include "support/runtime_calls.hpp"
@@ -87,6 +89,41 @@ TEST_CASE("steps that overlap with both passes, or replay from a graph, never wa
     f(flat);
   });
   check_overlap(2, 2, [](auto& r, auto const&, auto const& f) { f(r.opt); });
+}
+
+TEST_CASE("the launches of a step with lists of gradients grow with the buckets, not the tensors") {
+  auto const launches = [](std::int64_t tensors) {
+    constexpr std::int64_t n = 16'000, buckets = 8;
+    std::vector<parameter_span> spans;
+    for (std::int64_t t = 0; t < tensors; ++t) {  // weights and biases, each in a group of its own
+      spans.push_back({.name = std::to_string(t),
+                       .offset = t * n / tensors,
+                       .length = n / tensors,
+                       .policy = t % 2 == 0 ? span_policy::sparse : span_policy::always,
+                       .group = static_cast<int>(t)});
+    }
+    layout const l(n, 1, spans);
+    int result = 0;
+    nccl_backend::ranks(1, [&](auto& comm) {
+      rig<nccl_backend> r(comm, l, {.ramp_steps = 0, .max_norm = 1, .buckets = buckets});
+      std::span<float const> const flat(r.weights.data(), r.weights.size());
+      auto const order = backwards(l);
+      for (int t = 0; t < 2; ++t) {
+        auto const before = calls_of_thread;
+        for (std::int64_t b = 0; b < buckets; ++b) {
+          auto const list =
+              std::span(order).subspan(at(b * tensors / buckets), at(tensors / buckets));
+          gradient_lists::add_list(r, flat, list, false);
+          gradient_lists::step_of(r).complete_from(static_cast<std::int64_t>(list.back()));
+        }
+        r.optimizer.finish_step(r.ctx, r.weights);
+        result = calls_of_thread.launches - before.launches + calls_of_thread.fills - before.fills;
+        r.optimizer.synchronize(r.ctx);
+      }
+    });
+    return result;
+  };
+  CHECK(launches(1000) == launches(16));
 }
 
 }  // namespace

@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "cases/gradient_lists.hpp"
 #include "cases/node_buckets.hpp"
 #include "support/allocation_counter.hpp"
 

@@ -152,6 +152,9 @@ NB_MODULE(_core, m) {
   nb::class_<optimizer>(m, "Optimizer")
       .def("add_gradient", &optimizer::add_gradient, "tensor"_a, "address"_a, "type"_a, "last"_a,
            "stream"_a, without_gil)
+      .def("add_gradients", &optimizer::add_gradients, "tensors"_a, "addresses"_a, "type"_a,
+           "stream"_a, without_gil)
+      .def("complete_from", &optimizer::complete_from, "tensor"_a, "stream"_a, without_gil)
       .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)

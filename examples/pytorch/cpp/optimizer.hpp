@@ -134,6 +134,14 @@ class optimizer {
   //! With buckets: see sparse_optimizer::add_gradient(). `element` need not be that of the weights.
   virtual void add_gradient(std::int64_t tensor, address gradient, element_type element, bool last,
                             address stream) = 0;
+  //! With buckets: adds a gradient, and not the last, for each of distinct tensors in any order.
+  //! Address 0 is no gradient. On CUDA it takes two launches per 128 tensors. Throws argument_error
+  //! before anything is added.
+  virtual void add_gradients(counts const& tensors, addresses const& gradients,
+                             element_type element, address stream) = 0;
+  //! With buckets: the tensors from this one on have had their last gradient. Sends the buckets
+  //! that are complete. `tensor` may be the number of tensors, which only begins the step.
+  virtual void complete_from(std::int64_t tensor, address stream) = 0;
   //! A step is all three, in this order. The tensors stay where they are until it is done, and
   //! a gradient at address 0 is zero. Further groups of ranks may add up what memory() has; with
   //! buckets, both sums after reduce().
@@ -230,13 +238,17 @@ class optimizer_of final : public optimizer {
   }
   void add_gradient(std::int64_t tensor, address gradient, element_type element, bool last,
                     address stream) override {
-    auto const length = gradient == 0 ? 0 : detail::expect_tensor(who(), layout_, tensor).length;
+    add({tensor}, {gradient}, element, last, stream);
+  }
+  void add_gradients(counts const& tensors, addresses const& gradients, element_type element,
+                     address stream) override {
+    detail::expect_equal(who(), "the number of addresses", std::ssize(gradients),
+                         std::ssize(tensors));
+    add(tensors, gradients, element, false, stream);
+  }
+  void complete_from(std::int64_t tensor, address stream) override {
     select(stream);
-    with_type(element, [&]<class T>(T) {
-      std::span const values(reinterpret_cast<T const*>(gradient),
-                             static_cast<std::size_t>(length));
-      optimizer_.add_gradient(context(stream), tensor, values, last);
-    });
+    in_buckets(context(stream), adding).complete_from(tensor);
   }
   void check(addresses weights, addresses gradients, address stream) override {
     detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
@@ -247,10 +259,14 @@ class optimizer_of final : public optimizer {
       return with_tensors(
           [&](auto const& w, auto const& g) { optimizer_.check(context(stream), w, g); });
     }
-    for (auto t = tensor_count() - 1; t >= 0; --t) {
-      auto const gradient = gradients_[static_cast<std::size_t>(t)];
-      if (gradient != 0) add_gradient(t, gradient, element_type_, true, stream);
+    counts tensors;
+    addresses given;
+    for (auto t = gradients_.size(); t-- > 0;) {
+      if (gradients_[t] == 0) continue;
+      tensors.push_back(static_cast<std::int64_t>(t));
+      given.push_back(gradients_[t]);
     }
+    if (!tensors.empty()) add(tensors, given, element_type_, true, stream);
   }
   void reduce(address stream) override {
     select(stream);
@@ -342,8 +358,24 @@ class optimizer_of final : public optimizer {
   [[nodiscard]] bool has_buckets() const noexcept {
     return detail::internals::of(optimizer_).buckets != nullptr;
   }
-  [[nodiscard]] auto in_buckets(Context const& ctx) {
-    return detail::internals::in_buckets(optimizer_, "sparse_optimizer::update", ctx);
+  static constexpr std::string_view adding = "sparse_optimizer::add_gradient";
+  [[nodiscard]] auto in_buckets(Context const& ctx,
+                                std::string_view operation = "sparse_optimizer::update") {
+    return detail::internals::in_buckets(optimizer_, operation, ctx);
+  }
+  void add(counts const& tensors, addresses const& gradients, element_type element, bool last,
+           address stream) {
+    select(stream);
+    with_type(element, [&]<class T>(T) {
+      std::vector<detail::tensor_gradient<T>> list(tensors.size());
+      for (std::size_t i = 0; i < list.size(); ++i) {
+        auto const length = detail::expect_tensor(who(), layout_, tensors[i]).length;
+        list[i] = {tensors[i],
+                   {reinterpret_cast<T const*>(gradients[i]),
+                    gradients[i] == 0 ? 0 : static_cast<std::size_t>(length)}};
+      }
+      in_buckets(context(stream), adding).add(std::span(std::as_const(list)), last);
+    });
   }
   [[nodiscard]] std::size_t per_tensor_bytes() const {
     return workspace_size()

@@ -5,6 +5,7 @@
 //! sparse_optimizer over communicators of streams: state, scratch, weights and gradient are then
 //! device memory, and step() enqueues its work on ctx.stream and returns.
 
+#include <scape/detail/cuda/accumulate.cuh>
 #include <scape/detail/cuda/float16.cuh>
 #include <scape/detail/cuda/norm.cuh>
 #include <scape/detail/cuda/nvtx.cuh>

@@ -102,11 +102,13 @@ class bucket_set {
         .template add<group_arguments>(model.parameter_groups())
         .add_bytes(pool_bytes(layouts, config));
   }
-  //! For the norm of a tensor.
+  //! For own_norms(): the windows of one tensor, or on CUDA the tiles of a batch.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& model) {
     std::int64_t longest = 0;
     for (auto const& span : model.spans()) longest = std::max(longest, span.length);
-    return workspace_size().add<double>(window_count(longest)).bytes();
+    auto const tiles = window_count(model.size()) / tile_windows + batch_tensors;
+    auto const sums = uses_device_memory<context_type> ? tiles : window_count(longest);
+    return workspace_size().add<double>(sums).bytes();
   }
 
   //! Refers to `layouts` and `config`.
@@ -121,6 +123,7 @@ class bucket_set {
         arguments(storage.take<group_arguments>(model.parameter_groups())),
         pool(storage.take<std::byte>(static_cast<std::int64_t>(pool_bytes(layouts, config)))),
         added(model.spans().size()),
+        listed_in(added.size()),
         travelling(layouts[0].plan(1)),
         first_words_(at(op.size), 0) {
     auto const awaited = cut_buckets(model.size(), where.part.count, config.options.buckets);
@@ -230,13 +233,15 @@ class bucket_set {
 
   // Where the step stands.
   static constexpr int complete = -1;
-  std::vector<int> added;    //!< by tensor: its gradients so far, or `complete`
-  std::size_t unsummed = 0;  //!< the buckets before this one
-  std::size_t unsent = 0;    //!< the buckets before this one
-  bool open = false;         //!< from the first gradient until the update
-  bool selects = false;      //!< from the update until the top-k
-  bool marked = false;       //!< the last update has recorded bucket::weights_ready
-  send_plan travelling;      //!< the counts of the mask that travels
+  std::vector<int> added;               //!< by tensor: its gradients so far, or `complete`
+  std::vector<std::int64_t> listed_in;  //!< by tensor: the last of `lists` that had it
+  std::int64_t lists = 0;               //!< of gradients, handed over so far
+  std::size_t unsummed = 0;             //!< the buckets before this one
+  std::size_t unsent = 0;               //!< the buckets before this one
+  bool open = false;                    //!< from the first gradient until the update
+  bool selects = false;                 //!< from the update until the top-k
+  bool marked = false;                  //!< the last update has recorded bucket::weights_ready
+  send_plan travelling;                 //!< the counts of the mask that travels
   step_report report;
 
  private:

@@ -8,34 +8,35 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/update/accumulate.hpp>
+#include <scape/detail/update/norm.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/step_state.hpp>
 
 namespace scape::detail {
 
 struct bucket_facts {
-  double square = 0;      //!< the squared norm of the gradient that is being added
-  double nonfinite = 0;   //!< this rank's gradients that were dropped in this step
-  float coefficient = 0;  //!< of that gradient in the residual
-  bool dropped = false;   //!< it is not finite
-  bool taken = true;      //!< the step is not skipped
+  tensor_norm norms[batch_tensors] = {};  //!< this and the next: of the gradients being added
+  gradient_verdict verdicts[batch_tensors] = {};
+  bool nonfinite = false;  //!< this rank has dropped a gradient in this step
+  bool taken = true;       //!< the step is not skipped
   step_state for_sums =
       {};  //!< of a step that is taken and not clipped: sums come before both are known
 };
 
-//! Runs once the norm of a gradient is in `square`.
+//! Decides whether gradient i is dropped or clipped, once its norm is known. Several run at once.
 struct judge_gradient {
-  step_state* state;
-  double* square;
+  step_state const* state;
   bucket_facts* facts;
+  gradient_verdict* verdicts;
   double most;
   bool skips;
-  SCAPE_HOST_DEVICE void operator()() const {
-    bound_gradient{state, square, most}();
-    facts->dropped = skips && *square != 0;
-    facts->nonfinite += facts->dropped ? 1 : 0;
-    facts->coefficient = state->gradient_coefficient();
-    *square = 0;
+  SCAPE_HOST_DEVICE void operator()(int i) const {
+    auto const square = facts->norms[i].square;
+    bool const dropped = skips && !is_finite(square);
+    auto const clip = clip_to(most, state->gradient_norm(square));
+    verdicts[i] = {state->gradient_coefficient(clip), dropped};
+    if (dropped) facts->nonfinite = true;
   }
 };
 
@@ -52,8 +53,8 @@ struct write_terms {
   step_terms* own;
   SCAPE_HOST_DEVICE void operator()() const {
     add_values{squares, count, &own->squared_norm}();
-    own->nonfinite = facts->nonfinite != 0 ? 1 : 0;
-    facts->nonfinite = 0;
+    own->nonfinite = facts->nonfinite ? 1 : 0;
+    facts->nonfinite = false;
   }
 };
 

@@ -13,6 +13,7 @@
 #include <utility>
 
 #include <scape/detail/base/phase.hpp>
+#include <scape/detail/buckets/adder.hpp>
 #include <scape/detail/buckets/step_context.hpp>
 #include <scape/detail/host/norm.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
@@ -24,6 +25,13 @@ struct no_node {
   static constexpr bool exists = false;
 };
 
+//! The gradient of the layout's span number `tensor`; empty for zeros.
+template <class T>
+struct tensor_gradient {
+  std::int64_t tensor;
+  std::span<T const> values;
+};
+
 template <communicator C, class Node>
 class bucket_sender : step_context<C> {
   using base = step_context<C>;
@@ -32,7 +40,6 @@ class bucket_sender : step_context<C> {
   using base::at;
   using base::change_ages;
   using base::ctx_;
-  using base::noise;
   using base::op_;
   using base::options;
   using base::rank;
@@ -46,22 +53,33 @@ class bucket_sender : step_context<C> {
  public:
   bucket_sender(base const& step, Node* node) noexcept : base(step), node_(node) {}
 
+  //! For distinct tensors, in any order.
   template <class T>
-  void add(std::int64_t tensor, std::span<T const> gradient, bool last) const {
-    auto const& span = expect_gradient(tensor, std::ssize(gradient));
+  void add(std::span<tensor_gradient<T> const> gradients, bool last) const {
     expect_open();
-    auto& added = set_.added[at(tensor)];
-    expect(!set_.open || added != set_.complete, op_, [&] {
-      return "tensor '" + span.name + "' has had its last gradient in this step, and may be sent " +
-             "already; pass last = false for earlier ones, and finish every step";
-    });
+    ++set_.lists;
+    for (auto const& g : gradients) expect_gradient(g.tensor, std::ssize(g.values));
     s_.order.guarded([&] {
       open();
-      if (!gradient.empty() && span.policy != span_policy::frozen)
-        add_tensor(span, gradient.data(), added++);
-      if (!last) return;
-      complete(at(tensor));
-      send_complete_buckets();
+      gradient_adder<C, T> adder(*this, ctx_, !Node::exists, set_.report.milliseconds.check);
+      for (auto const& g : gradients) {
+        add_tensor(adder, at(g.tensor), g.values);
+        if (!last) continue;
+        complete(at(g.tensor));
+        if (!can_send()) continue;
+        adder.flush();
+        send_complete_buckets();
+      }
+      adder.flush();
+      if (last) make_progress();
+    });
+  }
+  //! The tensors from this one on have had their last gradient. It may be their number.
+  void complete_from(std::int64_t tensor) const {
+    if (tensor != std::ssize(set_.added)) expect_tensor(op_, s_.model(), tensor);
+    expect_open();
+    s_.order.guarded([&] {
+      send_from(at(tensor));
       make_progress();
     });
   }
@@ -70,11 +88,7 @@ class bucket_sender : step_context<C> {
   void send_the_rest() const {
     expect_open();
     s_.order.begin(op_, step_part::check);
-    open();
-    for (std::size_t t = 0; t < set_.added.size(); ++t) {
-      if (set_.added[t] != set_.complete) complete(t);
-    }
-    send_complete_buckets();
+    send_from(0);
   }
 
   void sum_the_rest() const {
@@ -91,14 +105,18 @@ class bucket_sender : step_context<C> {
   }
 
  private:
-  [[nodiscard]] parameter_span const& expect_gradient(std::int64_t tensor,
-                                                      std::int64_t length) const {
+  void expect_gradient(std::int64_t tensor, std::int64_t length) const {
     auto const& span = expect_tensor(op_, s_.model(), tensor);
     expect(length == span.length || length == 0, op_, [&] {
       return "the gradient of '" + span.name + "' has " + std::to_string(length) +
              " elements, expected " + std::to_string(span.length) + " or none";
     });
-    return span;
+    expect(!set_.open || set_.added[at(tensor)] != set_.complete, op_, [&] {
+      return "tensor '" + span.name + "' has had its last gradient in this step, and may be sent " +
+             "already; pass last = false for earlier ones, and finish every step";
+    });
+    expect(std::exchange(set_.listed_in[at(tensor)], set_.lists) != set_.lists, op_,
+           [&] { return "tensor '" + span.name + "' is listed twice; add one gradient per call"; });
   }
   void expect_open() const {
     if (!set_.open) return s_.expect_ready(op_, ctx_);
@@ -116,21 +134,23 @@ class bucket_sender : step_context<C> {
   }
 
   template <class T>
-  void add_tensor(parameter_span const& span, T const* gradient, int draw) const {
-    timed const adding("scape::add", set_.report.milliseconds.check);
+  void add_tensor(gradient_adder<C, T>& adder, std::size_t tensor,
+                  std::span<T const> gradient) const {
+    auto const& span = s_.model().spans()[tensor];
+    if (gradient.empty() || span.policy == span_policy::frozen) return;
+    auto const draw = set_.added[tensor]++;
     if constexpr (Node::exists) {
       auto const sums = node_->gradient() + span.offset;
-      if (static_cast<void const*>(gradient) == sums.data) return;
-      accumulate(op_, ctx_, gradient, sums, span.length,
-                 {.noise = noise(draw, span.offset), .overwrites = draw == 0});
+      if (static_cast<void const*>(gradient.data()) == sums.data) return;
+      adder.add(gradient, sums, draw, span.offset, draw == 0);
     } else {
-      judge(ctx_, gradient, span.length);
+      adder.judge(gradient);
       set_.for_each_awaiting(span, [&](std::size_t b) {
         auto const [begin, end] = set_.buckets[b].awaited;
-        auto const first = std::max(begin, span.offset);
-        accumulate(op_, ctx_, gradient + (first - span.offset),
-                   set_.residual.of(op_, ctx_, b) + (first - begin),
-                   std::min(end, span.offset + span.length) - first, as_judged(draw, first));
+        auto const first = std::max(begin, span.offset),
+                   last = std::min(end, span.offset + span.length);
+        adder.add(gradient.subspan(at(first - span.offset), at(last - first)),
+                  set_.residual.of(op_, ctx_, b) + (first - begin), draw, first);
       });
     }
   }
@@ -144,20 +164,18 @@ class bucket_sender : step_context<C> {
     }
     set_.for_each_awaiting(span, [&](std::size_t b) { --set_.buckets[b].missing; });
   }
+  [[nodiscard]] bool can_send() const {
+    return set_.unsent > 0 && set_.buckets[set_.unsent - 1].missing == 0;
+  }
   void send_complete_buckets() const {
-    while (set_.unsent > 0 && set_.buckets[set_.unsent - 1].missing == 0) send(--set_.unsent);
+    while (can_send()) send(--set_.unsent);
   }
-  //! Decides whether a gradient is dropped or clipped, for as_judged().
-  template <class T>
-  void judge(context_type const& work, T const* gradient, std::int64_t n) const {
-    judge_gradient const verdict{state(), &set_.facts->square, set_.facts, s_.own_norm_bound,
-                                 options().skip_nonfinite};
-    if (!verdict.skips && verdict.most == 0) return runtime::run(op_, work, verdict);
-    std::int64_t const whole[] = {0, n};
-    own_norm(op_, work, {whole, n}, nullptr, gradient, state(), verdict);
-  }
-  [[nodiscard]] addition as_judged(int draw, std::int64_t first) const noexcept {
-    return {noise(draw, first), &set_.facts->coefficient, &set_.facts->dropped};
+  void send_from(std::size_t tensor) const {
+    open();
+    for (auto t = tensor; t < set_.added.size(); ++t) {
+      if (set_.added[t] != set_.complete) complete(t);
+    }
+    send_complete_buckets();
   }
 
   //! In a hierarchy, one level's collective ends before the other's starts.
@@ -171,10 +189,12 @@ class bucket_sender : step_context<C> {
     if constexpr (Node::exists) {
       if (!first) set_.buckets[number + 1].exchange().wait(work);
       auto inner = work;
-      auto const* const mean = node_->reduce_scatter(op_, inner, number);
-      judge(inner, mean, b.layout->size());
-      accumulate(op_, work, mean, residual, b.layout->size(),
-                 as_judged(draw_of_node, b.model_begin));
+      std::span const mean(node_->reduce_scatter(op_, inner, number), at(b.layout->size()));
+      double within_sending = 0;
+      gradient_adder<C, float> adder(*this, inner, true, within_sending);
+      adder.judge(mean);
+      adder.add(mean, residual, draw_of_node, b.model_begin);
+      adder.flush();
     }
     arena memory(b.incoming, op_);
     auto const shards = masked(work, number, memory);

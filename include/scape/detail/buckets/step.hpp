@@ -54,8 +54,14 @@ class bucket_step : step_context<C> {
 
   template <class T>
   void add(std::int64_t tensor, std::span<T const> gradient, bool last) const {
-    sender().add(tensor, gradient, last);
+    tensor_gradient<T> const one{tensor, gradient};
+    add(std::span(&one, 1), last);
   }
+  template <class T>
+  void add(std::span<tensor_gradient<T> const> gradients, bool last) const {
+    sender().add(gradients, last);
+  }
+  void complete_from(std::int64_t tensor) const { sender().complete_from(tensor); }
 
   //! Leaves the squared norm and the count of ranks with a non-finite gradient in the state.
   void reduce() const {

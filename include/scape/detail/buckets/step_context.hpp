@@ -41,8 +41,9 @@ class step_context {
   [[nodiscard]] step_state* state() const noexcept { return s_.arrays.state; }
   [[nodiscard]] int rank() const noexcept { return s_.comm->rank(); }
   [[nodiscard]] int ranks() const noexcept { return s_.comm->size(); }
+  [[nodiscard]] int noise_rank() const noexcept { return s_.where.part.file_of(rank()); }
   [[nodiscard]] rounding_noise noise(int draw, std::int64_t first) const noexcept {
-    return {state(), s_.where.part.file_of(rank()), draw, first};
+    return {state(), noise_rank(), draw, first};
   }
   void change_ages(context_type const& work, bucket<C> const& b, int by, bool const* skip) const {
     for (auto const& run : b.trained) {

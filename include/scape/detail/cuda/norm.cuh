@@ -10,6 +10,7 @@
 #include <span>
 
 #include <scape/detail/cuda/reduce.cuh>
+#include <scape/detail/cuda/tensor_batch.cuh>
 #include <scape/detail/cuda/vector.cuh>
 #include <scape/detail/update/norm.hpp>
 #include <scape/detail/update/step_state.hpp>
@@ -112,34 +113,19 @@ __device__ void add_columns(Window const& gradient, int length, mask_word const*
   }
 }
 
-//! A warp per tile. A thread holds as many of a window's lane sums as a vector has elements, so a
-//! team of 8 or 4 threads takes a window.
-template <class Gradient, class Bound>
-__global__ void __launch_bounds__(window_threads, 3)
-    squared_norm(norm_ranges const __grid_constant__ ranges, Gradient gradient, tile_sums out,
-                 Bound bound) {
-  constexpr int length = vector_length<pointee<Gradient>>, team = warp_size / length,
-                teams = length;
+//! A warp's sum over a tile, of which the first `windows` > 0 exist; lane 0 gets it. A thread holds
+//! as many of a window's lane sums as a vector has elements, so a team of 8 or 4 threads takes a
+//! window. add_window(window of the tile, column, sums) calls add_columns().
+template <class Element, class AddWindow>
+__device__ double square_of_tile(std::int64_t windows, AddWindow const& add_window) {
+  constexpr int length = vector_length<Element>, team = warp_size / length, teams = length;
   auto const lane = lane_index();
-  auto const tile = std::int64_t{blockIdx.x} * window_warps + warp_index();
-  auto const windows = std::int64_t{ranges.count} * ranges.windows - tile * tile_windows;
   double of_window = 0;  // lane l has window l of the tile
 #pragma unroll 1
   for (int first = 0; first < tile_windows && first < windows; first += teams) {
     double sums[length] = {};
-    if (auto const own = first + lane / team; own < windows) {
-      auto const window = tile * tile_windows + own;
-      auto const r = ranges.count == 1 ? 0 : window / ranges.windows;
-      auto const index = window - r * ranges.windows,
-                 begin = ranges.begin[r] + index * window_length;
-      if (auto const left = ranges.begin[r + 1] - begin; left > 0) {
-        auto const* const trained = ranges.trained == nullptr
-                                        ? nullptr
-                                        : ranges.trained + r * ranges.words + index * window_words;
-        auto const count = static_cast<int>(min(left, window_length));
-        add_columns(window_at(gradient, begin, count), count, trained, lane % team * length, sums);
-      }
-    }
+    if (auto const own = first + lane / team; own < windows)
+      add_window(own, lane % team * length, sums);
 #pragma unroll
     for (int step = warp_size / 2; step > 0; step /= 2) {
 #pragma unroll
@@ -154,11 +140,64 @@ __global__ void __launch_bounds__(window_threads, 3)
     auto const sum = __shfl_sync(~0U, sums[0], lane % teams * team);
     if (lane >= first && lane < first + teams) of_window = sum;
   }
+  return warp_sum(of_window);
+}
+
+//! A warp per tile.
+template <class Gradient, class Bound>
+__global__ void __launch_bounds__(window_threads, 3)
+    squared_norm(norm_ranges const __grid_constant__ ranges, Gradient gradient, tile_sums out,
+                 Bound bound) {
+  auto const tile = std::int64_t{blockIdx.x} * window_warps + warp_index();
+  auto const add_window = [&](int own, int column, auto& sums) {
+    auto const window = tile * tile_windows + own;
+    auto const r = ranges.count == 1 ? 0 : window / ranges.windows;
+    auto const index = window - r * ranges.windows, begin = ranges.begin[r] + index * window_length;
+    auto const left = ranges.begin[r + 1] - begin;
+    if (left <= 0) return;
+    auto const* const trained = ranges.trained == nullptr
+                                    ? nullptr
+                                    : ranges.trained + r * ranges.words + index * window_words;
+    auto const count = static_cast<int>(min(left, window_length));
+    add_columns(window_at(gradient, begin, count), count, trained, column, sums);
+  };
+  auto const windows = std::int64_t{ranges.count} * ranges.windows - tile * tile_windows;
   if (windows > 0) {
-    auto const sum = warp_sum(of_window);
-    if (lane == 0) out.of_tile[ranges.first_tile + tile] = sum;
+    auto const sum = square_of_tile<pointee<Gradient>>(windows, add_window);
+    if (lane_index() == 0) out.of_tile[ranges.first_tile + tile] = sum;
   }
   if (out.finish() && bound.state != nullptr) bound();
+}
+
+template <class T>
+struct normed_tensor {
+  T const* values;
+  std::int64_t length;
+  double* of_tile;
+};
+
+//! A warp per tile, and at least one block per tensor.
+template <class T, class Then>
+__global__ void __launch_bounds__(window_threads, 3)
+    squared_norms(tensor_batch<normed_tensor<T>> const __grid_constant__ batch, tensor_norm* norms,
+                  Then then) {
+  auto const own = batch.current();
+  auto const tensor = batch.entries[own.entry];
+  auto const tile = std::int64_t{own.block} * window_warps + warp_index();
+  auto const add_window = [&](int window, int column, auto& sums) {
+    auto const begin = (tile * tile_windows + window) * window_length;
+    add_columns(tensor.values + begin, static_cast<int>(min(tensor.length - begin, window_length)),
+                nullptr, column, sums);
+  };
+  auto const windows = window_count(tensor.length);
+  if (windows > tile * tile_windows) {
+    auto const sum = square_of_tile<T>(windows - tile * tile_windows, add_window);
+    if (lane_index() == 0) tensor.of_tile[tile] = sum;
+  }
+  auto& norm = norms[own.entry];
+  tile_sums const out{tensor.of_tile, tile_count(windows), &norm.finished_blocks, own.blocks,
+                      &norm.square};
+  if (out.finish()) then(own.entry);
 }
 
 //! A block per tile: sums the messages, into `stored` unless that is null, and takes their norm.
@@ -227,6 +266,28 @@ void own_norm(caller who, cuda_context const& ctx, norm_shape const& shape,
                      cuda::window_threads, ranges, gradient, out, bound);
         ranges.count = 0;
       });
+}
+
+//! One launch, for at most batch_tensors tensors. Scratch: a double per tile of each.
+template <class T, class Then>
+void own_norms(caller who, cuda_context const& ctx, std::span<std::span<T const> const> tensors,
+               tensor_norm* norms, Then const& then) {
+  auto const tiles_of = [](std::span<T const> tensor) {
+    return cuda::tile_count(window_count(std::ssize(tensor)));
+  };
+  std::int64_t all_tiles = 0;
+  for (auto const tensor : tensors) all_tiles += tiles_of(tensor);
+  auto* of_tile = arena(ctx.scratch, who).take<double>(all_tiles).data();
+  cuda::tensor_batch<cuda::normed_tensor<T>> batch;
+  for (auto const tensor : tensors) {
+    auto const tiles = tiles_of(tensor);
+    auto const blocks =
+        static_cast<unsigned>((tiles + cuda::window_warps - 1) / cuda::window_warps);
+    batch.add({tensor.data(), std::ssize(tensor), of_tile}, std::max(blocks, 1U));
+    of_tile += tiles;
+  }
+  cuda::launch(who, ctx, cuda::squared_norms<T, Then>, batch.blocks(), cuda::window_threads, batch,
+               norms, then);
 }
 
 //! The sums are kept if they fit into what shorter messages leave of a dense step's scratch memory,

@@ -131,6 +131,17 @@ void own_norm(caller who, host_context const& ctx, norm_shape const& shape,
   if (bound.state != nullptr) bound();
 }
 
+//! Writes the squared norm of tensor i to norms[i], then calls then(i).
+template <class T, class Then>
+void own_norms(caller who, host_context const& ctx, std::span<std::span<T const> const> tensors,
+               tensor_norm* norms, Then const& then) {
+  for (int i = 0; auto const tensor : tensors) {
+    std::int64_t const whole[] = {0, std::ssize(tensor)};
+    squared_norm(who, ctx, {whole, whole[1]}, nullptr, tensor.data(), &norms[i].square);
+    then(i++);
+  }
+}
+
 //! Takes the norm of what arrived for the one shard. Returns encoded_values::sums, which a backend
 //! may keep in `scratch`; the host keeps none.
 template <class Codes = wire_codes>

@@ -51,10 +51,8 @@ struct share_check {
     return {state->own_norm * state->own_norm, state->nonfinite};
   }
   SCAPE_HOST_DEVICE void take(part_norm const& sum) const {
-    auto const norm = std::sqrt(sum.squared);
     state->nonfinite = sum.nonfinite;
-    state->own_clip =
-        static_cast<float>(is_finite(norm) && most > 0 && norm > most ? most / norm : 1.0);
+    state->own_clip = clip_to(most, std::sqrt(sum.squared));
   }
 };
 

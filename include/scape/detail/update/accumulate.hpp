@@ -2,20 +2,17 @@
 #pragma once
 
 //! @file
-//! Adds one tensor's gradient to the residual, for host and CUDA.
+//! The arithmetic of adding gradients to the residual. host/accumulate.hpp and cuda/accumulate.cuh
+//! have the passes.
 
-#include <algorithm>
+#include <cstddef>
 #include <cstdint>
 #include <type_traits>
 
 #include <scape/config.hpp>
-#include <scape/detail/base/backend.hpp>
-#include <scape/detail/base/element_pack.hpp>
-#include <scape/detail/message/residual.hpp>
 #include <scape/detail/update/step_state.hpp>
-#include <scape/error.hpp>
 #include <scape/float16.hpp>
-#include <scape/span.hpp>
+#include <scape/wire.hpp>
 
 namespace scape::detail {
 
@@ -54,67 +51,46 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T rounded_sum(float sum, std::uint32_t cou
   }
 }
 
-//! Pointers are to the context's memory.
+//! What a gradient's norm has decided.
+struct gradient_verdict {
+  float coefficient = 0;  //!< of the gradient in the residual
+  bool dropped = false;   //!< nothing is written
+};
+
+//! sums += terms, for a tensor or its part in one bucket. Pointers are to the context's memory.
+template <class From>
 struct addition {
-  rounding_noise noise;
-  float const* factor = nullptr;  //!< null: 1
-  bool const* skip = nullptr;     //!< nothing is written if this points to true
-  bool overwrites = false;        //!< the sums count as zeros
+  From const* terms;
+  std::byte* sums;
+  std::int64_t length;
+  std::uint32_t first;  //!< this and `draw`: see rounding_noise
+  int draw;
+  std::uint16_t verdict;    //!< its index
+  bool overwrites = false;  //!< the sums count as zeros
 };
 
-//! to += factor * from, `Width` elements per index. Both pointers are aligned to that many.
-template <class From, class To, int Width>
-struct add_scaled {
-  From const* from;
-  To* to;
-  addition how;
+//! What the additions of one accumulate() share.
+struct accumulation {
+  step_state const* state;
+  int rank;
+  gradient_verdict const* verdicts;  //!< null: all terms are added as they are
+  bool to_float;                     //!< or to bfloat16
 
-  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
-    auto const c = how.factor == nullptr ? 1.0F : *how.factor;
-    auto const counter = how.noise.seed() + static_cast<std::uint32_t>(i * Width);
-    auto const terms = reinterpret_cast<element_pack<From, Width> const*>(from)[i];
-    element_pack<To, Width> sums = {};
-    if (!how.overwrites) sums = reinterpret_cast<element_pack<To, Width>*>(to)[i];
-    for (unsigned j = 0; j < unsigned{Width}; ++j)
-      sums.values[j] = added(c, terms.values[j], sums.values[j], counter + j);
-    reinterpret_cast<element_pack<To, Width>*>(to)[i] = sums;
+  template <class From>
+  [[nodiscard]] SCAPE_HOST_DEVICE gradient_verdict verdict(addition<From> const& a) const noexcept {
+    return verdicts == nullptr ? gradient_verdict{1, false} : verdicts[a.verdict];
   }
-  void run_range(std::int64_t first, std::int64_t last) const noexcept {
-    auto const c = how.factor == nullptr ? 1.0F : *how.factor;
-    auto const seed = how.noise.seed();
-    From const* SCAPE_RESTRICT const terms = from;
-    To* SCAPE_RESTRICT const sums = to;
-    if (how.overwrites) std::fill(sums + first * Width, sums + last * Width, To{});
-    for (auto i = first * Width; i < last * Width; ++i)
-      sums[i] = added(c, terms[i], sums[i], seed + static_cast<std::uint32_t>(i));
-  }
-
- private:
-  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static To added(float c, From term, To sum,
-                                                        std::uint32_t counter) noexcept {
-    return rounded_sum<To>(fmadd(c, static_cast<float>(term), static_cast<float>(sum)), counter);
+  template <class From>
+  [[nodiscard]] SCAPE_HOST_DEVICE std::uint32_t seed(addition<From> const& a) const noexcept {
+    return rounding_noise{state, rank, a.draw, a.first}.seed();
   }
 };
 
-//! Runs add_scaled on n elements. On a stream it takes vector loads
-//! where both arrays are aligned for them.
-template <class Context, class From>
-void accumulate(caller who, Context const& ctx, From const* from, residual_pointer sums,
-                std::int64_t n, addition how) {
-  sums.visit([&]<class To>(To* to) {
-    std::int64_t done = 0;
-    if constexpr (uses_device_memory<Context>) {
-      constexpr int width = sizeof(From) == 2 && sizeof(To) == 2 ? 8 : 4;
-      bool const aligned = reinterpret_cast<std::uintptr_t>(from) % (width * sizeof(From)) == 0 &&
-                           reinterpret_cast<std::uintptr_t>(to) % (width * sizeof(To)) == 0;
-      done = aligned ? n / width * width : 0;
-      runtime<Context>::for_each_index(who, ctx, done / width,
-                                       add_scaled<From, To, width>{from, to, how}, how.skip);
-    }
-    how.noise.first += done;
-    runtime<Context>::for_each_index(
-        who, ctx, n - done, add_scaled<From, To, 1>{from + done, to + done, how}, how.skip);
-  });
+//! sum + c * term. For `counter` see rounded_sum().
+template <class From, class To>
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE To add_scaled(float c, From term, To sum,
+                                                    std::uint32_t counter) noexcept {
+  return rounded_sum<To>(fmadd(c, static_cast<float>(term), static_cast<float>(sum)), counter);
 }
 
 //! For for_each_selected(): adds packed values to their elements.

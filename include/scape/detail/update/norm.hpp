@@ -59,6 +59,15 @@ std::int64_t for_each_range(norm_shape const& shape, mask_word const* trained, F
 inline constexpr int tile_windows = 32;
 inline constexpr int sum_lanes = 256;
 
+//! The most tensors that own_norms() and accumulate() take at a time.
+inline constexpr int batch_tensors = 128;
+
+//! Where own_norms() leaves a tensor's result, in the context's memory.
+struct tensor_norm {
+  double square = 0;
+  unsigned finished_blocks = 0;  //!< of the running CUDA kernel; 0 between kernels
+};
+
 //! The arguments of sum_and_measure(). Pointers are to the context's memory.
 struct measure_job {
   step_state const* state;

@@ -31,9 +31,12 @@ struct step_state {
   double own_norm = 0;  //!< of this rank's gradient, after the divisor and before clipping
   mutable unsigned finished_blocks = 0;  //!< of the running CUDA norm kernel; 0 between kernels
 
-  [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient() const {
+  [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient(float clip) const {
     return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
-                              static_cast<double>(divisor) * static_cast<double>(own_clip));
+                              static_cast<double>(divisor) * static_cast<double>(clip));
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE double gradient_norm(double square) const {
+    return std::sqrt(square) / static_cast<double>(divisor);
   }
   SCAPE_HOST_DEVICE void set_clip_factor(double factor) {
     clip_factor = factor;
@@ -61,6 +64,11 @@ struct set_divisor {
   SCAPE_HOST_DEVICE void operator()() const { state->divisor = divisor; }
 };
 
+//! The factor that brings a finite norm down to `most`, unless that is 0.
+[[nodiscard]] SCAPE_HOST_DEVICE inline float clip_to(double most, double norm) {
+  return static_cast<float>(is_finite(norm) && most > 0 && norm > most ? most / norm : 1.0);
+}
+
 //! Of the squared norm of this rank's gradient makes its verdict: 1 with an Inf or a NaN, else 0. A
 //! norm beyond `most` is clipped, if that is not 0.
 struct bound_gradient {
@@ -69,9 +77,8 @@ struct bound_gradient {
   double most;
   SCAPE_HOST_DEVICE void operator()() const {
     bool const finite = is_finite(*square);
-    auto const norm = std::sqrt(*square) / static_cast<double>(state->divisor);
-    state->own_norm = norm;
-    state->own_clip = static_cast<float>(finite && most > 0 && norm > most ? most / norm : 1.0);
+    state->own_norm = state->gradient_norm(*square);
+    state->own_clip = clip_to(most, state->own_norm);
     *square = finite ? 0 : 1;
   }
 };
@@ -83,7 +90,7 @@ struct begin_step {
     auto& s = *state;
     s.skipped = s.nonfinite != 0;
     if (s.bias_correction) s.scalars.correct(s.steps + 1);
-    s.coefficient = s.gradient_coefficient();
+    s.coefficient = s.gradient_coefficient(s.own_clip);
     s.scalars.own_share = static_cast<float>(1.0 / ranks);
     s.set_clip_factor(1);
   }

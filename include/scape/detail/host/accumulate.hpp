@@ -1,0 +1,43 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Adds gradients to the residual on the host.
+
+#include <algorithm>
+#include <cstdint>
+#include <span>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/message/residual.hpp>
+#include <scape/detail/update/accumulate.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+template <class From, class To>
+void add_run(float c, From const* SCAPE_RESTRICT terms, To* SCAPE_RESTRICT sums, std::int64_t n,
+             std::uint32_t seed) noexcept {
+  for (std::int64_t i = 0; i < n; ++i)
+    sums[i] = add_scaled(c, terms[i], sums[i], seed + static_cast<std::uint32_t>(i));
+}
+
+//! The sums of the additions must not overlap.
+template <class From>
+void accumulate(caller, host_context const& ctx, std::span<addition<From> const> additions,
+                accumulation const& how) {
+  for (auto const& a : additions) {
+    auto const verdict = how.verdict(a);
+    if (verdict.dropped) continue;
+    residual_pointer{a.sums, how.to_float}.visit([&]<class To>(To* sums) {
+      ctx.parallel(a.length, [&](int part, int parts) {
+        auto const [first, last] = part_of(a.length, part, parts);
+        if (a.overwrites) std::fill(sums + first, sums + last, To{});
+        add_run(verdict.coefficient, a.terms + first, sums + first, last - first,
+                how.seed(a) + static_cast<std::uint32_t>(first));
+      });
+    });
+  }
+}
+
+}  // namespace scape::detail

@@ -283,6 +283,7 @@ def on_two_ranks():
     audits_freed_gradients()
 
 
+@pytest.mark.core
 def test_on_two_ranks(ranks):
     ranks(2, on_two_ranks)
 
@@ -345,7 +346,7 @@ def test_more_with_nodes(ranks):
 
 def beside_a_collective_of_the_model():
     """Rank 0's worker waits for rank 1, which lacks a gradient and waits in its backward pass."""
-    scape.worker.QUEUED_BYTES = 1
+    scape.worker.QUEUED_BYTES = scape.feed.BATCH_BYTES = 1
     model = nn.Sequential(*mlp(), *mlp(), *mlp())
     optimizer = ours(model, **{**OVERLAP, "buckets": 16}, ranks_per_node=2)
     train(model, optimizer, 1)

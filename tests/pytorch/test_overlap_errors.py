@@ -65,7 +65,7 @@ def between_backward_and_step():
         model[0].bias.grad = torch.ones_like(model[0].bias)
         with pytest.raises(RuntimeError, match=r"'0\.bias' got a gradient after its own was sent"):
             optimizer.step()
-        model.zero_grad()
+        scape.feed.free_gradient(model[0].bias)
         optimizer.step()
     train(twin, theirs(twin), 2)
     assert gap(model, twin) < 1e-6
@@ -74,11 +74,13 @@ def between_backward_and_step():
 def more_gradients_than_before():
     model = mlp()
     optimizer = ours(model, **OVERLAP)
-    train(model, optimizer, 1)
     x = batch(1).requires_grad_()
+    model(checkpoint(torch.tanh, x, use_reentrant=True)).sum().backward()
+    optimizer.step()
     with pytest.raises(RuntimeError, match="more gradients in this backward pass"):
         model(checkpoint(model, x, use_reentrant=True)).sum().backward()
-    optimizer.step()
+    with pytest.raises(RuntimeError, match=r"ended early .* more gradients"):
+        optimizer.step()
 
 
 def with_an_unknown_scale():

@@ -8,7 +8,8 @@ of one Bucket's elements, each sent as soon as its gradients are complete.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -50,8 +51,8 @@ def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 class Bucket:
     """Methods take parameters by their index in `parameters`.
 
-    An engine with buckets gets its gradients from a Feed, which calls begin(), add_gradient() and
-    select(). One without them gets those that collect() finds.
+    An engine with buckets gets its gradients from a Feed, which calls begin(), add_gradients(),
+    complete_from() and select(). One without them gets those that collect() finds.
 
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
@@ -126,21 +127,29 @@ class Bucket:
         self.engine.set_max_norm(max_norm)
         self._set_divisor(scale)
 
-    def add_gradient(self, i: int, gradient: torch.Tensor | None, last: bool) -> None:
-        """Collective if `last`, which must come for the parameters from the last to the first."""
-        if not isinstance(self.node, SlicedNode):
-            self.engine.add_gradient(i, gradient, last)
-            return
-        if gradient is not None:
-            self.node.add(i, gradient)
-        for j, mean in self.node.close(i) if last else ():
-            self.engine.add_gradient(j, mean, last=True)
+    def firsts(self) -> set[int]:
+        """The parameters that start a collective once they and all later ones are complete."""
+        if isinstance(self.node, SlicedNode):
+            return self.node.firsts()
+        begins = self.engine.boundaries[: -1 : self.comm.size]
+        return {0, *(bisect_right(self._offsets, b, hi=len(self._lengths)) - 1 for b in begins)}
 
-    def select(self, wait_for_masks: bool) -> None:
+    def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
+        if isinstance(self.node, SlicedNode):
+            for i, gradient in gradients.items():
+                self.node.add(i, gradient)
+        else:
+            self.engine.add_gradients(gradients)
+
+    def complete_from(self, first: int) -> None:
+        """Collective. Call it for each of firsts(), from the last to the first."""
+        if isinstance(self.node, SlicedNode):
+            self.engine.add_gradients(self.node.close(first))
+        self.engine.core.complete_from(first, self.engine.stream())
+
+    def select(self) -> None:
         """Collective. Ends a step of an engine with buckets."""
         self.engine.core.select(self.engine.stream())
-        if wait_for_masks:
-            self.engine.core.wait_for_masks(self.engine.stream())
         self._received = self.comm.received
 
     def collect(self) -> list[bool]:

@@ -12,6 +12,7 @@ from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
+from ._grouped import Grouping
 from .heap import off_main_heap
 
 Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
@@ -68,6 +69,7 @@ class Communicator:
         self.staging = self.memory.new_empty(0)  # for all-gathers of unequal blocks
         self.nccl = device.type == "cuda"
         self.received = 0  # bytes
+        self.grouping = Grouping(group, device)
         self._first: list[dist.Work] = []  # what the next wait() completes
 
     def global_rank(self, rank: int) -> int:
@@ -114,7 +116,7 @@ class Communicator:
 
     def _start(self, collective: Callable[..., dist.Work], *args: Any) -> dist.Work:
         start = partial(collective, *args, group=self.group, async_op=True)
-        return start() if self.memory.is_cuda else off_main_heap(start)
+        return self.grouping.start(start) if self.nccl else off_main_heap(start)
 
     def exchange(
         self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
@@ -135,7 +137,7 @@ class Communicator:
             return self._padded_all_gather(own, result, counts)
         self.received += result.numel() - own.numel()
         if self.nccl:
-            work = dist.all_gather_into_tensor(result, own, self.group, async_op=True)
+            work = self._start(dist.all_gather_into_tensor, result, own)
             return partial(self._complete, [work])
 
         # Twice as fast as gloo's all-gather, which goes through a copy.
@@ -161,7 +163,7 @@ class Communicator:
         blocks = padded.split(longest)
         blocks[self.rank][: own.numel()] = own
         self.received += padded.numel() - longest
-        work = dist.all_gather_into_tensor(padded, blocks[self.rank], self.group, async_op=True)
+        work = self._start(dist.all_gather_into_tensor, padded, blocks[self.rank])
 
         def finish(_: bool) -> bool:
             self.wait(work)

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -85,12 +85,12 @@ class Engine:
         memory = self._comm.memory
         return torch.cuda.current_stream(memory.device).cuda_stream if memory.is_cuda else 0
 
-    def add_gradient(self, i: int, gradient: torch.Tensor | None, last: bool) -> None:
-        """For an engine with buckets. The gradient need not have the dtype of the weights."""
-        address, dtype = (
-            (0, self._dtype) if gradient is None else (gradient.data_ptr(), gradient.dtype)
-        )
-        self.core.add_gradient(i, address, _ELEMENT_TYPES[dtype], last, self.stream())
+    def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
+        """For an engine with buckets. The gradients need not have the dtype of the weights."""
+        for dtype in {gradient.dtype for gradient in gradients.values()}:
+            addresses = {i: g.data_ptr() for i, g in gradients.items() if g.dtype == dtype}
+            element = _ELEMENT_TYPES[dtype]
+            self.core.add_gradients([*addresses], [*addresses.values()], element, self.stream())
 
     def owned(self, begin: int, end: int) -> list[tuple[slice, slice]]:
         """This rank's runs of a range of the layout: in the state, and counted from `begin`."""

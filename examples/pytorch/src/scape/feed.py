@@ -1,13 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Hands gradients to engines that send in buckets, one gradient at a time."""
+"""Collects gradients one at a time, and hands them in batches to engines that send in buckets."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import torch
 
+from ._grouped import Grouping
 from .audit import checksum
 from .bucket import Bucket
 from .communicator import Communicator, explain_errors
@@ -15,7 +16,26 @@ from .control import Control, differing
 from .groups import Settings
 from .parameters import Parameter
 from .private_groups import PrivateGroups
-from .worker import Worker, worker_beside
+from .worker import Worker, expect_no_capture, worker_beside
+
+# The worker shows it each batch of gradients, by their places, before they are added.
+Observer = Callable[[Sequence[Parameter], dict[int, torch.Tensor]], None]
+
+CANNOT_DROP = (
+    "With overlap_backward, gradients are in the error-feedback residual once their backward pass "
+    "has run, so a step cannot be dropped; step() skips one that is not finite"
+)
+
+# A batch ends with a bucket, with the pass, or at this size. On a GPU, where each batch costs
+# launches, that is at least the given fraction of all gradients.
+BATCH_BYTES, BATCH_FRACTION = 1 << 20, 1 / 16
+
+_set_grad = torch._C.TensorBase.grad.__set__
+
+
+def free_gradient(tensor: torch.Tensor) -> None:
+    """Unlike an assignment, this does not count as a script that throws the gradient away."""
+    _set_grad(tensor, None)
 
 
 class Feed:
@@ -31,6 +51,7 @@ class Feed:
         places: of the parameters that the groups list, by the id of their tensors. Tied ones are
             left out: the trainer has yet to sum their gradients, which finish() takes.
         scale: the loss scale of this step's gradients.
+        count: of the gradients taken in all steps.
     """
 
     def __init__(
@@ -39,65 +60,103 @@ class Feed:
         """With `groups`, the buckets' own, it works beside the model and frees the gradients."""
         self._buckets, self.parameters, self._groups = buckets, parameters, groups
         self._device = buckets[0].table.device
-        self.worker = Worker() if groups is None else worker_beside(self._device)
+        self._has_nodes = buckets[0].node is not None
+        self.worker = Worker() if groups is None else worker_beside(self._device, self._has_nodes)
         self._comm = Communicator(buckets[0].comm.group, self._device)
+        self._grouping = Grouping(buckets[0].comm.group, self._device)
+        for bucket in buckets:
+            bucket.comm.grouping = self._grouping
         slots = {p: (bucket, i) for bucket in buckets for i, p in enumerate(bucket.parameters)}
         self._slots = [slots[p] for p in parameters]
-        self.in_step = False
+        total = sum(p.length * p.tensor.element_size() for p in parameters)
+        on_gpu = self._device.type == "cuda"
+        self._batch_limit = max(BATCH_BYTES, total * BATCH_FRACTION if on_gpu else 0)
+        self.observers: list[Observer] = []
+        self.in_step, self.count = False, 0
         self.closed: list[bool] = []
         self.places: dict[int, int] = {}
         self.scale: torch.Tensor | None = None
         self._audited: list[torch.Tensor] = []
+        self._batch: dict[int, torch.Tensor] = {}
+        self._batch_bytes = 0
+        self._firsts: list[int] | None = None  # the places whose closing starts a collective
+        # By id: the tensors with a gradient in this step, those that had one in the last step and
+        # would still have it under torch.optim, and those of the latter that would hold zeros.
+        self._used, self._had, self._zeroed = set[int](), set[int](), set[int]()
 
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None, audit: bool
     ) -> None:
         """With `audit`, finish() returns what Audit needs of the gradients."""
-        for bucket in self._buckets:
-            bucket.table.expect_unchanged()
+        self.expect_usable()
+        if self._groups is not None:
+            self._groups.begin_step()
         self._follow_densities(settings)
         self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
-        self.worker.submit(partial(self._begin, max_norm, self.scale), self.scale)
+        self.worker.submit(partial(self._begin, max_norm, self.scale))
         self._settings, self._audit = settings, audit
         self._audited = []
         if audit and self._groups is not None:  # checksums stand in for the gradients
             self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
-        early = (k for k, p in enumerate(self.parameters) if p.listed and p.tied is None)
-        self.places = {id(self.parameters[k].tensor): k for k in early}
-        self.closed, self._used = [False] * len(self.parameters), set[Parameter]()
+        every = enumerate(self.parameters)
+        self.places = {id(p.tensor): k for k, p in every if p.listed and p.tied is None}
+        self.closed, self._used = [False] * len(self.parameters), set()
         self._turn = len(self.parameters) - 1
+        if self._firsts is None:
+            firsts = {(bucket, i) for bucket in self._buckets for i in bucket.firsts()}
+            self._firsts = [k for k, slot in enumerate(self._slots) if slot in firsts]
+        self._unsent = list(self._firsts)
         self.in_step = True
-        if self._groups is not None:
-            self._groups.mark(in_step=True)
 
-    def take(self, k: int) -> torch.Tensor:
-        """A parameter's gradient, as add() needs it."""
+    def add(self, k: int, last: bool) -> None:
+        """Takes a parameter's gradient. A trainer's own buffer must not change until the step."""
         bucket, i = self._slots[k]
         gradient = bucket.table.gradient(i)
-        self.parameters[k].tensor.grad = None
-        return gradient
+        free_gradient(self.parameters[k].tensor)
+        self._add(k, gradient, last)
 
-    def add(self, k: int, gradient: torch.Tensor, last: bool) -> None:
-        """Leaves `gradient` as it is."""
-        p, now = self.parameters[k], last and k == self._turn
-        if self._audit and self._groups is None:
-            self._audited.append(gradient)
-        if self._settings[p.group].maximize:
-            gradient = -gradient
-        self.worker.submit(partial(self._add, k, gradient, now), gradient)
-        self._used.add(p)
-        self._turn -= now
-        if last:
-            self.close([k])
-
-    def close(self, places: Sequence[int]) -> None:
+    def close(self, places: Iterable[int]) -> None:
+        closed, turn = self.closed, self._turn
         for k in places:
-            self.closed[k] = True
-        first = self._turn
-        while self._turn >= 0 and self.closed[self._turn]:
-            self._turn -= 1
-        if self._turn < first:
-            self.worker.submit(partial(self._close, range(first, self._turn, -1)))
+            closed[k] = True
+        while turn >= 0 and closed[turn]:
+            turn -= 1
+        self._turn = turn
+        if self._unsent and self._unsent[-1] > turn:
+            self._submit()
+
+    def end_backward(self) -> None:
+        self._submit()
+        self.worker.end_backward()
+
+    def is_open_with_gradient(self, key: int) -> bool:
+        """`key` is the id of a parameter's tensor, as in clear()."""
+        k = self.places.get(key)
+        return k is not None and not self.closed[k] and key in self._used
+
+    def clear(self, key: int, to_none: bool, call: str) -> None:
+        """Follows a script that sets a gradient to None or to zeros."""
+        if self.in_step and key in self._used:
+            self.abandon(f"{call} came between a backward pass and step()")
+        elif to_none:
+            self._had.discard(key)
+            self._zeroed.discard(key)
+        elif key in self._had:
+            self._zeroed.add(key)
+
+    def abandon(self, cause: str) -> None:
+        """Within a step: its gradients must never reach the weights, so nothing can follow."""
+        if self.in_step and self._groups is not None:
+            self._groups.abandon(cause)
+
+    def expect_usable(self) -> None:
+        """Raises RuntimeError after abandon(), and while a CUDA graph is being captured."""
+        if self._groups is not None and (cause := self._groups.abandoned_because()) is not None:
+            raise RuntimeError(
+                f"scape: {cause}. {CANNOT_DROP}. No weight has changed; to go on, make a new "
+                "optimizer on all ranks, and load a saved state into it"
+            )
+        expect_no_capture(self._device)
 
     def finish(self, scale: torch.Tensor | None) -> tuple[list[bool], list[torch.Tensor]]:
         """Adds what is still in `grad` and has the loss scale `scale`, and waits for the worker.
@@ -113,7 +172,9 @@ class Feed:
             self._add_remaining(self.scale if scale is None else None)
         self.worker.wait()
         self._comm.wait()
-        used = [p.listed and p in self._used for b in self._buckets for p in b.parameters]
+        had = self._had = self._used | self._zeroed
+        self._zeroed = set()
+        used = [p.listed and id(p.tensor) in had for b in self._buckets for p in b.parameters]
         audited, self._audited, self._audit = self._audited, [], False
         return used, audited
 
@@ -123,6 +184,27 @@ class Feed:
         if wait_for_masks:
             self.worker.wait()
 
+    def _add(self, k: int, gradient: torch.Tensor, last: bool) -> None:
+        if k in self._batch:
+            self._submit()
+        self._batch[k] = gradient
+        self._batch_bytes += gradient.nbytes
+        self.worker.note_producer()
+        self._used.add(id(self.parameters[k].tensor))
+        self.count += 1
+        if last:
+            self.close((k,))
+        if self._batch_bytes >= self._batch_limit:
+            self._submit()
+
+    def _submit(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, {}, 0
+        firsts = []
+        while self._unsent and self._unsent[-1] > self._turn:
+            firsts.append(self._unsent.pop())
+        if batch or firsts:
+            self.worker.submit(partial(self._add_batch, batch, firsts), [*batch.values()])
+
     def _add_remaining(self, factor: torch.Tensor | None) -> None:
         found = {
             p: gradient
@@ -131,17 +213,17 @@ class Feed:
             if has
         }
         for k in range(self._turn, -1, -1):
-            if (gradient := found.pop(self.parameters[k], None)) is None:
-                self.close([k])
+            if self.closed[k] or (gradient := found.pop(self.parameters[k], None)) is None:
+                self.close((k,))
                 continue
-            self.add(k, gradient if factor is None else gradient * factor[0], last=True)
+            self._add(k, gradient if factor is None else gradient * factor[0], last=True)
             if self._groups is not None:
-                self.parameters[k].tensor.grad = None
+                free_gradient(self.parameters[k].tensor)
 
     def _follow_densities(self, settings: Sequence[Settings]) -> None:
         """Densities decide the sizes of messages, so they change only if all ranks agree."""
         control = Control([], [], (0, 0), settings, self._device)
-        self.worker.submit(partial(self._compare, control), control.message)
+        self.worker.submit(partial(self._compare, control), [control.message])
         if changed := [b for b in self._buckets if b.has_other_densities(settings)]:
             self.worker.wait()
             self._comm.wait()
@@ -162,20 +244,35 @@ class Feed:
         for bucket in self._buckets:
             bucket.begin(max_norm, scale)
 
-    def _add(self, k: int, gradient: torch.Tensor | None, last: bool) -> None:
-        bucket, i = self._slots[k]
-        if self._audit and self._groups is not None and gradient is not None:
-            self._audited[0][k] = checksum(gradient)
-        with explain_errors():
-            bucket.add_gradient(i, gradient, last)
-
-    def _close(self, places: range) -> None:
-        for k in places:
-            self._add(k, None, last=True)
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _add_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
+        """Then closes each of `firsts` with the parameters after it."""
+        for observer in self.observers if batch else ():
+            observer(self.parameters, batch)
+        if self._audit and self._groups is None:
+            self._audited += batch.values()
+        elif self._audit:
+            for k, gradient in batch.items():
+                self._audited[0][k] = checksum(gradient)
+        if negated := [k for k in batch if self._settings[self.parameters[k].group].maximize]:
+            batch = {**batch, **dict(zip(negated, torch._foreach_neg([batch[k] for k in negated])))}
+        by_bucket: dict[Bucket, dict[int, torch.Tensor]] = {}
+        for k, gradient in batch.items():
+            bucket, i = self._slots[k]
+            by_bucket.setdefault(bucket, {})[i] = gradient
+        # A node's collectives lie between the buckets', and all ranks must keep one order.
+        with explain_errors(), self._grouping.together(unless=self._has_nodes):
+            for bucket, gradients in by_bucket.items():
+                bucket.add_gradients(gradients)
+            for bucket, i in map(self._slots.__getitem__, firsts):
+                bucket.complete_from(i)
 
     def _select(self, wait_for_masks: bool) -> None:
         with explain_errors():
-            for bucket in self._buckets:
-                bucket.select(wait_for_masks)
+            with self._grouping.together():
+                for bucket in self._buckets:
+                    bucket.select()
+            for bucket in self._buckets if wait_for_masks else ():
+                bucket.engine.core.wait_for_masks(bucket.engine.stream())
         if self._groups is not None:
-            self._groups.mark(in_step=False)
+            self._groups.end_step()

@@ -16,6 +16,11 @@ def current() -> torch.Tensor | None:
     return _current[0] if _current else None
 
 
+def forget() -> None:
+    """Call it when a backward pass has ended, also by an exception."""
+    _current.clear()
+
+
 def attach(scaled: torch.Tensor, scale: torch.Tensor) -> None:
     """Makes `scale` the current one in any backward pass through `scaled`."""
     if scaled.requires_grad:
@@ -25,4 +30,4 @@ def attach(scaled: torch.Tensor, scale: torch.Tensor) -> None:
 def _announce(scale: torch.Tensor, _: torch.Tensor) -> None:
     _current[:] = [scale]
     queue = Variable._execution_engine.queue_callback
-    queue(partial(queue, _current.clear))  # after FSDP2's callback, which delivers gradients
+    queue(partial(queue, forget))  # after FSDP2's callback, which delivers gradients

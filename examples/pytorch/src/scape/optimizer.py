@@ -11,8 +11,9 @@ import torch.distributed as dist
 from .adamw_state import export_state
 from .arguments import check_arguments, check_divide_factor, engine_buckets
 from .audit import listed
-from .backward import CANNOT_DROP, BackwardHooks, Observer
+from .backward import BackwardHooks
 from .declared import ByGroup, Declared
+from .feed import CANNOT_DROP, Observer
 from .joint import optimizers_of
 from .optimizer_base import on_own_device
 from .optimizer_state import OptimizerWithState
@@ -22,6 +23,7 @@ from .rank_local import RankLocal
 from .second_optimizer import SecondOptimizer
 from .selection import Entry, entries_of
 from .step import Request, take_step
+from .worker import expect_no_capture
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -97,7 +99,8 @@ class SparseOptimizer(OptimizerWithState):
         overlap_backward: adds each gradient to the error-feedback residual as soon as the backward
             pass has made it, sends it and frees it; the top-k runs beside the next forward pass.
             `grad` is then None, all backward passes of a step but the last belong under `no_sync`,
-            and a step cannot be dropped after its first. Needs a `lag` of 1 or more.
+            and a step cannot be dropped after its first: once a pass has failed, or its gradients
+            are cleared, every further pass and `step` raise RuntimeError. Needs a `lag` of 1 or more.
         buckets: in how many parts the parameters of each dtype and sharding are sent, each with its
             own top-k. By default 8, and fewer below 4 million parameters. Only with
             `overlap_backward` or a bfloat16 residual.
@@ -184,7 +187,7 @@ class SparseOptimizer(OptimizerWithState):
             self._declared = Declared(split, tied, model)
             self._followers = optimizers_of(also_steps, SparseOptimizer)
             if overlap_backward:
-                self._hooks = BackwardHooks(self._feed_for, self._gradient_observers)
+                self._hooks = BackwardHooks(self._feed_for)
             self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)
@@ -275,6 +278,7 @@ class SparseOptimizer(OptimizerWithState):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
         if self._hooks is not None and self._sync.in_step:
+            self._sync.feed.expect_usable()
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
         for other in self._followers:
@@ -306,6 +310,7 @@ class SparseOptimizer(OptimizerWithState):
             raise RuntimeError(
                 "scape: this optimizer is in another one's also_steps; call flush() of that one"
             )
+        expect_no_capture(self._survey.device)
         optimizers = [self, *self._followers]
         for optimizer in optimizers:
             optimizer._sync.settle("flush()")
@@ -334,16 +339,12 @@ class SparseOptimizer(OptimizerWithState):
     def _step_all(self, scaled: bool, flush: bool = False, lr_scale: float = 1) -> None:
         optimizers = [self, *self._followers]
         requests = [optimizer._request_step(scaled, lr_scale) for optimizer in optimizers]
-        try:
-            take_step(requests, self._max_norm(), getattr(self, "grad_scale", None), flush)
-        finally:
-            for optimizer in optimizers:
-                if optimizer._hooks is not None and not optimizer._sync.in_step:
-                    optimizer._hooks.end_step()
+        take_step(requests, self._max_norm(), getattr(self, "grad_scale", None), flush)
         for optimizer in optimizers:
             optimizer._removed_entries = 0
 
     def _request_step(self, scaled: bool, lr_scale: float) -> Request:
+        expect_no_capture(self._survey.device)
         self._replace_overwrite_warning(None)
         self._follow_changes()
         self._listing.expect_frozen()
@@ -362,6 +363,8 @@ class SparseOptimizer(OptimizerWithState):
                 "scape: a newer optimizer has parameters of this one, and with overlap_backward "
                 "only one can take their gradients; step that one"
             )
+        self._hooks.end_passes()
+        self._sync.feed.expect_usable()
         if scaled and self._sync.in_step and self._sync.feed.scale is None:
             raise RuntimeError(
                 "scape: overlap_backward needs the loss scale during the backward pass; use "

@@ -12,12 +12,13 @@ import torch
 import torch.distributed as dist
 
 from . import loss_scale, topology
+from ._compile import CompiledGraphs
 from .audit import Audit, listed
 from .backward import BackwardHooks, displace_others
 from .communicator import Communicator, expect_agreement, expect_backend
 from .declared import Declared
 from .engine import expect_kernels
-from .feed import Feed
+from .feed import Feed, Observer
 from .groups import Settings, settings_of, unsupported
 from .joint import expect_joinable
 from .listing import Listing
@@ -25,7 +26,7 @@ from .local_optimizer import LocalOptimizer
 from .local_state import OverwriteWarning
 from .parallel import ModelParts
 from .parameters import local, with_placeholders
-from .private_groups import PrivateGroups
+from .private_groups import PrivateGroups, abort_abandoned
 from .rank_local import RankLocal
 from .state import KEY
 from .survey import Survey
@@ -60,6 +61,7 @@ class OptimizerBase(torch.optim.Optimizer):
     _overlap_masks: bool | None
     _buckets: int | None  # of each engine: 0 for none, None for the default
     _hooks: BackwardHooks | None  # with overlap_backward
+    _gradient_observers: list[Observer]  # likewise
     _overwrite_warning: OverwriteWarning | None
     _declared: Declared
     _divide_factor: float | None
@@ -119,6 +121,8 @@ class OptimizerBase(torch.optim.Optimizer):
         if (leader := self._led_by()) is not None:
             parts.stage = leader._sync.parts.stage
 
+        displace_others(self._hooks, (p.tensor for p in survey.entries))
+        abort_abandoned(group, survey.device)
         replicas = Communicator(group, survey.device)
         self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
         self._private = None
@@ -139,7 +143,8 @@ class OptimizerBase(torch.optim.Optimizer):
         self.state.clear()
         # The moments are sharded, so these are placeholders. Removing one resets a parameter.
         self.state.update({p.tensor: {KEY: 0} for p in self._parameters})
-        displace_others(self._hooks, (p.tensor for p in self._parameters))
+        hooked = self._hooks is not None and self._gradient_name == "grad"
+        self._graphs = CompiledGraphs(self._sync.buckets, overlap=hooked)
         self._watch_parameters()
 
     def _start(
@@ -160,6 +165,8 @@ class OptimizerBase(torch.optim.Optimizer):
         sync.start({**self._options, "max_norm": self.max_grad_norm or 0.0}, self._settings())
         for second in self._sync.second if hasattr(self, "_sync") else ():
             sync.add_second(second)
+        if self._hooks is not None:
+            sync.feed.observers = self._gradient_observers
         self._sync: Sync = sync
         self._audit, self._placeholders = audit, placeholders
         self._parameters = [p for p in (*synced, *own.parameters) if not p.placeholder]
@@ -169,8 +176,8 @@ class OptimizerBase(torch.optim.Optimizer):
         return [settings_of(group, self._options["density"]) for group in self.param_groups]
 
     def _watch_parameters(self) -> None:
-        if self._hooks is not None and not self._hooks.displaced and self._gradient_name == "grad":
-            self._hooks.watch(p for bucket in self._sync.buckets for p in bucket.parameters)
+        if self._hooks is not None and not self._hooks.displaced:
+            self._hooks.watch(self._sync.feed)
 
     @on_own_device
     def _feed_for(self, tensor: torch.Tensor) -> Feed | None:
@@ -181,6 +188,7 @@ class OptimizerBase(torch.optim.Optimizer):
         if not any(p.tensor is tensor and p.listed for p in self._parameters):
             return None
         self._listing.expect_frozen()
+        self._graphs.check()
         self._sync.begin(self._settings(), self._max_norm(), loss_scale.current())
         self._has_state, self._consolidated = True, None
         return self._sync.feed
@@ -189,7 +197,7 @@ class OptimizerBase(torch.optim.Optimizer):
         """For an integration with a buffer of its own, once that has a parameter's whole gradient."""
         feed = self._sync.feed if self._sync.in_step else self._feed_for(tensor)
         if feed is not None and (k := feed.places.get(id(tensor))) is not None:
-            feed.add(k, feed.take(k), last=True)
+            feed.add(k, last=True)
 
     def _follow_listing(self) -> None:
         if (unknown := self._listing.follow(self.param_groups)) is not None:

@@ -3,10 +3,12 @@
 
 from __future__ import annotations
 
+import gc
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -23,13 +25,61 @@ class _Groups:
     kind: tuple[object, ...]
     within: dist.ProcessGroup | None
     between: dist.ProcessGroup
+    device: torch.device
     user: weakref.ref[PrivateGroups]
-    in_step: bool = False
+    # Steps. The worker counts `ended`, perhaps after the next one has begun.
+    begun: int = 0
+    ended: int = 0
+    abandoned_because: str | None = None
+    aborted: bool = False
+
+    def is_abandoned(self) -> bool:
+        """If so, they may have unmatched collectives, and are never used again."""
+        return self.abandoned_because is not None or (self.begun > self.ended and not self.user())
+
+    def abort(self) -> None:
+        """An unmatched NCCL kernel would block every device-wide synchronization, until torch's
+        watchdog ends the process. Gloo's collectives only wait on their own threads."""
+        self.abandoned_because = self.abandoned_because or "another rank has abandoned this step"
+        if self.device.type == "cuda" and not self.aborted:
+            self.aborted = True
+            for group in filter(None, (self.within, self.between)):
+                if abort := getattr(dist.distributed_c10d, "_abort_process_group", None):
+                    abort(group)
+                else:  # before torch 2.6, this aborts too
+                    dist.destroy_process_group(group)
 
 
 # torch keeps every group until it is destroyed, so later optimizers take those of deleted ones.
 _made: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[Ranks, list[_Groups]]]
 _made = weakref.WeakKeyDictionary()
+
+
+def _made_for(parent: dist.ProcessGroup) -> list[_Groups]:
+    return _made.setdefault(dist.group.WORLD, {}).setdefault(ranks_of(parent), [])
+
+
+def _on_any_rank(flags: list[bool], parent: dist.ProcessGroup, device: torch.device) -> list[bool]:
+    """Ranks fail, and collect their garbage, at different times."""
+    if not flags:
+        return flags
+    largest = torch.tensor(flags, dtype=torch.uint8, device=device)
+    with explain_errors():
+        dist.all_reduce(largest, dist.ReduceOp.MAX, parent)
+    return [*map(bool, largest.tolist())]
+
+
+def abort_abandoned(group: dist.ProcessGroup | None, device: torch.device) -> None:
+    """Collective. Ends what earlier optimizers have left in the middle of a step. The ranks do so
+    together, because a rank that aborts alone fails the pending collectives of the others."""
+    parent = group or dist.group.WORLD
+    made = _made_for(parent)
+    every = [groups for each in _made[dist.group.WORLD].values() for groups in each]
+    if any(g.device.type == "cuda" and g.begun > g.ended and not g.is_abandoned() for g in every):
+        gc.collect()  # a traceback may be all that refers to their optimizer
+    flags = _on_any_rank([groups.is_abandoned() for groups in made], parent, device)
+    for groups in [*compress(made, flags), *filter(_Groups.is_abandoned, every)]:
+        groups.abort()
 
 
 class PrivateGroups:
@@ -39,27 +89,34 @@ class PrivateGroups:
         """Collective."""
         parent = group or dist.group.WORLD
         kind = size, topology.options_of(parent, device)._timeout, dist.get_backend(parent)
-        made = _made.setdefault(dist.group.WORLD, {}).setdefault(ranks_of(parent), [])
-        taken = [g.kind != kind or g.in_step or g.user() is not None for g in made]
-        with explain_errors():
-            if made:  # ranks collect their garbage at different times
-                flags = torch.tensor(taken, dtype=torch.uint8, device=device)
-                dist.all_reduce(flags, dist.ReduceOp.MAX, parent)
-                taken = flags.tolist()
-            if all(taken):
+        made = _made_for(parent)
+        taken = [g.kind != kind or g.user() is not None or g.is_abandoned() for g in made]
+        taken = _on_any_rank(taken, parent, device)
+        if all(taken):
+            with explain_errors():
                 within, between = (
                     topology.new_subgroups(parent, size, device)
                     if size > 1
                     else (None, _copy(parent, device, len(made)))
                 )
-                made.append(_Groups(kind, within, between, weakref.ref(self)))
+            made.append(_Groups(kind, within, between, device, weakref.ref(self)))
         self._groups = made[[*taken, False].index(False)]
         self._groups.user = weakref.ref(self)
         self.within, self.between = self._groups.within, self._groups.between
 
-    def mark(self, in_step: bool) -> None:
-        """Groups that are left in a step may have unmatched collectives, and are not used again."""
-        self._groups.in_step = in_step
+    def begin_step(self) -> None:
+        """Call it before the step's first collective starts, and end_step() after its last has."""
+        self._groups.begun += 1
+
+    def end_step(self) -> None:
+        self._groups.ended += 1
+
+    def abandon(self, cause: str) -> None:
+        """The step will never end. The first cause stays."""
+        self._groups.abandoned_because = self._groups.abandoned_because or cause
+
+    def abandoned_because(self) -> str | None:
+        return self._groups.abandoned_because
 
 
 def _copy(parent: dist.ProcessGroup, device: torch.device, number: int) -> dist.ProcessGroup:

@@ -49,12 +49,13 @@ class SlicedNode(Slices):
         for part, place in self._pairs(i, gradient, self._sum(self._places[i][0])):
             place.add_(part)
 
-    def close(self, i: int) -> list[tuple[int, torch.Tensor]]:
-        """Call it for the tensors from the last to the first. Collective if that completes a batch:
-        returns its tensors, last first, each with this rank's slice of the mean gradient."""
-        batch = self._places[i][0]
-        if i != self._batches[batch].start:
-            return []
+    def firsts(self) -> set[int]:
+        """The first tensor of each batch."""
+        return {batch.start for batch in self._batches}
+
+    def close(self, first: int) -> dict[int, torch.Tensor]:
+        """Collective. Returns this rank's slice of the mean gradient for each tensor of a batch."""
+        batch = self._places[first][0]
         start, rows = time.perf_counter(), self._sum(batch)
         del self._sums[batch]
         mean = rows.new_empty(rows.shape[1])
@@ -63,8 +64,9 @@ class SlicedNode(Slices):
                 dist.reduce_scatter_tensor(mean, rows.view(-1), group=self._group)
         mean.div_(self._size)
         self._spent += time.perf_counter() - start
-        tensors = reversed(self._batches[batch])
-        return [(j, mean.narrow(0, self._places[j][1], self.lengths[j])) for j in tensors]
+        return {
+            j: mean.narrow(0, self._places[j][1], self.lengths[j]) for j in self._batches[batch]
+        }
 
     def all_gather(self, weights: list[torch.Tensor], density: float) -> None:
         start = time.perf_counter()

@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -20,6 +22,23 @@ from .parallel import ModelParts
 from .parameters import Parameter, in_forward_order
 from .private_groups import PrivateGroups
 from .second_optimizer import SecondOptimizer
+from .worker import StreamWorker, Worker
+
+
+def _release(buckets: list[Bucket], worker: Worker | None, stream: torch.cuda.Stream) -> None:
+    """Lets a deleted optimizer's GPU memory go. torch keeps the tensors of a collective that nobody
+    has waited for, such as the next masks', and the top-k may still run. The host does not wait."""
+    if torch.cuda._is_in_bad_fork():
+        return
+    if isinstance(worker, StreamWorker):
+        worker.let_go()
+        stream = worker.stream
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        for bucket in buckets:
+            for memory in bucket.comm.memory, bucket.comm.staging:
+                memory.record_stream(stream)
+            with suppress(RuntimeError, ValueError):  # the process group has failed or is gone
+                bucket.engine.core.wait_for_masks(stream.cuda_stream)
 
 
 class Sync:
@@ -84,6 +103,9 @@ class Sync:
             error = e
         if self._within is not None:  # options can be valid for some slices only
             expect_agreement([self.replicas.group], {}, error)
+        if (device := self.comm.memory.device).type == "cuda":
+            worker, stream = self.feed and self.feed.worker, torch.cuda.current_stream(device)
+            weakref.finalize(self, _release, self.buckets, worker, stream).atexit = False
         for bucket in self.buckets:
             bucket.broadcast_weights(self.replicas)
 
@@ -99,7 +121,8 @@ class Sync:
     def settle(self, needs_state: str | None = None) -> None:
         """Waits for the worker; call it before touching an engine. `needs_state` names an
         operation that is refused in the middle of a step."""
-        if needs_state and self.in_step:
+        if needs_state and self.feed is not None and self.feed.in_step:
+            self.feed.expect_usable()
             raise RuntimeError(
                 f"scape: with overlap_backward, {needs_state} is not possible between a backward "
                 "pass and step(), where part of the gradient is on its way; do it after step()"

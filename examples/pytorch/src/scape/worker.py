@@ -7,7 +7,7 @@ import atexit
 import os
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import SimpleQueue
 
@@ -20,11 +20,22 @@ PATIENCE_SECONDS = 0.25  # of that wait
 EXIT_SECONDS = 10.0  # for a job to end when the interpreter does
 
 
+def expect_no_capture(device: torch.device) -> None:
+    if device.type == "cuda" and torch.cuda.is_current_stream_capturing():
+        raise RuntimeError(
+            "scape: step(), and a backward pass with overlap_backward, cannot be captured into a "
+            "CUDA graph; capture the model alone, with make_graphed_callables or torch.compile"
+        )
+
+
 class Worker:
     """Runs each job at once."""
 
-    def submit(self, job: Job, reads: torch.Tensor | None = None) -> None:
-        """The job `reads` a tensor that the caller is about to free."""
+    def note_producer(self) -> None:
+        """The next job reads a tensor that the current stream writes."""
+
+    def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
+        """The job `reads` tensors that the caller is about to free."""
         job()
 
     def wait(self) -> None:
@@ -35,28 +46,59 @@ class Worker:
 
 
 class StreamWorker(Worker):
-    """Enqueues each job on a side stream. The host never waits."""
+    """Enqueues each job on a side stream. The host never waits.
 
-    def __init__(self, device: torch.device) -> None:
-        self._device, self._stream = device, torch.cuda.Stream(device, priority=-1)
+    After record_stream(), the allocator reuses a block only once the host has seen the side stream
+    pass it, and the host runs far ahead. So a job's tensors are held until the next job, and their
+    streams then wait for it, which makes the blocks reusable at once.
+    """
 
-    def submit(self, job: Job, reads: torch.Tensor | None = None) -> None:
-        if torch.cuda.is_current_stream_capturing():
-            raise RuntimeError(
-                "scape: overlap_backward cannot be captured into a CUDA graph; capture the model "
-                "alone, with make_graphed_callables or torch.compile"
-            )
-        self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        if reads is not None:
-            reads.record_stream(self._stream)
-        with torch.cuda.stream(self._stream):
-            job()
+    def __init__(self, device: torch.device, waits_for_peers: bool) -> None:
+        """If jobs wait for other ranks' backward passes, this rank's must not wait for them in
+        turn, since a peer may be in a collective of the model. Then record_stream() it is."""
+        self._device, self.stream = device, torch.cuda.Stream(device, priority=-1)
+        self._holds = not waits_for_peers
+        self._producers: dict[int, torch.cuda.Stream] = {}  # of the next job, by address
+        self._held: list[torch.Tensor] = []
+        self._held_from: list[torch.cuda.Stream] = []
+        self._read = torch.cuda.Event()  # after the job of the held tensors
+
+    def note_producer(self) -> None:
+        address = torch._C._cuda_getCurrentRawStream(self._device.index)
+        if address not in self._producers:
+            self._producers[address] = torch.cuda.current_stream(self._device)
+
+    def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
+        self.note_producer()
+        producers, self._producers = [*self._producers.values()], {}
+        for producer in producers:
+            self.stream.wait_stream(producer)
+        self._release()
+        self._held, self._held_from = [*reads], producers
+        try:
+            with torch.cuda.stream(self.stream):
+                job()
+        finally:
+            self._read.record(self.stream)
+            if not self._holds:
+                self.let_go()
 
     def wait(self) -> None:
-        torch.cuda.current_stream(self._device).wait_stream(self._stream)
+        torch.cuda.current_stream(self._device).wait_stream(self.stream)
+        self._release()
 
     def end_backward(self) -> None:
         self.wait()  # a graphed model writes its next gradients into the same memory
+
+    def let_go(self) -> None:
+        """Drops the held tensors without making any stream wait."""
+        while self._held:
+            self._held.pop().record_stream(self.stream)
+
+    def _release(self) -> None:
+        for producer in self._held_from if self._held else ():
+            producer.wait_event(self._read)
+        self._held = []
 
 
 class _Backlog:
@@ -81,7 +123,7 @@ class _Backlog:
                     item[0]()
             except Exception as error:
                 self.error = error
-            del item  # frees the gradient
+            del item  # frees the gradients
             with self.changed:
                 self.count, self.bytes, self.stalled = self.count - 1, self.bytes - size, False
                 self.changed.notify_all()
@@ -109,8 +151,8 @@ class ThreadWorker(Worker):
         _threads[thread] = backlog
         weakref.finalize(self, backlog.jobs.put, None)
 
-    def submit(self, job: Job, reads: torch.Tensor | None = None) -> None:
-        backlog, size = self._backlog, 0 if reads is None else reads.nbytes
+    def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
+        backlog, size = self._backlog, sum(tensor.nbytes for tensor in reads)
         self._expect_working()
         with backlog.changed:
             # The thread may be waiting for a rank that waits for this backward pass, as in
@@ -137,6 +179,6 @@ class ThreadWorker(Worker):
             raise RuntimeError(text if text.startswith("scape") else f"scape: {text}") from error
 
 
-def worker_beside(device: torch.device) -> Worker:
+def worker_beside(device: torch.device, waits_for_peers: bool) -> Worker:
     """One that runs beside the model on `device`."""
-    return StreamWorker(device) if device.type == "cuda" else ThreadWorker()
+    return StreamWorker(device, waits_for_peers) if device.type == "cuda" else ThreadWorker()

@@ -25,7 +25,7 @@ class DeferredClipping:
         self._sketch: Sketch | None = None  # of the freed gradients
         if optimizer.overlap_backward and with_norm:
             sketch = self._sketch = Sketch(optimizer._survey.device)
-            optimizer._gradient_observers.append(sketch.add_gradient)
+            optimizer._gradient_observers.append(sketch.add_batch)
             self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
         self._limit_is_announced = False
         self._norm: torch.Tensor | None = None
@@ -99,6 +99,7 @@ class DeferredClipping:
             sketch.add_tables([bucket.table for bucket in sync.buckets])
             self._norm = sketch.mean_norm(sync.replicas.group, own)
         elif self._sketch is not None:
+            sync.settle()  # the worker fills the sketch
             self._norm = self._sketch.mean_norm(sync.replicas.group, own, sync.feed.scale)
         else:
             raise RuntimeError(
@@ -130,7 +131,7 @@ class DeferredClipping:
         """Call it when the framework is done with the optimizer."""
         self.withdraw()
         if self._sketch is not None:
-            self._optimizer._gradient_observers.remove(self._sketch.add_gradient)
+            self._optimizer._gradient_observers.remove(self._sketch.add_batch)
             self._after_step.remove()
             self._sketch = None
 

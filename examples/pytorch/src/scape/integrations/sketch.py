@@ -9,8 +9,8 @@ its squared norm is an unbiased estimate of that gradient's.
 from __future__ import annotations
 
 import functools
-import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,7 @@ from ..tensor_table import TensorTable, elements
 BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
 BLOCK = 509 * BINS  # with a prime factor, so that blocks do not line up with a matrix's rows
 PIECE = 128 * BLOCK  # elements that are copied side by side for one matrix product
+LONG = 16 * BLOCK  # elements of a gradient in a batch that is worth launches of its own
 
 
 @functools.cache
@@ -54,16 +55,27 @@ class Sketch:
     def __init__(self, device: torch.device) -> None:
         self._signs = _signs(device)
         self._folded = torch.zeros_like(self._signs)
+        self._starts: tuple[object, list[int]] = None, []  # of these parameters, end to end
 
     def add_tables(self, tables: Sequence[TensorTable]) -> None:
         """Adds what is in `grad`, with a few launches per PIECE elements."""
-        places = random.Random(0)
+        start = 0
         for piece in (piece for table in tables for piece in _pieces(table)):
-            self._add(piece, places)
+            self._add(piece, start)
+            start += piece.numel()
 
-    def add_gradient(self, parameter: Parameter, gradient: torch.Tensor) -> None:
-        """For gradients that come one by one, in any order and any number of times."""
-        self._add(elements(gradient), random.Random(parameter.name))
+    def add_batch(self, parameters: Sequence[Parameter], batch: Mapping[int, torch.Tensor]) -> None:
+        """For gradients by their place in `parameters`, which ranks may batch differently and add
+        any number of times. Short neighbours share their launches."""
+        if self._starts[0] is not parameters:
+            self._starts = parameters, [0, *accumulate(p.length for p in parameters)]
+        run: list[torch.Tensor] = []
+        for k in sorted(batch):
+            run.append(elements(batch[k]))
+            if k + 1 not in batch or max(batch[k].numel(), batch[k + 1].numel()) > LONG:
+                piece = torch.cat(run) if len(run) > 1 else run[0]
+                self._add(piece, self._starts[1][k + 1] - piece.numel())
+                run = []
 
     def clear(self) -> None:
         self._folded.zero_()
@@ -87,11 +99,16 @@ class Sketch:
         norm = sketch[:BINS].norm() / dist.get_world_size(group)
         return norm if local_square is None else norm.hypot(sketch[BINS].sqrt())
 
-    def _add(self, piece: torch.Tensor, places: random.Random) -> None:
-        blocks, rest = divmod(piece.numel(), BLOCK)
-        first_sign, offset = places.randrange(BLOCK - blocks), places.randrange(BLOCK - rest)
-        whole, tail = piece.split([blocks * BLOCK, rest])
+    def _add(self, piece: torch.Tensor, start: int) -> None:
+        """Element i of the whole goes to i % BLOCK, with the sign of its block."""
+        block, offset = divmod(start, BLOCK)
+        head = min(-offset % BLOCK, piece.numel())
+        blocks, tail = divmod(piece.numel() - head, BLOCK)
+        first, whole, last = piece.split([head, blocks * BLOCK, tail])
+        if head:
+            self._folded[offset : offset + head].addcmul_(first, self._signs[block])
+            block += 1
         if blocks:
-            signs = self._signs[first_sign : first_sign + blocks].to(whole)
-            self._folded += signs @ whole.reshape(blocks, BLOCK)
-        self._folded[offset : offset + rest].add_(tail, alpha=places.choice((-1, 1)))
+            self._folded += self._signs[block : block + blocks].to(whole) @ whole.reshape(-1, BLOCK)
+        if tail:
+            self._folded[:tail].addcmul_(last, self._signs[block + blocks])

@@ -1,0 +1,124 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Measures what `overlap_backward` costs the host per tensor, and what it reserves on a GPU.
+
+    python -m bench.hooks time --tensors 1000
+    torchrun --standalone --nproc_per_node=2 -m bench.hooks memory
+
+`time` runs one rank on the CPU, with tensors of 64 elements. The worker's jobs run inline, as they
+do for a GPU. It prints the CPU time that the hooks add to a backward pass, as the median over steps
+of two micro-batches.
+
+`memory` needs a GPU per rank. The host enqueues whole steps while the device is held back, and the
+table has the peak that torch's allocator reserves, without what the process had before.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import statistics
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+from unittest import mock
+
+import scape
+import torch
+import torch.distributed as dist
+from scape.worker import Worker
+
+SPARSE = {"density": 0.1, "ramp_steps": 0, "max_grad_norm": 1.0}
+
+
+def cpu_us(work: Callable[[], object]) -> float:
+    start = time.thread_time()
+    work()
+    return 1e6 * (time.thread_time() - start)
+
+
+def step_us(weights: list[torch.Tensor], optimizer: Any) -> tuple[float, float, float]:
+    """Of a pass under no_sync(), of the last pass, and of step() with zero_grad()."""
+    times = []
+    for context in optimizer.no_sync, nullcontext:
+        loss = torch.stack([weight * weight for weight in weights]).sum()
+        with context():
+            times.append(cpu_us(loss.backward))
+        if not optimizer.overlap_backward and context is not nullcontext:
+            optimizer.zero_grad()  # or the next pass would add, which one with hooks need not
+    return times[0], times[1], cpu_us(lambda: (optimizer.step(), optimizer.zero_grad()))
+
+
+def host_time(tensors: int, steps: int) -> None:
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    medians = []
+    for options in {}, {"overlap_backward": True, "buckets": 8}:
+        weights = [torch.nn.Parameter(torch.randn(8, 8)) for _ in range(tensors)]
+        with mock.patch("scape.feed.worker_beside", lambda *_: Worker()):
+            optimizer = scape.SparseAdamW(weights, **SPARSE, **options)
+        samples = [step_us(weights, optimizer) for _ in range(steps)]
+        medians.append([statistics.median(column) / tensors for column in zip(*samples)])
+    print(f"{'us per tensor':<20}{'without':>9}{'overlap':>9}{'added':>9}")
+    for name, plain, hooked in zip(("first micro-batch", "last micro-batch", "step"), *medians):
+        print(f"{name:<20}{plain:9.1f}{hooked:9.1f}{hooked - plain:9.1f}")
+
+
+def reserved_mib(peer: str, layers: int, width: int, steps: int) -> float:
+    gc.collect()
+    torch.cuda.synchronize()
+    torch.cuda.empty_cache()
+    before = torch.cuda.memory_reserved()
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(layers))).cuda()
+    if peer == "ddp":
+        forward = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    else:
+        forward, overlaps = model, peer == "overlap_backward"
+        optimizer = scape.SparseAdamW(model.parameters(), **SPARSE, overlap_backward=overlaps)
+    x = torch.full((2, width), 1.0 + dist.get_rank(), device="cuda")
+    for step in range(steps):
+        if step == 3:  # DDP has rebuilt its buckets, and scape's first audits have waited
+            torch.cuda.synchronize()
+            torch.cuda.empty_cache()
+            torch.cuda.reset_peak_memory_stats()
+        torch.cuda._sleep(10**9)  # cycles
+        forward(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.cuda.synchronize()
+    return float(torch.cuda.max_memory_reserved() - before) / 2**20
+
+
+def memory(layers: int, width: int, steps: int) -> None:
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    torch.nn.Linear(8, 8).cuda()(torch.ones(2, 8).cuda()).sum().backward()  # cuBLAS's workspaces
+    weights = 4 * layers * (width + 1) * width / 2**20
+    for peer in "ddp", "scape", "overlap_backward":
+        mib = reserved_mib(peer, layers, width, steps)
+        if dist.get_rank() == 0:
+            print(f"{peer:<20}{mib:9.0f} MiB{4 * mib / weights:7.1f} bytes per parameter")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("what", choices=["time", "memory"])
+    parser.add_argument("--tensors", type=int, default=1000, help="for time (default: %(default)s)")
+    parser.add_argument("--layers", type=int, default=32, help="for memory (default: %(default)s)")
+    parser.add_argument("--width", type=int, default=1024, help="of a layer (default: %(default)s)")
+    parser.add_argument("--steps", type=int, help="(default: 40 for time, 4 for memory)")
+    arguments = parser.parse_args()
+    if arguments.what == "time":
+        host_time(arguments.tensors, arguments.steps or 40)
+    else:
+        memory(arguments.layers, arguments.width, max(arguments.steps or 4, 4))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Starts NCCL collectives that follow each other as one group, which is one kernel.
+
+With CUDA_DEVICE_MAX_CONNECTIONS=1 all streams share one hardware queue. A collective that waits
+there for the one before it holds back the model's kernels, for as long as the link takes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+
+class _Launch:
+    """Collectives of one kind. It stands in for the Work of each, and starts them when needed."""
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self._group, self._device = group, device
+        self.unstarted: list[partial[dist.Work]] = []
+        self._works: list[dist.Work] = []
+
+    def start(self) -> None:
+        starts, self.unstarted = self.unstarted, []
+        if len(starts) == 1:
+            self._works = [starts[0]()]
+        elif starts:
+            # torch has a call of its own for several all-gathers, and then wants no device.
+            device = self._device if starts[0].func is dist.all_to_all_single else None
+            with dist._coalescing_manager(self._group, device, async_ops=True) as manager:
+                for start in starts:
+                    start()
+            self._works = manager.works
+
+    def wait(self) -> None:
+        self.start()
+        while self._works:
+            self._works.pop().wait()
+
+    def is_completed(self) -> bool:
+        self.start()
+        return all(work.is_completed() for work in self._works)
+
+
+class Grouping:
+    """For one process group. Ranks may group all-to-alls differently, but not all-gathers."""
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self._new_launch = partial(_Launch, group, device)
+        self._launch: _Launch | None = None
+
+    @contextmanager
+    def together(self, unless: bool = False) -> Iterator[None]:
+        """What is started inside begins at the end, after all that is on the current stream."""
+        self._launch = None if unless else self._new_launch()
+        try:
+            yield
+            if self._launch is not None:
+                self._launch.start()
+        finally:
+            self._launch = None
+
+    def start(self, collective: partial[dist.Work]) -> Any:
+        """Returns an object with wait() and is_completed()."""
+        if (launch := self._launch) is None:
+            return collective()
+        if not launch.unstarted or launch.unstarted[0].func is not collective.func:
+            launch.start()
+            launch = self._launch = self._new_launch()
+        launch.unstarted.append(collective)
+        return launch

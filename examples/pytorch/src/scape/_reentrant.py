@@ -1,0 +1,59 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the autograd nodes that may run a backward pass of their own, as reentrant checkpoints do.
+
+The graph does not show which parameters such a node reaches, and a hook cannot walk the graph. So
+the nodes of Python's autograd functions are noted when the forward pass makes them.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections import Counter
+from typing import Any
+
+import torch
+from torch.autograd.function import BackwardCFunction
+
+_pending: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+_reenters: dict[str, bool] = {}  # by function, once one of its nodes has run
+
+
+def _function(node: Any) -> str:
+    """By name, since a script may define the class anew in every call."""
+    kind = getattr(node, "_forward_cls", type(node))
+    return f"{kind.__module__} {kind.__qualname__}"
+
+
+@functools.cache
+def watch_functions() -> None:
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def note(node: BackwardCFunction) -> None:
+        if _reenters.get(_function(node), True):
+            _pending[id(node)] = node
+
+    BackwardCFunction.__init__ = note
+
+
+def pending() -> Counter[str]:
+    """How many such nodes of each function are yet to run."""
+    return Counter(map(_function, list(_pending.values())))
+
+
+def suspects(counts: Counter[str]) -> frozenset[tuple[str, int]]:
+    """Leaves out of pending()'s result the functions that have since run without reentering."""
+    return frozenset(item for item in counts.items() if _reenters.get(item[0], True))
+
+
+def note_reentry(node: Any) -> None:
+    _reenters[_function(node)] = True
+
+
+def end_pass() -> None:
+    """Call it in a final callback of the outermost pass."""
+    for key, node in list(_pending.items()):
+        if torch._C._will_engine_execute_node(node):
+            del _pending[key]
+            # A checkpoint that reached no parameter this time may do so later.
+            function = _function(node)
+            _reenters.setdefault(function, "checkpoint" in function.split()[1].lower())

@@ -1,0 +1,186 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Wraps the calls of torch's that would silently do nothing once `grad` has been taken.
+
+They are wrapped when the first optimizer with `overlap_backward` is made, and behave as before for
+all other tensors.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import warnings
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
+
+import torch
+import torch._dynamo
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from . import loss_scale
+
+# They read `grad` as a matter of course, and scape's integrations see to what they want.
+_LIBRARIES = ("scape", "torch", "accelerate", "lightning", "pytorch_lightning", "transformers")
+
+
+class Taker(Protocol):
+    """What takes gradients out of `grad` during the backward pass. Keys are ids of tensors."""
+
+    def has_taken(self, key: int) -> bool: ...
+    def on_cleared(self, key: int, to_none: bool, call: str) -> None: ...
+    def is_accumulating(self, key: int) -> bool: ...
+    def on_new_hook(self, key: int) -> None: ...
+    def gradients_taken(self) -> int: ...
+    def on_failed_pass(self, error: BaseException, taken_before: int) -> None: ...
+
+
+takers: weakref.WeakSet[Taker] = weakref.WeakSet()
+taker_of: weakref.WeakValueDictionary[int, Taker] = weakref.WeakValueDictionary()  # by id
+
+
+@functools.cache
+def install() -> None:
+    register_optimizer_step_pre_hook(_refuse_other_step)
+    # From torch 2.6, clip_grad_norm_ calls this function, however it was imported.
+    _wrap(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", _clip)
+    _wrap(torch.autograd, "_engine_run_backward", _run_backward)
+    _wrap(torch.nn.Module, "zero_grad", _zero_grad)
+    _wrap(torch.optim.Optimizer, "zero_grad", _zero_grad)
+    _wrap(torch.Tensor, "register_post_accumulate_grad_hook", _register_hook)
+
+
+def _wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
+    """`around` gets the original function as its first argument."""
+    if (original := getattr(owner, name, None)) is None:
+        return
+
+    @functools.wraps(original)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return around(original, *args, **kwargs)
+
+    _never_compile(wrapped, around)
+    setattr(owner, name, wrapped)
+
+
+def _never_compile(*functions: Callable[..., Any]) -> None:
+    """Unlike torch.compiler.disable, this costs a call nothing and leaves its callees alone."""
+    for function in functions:
+        torch._dynamo.eval_frame.skip_code(function.__code__)
+
+
+def _has_taken(tensors: Iterable[torch.Tensor]) -> bool:
+    return any((taker := taker_of.get(key)) and taker.has_taken(key) for key in map(id, tensors))
+
+
+def _parameters(owner: torch.nn.Module | torch.optim.Optimizer) -> Iterable[torch.Tensor]:
+    if isinstance(owner, torch.nn.Module):
+        return owner.parameters()  # type: ignore[no-any-return]
+    return (p for group in owner.param_groups for p in group["params"])
+
+
+def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    if not type(optimizer).__module__.startswith("torch.optim."):  # others may wrap scape's
+        return
+    if taker_of and _has_taken(_parameters(optimizer)):
+        raise RuntimeError(
+            "scape: an optimizer with overlap_backward has taken the gradients of this "
+            f"{type(optimizer).__name__}; delete scape's before the backward pass"
+        )
+
+
+def _clip(clip: Callable[..., Any], parameters: Any, *args: Any, **kwargs: Any) -> Any:
+    tensors = [parameters] if torch.is_tensor(parameters) else list(parameters)
+    if _has_taken(tensors):
+        raise RuntimeError(
+            "scape: with overlap_backward the gradients are freed during the backward pass, so "
+            "clip_grad_norm_ sees none; remove it and pass max_grad_norm to the optimizer"
+        )
+    return clip(tensors, *args, **kwargs)
+
+
+def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Autograd runs no final callback after an exception."""
+    before = [(weakref.ref(taker), taker.gradients_taken()) for taker in takers]
+    try:
+        return run(*args, **kwargs)
+    except BaseException as error:
+        if torch._C._current_graph_task_id() < 0:
+            loss_scale.forget()
+        for taker, taken in before:
+            _report_failure(taker(), error, taken)
+        raise
+
+
+def _report_failure(taker: Taker | None, error: BaseException, taken: int) -> None:
+    """A function of its own, so that the traceback does not keep `taker` alive."""
+    if taker is not None:
+        taker.on_failed_pass(error, taken)
+
+
+def _zero_grad(zero_grad: Callable[..., None], self: Any, set_to_none: bool = True) -> None:
+    if not torch.compiler.is_compiling() or _has_taker(self):
+        _report_cleared(self, set_to_none)
+    zero_grad(self, set_to_none)
+
+
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
+def _has_taker(owner: Any) -> bool:
+    """Spares other models a graph break."""
+    return any(id(p) in taker_of for p in _parameters(owner))
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _report_cleared(owner: Any, to_none: bool) -> None:
+    call = f"{type(owner).__name__}.zero_grad()"
+    for key in map(id, _parameters(owner)) if taker_of else ():
+        if (taker := taker_of.get(key)) is not None:
+            taker.on_cleared(key, to_none, call)
+
+
+def _register_hook(register: Callable[..., Any], self: torch.Tensor, hook: Any) -> Any:
+    handle = register(self, hook)
+    if (taker := taker_of.get(id(self))) is not None:
+        taker.on_new_hook(id(self))
+    return handle
+
+
+class _WatchedGrad(property):
+    pass
+
+
+def watch_grad(kind: type[torch.Tensor]) -> None:
+    """Reports `p.grad = None` and `del p.grad`, which leave no trace where `grad` is None.
+    Warns a script that looks first, as in `if p.grad is not None: p.grad.zero_()`."""
+    grad = inspect.getattr_static(kind, "grad")
+    if isinstance(grad, _WatchedGrad):
+        return
+
+    def read(tensor: torch.Tensor) -> torch.Tensor | None:
+        value: torch.Tensor | None = grad.__get__(tensor)
+        if (
+            value is None
+            and (taker := taker_of.get(key := id(tensor)))
+            and taker.is_accumulating(key)
+        ):
+            _warn_of_reading(sys._getframe(1).f_globals.get("__name__", ""))
+        return value
+
+    def assign(tensor: torch.Tensor, value: torch.Tensor | None = None) -> None:
+        grad.__set__(tensor, value)
+        if value is None and (taker := taker_of.get(id(tensor))) is not None:
+            taker.on_cleared(id(tensor), True, "setting grad to None")
+
+    _never_compile(read, assign)
+    kind.grad = _WatchedGrad(read, assign, assign, grad.__doc__)
+
+
+def _warn_of_reading(module: str) -> None:
+    if module.partition(".")[0] not in _LIBRARIES:
+        warnings.warn(
+            "scape: grad is None after a pass under no_sync(), because overlap_backward has added "
+            "it to the error-feedback residual. It will be part of the next step, whatever this "
+            "code means to do to it",
+            stacklevel=3,
+        )

@@ -1,0 +1,140 @@
+# SPDX-License-Identifier: Apache-2.0
+"""overlap_backward on streams: their order, the gradients' memory, and the optimizer's end."""
+
+import gc
+import time
+from unittest import mock
+
+import machine
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from reference import SPARSE, mlp, ours, train
+from torch import nn
+
+pytestmark = [pytest.mark.gpu_only, pytest.mark.core]
+OVERLAP = {"overlap_backward": True, "buckets": 3}
+KINDS = [((40, 33), torch.float32), ((64, 20), torch.bfloat16), ((50,), torch.float32)] * 3
+
+
+def hold_back():
+    """Lets the host run ahead of the current stream."""
+    torch.cuda._sleep(20_000_000)  # cycles
+
+
+def trained(device, streams=None, **options):
+    """The weights after steps of two micro-batches. With `streams`, the tensors' gradients come
+    from these in turn."""
+    random = torch.Generator().manual_seed(dist.get_rank())
+    noise = [torch.randn(8, *shape, generator=random).to(device, t) for shape, t in KINDS]
+    weights = [nn.Parameter(torch.ones_like(values[0])) for values in noise]
+    optimizer = ours(None, SPARSE, weights, max_grad_norm=1.0, **OVERLAP, **options)
+
+    def term(k, i):
+        if streams is None:
+            return (weights[k] * noise[k][i]).sum()
+        main, own = torch.cuda.current_stream(), streams[k % len(streams)]
+        own.wait_stream(main)
+        with torch.cuda.stream(own):
+            hold_back()
+            value = (weights[k] * noise[k][i]).sum()
+        main.wait_stream(own)
+        value.record_stream(main)
+        return value
+
+    for step in range(4):
+        with optimizer.no_sync():
+            sum(term(k, 2 * step) for k in range(len(weights))).backward()
+        sum(term(k, 2 * step + 1) for k in range(len(weights))).backward()
+        optimizer.step()
+    return torch.cat([p.detach().float().flatten() for p in weights]).cpu()
+
+
+def is_bitwise_the_cpu():
+    """Every gradient is a batch of its own, so the next one may get its memory."""
+    expected = trained("cpu", process_group=dist.new_group(backend="gloo"))
+    with mock.patch.multiple(scape.feed, BATCH_BYTES=1, BATCH_FRACTION=0):
+        assert torch.equal(trained(machine.device()), expected)
+    streams = [torch.cuda.Stream(), torch.cuda.Stream()]
+    assert torch.equal(trained(machine.device(), streams), expected)
+
+
+def reuses_the_memory_of_gradients():
+    weights = [nn.Parameter(torch.ones(16, 16, device=machine.device())) for _ in range(24)]
+    with mock.patch.object(scape.feed, "BATCH_BYTES", 1):
+        optimizer = ours(None, SPARSE, weights, **OVERLAP)
+    addresses = set()
+    for p in weights:
+        p.register_post_accumulate_grad_hook(lambda p: addresses.add(p.grad.data_ptr()))
+    for _ in range(2):
+        addresses.clear()
+        loss = sum((p * (1.0 + dist.get_rank())).sum() for p in weights)
+        hold_back()
+        loss.backward()
+        optimizer.step()
+    assert len(addresses) <= 6  # two batches of two, and what autograd holds meanwhile
+
+
+def groups_what_starts_together():
+    """The first pass sends all buckets at its end. Each dtype has an all-gather of its masks."""
+    with mock.patch.object(dist, "_coalescing_manager", wraps=dist._coalescing_manager) as grouped:
+        trained(machine.device())
+    devices = [call.args[1] for call in grouped.call_args_list]
+    assert devices.count(None) == 4 and machine.device() in devices
+
+
+def streams():
+    is_bitwise_the_cpu()
+    reuses_the_memory_of_gradients()
+    groups_what_starts_together()
+
+
+def test_streams(ranks):
+    ranks(2, streams)
+
+
+def frees_its_memory():
+    for options, in_step in ({}, False), (OVERLAP, False), (OVERLAP, True):
+        model = nn.Linear(128, 128).to(machine.device())
+        optimizer = ours(model, SPARSE, **options)
+        train(model, optimizer, 2, lambda m, _: m.weight.sum() * dist.get_rank())
+        if in_step:
+            with optimizer.no_sync():
+                model.weight.sum().backward()
+        gc.collect()
+        left = torch.cuda.memory_allocated() - optimizer._sync.comm.memory.nbytes
+        del optimizer
+        gc.collect()
+        torch.cuda.synchronize()
+        deadline = time.monotonic() + 30
+        while torch.cuda.memory_allocated() > left and time.monotonic() < deadline:
+            time.sleep(0.05)  # for torch's watchdog
+        assert torch.cuda.memory_allocated() <= left, (options, in_step)
+
+
+def test_a_deleted_optimizer_frees_its_memory(ranks):
+    ranks(2, frees_its_memory)
+
+
+def refuses_a_capture():
+    for options in {}, OVERLAP:
+        model, x = mlp(), torch.ones(2, 32, device=machine.device())
+        optimizer = ours(model, SPARSE, **options)
+        stream = torch.cuda.Stream()
+        stream.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(stream):
+            train(model, optimizer, 2)
+        passes = [lambda m=model, x=x: m(x).sum().backward()] if options else []
+        for work in optimizer.step, optimizer.flush, *passes:
+            capture = torch.cuda.graph(torch.cuda.CUDAGraph(), stream=stream)
+            with capture, pytest.raises(RuntimeError, match=r"scape: .* cannot be captured"):
+                x.add_(0)  # torch warns of an empty graph
+                work()
+        model.zero_grad()
+        train(model, optimizer, 1)
+        assert optimizer.report()["step"] == 2
+
+
+def test_a_captured_step_is_refused(ranks):
+    ranks(1, refuses_a_capture)

@@ -56,15 +56,15 @@ class LocalOptimizer:
                     f"scape: the rank-local parameter '{p.name}' is on {p.tensor.device} and its "
                     f"state on {device}. {OFFLOADING}"
                 )
-        self._expect_gradients()
+        self.expect_gradients()
 
-    def _expect_gradients(self) -> None:
+    def expect_gradients(self) -> None:
         for p in self.with_gradient():
             expect_gradient(p.tensor.grad, self._packed[p].shape, f"parameter '{p.name}'")
 
     def own_square(self) -> torch.Tensor:
         """The squared norm of this rank's gradients, as one float64."""
-        self._expect_gradients()
+        self.expect_gradients()
         gradients = (p.tensor.grad.to_dense() for p in self.with_gradient())
         device = self._replicas.memory.device
         norms = [torch.linalg.vector_norm(g, dtype=torch.float32).to(device) for g in gradients]

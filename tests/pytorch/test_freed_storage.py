@@ -288,7 +288,8 @@ def one_gradient():
     table = ours(model)._sync.buckets[0].table
     p = model[0].weight
     i = [q.tensor is p for q in table.parameters].index(True)
-    for gradient in 2 * p, (2 * p).T.contiguous().T, (2 * p).to_sparse():
+    sparse = [] if machine.on_gpu() else [(2 * p).to_sparse()]  # the emulator lacks its kernels
+    for gradient in 2 * p, (2 * p).T.contiguous().T, *sparse:
         p.grad, expected = gradient, 2 * p.detach()
         with freed(p):
             found = table.gradient(i)

@@ -3,14 +3,29 @@
 
 from __future__ import annotations
 
+import warnings
+import weakref
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
+from megatron.core import rerun_state_machine as reruns
 
 from ...optimizer import SparseOptimizer
+
+_CANNOT_DROP = "a step cannot be dropped after its last backward pass; call step() first"
+_CANNOT_CHANGE = "scale the loss instead, or turn overlap_grad_reduce off"
+
+# The methods of a gradient buffer that write or free it: the chunk's method that calls each, and
+# what to do if gradients have been sent.
+_WRITERS = {
+    "reset": ("zero_grad_buffer()", _CANNOT_DROP),
+    "scale_gradients": ("scale_gradients()", _CANNOT_CHANGE),
+    "deregister_grad_pool_for_offload": ("offload_grad_buffers()", _CANNOT_DROP),
+    "offload_to_cpu": ("offload_grad_buffers()", _CANNOT_DROP),
+}
 
 
 def reading_main_grad(kind: type[SparseOptimizer]) -> type[SparseOptimizer]:
@@ -36,32 +51,111 @@ def changes_after_backward(name: str, p: torch.Tensor, chunk: Any) -> bool:
     )
 
 
+def _why_passes_may_be_repeated(config: Any) -> str | None:
+    """Megatron throws the gradients of such passes away."""
+    machine = reruns._GLOBAL_RERUN_STATE_MACHINE  # the getter would make one
+    drives_the_loop = machine is not None and machine.state != reruns.RerunState.NOT_RUNNING_YET
+    if drives_the_loop and machine.get_mode() != reruns.RerunMode.DISABLED:
+        return f"rerun_mode is {machine.get_mode().value!r}; pass --rerun-mode disabled"
+    if config.moe_expert_rank_capacity_factor is not None:
+        return "moe_expert_rank_capacity_factor is set"
+    return None
+
+
 class Handover:
-    """Takes the place of the collectives of the chunks' bucket groups.
+    """Takes the place of the collectives of the chunks' bucket groups, and guards their buffers.
 
     With overlap_grad_reduce, Megatron reports each gradient of the last micro-batch. Like Megatron,
     this learns in the first step how many reports complete a parameter. What is not handed over by
     the step is read then, so results do not depend on it.
+
+    Attributes:
+        ended_early: the step for the gradients in the buffers has been taken before its call.
     """
 
     def __init__(
         self, chunks: Sequence[Any], early: Mapping[torch.Tensor, SparseOptimizer]
     ) -> None:
         """`early` has the parameters that may be handed over before the step."""
-        self._early = early
-        self._expected: Counter[torch.Tensor] = Counter()
-        self._reports: Counter[torch.Tensor] = Counter()
-        self._given: set[torch.Tensor] = set()
+        self._early = {p: weakref.ref(owner) for p, owner in early.items()}  # the model has self
+        self._config, self._replicas = chunks[0].config, chunks[0].dp_cp_group.size()
+        self._buffers = [b for c in chunks for b in (*c.buffers, *c.expert_parallel_buffers)]
+        self._parameters: list[torch.Tensor] = []
+        for buffer in self._buffers:
+            for name in _WRITERS:
+                setattr(buffer, name, partial(self._write, buffer, name))
         for chunk in chunks:
             for group in [*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups]:
                 own = [p for bucket in group.buckets for p in bucket.params_list]
+                self._parameters += own
                 group.register_grad_ready = partial(self._report, group)
-                group.start_grad_sync = partial(self._give, own)
-                group.finish_grad_sync = partial(self._check, group)
+                group.start_grad_sync = partial(self._start, own)
+                group.finish_grad_sync = partial(self._finish, group)
+        for p in self._parameters:
+            p.main_grad = p.main_grad.data  # the same memory, with a version counter of its own
+        self._expected: Counter[torch.Tensor] = Counter()
+        self._given: dict[torch.Tensor, tuple[torch.Tensor, int]] = {}  # main_grad and its version
+        self._buffers_when_given: list[int] = []
+        self._held_because: str | None = None
+        self._has_warned = False
+        self._forget_gradients()
 
-    def end_step(self) -> None:
+    def has_sent(self) -> bool:
+        return bool(self._given)
+
+    def has_new_gradients(self) -> bool:
+        """Since the last step, and since the buffers were zeroed. Fused kernels change no version,
+        so finish_grad_sync counts too."""
+        return self._finished or self._versions() != self._old_versions
+
+    def expect_none_sent(self, action: str, advice: str = "call step() first") -> None:
+        if self._given:
+            raise RuntimeError(
+                f"scape: {action} came between a backward pass and step(). With "
+                f"overlap_grad_reduce the gradients are on their way by then, so {advice}"
+            )
+
+    def expect_buffers(self) -> None:
+        if any(b.grad_data.untyped_storage().nbytes() < b.grad_data.nbytes for b in self._buffers):
+            raise RuntimeError(
+                "scape: the gradient buffers are offloaded; call restore_grad_buffers() before the "
+                "backward pass"
+            )
+
+    def begin_step(self, *_: object) -> None:
+        self.expect_buffers()
+        changed = (p.main_grad is not g or g._version != v for p, (g, v) in self._given.items())
+        if any(changed) or self._buffer_versions() != self._buffers_when_given:
+            self.expect_none_sent("a change of main_grad", _CANNOT_CHANGE)
+        if self._held_because is not None and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                "scape: despite overlap_grad_reduce, gradients wait for step(), because Megatron "
+                f"may repeat a backward pass ({self._held_because})",
+                stacklevel=2,
+            )
+
+    def end_step(self, *_: object) -> None:
         self._expected |= self._reports
-        self._reports, self._given = Counter(), set()
+        self._given = {}
+        self._forget_gradients()
+
+    def _forget_gradients(self) -> None:
+        self._reports: Counter[torch.Tensor] = Counter()
+        self._old_versions = self._versions()
+        self._finished = self.ended_early = False
+
+    def _versions(self) -> list[int]:
+        return [p.main_grad._version for p in self._parameters]
+
+    def _buffer_versions(self) -> list[int]:
+        return [buffer.grad_data._version for buffer in self._buffers]
+
+    def _write(self, buffer: Any, name: str, *args: object, **kwargs: object) -> None:
+        self.expect_none_sent(*_WRITERS[name])
+        getattr(type(buffer), name)(buffer, *args, **kwargs)
+        if name == "reset" and buffer is self._buffers[0]:
+            self._forget_gradients()
 
     def _report(self, group: Any, p: torch.Tensor, *_: object, **__: object) -> None:
         if p in self._given:
@@ -75,15 +169,34 @@ class Handover:
             if self._reports[p] == self._expected[p]:
                 self._give([p])
 
-    def _give(self, parameters: Iterable[torch.Tensor], *_: object, **__: object) -> None:
-        for p in parameters:
-            if p in self._early and p not in self._given:
-                self._given.add(p)
-                self._early[p]._add_gradient(p)
+    def _start(self, parameters: Iterable[torch.Tensor], force_all_reduce: bool = False) -> None:
+        self._expect_no_all_reduce(force_all_reduce)
+        if self._early:
+            self.expect_buffers()
+            self._give(parameters)
 
-    @staticmethod
-    def _check(group: Any, *_: object, **__: object) -> None:
+    def _give(self, parameters: Iterable[torch.Tensor]) -> None:
+        if not self._given:
+            self._held_because = _why_passes_may_be_repeated(self._config)
+            if self._held_because is not None:
+                return
+            self._buffers_when_given = self._buffer_versions()
+        for p in parameters:
+            if p in self._early and p not in self._given and (owner := self._early[p]()):
+                self._given[p] = p.main_grad, p.main_grad._version
+                owner._add_gradient(p)
+
+    def _finish(self, group: Any, force_all_reduce: bool = False) -> None:
         """Megatron's own check of this rank's gradients, which it makes before reducing them."""
+        self._expect_no_all_reduce(force_all_reduce)
+        self._finished, self.ended_early = True, False
         config = group.ddp_config
         if config.check_for_nan_in_grad or config.check_for_large_grads:
             group.check_grads(config.check_for_nan_in_grad, config.check_for_large_grads)
+
+    def _expect_no_all_reduce(self, force_all_reduce: bool) -> None:
+        if force_all_reduce and self._replicas > 1:
+            raise RuntimeError(
+                "scape: force_all_reduce (--save-wgrads-interval) asks for the mean gradient, "
+                "which no rank has; main_grad stays this replica's own"
+            )

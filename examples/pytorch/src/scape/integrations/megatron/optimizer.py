@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 import torch
 from megatron.core import optimizer as megatron
-from megatron.core.optimizer.optimizer import MegatronOptimizer
+from megatron.core.optimizer.optimizer import MegatronOptimizer, ProxyDict
 from megatron.core.process_groups_config import ProcessGroupCollection
 
 from ...adamw_state import set_master_weights
@@ -18,7 +18,7 @@ from ...optimizer import SparseOptimizer
 from ..pretraining import Options
 from .checkpoint import Checkpoints, Section
 from .gradients import Handover, changes_after_backward, is_tied, reading_main_grad
-from .settings import expect_supported
+from .settings import NO_MEAN, expect_supported
 
 
 def get_megatron_optimizer(
@@ -82,6 +82,10 @@ def _split_by_tensor_parallelism(section: Section) -> list[torch.Tensor]:
     return [p for p in section.parameters() if getattr(p, "tensor_model_parallel", False)]
 
 
+def _max_grad_norm(config: megatron.OptimizerConfig) -> float:
+    return float(config.clip_grad) if config.clip_grad > 0 else math.inf
+
+
 class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
     """Its `optimizer` is scape's, for `report()` and `memory()`. With expert parallelism, `experts`
     is that of the experts, or None on a stage without any."""
@@ -129,7 +133,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
             pipeline_group=first.pp_group if first.pp_group.size() > 1 else None,
             split={first.tp_group: _split_by_tensor_parallelism(dense)},
             tied={groups.embd: tied} if tied else None,
-            max_grad_norm=config.clip_grad if config.clip_grad > 0 else math.inf,
+            max_grad_norm=_max_grad_norm(config),
             also_steps=experts.optimizer,
         )
         super().__init__(dense.optimizer, config)
@@ -138,28 +142,78 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._checkpoints = Checkpoints(self._sections, config.bf16, options.save_adamw_state)
         owners = {p: s.optimizer for s in self._sections if s.optimizer for p in s.parameters()}
         self._handover = Handover(chunks, {p: owners[p] for p in early if overlaps})
+        self.optimizer.register_step_pre_hook(self._handover.begin_step)
+        self.optimizer.register_step_post_hook(self._handover.end_step)
         self._loss_scale = torch.ones(1, device=dense.parameters()[0].device)
+        self._all_ranks = first.dp_cp_group, first.tp_group, first.pp_group
+        self._clip_grad, self._just_loaded = config.clip_grad, True
+        if (model_parallel := getattr(groups, "mp", None)) is not None:
+            self.grad_stats_parallel_group = model_parallel
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         return [group for section in self._sections for group in section.groups]
 
+    @param_groups.setter
+    def param_groups(self, _: object) -> None:
+        raise AttributeError("scape: the groups cannot be replaced; change their entries")
+
+    @property
+    def state(self) -> Any:
+        """Placeholders, since the moments are sharded. With experts, as ChainedOptimizer's."""
+        if self.experts is None:
+            return self.optimizer.state
+        return ProxyDict([self.optimizer.state, self.experts.state])
+
+    @state.setter
+    def state(self, state: Any) -> None:
+        if self.experts is not None:
+            raise AttributeError("scape: the experts have a state of their own, experts.state")
+        self.optimizer.state = state
+
     def get_parameters(self) -> list[torch.Tensor]:
         return [p for section in self._sections for p in section.parameters()]
 
+    def get_dsa_split_parameters(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        indexer: list[torch.Tensor] = []
+        others: list[torch.Tensor] = []
+        for group in self.param_groups:
+            (indexer if group.get("is_dsa_indexer") else others).extend(group["params"])
+        return indexer, others
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.optimizer.zero_grad(set_to_none)
+        self._follow_clip_grad()
 
     def get_loss_scale(self) -> torch.Tensor:
         return self._loss_scale
 
     def prepare_grads(self) -> bool:
-        return False
+        """Collective. Whether a rank has an Inf or a NaN in its gradients; waits for the device.
+
+        The caller may then leave the step out. Sent gradients need one, so if there are any, it is
+        taken here and skipped, and the caller's only returns False."""
+        self._handover.expect_buffers()
+        gradients = [p.main_grad for p in self.get_parameters() if p.numel()]
+        largest = torch.stack([x.float() for x in torch._foreach_norm(gradients, math.inf)])
+        flags = largest.new_full((2,), self._handover.has_sent())
+        flags[0] = ~largest.isfinite().all()
+        for group in self._all_ranks:
+            torch.distributed.all_reduce(flags, torch.distributed.ReduceOp.MAX, group)
+        found, sent = map(bool, flags.tolist())
+        if found and sent:
+            self.step_with_ready_grads()
+            self._handover.ended_early = True
+        return found
 
     def step_with_ready_grads(self) -> bool:
         """Clips too. Returns False if all ranks have skipped the step; waits for the device."""
+        if self._handover.ended_early:
+            self._handover.ended_early = False
+            return False
+        self._follow_clip_grad()
         self.optimizer.step()
-        self._handover.end_step()
+        self._just_loaded = False
         return bool(self.optimizer._sync.buckets[0].engine.nonfinite.item() == 0)
 
     def step(self) -> tuple[bool, float | None, None]:
@@ -168,13 +222,34 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         return taken, self.get_grad_norm() if taken else None, None
 
     def get_grad_norm(self) -> float:
-        """Of the last step."""
+        """Of the last step. Raises RuntimeError between a backward pass and the step."""
+        if self._handover.has_new_gradients():
+            raise RuntimeError(
+                f"scape: get_grad_norm() came before step(), and {NO_MEAN}; step() clips by "
+                "OptimizerConfig.clip_grad and returns the norm"
+            )
         return float(self.optimizer.gradient_norm())
+
+    def _follow_clip_grad(self) -> None:
+        """Megatron reads it in every step. A script may also have set scape's own attribute."""
+        if self.config.clip_grad != self._clip_grad:
+            self._clip_grad = self.config.clip_grad
+            self.optimizer.max_grad_norm = _max_grad_norm(self.config)
+
+    def quantize_and_sync_model_params_from_main_params(self) -> None:
+        """Has nothing to do for float32 weights, nor directly after a load."""
+        if not self._just_loaded and any(p.dtype != torch.float32 for p in self.get_parameters()):
+            raise RuntimeError(
+                "scape: a master weight is kept as its difference from the model's weight, which "
+                "therefore cannot be restored from it; load the model's state_dict"
+            )
 
     def reload_model_params(self, state_dict: object = None) -> None:
         """The master weights become the model's, and changes that were not yet sent are dropped."""
         if state_dict is not None:
             raise ValueError("scape: master weights cannot be loaded from a model's state_dict")
+        self._handover.expect_none_sent("reload_model_params()")
+        self._just_loaded = True
         for section in self._sections:
             if section.optimizer is not None:
                 set_master_weights(section.optimizer._sync, {p: p for p in section.parameters()})
@@ -186,13 +261,16 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         metadata: Mapping[str, Any] | None = None,
     ) -> dict[Any, Any]:
         """For dist_checkpointing; every rank calls it. Its `load` needs `is_loading=True`."""
+        self._handover.expect_none_sent("sharded_state_dict()")
         if is_loading:
             return self._checkpoints.to_load(model_sharded_state_dict)
         return self._checkpoints.to_save(model_sharded_state_dict, metadata or {})
 
     def load_state_dict(self, state_dict: dict[Any, Any]) -> None:
         """Takes what dist_checkpointing has loaded, after the model has its weights."""
+        self._handover.expect_none_sent("load_state_dict()")
         self._checkpoints.restore(state_dict)
+        self._just_loaded = True
 
     def state_dict(self, *_: object, **__: object) -> NoReturn:
         raise RuntimeError(
@@ -202,6 +280,14 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
 
     def clip_grad_norm(self, clip_grad: float) -> NoReturn:
         raise RuntimeError("scape: step() clips by OptimizerConfig.clip_grad; call only that")
+
+    clip_grad_norm_separate_dsa_indexer = clip_grad_norm
+
+    def get_grads_for_grad_norm(self, grad_norm_group: str | None = None) -> NoReturn:
+        raise RuntimeError(f"scape: {NO_MEAN}; step() returns its norm")
+
+    def get_dsa_split_grad_norms(self) -> NoReturn:
+        raise RuntimeError(f"scape: {NO_MEAN}; step() returns one norm for all parameters")
 
     def count_zeros(self) -> NoReturn:
         raise RuntimeError("scape: no rank has the mean gradient, so its zeros cannot be counted")

@@ -15,7 +15,7 @@ from ..pretraining import Options
 _SHARDED = "scape shards the moments and the master weights itself"
 _GATHERED = "scape gathers the changes of the weights in its step"
 _FLOAT32 = "scape keeps its state in float32, on the device"
-_NO_MEAN = "no rank has the mean gradient before the update"
+NO_MEAN = "no rank has the mean gradient before the update"
 _ONE_NORM = "scape clips all parameters by one norm"
 _UNTESTED = "scape does not know where it places the parameters"
 
@@ -32,7 +32,7 @@ _OPTIMIZER: dict[str, tuple[object, str]] = {
     "use_precision_aware_optimizer": (False, _FLOAT32),
     "optimizer_cpu_offload": (False, _FLOAT32),
     "optimizer_cuda_graph": (False, "scape's step is not captured"),
-    "log_num_zeros_in_grad": (False, _NO_MEAN),
+    "log_num_zeros_in_grad": (False, NO_MEAN),
     "grad_norm_skip_threshold": (math.inf, "scape skips only steps that are not finite"),
     "dsa_indexer_clip_grad": (None, _ONE_NORM),
     "embedding_min_norm": (None, "it needs the distributed optimizer"),

@@ -13,6 +13,7 @@ import os
 import runpy
 import sys
 import warnings
+from unittest import mock
 
 os.environ["TORCH_COMPILE_DISABLE"] = "1"  # for Megatron's fused operations
 
@@ -45,6 +46,8 @@ def _replace_cuda():
     torch.cuda.current_device = lambda: "cpu"
     torch.cuda.set_device = lambda *_: None
     torch.cuda.synchronize = lambda *_: None
+    torch.cuda.get_rng_state = lambda *_: torch.get_rng_state()
+    torch.cuda.set_rng_state = lambda *_: None
     stream = _Stream()
     torch.cuda.current_stream = lambda *_: stream
     torch.cuda.Stream = _Stream
@@ -62,8 +65,10 @@ def _replace_cuda():
     dist.init_process_group = lambda backend=None, *args, **kwargs: start("gloo", *args, **kwargs)
 
 
-def _allow_sequence_parallelism(wrapper):
+def allow_sequence_parallelism():
     """Without Transformer Engine or Apex, no norm marks its weights for the sum of gradients."""
+    from megatron.core.ops.norm.torch_norm import WrappedTorchNorm as wrapper
+
     make = wrapper.__new__
 
     def norm(cls, config, *args, **kwargs):
@@ -82,17 +87,25 @@ def _on_the_host(values, as_numpy=False, **_):
     return values.numpy() if as_numpy and torch.is_tensor(values) else values
 
 
-def install():
-    with warnings.catch_warnings():
+@contextlib.contextmanager
+def importing():
+    """Megatron's modules ask for the GPU's properties, after which no rank could be forked."""
+    absent = {"is_available": lambda: False, "_lazy_init": mock.Mock(side_effect=RuntimeError)}
+    with warnings.catch_warnings(), mock.patch.multiple(torch.cuda, **absent):
         warnings.simplefilter("ignore")  # that Transformer Engine and Apex are missing
         import megatron.core.models.gpt.experimental_attention_variant_module_specs  # noqa: F401
         import megatron.core.nccl_allocator  # noqa: F401  # or each forked rank imports it
+
+        yield
+
+
+def install():
+    with importing():
         from megatron.core import tensor_parallel
-        from megatron.core.ops.norm.torch_norm import WrappedTorchNorm
         from megatron.core.transformer.moe import token_dispatcher
     token_dispatcher.maybe_move_tensor_to_cpu = _on_the_host
     _replace_cuda()
-    _allow_sequence_parallelism(WrappedTorchNorm)
+    allow_sequence_parallelism()
     tensor_parallel.random.initialize_rng_tracker(inference_rng_tracker=True)  # needs no device
     tensor_parallel.model_parallel_cuda_manual_seed = lambda *_, **__: None
 

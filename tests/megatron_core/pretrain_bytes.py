@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Megatron-LM's own training loop, flags and checkpoints on CPUs, as pretrain_gpt.py starts them.
+"""Megatron-LM's own training loop, flags and checkpoints, as pretrain_gpt.py starts them.
 That script is not part of the wheel."""
 
 import collections
@@ -7,6 +7,7 @@ import inspect
 import sys
 from types import SimpleNamespace
 
+import machine
 import torch
 from megatron.core.enums import ModelType
 from megatron.training import global_vars, initialize, pretrain, training
@@ -20,7 +21,7 @@ FLAGS = f"""
     --max-position-embeddings {LENGTH} --micro-batch-size 2 --global-batch-size 8
     --hidden-dropout 0 --attention-dropout 0 --lr 2e-3 --adam-eps 1e-5 --log-interval 1
     --tokenizer-type NullTokenizer --vocab-size 255 --num-workers 0
-    --transformer-impl local --use-cpu-initialization --no-masked-softmax-fusion
+    --transformer-impl local --no-masked-softmax-fusion
     --no-gradient-accumulation-fusion --no-persist-layer-norm --no-rope-fusion
     --no-save-rng --no-load-rng --no-one-logger --eval-iters 0 --eval-interval 99
 """.split()
@@ -34,15 +35,17 @@ def hide_the_missing_gpu():
     torch.cuda.device_memory_used = lambda *_: 0
     torch.cuda.memory_stats = lambda *_: collections.defaultdict(int)
     torch.cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, minor=0)
-    torch.cuda.get_rng_state = lambda *_: torch.get_rng_state()
     torch.cuda.device_count = lambda: 1
     torch.optim.Optimizer._accelerator_graph_capture_health_check = lambda _: None
     torch.Tensor.pin_memory = lambda tensor: tensor
     torch.nn.Module.cuda = lambda module, *_: module
+
+
+def compile_nothing():
+    """Neither the datasets' C++ helpers, nor the fused operations."""
     start = initialize.initialize_megatron
-    training.initialize_megatron = lambda **arguments: start(
-        **{**arguments, "allow_no_cuda": True, "skip_dependency_compilation": True}
-    )
+    how = {"allow_no_cuda": not machine.on_gpu(), "skip_dependency_compilation": True}
+    training.initialize_megatron = lambda **arguments: start(**{**arguments, **how})
     training.set_jit_fusion_options = training.warmup_training_kernels = lambda *_, **__: None
 
 
@@ -51,13 +54,13 @@ def datasets(samples, **_):
 
 
 def forward(batches, model):
-    tokens = next(batches)
-    future = torch.ones(1, 1, LENGTH, LENGTH, dtype=torch.bool).triu(1)
-    positions = torch.arange(LENGTH).expand(len(tokens), -1)
+    tokens = next(batches).to(machine.device())
+    future = torch.ones(1, 1, LENGTH, LENGTH, dtype=torch.bool, device=tokens.device).triu(1)
+    positions = torch.arange(LENGTH, device=tokens.device).expand(len(tokens), -1)
     output = model(tokens[:, :-1], positions, future, labels=tokens[:, 1:].contiguous())
 
     def total(losses):
-        count = torch.tensor(losses.numel(), dtype=torch.int)
+        count = torch.tensor(losses.numel(), dtype=torch.int, device=losses.device)
         return losses.sum(), count, {"lm loss": torch.stack([losses.sum().detach(), count])}
 
     return output, total
@@ -65,7 +68,10 @@ def forward(batches, model):
 
 def main(*flags):
     sys.argv[1:] = [*FLAGS, *flags]
-    hide_the_missing_gpu()
+    if not machine.on_gpu():
+        sys.argv.append("--use-cpu-initialization")
+        hide_the_missing_gpu()
+    compile_nothing()
     args = parse_and_validate_args()
     datasets.is_distributed = True
     config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))

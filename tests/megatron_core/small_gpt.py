@@ -4,9 +4,10 @@
 import inspect
 import warnings
 
+import machine
 import torch
 import torch.distributed as dist
-from megatron.core import dist_checkpointing, parallel_state
+from megatron.core import dist_checkpointing, parallel_state, tensor_parallel
 from megatron.core import optimizer as megatron
 from megatron.core.distributed import (
     DistributedDataParallel,
@@ -25,6 +26,14 @@ LENGTH, BATCH, MICROBATCHES = 16, 2, 2
 TEXT = torch.tensor(list(inspect.getsource(inspect).encode()))
 EXACT = {"density": 1, "wire": "float32"}
 SPARSE = {"density": 0.1, "ramp_steps": 4}
+OVERLAP = {"overlap_grad_reduce": True}
+EXPERTS = {
+    "num_moe_experts": 4,
+    "moe_router_topk": 2,
+    "moe_aux_loss_coeff": 0.01,
+    "moe_token_dispatcher_type": "alltoall",
+    "add_bias_linear": False,
+}
 
 
 def start(tp=1, pp=1, chunks=None, ep=1, **layout):
@@ -34,10 +43,11 @@ def start(tp=1, pp=1, chunks=None, ep=1, **layout):
     parallel_state.initialize_model_parallel(
         tp, pp, chunks, expert_model_parallel_size=ep, **layout
     )
+    tensor_parallel.model_parallel_cuda_manual_seed(0)
 
 
 def largest(value):
-    value = torch.tensor(float(value), dtype=torch.float64)
+    value = torch.tensor(float(value), dtype=torch.float64, device=machine.device())
     dist.all_reduce(value, dist.ReduceOp.MAX)
     return value.item()
 
@@ -74,7 +84,7 @@ def _gpt(config, chunk):
         post_process=parallel_state.is_pipeline_last_stage(**where),
         share_embeddings_and_output_weights=True,
         vp_stage=chunk,
-    )
+    ).to(machine.device())
 
 
 class Run:
@@ -113,8 +123,8 @@ class Run:
 
     def _forward(self, batches, model):
         tokens = next(batches)
-        future = torch.ones(1, 1, LENGTH, LENGTH, dtype=torch.bool).triu(1)
-        positions = torch.arange(LENGTH).expand(BATCH, -1)
+        future = torch.ones(1, 1, LENGTH, LENGTH, dtype=torch.bool, device=tokens.device).triu(1)
+        positions = torch.arange(LENGTH, device=tokens.device).expand(BATCH, -1)
         losses = model(tokens[:, :-1], positions, future, labels=tokens[:, 1:].contiguous())
         counted = tokens[:, 1:] != ord(" ")  # so that the replicas count other numbers of tokens
 
@@ -128,12 +138,13 @@ class Run:
         seed = 1000 * self.schedule.num_steps + parallel_state.get_data_parallel_rank()
         random = torch.Generator().manual_seed(seed)
         starts = torch.randint(len(TEXT) - LENGTH, (MICROBATCHES, BATCH, 1), generator=random)
+        batches = TEXT[starts + torch.arange(LENGTH + 1)].to(machine.device())
         for chunk in self.chunks:
             chunk.zero_grad_buffer()
         self.optimizer.zero_grad()
         losses = get_forward_backward_func()(
             forward_step_func=self._forward,
-            data_iterator=[iter(TEXT[starts + torch.arange(LENGTH + 1)]) for _ in self.chunks],
+            data_iterator=[iter(batches) for _ in self.chunks],
             model=self.chunks,
             num_microbatches=MICROBATCHES,
             seq_length=LENGTH,
@@ -142,11 +153,15 @@ class Run:
         )
         self.loss = sum(losses) / MICROBATCHES
 
+    def step(self):
+        self.taken, self.norm, _ = self.optimizer.step()
+        self.schedule.step(1)
+        return self
+
     def train(self, steps):
         for _ in range(steps):
             self.backward()
-            self.taken, self.norm, _ = self.optimizer.step()
-            self.schedule.step(1)
+            self.step()
         return self
 
     def _checkpoint(self, metadata, is_loading=False):

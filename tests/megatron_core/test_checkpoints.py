@@ -8,10 +8,10 @@ from megatron.core.dist_checkpointing.strategies.fully_parallel import (
     FullyParallelLoadStrategyWrapper,
 )
 from megatron.core.dist_checkpointing.strategies.torch import TorchDistLoadShardedStrategy
-from small_gpt import EXACT, SPARSE, Run, start
-from test_training import EXPERTS
+from small_gpt import EXACT, EXPERTS, SPARSE, Run, start
 
 pytestmark = pytest.mark.slow
+long = pytest.mark.gloo_only("GPUs have shorter cases, since they may be emulated")
 GATED = {"gated_linear_unit": True, "activation_func": torch.nn.functional.silu}
 BOTH = {"save_adamw_state": True}
 
@@ -27,6 +27,7 @@ def switch(folder, layout, options):
     assert Run(EXACT, seed=3, **options).load(folder / "both").train(3).distance(ours.train(3)) == 0
 
 
+@long
 @pytest.mark.parametrize(
     ("layout", "options"),
     [({"tp": 2}, GATED), ({"pp": 2, "ep": 2}, {**EXPERTS, "moe_layer_freq": [0, 1]})],
@@ -74,6 +75,7 @@ def lengths():
     return {tuple(part.global_shape for part in state.values()) for state in states}
 
 
+@long
 def test_all_saves_have_one_structure(ranks):
     """Which --ckpt-assume-constant-structure relies on."""
     assert [*map(len, ranks(2, lengths))] == [1, 1]
@@ -99,6 +101,7 @@ def after_restart(folder, layout, options):
     return loaded
 
 
+@long
 @pytest.mark.parametrize(
     ("layout", "options", "before", "after", "old_rank"),
     [
@@ -125,6 +128,7 @@ def split_otherwise(folder):
     assert run.train(2).copies_are_equal()
 
 
+@long
 def test_another_split_needs_adams_state(ranks, tmp_path):
     for name, scape in ("scape", SPARSE), ("both", {**SPARSE, **BOTH}):
         ranks(2, before_restart, tmp_path / name, {"tp": 2}, {}, scape)

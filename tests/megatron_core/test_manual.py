@@ -8,6 +8,8 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import machine
+import on_cpu
 import pytest
 import torch.distributed as dist
 from manual_blocks import ROOT, manual_blocks
@@ -27,16 +29,18 @@ def own_script():
     return run.optimizer.optimizer.report()["density"]
 
 
+@pytest.mark.gloo_only("the lines do not depend on the device")
 def test_the_lines_for_an_own_script(ranks):
     assert ranks(2, own_script) == [pytest.approx(0.1, abs=0.03)] * 2
 
 
 def pretrain(sparse, *flags):
     """Returns the weights and the last step's report."""
-    import pretrain_bytes  # takes seconds, which the quick tests need not wait
+    import pretrain_bytes
     from megatron.training import training
 
-    os.environ.update(RANK=str(dist.get_rank()), WORLD_SIZE="2", LOCAL_RANK="0")
+    device = machine.device().index or 0
+    os.environ.update(RANK=str(dist.get_rank()), WORLD_SIZE="2", LOCAL_RANK=str(device))
     if sparse:
         PRETRAIN(steps=8)
     build, run = training.get_megatron_optimizer, SimpleNamespace()
@@ -51,13 +55,27 @@ def pretrain(sparse, *flags):
     return weights, run.optimizer.optimizer.report() if sparse else None
 
 
-def test_the_lines_for_megatron_lm(ranks, tmp_path):
-    ours, theirs = tmp_path / "scape", tmp_path / "adam"
-    saving = "--save-interval", 5, "--save"
-    whole = ranks(2, pretrain, True, "--overlap-grad-reduce", *saving, ours)
-    assert whole[0][0] == whole[1][0] and whole[0][1]["density"] < 0.13
-    assert ranks(2, pretrain, True, "--load", ours, "--ckpt-step", 5)[0][0] == whole[0][0]
+@pytest.fixture
+def training_loop():
+    """Imported before the ranks are forked. It takes seconds, which other tests need not wait."""
+    with on_cpu.importing():
+        import pretrain_bytes  # noqa: F401
 
+
+@pytest.mark.usefixtures("training_loop")
+def test_the_lines_for_megatron_lm(ranks, tmp_path):
+    ours, saving = tmp_path / "scape", ("--save-interval", 5, "--save")
+    overlap = "--overlap-grad-reduce", "--rerun-mode", "disabled"
+    whole = ranks(2, pretrain, True, *overlap, *saving, ours)
+    assert whole[0][0] == whole[1][0] and whole[0][1]["density"] < 0.13
+    resumed = ranks(2, pretrain, True, overlap[0], "--load", ours, "--ckpt-step", 5)  # with reruns
+    assert resumed[0][0] == whole[0][0]
+
+
+@pytest.mark.gloo_only("test_checkpoints.py has this switch on GPUs")
+@pytest.mark.usefixtures("training_loop")
+def test_megatron_lm_switches_from_its_distributed_optimizer(ranks, tmp_path):
+    theirs, saving = tmp_path / "adam", ("--save-interval", 5, "--save")
     sharded = "--use-distributed-optimizer", "--dist-ckpt-optim-fully-reshardable"
     ranks(
         2, pretrain, False, *sharded, "--no-ckpt-load-validate-sharding-integrity", *saving, theirs

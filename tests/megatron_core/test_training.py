@@ -6,19 +6,11 @@ import scape
 import torch
 import torch.distributed as dist
 from megatron.core import parallel_state
-from small_gpt import EXACT, SPARSE, Run, largest, start
+from small_gpt import EXACT, EXPERTS, OVERLAP, SPARSE, Run, largest, start
 from socket_bytes import sent_to
 
 slow = pytest.mark.slow
-OVERLAP = {"overlap_grad_reduce": True}
-EXPERTS = {
-    "num_moe_experts": 4,
-    "moe_router_topk": 2,
-    "moe_aux_loss_coeff": 0.01,
-    "moe_token_dispatcher_type": "alltoall",
-    "add_bias_linear": False,
-}
-
+long = pytest.mark.gloo_only("GPUs have a shorter case, since they may be emulated")
 EVEN = {"moe_token_dispatcher_type": "allgather"}  # gloo gathers only blocks of one size
 
 
@@ -48,6 +40,7 @@ def against_dense(folder, layout, steps):
     return figures
 
 
+@pytest.mark.gloo_only("counts the bytes of sockets")
 @pytest.mark.parametrize(
     ("count", "layout", "steps"),
     [
@@ -62,6 +55,24 @@ def test_accuracy_bytes_copies_and_resume(ranks, tmp_path, count, layout, steps)
     figures = ranks(count, against_dense, tmp_path, layout, steps)[0]
     print(figures)
     assert figures["difference"] < 1e-5 and 0.01 < figures["bytes"] <= 0.03
+
+
+def overlapped_steps():
+    start()
+    model = {"num_layers": 1}
+    dense, exact = Run(ddp=OVERLAP, **model).train(3), Run(EXACT, ddp=OVERLAP, **model).train(3)
+    assert exact.distance(dense) < 1e-5
+    options = {**SPARSE, "ramp_steps": 2, "buckets": 2}
+    plain, overlapped = Run(options, **model).train(4), Run(options, ddp=OVERLAP, **model).train(3)
+    overlapped.backward()
+    assert overlapped.optimizer.optimizer._sync.in_step
+    assert overlapped.step().distance(plain) == 0 and overlapped.copies_are_equal()
+
+
+@pytest.mark.core
+@pytest.mark.gpu_only
+def test_the_overlap_matches_adam_and_changes_no_bit(ranks):
+    ranks(2, overlapped_steps)
 
 
 def feature(folder, layout, options):
@@ -96,10 +107,34 @@ FEATURES = {
 
 
 @slow
+@long
 @pytest.mark.parametrize("name", FEATURES)
 def test_feature_matches_dense_resumes_and_overlaps(ranks, tmp_path, name):
     count, layout, options = FEATURES[name]
     ranks(count, feature, tmp_path, layout, options)
+
+
+def briefly(folder, layout, options):
+    start(**layout)
+    overlap = {"ddp": OVERLAP, "aligned": "pp" in layout}
+    overlap = {} if options.get("calculate_per_token_loss") else overlap
+    dense, exact = Run(**options).train(2), Run(EXACT, **overlap, **options).train(2)
+    assert exact.distance(dense) < 1e-5
+    assert exact.norm == pytest.approx(float(dense.norm), rel=1e-5)
+    sparse = {**SPARSE, "ramp_steps": 1}
+    run = Run(sparse, **overlap, **options).train(2).save(folder / "saved").train(1)
+    assert run.copies_are_equal()
+    assert Run(sparse, seed=1, **options).load(folder / "saved").train(1).distance(run) == 0
+
+
+@slow
+@pytest.mark.gpu_only
+@pytest.mark.parametrize(
+    "name", ["per-token loss", "sequence parallelism", "interleaved stages", "experts"]
+)
+def test_a_split_model_matches_dense_and_resumes_without_the_overlap(ranks, tmp_path, name):
+    count, layout, options = FEATURES[name]
+    ranks(count, briefly, tmp_path, layout, options)
 
 
 def sixteen_bits(folder):
@@ -113,7 +148,7 @@ def sixteen_bits(folder):
     state = run.optimizer.optimizer.adamw_state_dict()["state"]
     moments = dict(zip(run.optimizer.get_parameters(), state.values()))
     for p, mean in zip(run.parameters(), means):  # bfloat16 would keep only 8 bits
-        torch.testing.assert_close(moments[p]["exp_avg"], 0.1 * mean, rtol=1e-5, atol=1e-8)
+        torch.testing.assert_close(moments[p]["exp_avg"], 0.1 * mean.cpu(), rtol=1e-5, atol=1e-8)
 
     dense, exact = Run(bf16=True).train(8), Run(EXACT, bf16=True).train(8)
     assert exact.loss == pytest.approx(dense.loss, abs=0.01)
@@ -139,6 +174,7 @@ def not_finite():
 
 
 @slow
+@long
 def test_a_nan_in_one_expert_skips_the_step_everywhere(ranks):
     ranks(4, not_finite)
 
@@ -158,15 +194,8 @@ def refusals():
         with pytest.raises(ValueError, match=message):
             Run(**{"scape": SPARSE, **options})
 
-    run = Run(SPARSE, ddp=OVERLAP).train(2)
-    with pytest.raises(RuntimeError, match="save sharded_state_dict"):
-        run.optimizer.state_dict()
-    run.backward()
-    with pytest.raises(RuntimeError, match="a step cannot be dropped"):
-        run.backward()
-    assert run.optimizer.step()[0]
 
-
+@pytest.mark.gloo_only("the settings do not depend on the device")
 def test_unsupported_settings_are_refused(ranks):
     ranks(2, refusals)
 
@@ -183,5 +212,6 @@ def flushes():
 
 
 @slow
+@pytest.mark.gloo_only("tests/pytorch has flush() on GPUs")
 def test_flush_includes_the_experts_and_ignores_main_grad(ranks):
     ranks(4, flushes)

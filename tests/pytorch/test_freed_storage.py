@@ -2,7 +2,7 @@
 """Tensors whose elements are not in memory are refused by name, and work once they are back."""
 
 import copy
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import machine
 import pytest
@@ -149,6 +149,24 @@ def between_steps():
 
 def test_flush_save_and_load(ranks):
     ranks(2, between_steps)
+
+
+def away_during_backward():
+    ends = []
+    for way in nullcontext, freed:
+        model = mlp()
+        optimizer = ours(model, OVERLAP)
+        for step in range(3):
+            value = loss(model, step)
+            with way(model[0].weight), way(model[2].bias):  # which the backward pass does not read
+                value.backward()
+            optimizer.step()
+        ends.append(flat(model))
+    assert torch.equal(*ends)
+
+
+def test_weights_may_be_offloaded_while_their_gradients_are_sent(ranks):
+    ranks(2, away_during_backward)
 
 
 def moments_of_moved_weights():

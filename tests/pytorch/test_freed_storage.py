@@ -3,6 +3,7 @@
 
 import copy
 from contextlib import contextmanager, nullcontext
+from functools import partial
 
 import machine
 import pytest
@@ -109,6 +110,42 @@ def synced():
 
 def test_a_refused_step_works_once_weights_and_gradients_are_back(ranks):
     ranks(2, synced)
+
+
+def beside_the_engine():
+    def with_follower(options):
+        model = mlp()
+        other = ours(model, options, model[2].parameters())
+        return model, ours(model, options, model[0].parameters(), also_steps=other)
+
+    def with_second(options):
+        model = mlp()
+        first = ours(model, options, model[0].parameters(), max_grad_norm=1)
+        second = torch.optim.SGD(model[2].parameters(), 0.1)
+        with freed(model[2].weight), refused("2.weight"):
+            first.average_gradients(second)
+        first.average_gradients(second)
+        return model, first, second
+
+    both = ["2.weight", "2.weight.grad"]
+    for options in SPARSE, OVERLAP:
+        refused_steps(with_options({**options, "rank_local": "2.*"}), both)
+        refused_steps(partial(with_follower, options), both[:1] if options is OVERLAP else both)
+    refused_steps(partial(with_second, OVERLAP), ["2.weight.grad"])
+
+    model, first, second = with_second(SPARSE)
+    loss(model, 0).backward()
+    for optimizer in first, second:
+        before = flat(model)
+        with freed(model[2].weight), refused("2.weight"):
+            optimizer.step()
+        assert torch.equal(flat(model), before)
+        optimizer.step()
+    assert equal_on_all_ranks(model)
+
+
+def test_rank_local_parameters_and_those_of_other_optimizers(ranks):
+    ranks(2, beside_the_engine)
 
 
 def between_steps():

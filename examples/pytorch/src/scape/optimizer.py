@@ -8,6 +8,7 @@ from typing import Any, Callable, Iterable, Iterator, TypeVar
 import torch
 import torch.distributed as dist
 
+from ._storage import expect_present
 from .adamw_state import export_state
 from .arguments import check_arguments, check_divide_factor, engine_buckets
 from .audit import listed
@@ -20,7 +21,7 @@ from .optimizer_state import OptimizerWithState
 from .parameters import hidden_gradients, local
 from .planner import extend_default_planner
 from .rank_local import RankLocal
-from .second_optimizer import SecondOptimizer
+from .second_optimizer import SecondOptimizer, named_parameters
 from .selection import Entry, entries_of
 from .step import Request, take_step
 from .worker import expect_no_capture
@@ -251,11 +252,15 @@ class SparseOptimizer(OptimizerWithState):
                 "DTensors, or leave them to this one"
             )
         own, replicas = self._rank_local.tensors(theirs), self._sync.replicas
+        model = self._rank_local.model
+        for p, name in named_parameters(optimizer, model).items():
+            if p not in own:
+                expect_present(p, name)
         for p in theirs:
             if p not in own:
                 replicas.broadcast(local(p))
         factor = self._divide_factor or replicas.size
-        self._sync.add_second(SecondOptimizer(optimizer, replicas, own, factor))
+        self._sync.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
 
     @property
     def overlap_backward(self) -> bool:
@@ -385,6 +390,10 @@ class SparseOptimizer(OptimizerWithState):
         device = self._sync.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
         if self._hooks is None:
+            for other in self._followers:
+                other._sync.local.expect_gradients()
+                for bucket in other._sync.buckets:
+                    bucket.table.expect_gradients()
             gradients = (p.grad for p in self._tensors_of_followers() if p.grad is not None)
             for gradient in map(local, gradients):
                 flag += ~gradient.to_dense().isfinite().all()

@@ -33,6 +33,8 @@ def take_step(
     """Collective. All optimizers get one norm and one decision to skip. Only the first needs to
     exist on every pipeline stage. `scale` is GradScaler's. A `flush` has no gradients, sends every
     coordinate, and leaves second optimizers alone."""
+    for request in requests:
+        _expect_usable(request.sync, flush, alone=len(requests) == 1)
     steps = [_Step(*request, max_norm, scale, flush) for request in requests]
     parts = requests[0].sync.parts
     engines = [bucket.engine for request in requests for bucket in request.sync.buckets]
@@ -52,6 +54,19 @@ def take_step(
         share([step.squared_norm() for step in steps], [engine.squared_norm for engine in engines])
     for step in steps:
         step.update()
+
+
+def _expect_usable(sync: Sync, flush: bool, alone: bool) -> None:
+    """Refuses tensors that are not in memory, before any optimizer of the step has changed."""
+    for bucket in sync.buckets:
+        bucket.table.expect_unchanged()
+        if sync.feed is not None or not alone:  # else collect() comes first, and checks them
+            bucket.table.expect_gradients()
+    if not flush:
+        sync.local.expect_unchanged()
+        sync.audit.expect_buffers()
+        for second in sync.second:
+            second.expect_usable()
 
 
 class _Step:
@@ -158,8 +173,6 @@ class _Step:
     def _collect(self) -> list[bool]:
         """Brings in and audits the gradients. Returns which parameters have one."""
         sync = self._sync
-        for bucket in sync.buckets:
-            bucket.table.expect_unchanged()
         if sync.feed is None:
             used = [has for bucket in sync.buckets for has in bucket.collect()]
             gradients = [g for bucket in sync.buckets for g in bucket.gradients]

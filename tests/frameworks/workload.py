@@ -26,7 +26,7 @@ LR = 1e-3
 EPS = 1e-5
 WARMUP = 2
 WEIGHT_DECAY = 0.1
-MAX_NORM = 0.25  # below every step's norm
+MAX_NORM = machine.size(0.25, emulated=0.02)  # below every step's norm
 DENSE = {"density": 1, "wire": "float32"}
 
 

@@ -16,7 +16,7 @@ from forking import need_gpus
 script = str(Path(__file__).parents[2] / "examples" / "pytorch" / "train.py")
 small = machine.size(
     "--steps 60 --evaluate-every 30 --layers 1 --width 64 --context 64 --lr 3e-3",
-    emulated="--steps 20 --evaluate-every 20 --layers 1 --width 16 --context 16 --lr 4e-2",
+    emulated="--steps 30 --evaluate-every 30 --layers 1 --width 16 --context 16 --lr 5e-2",
 ).split()
 
 

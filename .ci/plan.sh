@@ -12,7 +12,8 @@ cuda_tests='tests/cuda/ tests/nccl/ bench/primitives/cuda/ examples/pytorch/cpp/
 
 # A stage runs when its slice has its turn, or when a changed path starts with one of its paths.
 # A change that no line names, such as one in include/, selects all lines that have paths; "shared"
-# stands for these alone. The cost is in CPU-seconds, with the stage's build. This is the order.
+# stands for these alone. Stages run in this order. A cost is a rough number of CPU-seconds
+# with the stage's build, for balancing the slices; a run prints the real ones.
 table() {
   cat <<END | sed '/^#/d'
 # stage              slice   cost  paths
@@ -58,9 +59,7 @@ END
 }
 
 # The first stage is left out where the second runs, which does all of it.
-declare -A contained_in=(
-  [asan]=asan_extras [tsan]=tsan_extras [bench]=bench_extras [lint_changed]=lint
-)
+declare -A contained_in=([asan]=asan_extras [tsan]=tsan_extras [lint_changed]=lint)
 
 # Since SCAPE_CI_BASE, committed or not. Prints nothing if that is unset or unknown.
 changed_paths() {

@@ -191,7 +191,9 @@ TEST_CASE_TEMPLATE("a spike that nothing clips neither throws a weight far away 
   if (Backend::cuda) return;  // 600 steps, with the host's bits
   auto const check = [&]<class Rule>(Rule, float spike) {
     Backend::ranks(1, [&](auto& comm) {
-      optimizer_rig<Backend, Rule> r(comm, {64, 1}, exact_options(1));
+      auto o = exact_options(1);
+      o.format = wire::bfloat16;  // a quantization block would clip the spike
+      optimizer_rig<Backend, Rule> r(comm, {64, 1}, o);
       std::vector<float> gradient(64, 1);
       auto const train = [&](int steps) {
         auto const before = r.current_weights()[5];

@@ -225,7 +225,10 @@ TEST_CASE("a bfloat16 residual keeps terms that rounding to nearest would lose")
     for (auto const e : r.optimizer.template residual<bfloat16>())
       sum += double{static_cast<float>(e)};
     CHECK(sum / n == doctest::Approx(1.25).epsilon(0.002));
-    CHECK(r.optimizer.residual().empty());
+    CHECK(rejects([&] { (void)r.optimizer.residual(); }, {"is bfloat16"}));
+    CHECK(rejects([&] { (void)r.optimizer.template residual<float16>(); }, {"is bfloat16"}));
+    host_rig const plain(comm, layout(n, 1), exact_options(0.1));
+    CHECK(rejects([&] { (void)plain.optimizer.template residual<bfloat16>(); }, {"is float32"}));
   });
 }
 

@@ -101,12 +101,21 @@ struct optimizer_rig {
   [[nodiscard]] optimizer_state state() {
     auto const skipped = optimizer.report(ctx).skipped_steps;  // waits for the rest
     return {current_weights(),
-            to_host(optimizer.residual()),
+            residual_as_floats(),
             to_host(optimizer.first_moment()),
             to_host(optimizer.second_moment()),
             to_host(optimizer.ages()),
             optimizer.calls() - skipped,
             skipped};
+  }
+
+  [[nodiscard]] std::vector<float> residual_as_floats() {
+    if (detail::internals::of(optimizer).arrays.residual.is_float)
+      return to_host(optimizer.residual());
+    std::vector<float> result;
+    for (auto const e : to_host(optimizer.template residual<bfloat16>()))
+      result.push_back(static_cast<float>(e));
+    return result;
   }
 
  private:

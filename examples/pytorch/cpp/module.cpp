@@ -133,6 +133,10 @@ owned_bytes composed(nb::dict const& fields, std::map<std::string, bytes> const&
 
 NB_MODULE(_core, m) {
   nb::set_leak_warnings(false);  // what is alive when the interpreter ends
+  scape::detail::show_warning = [](char const* text) {
+    nb::gil_scoped_acquire const acquire;
+    if (PyErr_WarnEx(PyExc_RuntimeWarning, text, 1) < 0) throw nb::python_error();
+  };
 
   nb::class_<tensor>(m, "Tensor")
       .def(nb::init<std::string, std::int64_t, bool, std::optional<double>>(), "name"_a, "length"_a,

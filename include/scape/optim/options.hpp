@@ -37,7 +37,8 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   wire format = wire::float4;  //!< of values and of weights
   int lag = 1;                 //!< steps between the making of a mask and its use
   //! All ranks skip a step in which one has an Inf or a NaN in its gradient; costs a read of it and
-  //! a small all-gather.
+  //! a small all-gather. That read also keeps huge finite gradients from overflowing the residual.
+  //! After 64 skipped steps in a row, and at each doubling, every rank warns on stderr.
   bool skip_nonfinite = true;
   //! For 16-bit weights: the owner keeps what they leave out of float ones, 4 bytes for each. So it
   //! does with every wire but float32.

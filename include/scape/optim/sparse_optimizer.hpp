@@ -267,6 +267,7 @@ class sparse_optimizer {
   void replayed() noexcept {
     state_.report.step = calls();
     state_.slots.count_replay();
+    state_.warn_of_skips();
   }
 
   //! Waits for the masks' all-gathers, which a step leaves running. Call it after a step and before
@@ -287,12 +288,14 @@ class sparse_optimizer {
     detail::report_state<policy>(result, state_, state_.observe(ctx));
     return result;
   }
-  //! This rank's unsent part of every parameter, n elements in the context's memory. Empty
-  //! unless T is the type of options.residual_format.
+  //! This rank's unsent part of every parameter, n elements in the context's memory. Throws
+  //! argument_error unless T is the type of options.residual_format.
   template <class T = float>
-  [[nodiscard]] std::span<T const> residual() const noexcept {
+  [[nodiscard]] std::span<T const> residual() const {
     auto const all = state_.arrays.residual;
-    if (!all.template holds<T>()) return {};
+    detail::expect(all.template holds<T>(), state_.who("sparse_optimizer::residual"),
+                   all.is_float ? "residual_format is float32; call residual<float>()"
+                                : "residual_format is bfloat16; call residual<scape::bfloat16>()");
     return {reinterpret_cast<T const*>(all.data), static_cast<std::size_t>(state_.layout.size())};
   }
   //! Of this rank's shard, in the context's memory; with buckets, of its shard of each, end to end.

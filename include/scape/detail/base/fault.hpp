@@ -57,7 +57,8 @@ struct fault {
 struct fault_flag {
   int raised = 0;  //!< written last
   fault what;
-  caller who = "";  //!< names a string literal
+  caller who = "";          //!< names a string literal
+  std::int64_t notice = 0;  //!< no fault: see runtime::notice
 };
 
 }  // namespace scape::detail

@@ -33,7 +33,7 @@ struct judge_gradient {
   bool skips;
   SCAPE_HOST_DEVICE void operator()(int i) const {
     auto const square = facts->norms[i].square;
-    bool const dropped = skips && !is_finite(square);
+    bool const dropped = skips && !state->is_finite_gradient(square);
     auto const clip = clip_to(most, state->gradient_norm(square));
     verdicts[i] = {state->gradient_coefficient(clip), dropped};
     if (dropped) facts->nonfinite = true;

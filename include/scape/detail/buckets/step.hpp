@@ -100,6 +100,7 @@ class bucket_step : step_context<C> {
     set_.selects = true;
     s_.order.next = step_part::check;
     report(block);
+    s_.warn_of_skips();
   }
 
   //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `aside`.

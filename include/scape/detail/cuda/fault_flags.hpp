@@ -11,6 +11,7 @@
 #include <array>
 #include <atomic>
 #include <cstddef>
+#include <cstdint>
 #include <mutex>
 
 #include <scape/detail/base/fault.hpp>
@@ -56,6 +57,12 @@ class fault_flags {
     // Faults of two streams may mix, so the name's length is taken from the literal itself.
     char const* const operation = raised.who.operation.data();
     throw_fault({operation, raised.who.rank, raised.who.size}, raised.what);
+  }
+
+  //! Returns fault_flag::notice of a device, and resets it.
+  [[nodiscard]] std::int64_t take_notice(int device) noexcept {
+    std::atomic_ref const notice(flags_[slot(device)].notice);
+    return notice.load() == 0 ? 0 : notice.exchange(0);
   }
 
   //! Lowers a flag that only says that a communicator has failed, which that one reports itself.

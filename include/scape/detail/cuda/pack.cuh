@@ -138,8 +138,8 @@ __global__ void __launch_bounds__(window_threads, 3)
     if (w.count > 0) {
       auto const* const at = w.list();
       encode_window<Code>(
-          w, shard, [&](int r) { return u[at[r]]; },
-          [&](int r, float sent) { u[at[r]] = rest_of(u[at[r]], sent); });
+          w, shard, [&](int r) -> float& { return u[at[r]]; },
+          [&](int r, float sent) { u[at[r]] = rest_of(u[at[r]], sent); }, in.clips_outliers);
     }
     __syncwarp();
     auto* const residual = in.residual + w.begin;
@@ -171,8 +171,8 @@ __global__ void __launch_bounds__(window_threads, 4)
     auto* const u = window_room<float>();
     w.for_each_value<4>([&](int r) { u[r] = static_cast<float>(e[at[r]]); });
     encode_window<Code>(
-        w, shard, [&](int r) { return u[r]; },
-        [&](int r, float sent) { e[at[r]] = static_cast<T>(rest_of(u[r], sent)); });
+        w, shard, [&](int r) -> float& { return u[r]; },
+        [&](int r, float sent) { e[at[r]] = static_cast<T>(rest_of(u[r], sent)); }, true);
   });
 }
 

@@ -175,6 +175,22 @@ struct runtime<cuda_context> {
     cuda_event ready_{"sparse_optimizer"};
     mutable bool forked_ = false;
   };
+  //! All on one device share their number.
+  class notice {
+   public:
+    [[nodiscard]] std::int64_t* address(caller who) {
+      fault_flag* flag = nullptr;
+      check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
+      check_cuda(fault_flags::instance().device_address(&flag), who, "cudaHostRegister");
+      return &flag->notice;
+    }
+    [[nodiscard]] std::int64_t take() const noexcept {
+      return fault_flags::instance().take_notice(device_);
+    }
+
+   private:
+    int device_ = 0;
+  };
   class marker {
    public:
     void record(caller who, cuda_context const& ctx) const {

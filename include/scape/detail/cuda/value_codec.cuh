@@ -8,8 +8,10 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <type_traits>
 
 #include <scape/detail/cuda/windows.cuh>
+#include <scape/detail/message/outliers.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail::cuda {
@@ -35,15 +37,38 @@ template <class Value>
   return warp_max(largest);
 }
 
+//! Clips the outliers among value(r), a float&, on lane r mod 32. Takes and returns the largest
+//! magnitude_bits.
+template <class Code, class Value>
+__device__ std::uint32_t clip_outliers(warp_window const& w, Value const& value,
+                                       std::uint32_t largest) {
+  auto const limit = outlier_limit<Code>(largest, [&](std::uint32_t threshold) {
+    outlier_census own;
+    w.for_each_value([&](int r) { own.add(value(r), threshold); });
+#pragma unroll 1
+    for (int step = warp_size / 2; step > 0; step /= 2)
+      own.excess += __shfl_xor_sync(~0U, own.excess, step);
+    return outlier_census{warp_max(own.largest_below), own.excess};
+  });
+  w.for_each_value([&](int r) { value(r) = clipped(value(r), limit); });
+  return limit;
+}
+
 //! Quantizes value(r) for the window's selected values into the shard's message, and calls
 //! sent(r, what the receiver decodes). Both run on lane r mod 32. Needs w.count > 0. Returns the
-//! scale.
+//! scale. With `clips_outliers`, value(r) must return a float&.
 template <class Code, class Value, class Sent>
 __device__ std::uint32_t encode_window(warp_window const& w, shard_entry const& shard,
-                                       Value const& value, Sent const& sent) {
+                                       Value const& value, Sent const& sent,
+                                       [[maybe_unused]] bool clips_outliers = false) {
   std::uint32_t scale = 0;
   if constexpr (Code::scaled) {
-    scale = Code::scale_of(largest_magnitude(w, value));
+    auto largest = largest_magnitude(w, value);
+    if constexpr (std::is_same_v<decltype(value(0)), float&>) {
+      if (clips_outliers && largest >= least_outlier)
+        largest = clip_outliers<Code>(w, value, largest);
+    }
+    scale = Code::scale_of(largest);
     if (w.lane == 0) shard.message[shard.scales + w.index] = static_cast<std::byte>(scale);
   }
   auto* const codes =

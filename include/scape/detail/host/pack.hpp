@@ -13,6 +13,7 @@
 #include <scape/detail/host/value_codec.hpp>
 #include <scape/detail/message/error_feedback.hpp>
 #include <scape/detail/message/message_set.hpp>
+#include <scape/detail/message/outliers.hpp>
 #include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
@@ -50,17 +51,44 @@ SCAPE_ALWAYS_INLINE float const* as_floats(T const* values, [[maybe_unused]] std
   }
 }
 
+//! For outlier_limit(). nvcc would refuse a lambda of the host there.
+struct census_of_array {
+  float const* values;
+  std::int64_t count;
+  SCAPE_HOST_DEVICE outlier_census operator()(std::uint32_t threshold) const noexcept {
+    outlier_census result;
+    for (std::int64_t i = 0; i < count; ++i) result.add(values[i], threshold);
+    return result;
+  }
+};
+
+//! Writes a window's values to `to`, which may be `values`, with their outliers clipped.
+template <class Codes>
+SCAPE_COLD void clip_outliers(window const& w, wire format, float const* values,
+                              float* to) noexcept {
+  census_of_array const census{values, w.count};
+  auto const limit = Codes::with(format, [&]<class Code>(Code) {
+    return outlier_limit<Code>(simd::largest_magnitude(values, w.count), census);
+  });
+  for (std::int64_t i = 0; i < w.lanes(); ++i) to[i] = clipped(values[i], limit);
+}
+
 //! Also prefetches the residual, which keeps the memory busy between calls of add_gradient().
 template <class Codes, class T>
-void send_window(window const& w, T* residual, message_shape const& shape,
-                 std::byte* message) noexcept {
+void send_window(window const& w, T* residual, message_shape const& shape, std::byte* message,
+                 bool clips_outliers) noexcept {
   alignas(64) window_values<> sent;
   alignas(64) window_values<T> taken, rest;
   prefetch_next_window<0, 4>(residual + w.begin);
   alignas(64) window_values<> widened;
-  auto const* const u = as_floats(w.load<T>(residual, taken), w.lanes(), widened);
+  auto const* u = as_floats(w.load<T>(residual, taken), w.lanes(), widened);
   prefetch_next_window<1, 4>(residual + w.begin);
   encode<Codes>(w, u, sent, shape, message);
+  if (clips_outliers && shape.scaled && may_reach(least_outlier, w, u, shape, message)) {
+    clip_outliers<Codes>(w, shape.format, u, widened);
+    u = widened;
+    encode<Codes>(w, u, sent, shape, message);
+  }
   prefetch_next_window<2, 4>(residual + w.begin);
   for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = static_cast<T>(rest_of(u[i], sent[i]));
   w.store<T>(rest, residual);
@@ -93,19 +121,19 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
               for (auto i = first; i < last; ++i) visit(i, g[i - begin]);
             });
       }
-      if (w.count > 0) send_window<Codes>(w, e, m.shape, m.data);
+      if (w.count > 0) send_window<Codes>(w, e, m.shape, m.data, in.clips_outliers);
     });
   });
 }
 
-//! The same for a residual that has the gradient already.
+//! The same for an optimizer's residual that has the gradient already. It clips outliers.
 template <class T>
 void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
                    message_set const& messages, T* residual) {
   for_each_message(shards, messages, [&](shard_message const& m) {
     auto* const e = residual + shards.begin(m.shard);
     windows(ctx, shards.block(m.shard), shards.length(m.shard)).for_each([&](window const& w) {
-      if (w.count > 0) send_window<wire_codes>(w, e, m.shape, m.data);
+      if (w.count > 0) send_window<wire_codes>(w, e, m.shape, m.data, true);
     });
   });
 }

@@ -10,6 +10,7 @@
 #include <cstring>
 #include <initializer_list>
 #include <span>
+#include <utility>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/base/backend.hpp>
@@ -88,6 +89,16 @@ struct runtime<host_context> {
   struct beside {
     host_context after(caller, host_context const& ctx) const noexcept { return ctx; }
     void join(caller, host_context const&) const noexcept {}
+  };
+  //! A number that the context's work may write, and that the host polls without waiting.
+  class notice {
+   public:
+    [[nodiscard]] std::int64_t* address(caller) noexcept { return &value_; }
+    //! 0 if nothing was written since the last call.
+    [[nodiscard]] std::int64_t take() noexcept { return std::exchange(value_, 0); }
+
+   private:
+    std::int64_t value_ = 0;
   };
   //! A point in a context's work that other contexts can wait for.
   struct marker {

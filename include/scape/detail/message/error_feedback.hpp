@@ -19,6 +19,7 @@ struct error_feedback {
   float const* stored_coefficient = nullptr;  //!< in the context's memory; takes precedence
   //! Called as (index in the shard, gradient) for the trained elements of this rank's shard.
   Visitor visit_own = {};
+  bool clips_outliers = false;  //!< see outliers.hpp
 
   [[nodiscard]] SCAPE_HOST_DEVICE float factor() const noexcept {
     return stored_coefficient == nullptr ? coefficient : *stored_coefficient;

@@ -12,12 +12,14 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
 
 #include <scape/concepts.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
+#include <scape/detail/base/warning.hpp>
 #include <scape/detail/buckets/bucket_set.hpp>
 #include <scape/detail/checkpoint/run.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
@@ -166,13 +168,24 @@ struct optimizer_state {
                      .steps = steps,
                      .skipped_steps = skipped,
                      .divisor = arguments.divisor(),
-                     .bias_correction = o.bias_correction};
+                     .bias_correction = o.bias_correction,
+                     .notice = skips.address(op)};
     fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     slots.resume(steps + skipped);
     masks.resume(op, slots.calls());
     history.clear(op);
     if (buckets) buckets->resume(op, slots.calls(), fresh.scalars);
+  }
+  //! On CUDA it tells of the steps that the device has finished so far.
+  void warn_of_skips() {
+    if (auto const row = skips.take(); row != 0) {
+      warn(who(),
+           std::to_string(row) +
+               " steps in a row were skipped, so the weights no longer change. In each, a "
+               "rank's gradient had an Inf or a NaN, or the trainer asked to skip. Check the "
+               "loss, the weights and the loss scale, or go back to a checkpoint");
+    }
   }
   //! The context with the scratch memory in which masks are decoded.
   [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {
@@ -197,12 +210,14 @@ struct optimizer_state {
       order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
     }
     runtime::synchronize(who(), ctx, *comm);
+    warn_of_skips();
   }
   //! A copy of arrays.state, after the context's work.
   [[nodiscard]] step_state observe(context_type const& ctx) {
     if (config.observers_wait_for_masks && ctx.scratch.size() >= needed_scratch) synchronize(ctx);
     join(ctx);
     runtime::synchronize(who(), ctx, *comm);
+    warn_of_skips();
     step_state result;
     runtime::copy(who(), &result, arrays.state, sizeof(result));
     return result;
@@ -237,6 +252,7 @@ struct optimizer_state {
   step_report report;
   loaded_facts loaded;
   checkpoint_runs runs;
+  typename runtime::notice skips;  //!< see step_state::notice
 
   typename runtime::beside beside;  //!< for the rounds of the all-to-all
 

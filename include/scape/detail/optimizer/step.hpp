@@ -115,6 +115,7 @@ struct optimizer_step {
     if constexpr (optimizer_state<C>::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
     s.slots.count_step(capturing);
     s.order.next = step_part::check;
+    s.warn_of_skips();
     return s.report;
   }
 
@@ -147,7 +148,8 @@ struct optimizer_step {
         .residual = s.arrays.float_residual(),
         .coefficient = 0,
         .stored_coefficient = &s.arrays.state->coefficient,
-        .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)}};
+        .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)},
+        .clips_outliers = true};
     auto const inner = with_scratch(ctx, scratch);
     values.start_exchange(inner, buffers, source,
                           {exchange_rounds(s.layout, options().chunks), &s.beside});

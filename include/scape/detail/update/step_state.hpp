@@ -30,6 +30,8 @@ struct step_state {
   bool bias_correction = true;
   double own_norm = 0;  //!< of this rank's gradient, after the divisor and before clipping
   mutable unsigned finished_blocks = 0;  //!< of the running CUDA norm kernel; 0 between kernels
+  std::int64_t skipped_in_a_row = 0;
+  std::int64_t* notice = nullptr;  //!< where end_step tells the host of a long such row
 
   [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient(float clip) const {
     return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
@@ -37,6 +39,10 @@ struct step_state {
   }
   [[nodiscard]] SCAPE_HOST_DEVICE double gradient_norm(double square) const {
     return std::sqrt(square) / static_cast<double>(divisor);
+  }
+  //! Also false for a divisor without an inverse, such as a loss scale that has shrunk to 0.
+  [[nodiscard]] SCAPE_HOST_DEVICE bool is_finite_gradient(double square) const {
+    return is_finite(square) && magnitude_bits(1 / divisor) < infinity_bits;
   }
   SCAPE_HOST_DEVICE void set_clip_factor(double factor) {
     clip_factor = factor;
@@ -64,9 +70,14 @@ struct set_divisor {
   SCAPE_HOST_DEVICE void operator()() const { state->divisor = divisor; }
 };
 
-//! The factor that brings a finite norm down to `most`, unless that is 0.
+//! Beyond this norm a gradient is clipped even without max_norm. It leaves a factor of 2^32 for the
+//! sums over micro-batches, steps and ranks, so that finite gradients never add up to an Inf.
+inline constexpr double largest_norm = 0x1p96;
+
+//! The factor that brings a finite norm down to `most`, or to largest_norm if that is 0.
 [[nodiscard]] SCAPE_HOST_DEVICE inline float clip_to(double most, double norm) {
-  return static_cast<float>(is_finite(norm) && most > 0 && norm > most ? most / norm : 1.0);
+  auto const limit = most > 0 && most < largest_norm ? most : largest_norm;
+  return static_cast<float>(is_finite(norm) && norm > limit ? limit / norm : 1.0);
 }
 
 //! Of the squared norm of this rank's gradient makes its verdict: 1 with an Inf or a NaN, else 0. A
@@ -76,7 +87,7 @@ struct bound_gradient {
   double* square;
   double most;
   SCAPE_HOST_DEVICE void operator()() const {
-    bool const finite = is_finite(*square);
+    bool const finite = state->is_finite_gradient(*square);
     state->own_norm = state->gradient_norm(*square);
     state->own_clip = clip_to(most, state->own_norm);
     *square = finite ? 0 : 1;
@@ -107,10 +118,16 @@ struct clip {
   }
 };
 
+//! A loss scale of 2^32 that is halved after each skipped step needs about half as many.
+inline constexpr std::int64_t noticed_skips = 64;
+
 struct end_step {
   step_state* state;
   SCAPE_HOST_DEVICE void operator()() const {
-    ++(state->skipped ? state->skipped_steps : state->steps);
+    auto& s = *state;
+    ++(s.skipped ? s.skipped_steps : s.steps);
+    auto const row = s.skipped_in_a_row = s.skipped ? s.skipped_in_a_row + 1 : 0;
+    if (row >= noticed_skips && (row & (row - 1)) == 0 && s.notice != nullptr) *s.notice = row;
   }
 };
 

@@ -109,8 +109,8 @@ def main() -> None:
     )
     parser.add_argument("what", choices=["time", "memory"])
     parser.add_argument("--tensors", type=int, default=1000, help="for time (default: %(default)s)")
-    parser.add_argument("--layers", type=int, default=32, help="for memory (default: %(default)s)")
-    parser.add_argument("--width", type=int, default=1024, help="of a layer (default: %(default)s)")
+    parser.add_argument("--layers", type=int, default=64, help="for memory (default: %(default)s)")
+    parser.add_argument("--width", type=int, default=256, help="of a layer (default: %(default)s)")
     parser.add_argument("--steps", type=int, help="(default: 40 for time, 4 for memory)")
     arguments = parser.parse_args()
     if arguments.what == "time":

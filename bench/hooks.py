@@ -2,20 +2,20 @@
 """Measures what `overlap_backward` costs the host per tensor, and what it reserves on a GPU.
 
     python -m bench.hooks time --tensors 1000
-    torchrun --standalone --nproc_per_node=2 -m bench.hooks memory
+    torchrun --standalone --nproc_per_node=2 -m bench.hooks memory --peer ddp
 
 `time` runs one rank on the CPU, with tensors of 64 elements. The worker's jobs run inline, as they
 do for a GPU. It prints the CPU time that the hooks add to a backward pass, as the median over steps
 of two micro-batches.
 
-`memory` needs a GPU per rank. The host enqueues whole steps while the device is held back, and the
-table has the peak that torch's allocator reserves, without what the process had before.
+`memory` needs a GPU per rank. The host enqueues whole steps while the device is held back, and it
+prints the peak that torch's allocator reserves. A run has one peer, because what one leaves in the
+allocator would change the next one's figure.
 """
 
 from __future__ import annotations
 
 import argparse
-import gc
 import os
 import statistics
 import time
@@ -29,6 +29,7 @@ import torch
 import torch.distributed as dist
 from scape.worker import Worker
 
+PEERS = ["ddp-defaults", "ddp", "scape", "overlap_backward"]
 SPARSE = {"density": 0.1, "ramp_steps": 0, "max_grad_norm": 1.0}
 
 
@@ -65,16 +66,15 @@ def host_time(tensors: int, steps: int) -> None:
         print(f"{name:<20}{plain:9.1f}{hooked:9.1f}{hooked - plain:9.1f}")
 
 
-def reserved_mib(peer: str, layers: int, width: int, steps: int) -> float:
-    gc.collect()
-    torch.cuda.synchronize()
-    torch.cuda.empty_cache()
-    before = torch.cuda.memory_reserved()
+def memory(peer: str, layers: int, width: int, steps: int) -> None:
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(layers))).cuda()
-    if peer == "ddp":
-        forward = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    if peer.startswith("ddp"):
+        tuned = peer == "ddp"
+        forward = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=tuned)
+        optimizer = torch.optim.AdamW(model.parameters(), fused=tuned or None)
     else:
         forward, overlaps = model, peer == "overlap_backward"
         optimizer = scape.SparseAdamW(model.parameters(), **SPARSE, overlap_backward=overlaps)
@@ -89,18 +89,8 @@ def reserved_mib(peer: str, layers: int, width: int, steps: int) -> float:
         optimizer.step()
         optimizer.zero_grad()
     torch.cuda.synchronize()
-    return float(torch.cuda.max_memory_reserved() - before) / 2**20
-
-
-def memory(layers: int, width: int, steps: int) -> None:
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    dist.init_process_group("nccl")
-    torch.nn.Linear(8, 8).cuda()(torch.ones(2, 8).cuda()).sum().backward()  # cuBLAS's workspaces
-    weights = 4 * layers * (width + 1) * width / 2**20
-    for peer in "ddp", "scape", "overlap_backward":
-        mib = reserved_mib(peer, layers, width, steps)
-        if dist.get_rank() == 0:
-            print(f"{peer:<20}{mib:9.0f} MiB{4 * mib / weights:7.1f} bytes per parameter")
+    if dist.get_rank() == 0:
+        print(f"{peer}: {torch.cuda.max_memory_reserved() / 2**20:.0f} MiB reserved")
 
 
 def main() -> None:
@@ -111,12 +101,13 @@ def main() -> None:
     parser.add_argument("--tensors", type=int, default=1000, help="for time (default: %(default)s)")
     parser.add_argument("--layers", type=int, default=64, help="for memory (default: %(default)s)")
     parser.add_argument("--width", type=int, default=256, help="of a layer (default: %(default)s)")
+    parser.add_argument("--peer", choices=PEERS, default=PEERS[-1], help="for memory")
     parser.add_argument("--steps", type=int, help="(default: 40 for time, 4 for memory)")
     arguments = parser.parse_args()
     if arguments.what == "time":
         host_time(arguments.tensors, arguments.steps or 40)
     else:
-        memory(arguments.layers, arguments.width, max(arguments.steps or 4, 4))
+        memory(arguments.peer, arguments.layers, arguments.width, max(arguments.steps or 4, 4))
     dist.destroy_process_group()
 
 

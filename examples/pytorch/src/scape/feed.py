@@ -28,7 +28,7 @@ CANNOT_DROP = (
 
 # A batch ends with a bucket, with the pass, or at this size. On a GPU, where each batch costs
 # launches, that is at least the given fraction of all gradients.
-BATCH_BYTES, BATCH_FRACTION = 1 << 20, 1 / 16
+BATCH_BYTES, BATCH_FRACTION = 1 << 19, 1 / 32
 
 _set_grad = torch._C.TensorBase.grad.__set__
 

@@ -1,0 +1,24 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A run that only skips."""
+
+import torch.distributed as dist
+from reference import SPARSE, mlp, no_warning, one_warning, ours, train
+
+
+def not_finite_on_rank_0(model, step):
+    return sum(p.sum() for p in model.parameters()) * (1.0 if dist.get_rank() else float("nan"))
+
+
+def only_skips():
+    model = mlp()
+    optimizer = ours(model, SPARSE)
+    with no_warning():
+        train(model, optimizer, 63, not_finite_on_rank_0)
+        optimizer.report()
+    with one_warning("64 steps in a row were skipped"):
+        train(model, optimizer, 1, not_finite_on_rank_0)
+        optimizer.report()  # waits for a GPU
+
+
+def test_a_run_that_only_skips_warns_on_every_rank(ranks):
+    ranks(2, only_skips)

@@ -11,6 +11,7 @@ from titan_runs import EXACT, SPARSE, Layout, checkpointer, distance, small_conf
 from torch.distributed.checkpoint import FileSystemReader
 
 pytestmark = pytest.mark.slow
+long = pytest.mark.gloo_only("GPUs have shorter cases, since they may be emulated")
 
 
 def kinds_of_entries(path):
@@ -35,8 +36,13 @@ def switch_twice(folder, layout):
     assert distance(run, dense) < 1e-5
 
 
-@pytest.mark.parametrize("layout", [Layout(), Layout(tp=2), Layout(pp=2)], ids=["dp", "tp", "pp"])
-def test_from_and_to_adamw(launch, layout):
+def test_from_and_to_adamw(launch):
+    launch(2, switch_twice, Layout())
+
+
+@long
+@pytest.mark.parametrize("layout", [Layout(tp=2), Layout(pp=2)], ids=["tp", "pp"])
+def test_a_split_model_from_and_to_adamw(launch, layout):
     launch(2 * layout.ranks, switch_twice, layout)
 
 
@@ -65,6 +71,7 @@ def continue_runs(folder, layout, until):
     return before, moments(sparse)
 
 
+@long
 @pytest.mark.parametrize(
     ("layout", "replicas"),
     [(Layout(), (2, 1, 3)), (Layout(shard=2), (2, 1)), (Layout(tp=2), (1, 2))],
@@ -90,6 +97,7 @@ def split_anew(folder):
         train(sharded, SPARSE, checkpointer=checkpointer("own", 2))
 
 
+@long
 def test_another_split_needs_adamws_entries(launch):
     launch(2, split_anew)
 
@@ -107,6 +115,7 @@ def resume_in_other_ways(folder):
     assert len(run.losses) == 2 and run.optimizer.report()["step"] == 7
 
 
+@long
 def test_async_saves_and_a_longer_run(launch):
     launch(2, resume_in_other_ways)
 
@@ -128,6 +137,7 @@ def start_from_seed(folder):
     assert distance(exact, train(config)) < 1e-5 < 0.1 < distance(exact, unseeded)
 
 
+@long
 def test_a_seed_checkpoint(launch):
     launch(1, make_seed)
     launch(2, start_from_seed)

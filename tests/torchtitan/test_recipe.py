@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Follows docs/torchtitan.md with its own command for a machine without a GPU."""
+"""Follows docs/torchtitan.md with its own commands."""
 
 import re
 import subprocess
@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from forking import need_gpus
 from manual_blocks import ROOT, manual_blocks
 
 PAGE = "torchtitan.md"
@@ -19,7 +20,10 @@ def test_the_page_installs_the_tested_release():
 
 
 @pytest.mark.slow
-def test_the_recipe_trains_and_saves(tmp_path):
+@pytest.mark.not_emulated("torchtitan compiles its attention with Triton")
+def test_the_recipe_trains_and_saves(tmp_path, device_type):
+    if device_type == "cuda":
+        need_gpus(2)
     (recipe,) = manual_blocks(PAGE, "python|diff")
     on_gpus, on_cpus = (b.code for b in manual_blocks(PAGE, "sh") if "torchrun" in b.code)
     assert on_cpus == on_gpus.replace("-m torchtitan.train", "tests/torchtitan/train_on_cpu.py")
@@ -27,7 +31,7 @@ def test_the_recipe_trains_and_saves(tmp_path):
     (tmp_path / "tests").symlink_to(ROOT / "tests")
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     result = subprocess.run(
-        [*torchrun, *on_cpus.split()[1:]],
+        [*torchrun, *(on_gpus if device_type == "cuda" else on_cpus).split()[1:]],
         cwd=tmp_path,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -99,6 +99,10 @@ def test_overlap_is_off_or_refused(monkeypatch, path, value, message):
     assert settings.options_of(config_with({path: value})).arguments["overlap_backward"] is False
     with pytest.raises(ValueError, match=f"overlap_backward does not work with {message}"):
         settings.options_of(config_with({path: value}, overlap_backward=True))
+    warning = settings.lost_overlap(config_with({path: value}), overlap_masks=False)
+    assert "no communication between replicas overlaps" in warning and message in warning
+    assert settings.lost_overlap(config_with({path: value}, overlap_backward=False), False) is None
+    assert settings.lost_overlap(config_with({}), overlap_masks=True) is None
 
 
 def test_the_config_can_be_logged():

@@ -2,7 +2,9 @@
 """scape against torchtitan's own HSDP and AdamW, on two replicas."""
 
 from dataclasses import replace
+from unittest import mock
 
+import machine
 import pytest
 import scape
 import torch
@@ -37,6 +39,7 @@ def compare(folder, layout, steps):
     return distance(exact, dense), train(config, until=2).bytes, sparse.bytes, sparse.losses
 
 
+@pytest.mark.gloo_only("counts the bytes of sockets")
 @pytest.mark.parametrize(
     ("layout", "steps"),
     [
@@ -62,6 +65,58 @@ def test_dense_run_bytes_copies_and_resume(launch, record_property, request, lay
     assert losses[-1][-1] < losses[-1][0] - 1
 
 
+def overlapped_steps(folder):
+    config, options = small_config(folder, steps=3), {**SPARSE, "ramp_steps": 1, "buckets": 2}
+    exact = train(config, EXACT)
+    expect_dense_run(exact, train(config))
+    sparse = train(config, options)
+    assert exact.optimizer.overlap_backward and sparse.parted == []
+    assert sparse.optimizer.report()["density"] < 0.2
+
+
+@pytest.mark.core
+@pytest.mark.gpu_only
+def test_the_overlap_matches_adamw(launch):
+    launch(2, overlapped_steps)
+
+
+def split_and_resumed(folder, layout):
+    config = small_config(folder, layout, dist.get_world_size(), steps=3, accumulation=2)
+    expect_dense_run(train(config, EXACT), train(config))
+    options = {**SPARSE, "ramp_steps": 1}
+    sparse = train(config, options, checkpointer=checkpointer("run", 2))
+    resumed = train(config, options, checkpointer=checkpointer("run", 2, load_step=2))
+    assert distance(resumed, sparse) == 0 and sparse.parted == []
+
+
+@slow
+@pytest.mark.gpu_only
+@pytest.mark.parametrize(
+    "layout",
+    [Layout(shard=2), Layout(tp=2), Layout(pp=2), Layout(shard=2, ep=2, model="moe")],
+    ids=["fsdp", "tp", "pp", "ep"],
+)
+def test_a_split_model_matches_adamw_and_resumes(launch, layout):
+    launch(2 * layout.ranks, split_and_resumed, layout)
+
+
+def graphed(folder):
+    config = small_config(folder, steps=5)
+    config.dataloader.max_num_documents = 2
+    graphs = replace(config.training, disable_cuda_graphs=False)
+    with mock.patch("scape.integrations.torchtitan.engine.logger") as logger:
+        run = train(config, EXACT, training=graphs)
+    assert "does not work with CUDA graphs" in logger.warning.call_args.args[0]
+    assert run.graphed and not run.optimizer.overlap_backward
+    expect_dense_run(run, train(config))
+
+
+@slow
+@pytest.mark.gpu_only
+def test_cuda_graphs_of_the_passes(launch):
+    launch(2, graphed)
+
+
 def vary(folder):
     config = small_config(folder, accumulation=2)
     config.optim.ema = EMA.Config(decays=[0.5])
@@ -79,12 +134,13 @@ def vary(folder):
 
 
 @slow
+@pytest.mark.gloo_only("the paths do not depend on the device")
 def test_other_paths_through_the_step(launch):
     launch(2, vary)
 
 
 def in_bfloat16(folder, dtype):
-    config = small_config(folder)
+    config = small_config(folder, steps=4 if machine.on_gpu() else 6)
     config.training = replace(config.training, mixed_precision_param="bfloat16", dtype=dtype)
     dense, exact = train(config), train(config, EXACT)
     assert exact.losses == pytest.approx(dense.losses, rel=1e-2)
@@ -104,14 +160,14 @@ def watch_sending(folder):
     complete = []
 
     def prepare(trainer):
-        optimizer = trainer.engine.optim.optimizers.sparse
-        feed = optimizer._sync.feed
+        feed = trainer.engine.optim.optimizers.sparse._sync.feed
 
-        def observe(p, gradient):
-            if p is feed.parameters[0]:
+        def observed(k, last, add=feed.add):
+            if k == 0:
                 complete.append(all(feed.closed[1:]))
+            add(k, last)
 
-        optimizer._gradient_observers.append(observe)
+        feed.add = observed
 
     train(small_config(folder, steps=4, accumulation=2), SPARSE, prepare=prepare)
     return complete
@@ -125,9 +181,10 @@ def test_buckets_leave_during_the_backward_pass(launch):
 
 def overflow(folder):
     def prepare(trainer):
-        def spoil(p, gradient):
+        def spoil(_, batch):
             if trainer.engine.num_completed_steps == 1 and dist.get_rank() == 1:
-                gradient.fill_(torch.inf)
+                for gradient in batch.values():
+                    gradient.fill_(torch.inf)
 
         trainer.engine.optim.optimizers.sparse._gradient_observers.append(spoil)
 
@@ -137,5 +194,6 @@ def overflow(folder):
 
 
 @slow
+@pytest.mark.gloo_only("on a GPU it is a device-side assert, which ends the rank")
 def test_a_gradient_that_is_not_finite_ends_the_run_on_all_ranks(launch):
     assert launch(2, overflow) == [["step-1"]] * 2

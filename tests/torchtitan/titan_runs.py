@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from unittest import mock
 
+import machine
 import torch
 import torch.distributed as dist
 from manual_blocks import manual_blocks
@@ -25,7 +26,7 @@ from torchtitan.models.common.linear import GroupedLinear
 RECIPE = manual_blocks("torchtitan.md", "python")[0]()
 EXACT = {"density": 1, "wire": "float32"}
 SPARSE = {"density": 0.1}
-LENGTH, WIDTH, VOCABULARY = 32, 128, 512
+LENGTH = 32
 
 
 @dataclass(frozen=True)
@@ -46,36 +47,38 @@ class Layout:
 
 
 def small_model(kind, parallelism):
-    shared = {"n_layers": 2, "dim": WIDTH, "n_heads": 4, "attn_backend": "varlen"}
+    # GPUs may be emulated, and slow.
+    width, vocabulary = (32, 256) if machine.on_gpu() else (128, 512)
+    shared = {"n_layers": 2, "dim": width, "n_heads": 4, "attn_backend": "varlen"}
     shared["enable_sp"] = parallelism.enable_sequence_parallel
     family = llama3 if kind == "llama" else qwen3
     flavor = "debugmodel_moe" if kind == "moe" else "debugmodel"
     model = family.build_model_config(flavor, seq_len=LENGTH, parallelism=parallelism)
-    shared["rope"] = replace(model.layers[0].attention.rope, dim=32)
+    shared["rope"] = replace(model.layers[0].attention.rope, dim=width // 4)
     if kind == "llama":
-        layers = llama3.flavors._build_llama3_layers(hidden_dim=512, **shared)
+        layers = llama3.flavors._build_llama3_layers(hidden_dim=4 * width, **shared)
     elif kind == "tied":
         layers = qwen3.flavors._build_qwen3_layers(
-            hidden_dim=512, n_kv_heads=4, head_dim=32, **shared
+            hidden_dim=4 * width, n_kv_heads=4, head_dim=width // 4, **shared
         )
     else:
-        experts = {"moe_hidden_dim": 128, "num_experts": 4, "top_k": 2}
+        experts = {"moe_hidden_dim": width, "num_experts": 4, "top_k": 2}
         experts["enable_ep"] = parallelism.expert_parallel_degree > 1
         layers = qwen3.flavors._build_qwen3_moe_layers(
-            n_kv_heads=4, head_dim=32, **experts, **shared
+            n_kv_heads=4, head_dim=width // 4, **experts, **shared
         )
         for layer in layers:
             layer.feed_forward.load_balance_coeff = 1e-3  # has a hook on the optimizer
     return replace(
         model,
-        dim=WIDTH,
-        vocab_size=VOCABULARY,
+        dim=width,
+        vocab_size=vocabulary,
         layers=layers,
-        norm=replace(model.norm, normalized_shape=WIDTH),
+        norm=replace(model.norm, normalized_shape=width),
         tok_embeddings=replace(
-            model.tok_embeddings, num_embeddings=VOCABULARY, embedding_dim=WIDTH
+            model.tok_embeddings, num_embeddings=vocabulary, embedding_dim=width
         ),
-        lm_head=replace(model.lm_head, in_features=WIDTH, out_features=VOCABULARY),
+        lm_head=replace(model.lm_head, in_features=width, out_features=vocabulary),
     )
 
 
@@ -108,7 +111,7 @@ def small_config(folder, layout=Layout(), ranks=2, steps=6, accumulation=1):  # 
     groups = [AdamW.Config(pattern="norm", eps=1e-5, weight_decay=0.0, lr=2e-3)]
     groups = groups if layout.schedule == "1F1B" else []
     config.optim.optimizer.optimizers = [*groups, AdamW.Config(pattern=".*", eps=1e-5)]
-    config.loss.loss_fn.global_vocab_size, config.loss.num_chunks = VOCABULARY, 2
+    config.loss.loss_fn.global_vocab_size, config.loss.num_chunks = config.model.vocab_size, 2
     config.metrics.log_freq, config.debug.seed = 1, 0
     config.checkpointer, config.dump_folder = None, str(folder)
     if layout.cp > 1:
@@ -150,7 +153,7 @@ def train(config, options=None, *, until=None, prepare=None, **changes):
                 bucket.engine.core.wait_for_masks(0)
 
     def counted_step(batches):
-        if engine.num_completed_steps + 1 < last or replicas is None:
+        if engine.num_completed_steps + 1 < last or replicas is None or machine.on_gpu():
             return step(batches)
         await_masks()
         with sent_to(replicas.mesh.tolist()) as sent:
@@ -178,7 +181,7 @@ def train(config, options=None, *, until=None, prepare=None, **changes):
     run.weights = {name: whole(tensor) for name, tensor in state.items()}
     run.parted = parted_copies(state)
     run.optimizer = getattr(engine.optim.optimizers, "sparse", None)
-    run.ema = engine.optim.ema
+    run.ema, run.graphed = engine.optim.ema, engine._forward_backward_cuda_graph_enabled
     return run
 
 
@@ -193,7 +196,7 @@ def parted_copies(state):
         for axis, placement in enumerate(getattr(tensor, "placements", ())):
             if placement.is_replicate():
                 group = tensor.device_mesh.get_group(axis)
-                bits = tensor.to_local().contiguous().view(torch.uint8).numpy()
+                bits = tensor.to_local().contiguous().view(torch.uint8).cpu().numpy()
                 digests = [None] * group.size()
                 dist.all_gather_object(digests, hashlib.sha256(bits).digest(), group)
                 parted.update([name] if len(set(digests)) > 1 else [])

@@ -7,7 +7,12 @@ import os
 import runpy
 import sys
 
-import cpu_shim  # noqa: F401
+os.environ.update(CUDA_VISIBLE_DEVICES="", HF_HUB_DISABLE_TELEMETRY="1", WANDB_MODE="disabled")
 
+import cpu_shim  # noqa: E402
+import plain_kernels  # noqa: E402
+
+cpu_shim.install()
+plain_kernels.install()
 sys.path.insert(0, os.getcwd())  # as `python -m` does
 runpy.run_module("torchtitan.train", run_name="__main__")

@@ -20,7 +20,7 @@ from ...optimizer import SparseOptimizer
 from ..pretraining import Options
 from .optimizers import Optimizers
 from .replicas import take_over_replicas
-from .settings import options_of
+from .settings import lost_overlap, options_of
 
 if TYPE_CHECKING:
     from .trainer import Trainer
@@ -89,6 +89,10 @@ class Engine(TrainingEngine):  # type: ignore[misc]
             self.optim.optimizers, self.model_parts, self.parallelism_context
         )
         self._head = self._head_of_chunked_loss()
+        if self.parallelism_context.dp_replicate_enabled and (
+            warning := lost_overlap(self.config, self._sparse._sync.overlap_masks)
+        ):
+            logger.warning(warning)
 
     def load_checkpoint(self) -> bool:
         with self.optim.optimizers.loading():

@@ -32,6 +32,15 @@ def options_of(config: Trainer.Config) -> Options:
     return options
 
 
+def lost_overlap(config: Trainer.Config, overlap_masks: bool) -> str | None:
+    """A warning for the log, if a setting has turned off the overlap that HSDP has."""
+    obstacle = _obstacle_to_overlap(config)
+    if obstacle is None or "overlap_backward" in (config.scape or {}):
+        return None
+    what = "only the masks' all-gather" if overlap_masks else "no communication between replicas"
+    return f"scape: {what} overlaps with the model: overlap_backward does not work with {obstacle}"
+
+
 def _unsupported(config: Trainer.Config) -> Iterator[str]:
     optim = config.optim
     replaced = [

@@ -4,7 +4,6 @@
 from dataclasses import replace
 from unittest import mock
 
-import machine
 import pytest
 import scape
 import torch
@@ -93,7 +92,14 @@ def split_and_resumed(folder, layout):
 @pytest.mark.gpu_only
 @pytest.mark.parametrize(
     "layout",
-    [Layout(shard=2), Layout(tp=2), Layout(pp=2), Layout(shard=2, ep=2, model="moe")],
+    [
+        Layout(shard=2),
+        Layout(tp=2),
+        Layout(pp=2),
+        pytest.param(
+            Layout(shard=2, ep=2, model="moe"), marks=pytest.mark.not_emulated("takes minutes")
+        ),
+    ],
     ids=["fsdp", "tp", "pp", "ep"],
 )
 def test_a_split_model_matches_adamw_and_resumes(launch, layout):
@@ -140,7 +146,7 @@ def test_other_paths_through_the_step(launch):
 
 
 def in_bfloat16(folder, dtype):
-    config = small_config(folder, steps=4 if machine.on_gpu() else 6)
+    config = small_config(folder)
     config.training = replace(config.training, mixed_precision_param="bfloat16", dtype=dtype)
     dense, exact = train(config), train(config, EXACT)
     assert exact.losses == pytest.approx(dense.losses, rel=1e-2)
@@ -150,6 +156,7 @@ def in_bfloat16(folder, dtype):
 
 
 @slow
+@pytest.mark.not_emulated("torchtitan's bfloat16 gradients need torch.mm with out_dtype")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_mixed_precision(launch, dtype):
     launch(2, in_bfloat16, dtype)

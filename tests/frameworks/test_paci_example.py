@@ -24,6 +24,14 @@ import train_llama  # noqa: E402
 SHORT = ["--steps=16", "--window=2", "--context=16", "--log-every=4"]
 
 
+@pytest.fixture(autouse=True)
+def small_under_the_emulator(device_type, monkeypatch):
+    if device_type == "cuda" and machine.emulated():
+        sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2}
+        monkeypatch.setattr(train_llama, "LlamaConfig", lambda **c: LlamaConfig(**{**c, **sizes}))
+        monkeypatch.setitem(globals(), "SHORT", [*SHORT, "--lr=2e-2"])
+
+
 def train(folder, *flags):
     args = train_llama.parse([*SHORT, *(flag.format(folder) for flag in flags)])
     with contextlib.redirect_stdout(io.StringIO()) as log:

@@ -189,7 +189,7 @@ def test_four_stages_equal_the_serial_reference_and_not_weight_stashing(launch, 
     expect_reference(launch, Run(window), "new", "old")
 
 
-@pytest.mark.slow
+@pytest.mark.core
 def test_two_dense_replicas_equal_the_serial_reference(launch):
     expect_reference(launch, Run(1, stages=2, replicas=2), "new", "old")
 

@@ -96,6 +96,7 @@ TEST_CASE("the launches of a step with lists of gradients grow with the buckets,
   auto const launches = [](std::int64_t tensors) {
     constexpr std::int64_t n = 16'000, buckets = 8;
     std::vector<parameter_span> spans;
+    spans.reserve(at(tensors));
     for (std::int64_t t = 0; t < tensors; ++t) {  // weights and biases, each in a group of its own
       spans.push_back({.name = std::to_string(t),
                        .offset = t * n / tensors,

@@ -154,8 +154,6 @@ NB_MODULE(_core, m) {
 
   nb::call_guard<nb::gil_scoped_release> const without_gil;
   nb::class_<optimizer>(m, "Optimizer")
-      .def("add_gradient", &optimizer::add_gradient, "tensor"_a, "address"_a, "type"_a, "last"_a,
-           "stream"_a, without_gil)
       .def("add_gradients", &optimizer::add_gradients, "tensors"_a, "addresses"_a, "type"_a,
            "stream"_a, without_gil)
       .def("complete_from", &optimizer::complete_from, "tensor"_a, "stream"_a, without_gil)

@@ -131,12 +131,9 @@ class optimizer {
   //! Between steps: see step_arguments::flush.
   virtual void flush_next(address stream) = 0;
 
-  //! With buckets: see sparse_optimizer::add_gradient(). `element` need not be that of the weights.
-  virtual void add_gradient(std::int64_t tensor, address gradient, element_type element, bool last,
-                            address stream) = 0;
   //! With buckets: adds a gradient, and not the last, for each of distinct tensors in any order.
-  //! Address 0 is no gradient. On CUDA it takes two launches per 128 tensors. Throws argument_error
-  //! before anything is added.
+  //! Address 0 is no gradient, and `element` need not be that of the weights. On CUDA it takes two
+  //! launches per 128 tensors. Throws argument_error before anything is added.
   virtual void add_gradients(counts const& tensors, addresses const& gradients,
                              element_type element, address stream) = 0;
   //! With buckets: the tensors from this one on have had their last gradient. Sends the buckets
@@ -235,10 +232,6 @@ class optimizer_of final : public optimizer {
     auto& state = detail::internals::of(optimizer_);
     state.expect_flush_settable(who(), true);
     state.set_flush(true);
-  }
-  void add_gradient(std::int64_t tensor, address gradient, element_type element, bool last,
-                    address stream) override {
-    add({tensor}, {gradient}, element, last, stream);
   }
   void add_gradients(counts const& tensors, addresses const& gradients, element_type element,
                      address stream) override {

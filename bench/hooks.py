@@ -30,7 +30,7 @@ import torch.distributed as dist
 from scape.worker import Worker
 
 PEERS = ["ddp-defaults", "ddp", "scape", "overlap_backward"]
-SPARSE = {"density": 0.1, "ramp_steps": 0, "max_grad_norm": 1.0}
+SPARSE: dict[str, Any] = {"density": 0.1, "ramp_steps": 0, "max_grad_norm": 1.0}
 
 
 def cpu_us(work: Callable[[], object]) -> float:
@@ -55,10 +55,10 @@ def host_time(tensors: int, steps: int) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     medians = []
-    for options in {}, {"overlap_backward": True, "buckets": 8}:
+    for options in SPARSE, {**SPARSE, "overlap_backward": True, "buckets": 8}:
         weights = [torch.nn.Parameter(torch.randn(8, 8)) for _ in range(tensors)]
         with mock.patch("scape.feed.worker_beside", lambda *_: Worker()):
-            optimizer = scape.SparseAdamW(weights, **SPARSE, **options)
+            optimizer = scape.SparseAdamW(weights, **options)
         samples = [step_us(weights, optimizer) for _ in range(steps)]
         medians.append([statistics.median(column) / tensors for column in zip(*samples)])
     print(f"{'us per tensor':<20}{'without':>9}{'overlap':>9}{'added':>9}")

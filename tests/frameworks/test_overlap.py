@@ -12,6 +12,7 @@ import torch.distributed as dist
 import transformers
 import workload as w
 from accelerate.utils import GradientAccumulationPlugin
+from reference import are_freed
 from scape.feed import Feed
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
@@ -150,7 +151,7 @@ def under_accelerate(folder):
     with raises("not possible between a backward pass and step"):
         accelerator.save_state(folder)
     backward()
-    assert all(p.grad is None for p in model.parameters())
+    assert are_freed(model.parameters())
     with raises("a step cannot be dropped"):
         optimizer.zero_grad()
     with raises("clipping by value"):

@@ -17,6 +17,7 @@ from collective_log import logged
 from reference import (
     DENSE,
     SPARSE,
+    are_freed,
     average,
     equal_on_all_ranks,
     flat,
@@ -53,7 +54,7 @@ def is_ddp_with_accumulation(**options):
     dense = theirs(twin, twin.groups(), lr=2e-3)
     for step in range(5):
         accumulate(model, sparse.no_sync, step)
-        assert all(p.grad is None for p in model.parameters())
+        assert are_freed(model.parameters())
         accumulate(ddp, ddp.no_sync, step)
         norm = nn.utils.clip_grad_norm_(twin.parameters(), CLIP).item()
         for optimizer in sparse, dense:
@@ -300,7 +301,7 @@ def with_fsdp2():
     scaler = scape.GradScaler(machine.device().type)
     for step in range(4):
         accumulate(model, sparse.no_sync, step, loss, scaler.scale)
-        assert all(p.grad is None for p in model.parameters())
+        assert are_freed(model.parameters())
         scaler.step(sparse)
         scaler.update()
         accumulate(twin, nullcontext, step, loss)

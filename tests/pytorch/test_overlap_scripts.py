@@ -126,6 +126,22 @@ def without_an_old_loss_scale():
     assert gap(model, twin) < CLOSE and gap(other, twin) < CLOSE
 
 
+def anew_with_the_same_model():
+    """The hook makes its parameter keep the gradients of the abandoned step."""
+    model, twin = deep(), deep()
+    model[3][0].weight.register_post_accumulate_grad_hook(lambda _: None)
+    optimizer = ours(model, **OVERLAP)
+    fail(model)
+    optimizer.zero_grad()  # as a handler would
+    with pytest.raises(RuntimeError, match="has taken the gradients of this Subclass"):
+        type("Subclass", (torch.optim.AdamW,), {})(model.parameters()).step()
+    optimizer = ours(model, **OVERLAP)
+    fail(model)
+    train(model, ours(model, **OVERLAP), 2, plain_loss)
+    train(twin, theirs(twin), 2, plain_loss)
+    assert gap(model, twin) < CLOSE
+
+
 def anew_after_uneven_failures():
     """The ranks have started different collectives. The old optimizer is deleted, or not."""
     twin = deep()
@@ -157,6 +173,10 @@ def set_to_none(p):
     p.grad = None
 
 
+def set_to_zeros(p):
+    p.grad = torch.zeros_like(p)
+
+
 def after_throwing_gradients_away():
     for accumulates, clear, cause in [
         (True, lambda m: m.zero_grad(), r"Sequential\.zero_grad"),
@@ -164,6 +184,7 @@ def after_throwing_gradients_away():
         (True, lambda m: theirs(m).zero_grad(), r"AdamW\.zero_grad"),
         (True, lambda m: set_to_none(m[0][0].bias), "setting grad to None"),
         (False, lambda m: delattr(m[3][0].weight, "grad"), "setting grad to None"),
+        (True, lambda m: set_to_zeros(m[2][0].bias), "an assignment to grad"),
     ]:
         model = deep()
         optimizer = ours(model, **OVERLAP)
@@ -174,13 +195,25 @@ def after_throwing_gradients_away():
         refuses_everything(model, optimizer, cause)
 
 
-def clearing_only_what_is_there():
+def looking_at_what_is_gone():
+    def adding_by_hand(model, optimizer, step):
+        with optimizer.no_sync():
+            plain_loss(model, 0).backward()
+        p = model[0][0].bias
+        p.grad = torch.ones_like(p) if p.grad is None else p.grad + 1
+        plain_loss(model, 1).backward()
+        step()
+
+    with one_warning("grad is None here", "part of the next step"):
+        like_adamw(adding_by_hand)
     model = deep()
     optimizer = ours(model, **OVERLAP)
-    with optimizer.no_sync():
+    model[0][0].bias.register_hook(lambda _: model[3][0].bias.grad)
+    with one_warning("grad is None here"):
         plain_loss(model, 0).backward()
-    with one_warning("grad is None after a pass under no_sync", "part of the next step"):
+    with one_warning("grad is None here"):
         assert model[0][0].bias.grad is None
+    optimizer.step()
 
 
 def clearing_what_has_no_gradient_yet():
@@ -212,11 +245,12 @@ def with_zeros_in_place_of_none():
     like_adamw(partial(script, lambda model, _: model.zero_grad(False)))
 
 
+def clamp(p):
+    p.grad.clamp_(-1e-3, 1e-3)
+
+
 def with_own_hooks():
     """They see the sum of the micro-batches so far, whenever they were registered."""
-
-    def clamp(p):
-        p.grad.clamp_(-1e-3, 1e-3)
 
     def script(model, optimizer, step):
         model[1][0].weight.register_post_accumulate_grad_hook(clamp)
@@ -234,6 +268,35 @@ def with_own_hooks():
             optimizer.zero_grad()
 
     like_adamw(script)
+
+
+def with_hooks_on_sums():
+    def shared(model, optimizer, step):
+        model[1][0].weight.register_post_accumulate_grad_hook(clamp)
+        for i in range(3):
+            x = reentrant(model[1], model[0](batch(i)))
+            reentrant(model[1:], x).square().mean().backward()
+            step()
+            optimizer.zero_grad()
+
+    def dropped(model, optimizer, step):
+        """Nothing has left `grad`, so the pass and its loss scale can be thrown away."""
+        for p in model.parameters():
+            p.register_post_accumulate_grad_hook(lambda _: None)
+        with optimizer.no_sync():
+            scape.GradScaler(machine.device().type).scale(plain_loss(model, 0)).backward()
+        optimizer.zero_grad()
+        plain_loss(model, 1).backward()
+        step()
+
+    like_adamw(shared)
+    like_adamw(dropped)
+    model = deep()
+    optimizer = ours(model, **OVERLAP)
+    with optimizer.no_sync():
+        plain_loss(model, 0).backward()
+    with pytest.raises(RuntimeError, match="would not see the micro-batches"):
+        model[1][0].weight.register_post_accumulate_grad_hook(clamp)
 
 
 class Reversible(torch.autograd.Function):
@@ -294,6 +357,7 @@ def passes_that_end_early():
         after_a_failed_pass()
         after_a_pass_that_failed_before_any_gradient()
         without_an_old_loss_scale()
+        anew_with_the_same_model()
         anew_after_uneven_failures()
 
 
@@ -307,10 +371,33 @@ def what_scripts_do_to_gradients():
         clearing_what_has_no_gradient_yet()
         with_zeros_in_place_of_none()
         with_own_hooks()
+        with_hooks_on_sums()
         with_late_checkpoints()
         checkpoints_keep_the_overlap()
-    clearing_only_what_is_there()
+    looking_at_what_is_gone()
 
 
 def test_what_scripts_do_to_gradients(ranks):
     ranks(2, what_scripts_do_to_gradients)
+
+
+def with_compiled_autograd():
+    """It runs none of autograd's final callbacks."""
+
+    def script(model, optimizer, step):
+        run = torch.compile(lambda x: model(x).square().mean().backward(), backend="eager")
+        for i in range(3):
+            with optimizer.no_sync():
+                run(batch(i))
+            run(batch(i + 9))
+            step()
+            optimizer.zero_grad()
+
+    with torch._dynamo.config.patch(compiled_autograd=True), no_warning():
+        like_adamw(script)
+
+
+@pytest.mark.gloo_only("the hooks are the same on GPUs, and compiling takes long")
+@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs compiled autograd")
+def test_compiled_autograd(ranks):
+    ranks(2, with_compiled_autograd)

@@ -22,17 +22,22 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from . import loss_scale
 
 # They read `grad` as a matter of course, and scape's integrations see to what they want.
-_LIBRARIES = ("scape", "torch", "accelerate", "lightning", "pytorch_lightning", "transformers")
+_LIBRARIES = {
+    *("scape", "torch", "torchtitan", "megatron"),
+    *("accelerate", "lightning", "pytorch_lightning", "transformers"),
+}
 
 
 class Taker(Protocol):
     """What takes gradients out of `grad` during the backward pass. Keys are ids of tensors."""
 
+    def is_in_step(self, key: int) -> bool: ...
     def has_taken(self, key: int) -> bool: ...
     def on_cleared(self, key: int, to_none: bool, call: str) -> None: ...
-    def is_accumulating(self, key: int) -> bool: ...
-    def on_new_hook(self, key: int) -> None: ...
+    def on_replaced(self, key: int) -> None: ...
+    def register_before_own(self, key: int, register: Callable[[], Any]) -> Any: ...
     def gradients_taken(self) -> int: ...
+    def on_finished_pass(self) -> None: ...
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None: ...
 
 
@@ -70,8 +75,8 @@ def _never_compile(*functions: Callable[..., Any]) -> None:
         torch._dynamo.eval_frame.skip_code(function.__code__)
 
 
-def _has_taken(tensors: Iterable[torch.Tensor]) -> bool:
-    return any((taker := taker_of.get(key)) and taker.has_taken(key) for key in map(id, tensors))
+def _any_in_step(tensors: Iterable[torch.Tensor]) -> bool:
+    return any((taker := taker_of.get(key)) and taker.is_in_step(key) for key in map(id, tensors))
 
 
 def _parameters(owner: torch.nn.Module | torch.optim.Optimizer) -> Iterable[torch.Tensor]:
@@ -81,9 +86,10 @@ def _parameters(owner: torch.nn.Module | torch.optim.Optimizer) -> Iterable[torc
 
 
 def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    if not type(optimizer).__module__.startswith("torch.optim."):  # others may wrap scape's
-        return
-    if taker_of and _has_taken(_parameters(optimizer)):
+    modules = {kind.__module__ for kind in type(optimizer).__mro__} - {"torch.optim.optimizer"}
+    if not any(module.startswith("torch.optim.") for module in modules):
+        return  # it may wrap scape's
+    if taker_of and _any_in_step(_parameters(optimizer)):
         raise RuntimeError(
             "scape: an optimizer with overlap_backward has taken the gradients of this "
             f"{type(optimizer).__name__}; delete scape's before the backward pass"
@@ -92,7 +98,7 @@ def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
 
 def _clip(clip: Callable[..., Any], parameters: Any, *args: Any, **kwargs: Any) -> Any:
     tensors = [parameters] if torch.is_tensor(parameters) else list(parameters)
-    if _has_taken(tensors):
+    if _any_in_step(tensors):
         raise RuntimeError(
             "scape: with overlap_backward the gradients are freed during the backward pass, so "
             "clip_grad_norm_ sees none; remove it and pass max_grad_norm to the optimizer"
@@ -101,16 +107,19 @@ def _clip(clip: Callable[..., Any], parameters: Any, *args: Any, **kwargs: Any) 
 
 
 def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Autograd runs no final callback after an exception."""
+    """Autograd runs no final callback after an exception, and compiled autograd none at all."""
     before = [(weakref.ref(taker), taker.gradients_taken()) for taker in takers]
     try:
-        return run(*args, **kwargs)
+        result = run(*args, **kwargs)
     except BaseException as error:
         if torch._C._current_graph_task_id() < 0:
             loss_scale.forget()
         for taker, taken in before:
             _report_failure(taker(), error, taken)
         raise
+    for each in list(takers) if torch._C._current_graph_task_id() < 0 else ():
+        each.on_finished_pass()
+    return result
 
 
 def _report_failure(taker: Taker | None, error: BaseException, taken: int) -> None:
@@ -140,10 +149,9 @@ def _report_cleared(owner: Any, to_none: bool) -> None:
 
 
 def _register_hook(register: Callable[..., Any], self: torch.Tensor, hook: Any) -> Any:
-    handle = register(self, hook)
-    if (taker := taker_of.get(id(self))) is not None:
-        taker.on_new_hook(id(self))
-    return handle
+    if (taker := taker_of.get(id(self))) is None:
+        return register(self, hook)
+    return taker.register_before_own(id(self), functools.partial(register, self, hook))
 
 
 class _WatchedGrad(property):
@@ -151,36 +159,43 @@ class _WatchedGrad(property):
 
 
 def watch_grad(kind: type[torch.Tensor]) -> None:
-    """Reports `p.grad = None` and `del p.grad`, which leave no trace where `grad` is None.
-    Warns a script that looks first, as in `if p.grad is not None: p.grad.zero_()`."""
+    """Reports assignments to `grad`, which leave no trace of what they were meant to replace. Warns
+    a script that reads it, as in `if p.grad is not None: p.grad.zero_()`."""
     grad = inspect.getattr_static(kind, "grad")
     if isinstance(grad, _WatchedGrad):
         return
+    seen_empty = 0  # the id of the tensor that a script has last found without a gradient
 
     def read(tensor: torch.Tensor) -> torch.Tensor | None:
+        nonlocal seen_empty
         value: torch.Tensor | None = grad.__get__(tensor)
-        if (
-            value is None
-            and (taker := taker_of.get(key := id(tensor)))
-            and taker.is_accumulating(key)
-        ):
-            _warn_of_reading(sys._getframe(1).f_globals.get("__name__", ""))
+        if value is None and _script_misses_gradient(id(tensor)):
+            seen_empty = id(tensor)
+            warnings.warn(
+                "scape: grad is None here, because overlap_backward has added it to the "
+                "error-feedback residual. It will be part of the next step, whatever this code "
+                "means to do with it; read or change gradients in their own hooks",
+                stacklevel=2,
+            )
         return value
 
     def assign(tensor: torch.Tensor, value: torch.Tensor | None = None) -> None:
+        nonlocal seen_empty
         grad.__set__(tensor, value)
-        if value is None and (taker := taker_of.get(id(tensor))) is not None:
-            taker.on_cleared(id(tensor), True, "setting grad to None")
+        key = id(tensor)
+        if value is None and (taker := taker_of.get(key)) is not None:
+            taker.on_cleared(key, True, "setting grad to None")
+        elif key != seen_empty and _script_misses_gradient(key):  # else it adds by hand
+            taker_of[key].on_replaced(key)
+        seen_empty = 0
 
-    _never_compile(read, assign)
+    _never_compile(read, assign, _script_misses_gradient)
     kind.grad = _WatchedGrad(read, assign, assign, grad.__doc__)
 
 
-def _warn_of_reading(module: str) -> None:
-    if module.partition(".")[0] not in _LIBRARIES:
-        warnings.warn(
-            "scape: grad is None after a pass under no_sync(), because overlap_backward has added "
-            "it to the error-feedback residual. It will be part of the next step, whatever this "
-            "code means to do to it",
-            stacklevel=3,
-        )
+def _script_misses_gradient(key: int) -> bool:
+    """Whether the tensor's gradient is taken, and the caller's caller is no known library."""
+    if (taker := taker_of.get(key)) is None or not taker.has_taken(key):
+        return False
+    module = sys._getframe(2).f_globals.get("__name__", "torch")  # code that torch has generated
+    return module.partition(".")[0] not in _LIBRARIES

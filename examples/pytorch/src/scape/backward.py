@@ -7,6 +7,7 @@ import functools
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 from torch.autograd import Variable
@@ -85,29 +86,39 @@ class BackwardHooks:
 
     # _torch_guards calls these.
 
-    def has_taken(self, key: int) -> bool:
+    def is_in_step(self, key: int) -> bool:
         """Whether the tensor is a parameter of a step that has begun."""
         return self._feed is not None and self._feed.in_step and key in self._feed.places
 
-    def is_accumulating(self, key: int) -> bool:
-        """Whether passes under no_sync() have given the tensor a gradient, and none is running."""
-        feed = self._feed
-        if feed is None or not feed.in_step or self._counts:
-            return False
-        return feed.is_open_with_gradient(key)
+    def has_taken(self, key: int) -> bool:
+        return self._feed is not None and self._feed.has_taken(key)
 
     def on_cleared(self, key: int, to_none: bool, call: str) -> None:
         if self._feed is not None:
             self._feed.clear(key, to_none, call)
 
-    def on_new_hook(self, key: int) -> None:
+    def on_replaced(self, key: int) -> None:
+        if self._feed is not None and self._feed.has_part_of(key):  # else step() refuses it
+            self._feed.clear(key, False, "an assignment to grad")
+
+    def register_before_own(self, key: int, register: Callable[[], Any]) -> Any:
         """A script's hooks come first, as they do before DistributedDataParallel's."""
-        tensor, own = self._hooked[key]
+        if self._feed is not None and self._feed.has_part_of(key):
+            raise RuntimeError(
+                "scape: with overlap_backward, this hook would not see the micro-batches that have "
+                "run; register it before the step's first backward pass"
+            )
+        handle, (tensor, own) = register(), self._hooked[key]
         hooks = tensor._post_accumulate_grad_hooks
         hooks[own.id] = hooks.pop(own.id)  # autograd ignores the order of move_to_end()
+        return handle
 
     def gradients_taken(self) -> int:
         return 0 if self._feed is None else self._feed.count
+
+    def on_finished_pass(self) -> None:
+        if self._tasks:
+            self._end_pass()
 
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
         if self._feed is not None and self._feed.count != taken_before:
@@ -120,6 +131,9 @@ class BackwardHooks:
 
     def _take(self, tensor: torch.Tensor) -> None:
         feed, key = self._feed, id(tensor)
+        keeps = len(tensor._post_accumulate_grad_hooks) > 1  # other hooks expect the sum so far
+        if keeps and self.accumulating and not self.has_taken(key):
+            return
         if feed is None or not feed.in_step:
             if (feed_for := self._feed_for()) is None or (feed := feed_for(tensor)) is None:
                 return
@@ -131,10 +145,9 @@ class BackwardHooks:
             self._begin_pass(feed)
         self._await_end()
         self._counts[key] = self._counts.get(key, 0) + 1
-        if not self.accumulating:
-            feed.add(k, last=self._sends_early and self._most.get(key) == 1)
-        elif len(tensor._post_accumulate_grad_hooks) == 1:  # other hooks expect the sum so far
-            feed.add(k, last=False)
+        last = not self.accumulating and self._sends_early and self._most.get(key) == 1
+        if last or not keeps:
+            feed.add(k, last)
 
     def _expect_welcome(self, feed: Feed, k: int) -> None:
         p = feed.parameters[k]
@@ -191,24 +204,31 @@ class BackwardHooks:
             Variable._execution_engine.queue_callback(self._end_task)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    @torch.no_grad()  # type: ignore[untyped-decorator]
     def _end_task(self) -> None:
-        if (outer := torch._C._current_autograd_node()) is not None:
-            self._reentrant = True
-            _reentrant.note_reentry(outer)
-            following = (node for node, _ in outer.next_functions if node is not None)
-            self._on_nodes += [node.register_prehook(self._await_end) for node in following]
-        elif (feed := self._feed) is not None and feed.in_step:
+        if (outer := torch._C._current_autograd_node()) is None:
             _reentrant.end_pass()
-            self._graphs.add(_reentrant.suspects(self._pending))
-            self._absent.update(feed.places.keys() - self._counts.keys())
-            for key, count in self._counts.items():
-                if count > self._most.get(key, 0):
-                    self._most[key] = count
-            self._forget_pass()
-            if not self.accumulating:
-                self._close_all(feed)
-            feed.end_backward()
+            self._end_pass()
+            return
+        self._reentrant = True
+        _reentrant.note_reentry(outer)
+        following = (node for node, _ in outer.next_functions if node is not None)
+        self._on_nodes += [node.register_prehook(self._await_end) for node in following]
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _end_pass(self) -> None:
+        feed, counts = self._feed, self._counts
+        self._forget_pass()
+        if feed is None or not feed.in_step:
+            return
+        self._graphs.add(_reentrant.suspects(self._pending))
+        self._absent.update(feed.places.keys() - counts.keys())
+        for key, count in counts.items():
+            if count > self._most.get(key, 0):
+                self._most[key] = count
+        if not self.accumulating:
+            self._close_all(feed)
+        feed.end_backward()
 
     def _close_all(self, feed: Feed) -> None:
         for k in reversed(feed.places.values()):

@@ -129,15 +129,23 @@ class Feed:
         self._submit()
         self.worker.end_backward()
 
-    def is_open_with_gradient(self, key: int) -> bool:
-        """`key` is the id of a parameter's tensor, as in clear()."""
-        k = self.places.get(key)
-        return k is not None and not self.closed[k] and key in self._used
+    # These three take a parameter by the id of its tensor.
+
+    def has_taken(self, key: int) -> bool:
+        """Whether the step that has begun has a gradient for it."""
+        return self.in_step and key in self._used
+
+    def has_part_of(self, key: int) -> bool:
+        """Likewise, and more may come."""
+        return self.has_taken(key) and key in self.places and not self.closed[self.places[key]]
 
     def clear(self, key: int, to_none: bool, call: str) -> None:
         """Follows a script that sets a gradient to None or to zeros."""
-        if self.in_step and key in self._used:
-            self.abandon(f"{call} came between a backward pass and step()")
+        if self.has_taken(key):
+            self.abandon(
+                f"{call} came between a backward pass and step(). If that pass was not meant for "
+                "these parameters, freeze them for it, or use backward(inputs=...)"
+            )
         elif to_none:
             self._had.discard(key)
             self._zeroed.discard(key)
@@ -145,16 +153,23 @@ class Feed:
             self._zeroed.add(key)
 
     def abandon(self, cause: str) -> None:
-        """Within a step: its gradients must never reach the weights, so nothing can follow."""
-        if self.in_step and self._groups is not None:
+        """Within a step: its gradients must never reach the weights, so nothing can follow. Those
+        that are still in `grad` are freed, or the next optimizer would find them."""
+        if self.in_step and self._groups is not None and not self.is_abandoned():
             self._groups.abandon(cause)
+            for p in self.parameters:
+                free_gradient(p.tensor)
+
+    def is_abandoned(self) -> bool:
+        return self._groups is not None and self._groups.abandoned_because() is not None
 
     def expect_usable(self) -> None:
         """Raises RuntimeError after abandon(), and while a CUDA graph is being captured."""
         if self._groups is not None and (cause := self._groups.abandoned_because()) is not None:
             raise RuntimeError(
-                f"scape: {cause}. {CANNOT_DROP}. No weight has changed; to go on, make a new "
-                "optimizer on all ranks, and load a saved state into it"
+                f"scape: {cause}. With overlap_backward, a step that has begun cannot be dropped. "
+                "No weight has changed; to go on, make a new optimizer and scheduler on all ranks, "
+                "and load the last checkpoint"
             )
         expect_no_capture(self._device)
 

@@ -282,8 +282,7 @@ class SparseOptimizer(OptimizerWithState):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
-        if self._hooks is not None and self._sync.in_step:
-            self._sync.feed.expect_usable()
+        if self._hooks is not None and self._sync.in_step and not self._sync.feed.is_abandoned():
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
         for other in self._followers:

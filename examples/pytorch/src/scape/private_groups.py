@@ -112,8 +112,8 @@ class PrivateGroups:
         self._groups.ended += 1
 
     def abandon(self, cause: str) -> None:
-        """The step will never end. The first cause stays."""
-        self._groups.abandoned_because = self._groups.abandoned_because or cause
+        """The step will never end."""
+        self._groups.abandoned_because = cause
 
     def abandoned_because(self) -> str | None:
         return self._groups.abandoned_because

@@ -104,7 +104,8 @@ class Sync:
         if self._within is not None:  # options can be valid for some slices only
             expect_agreement([self.replicas.group], {}, error)
         if (device := self.comm.memory.device).type == "cuda":
-            worker, stream = self.feed and self.feed.worker, torch.cuda.current_stream(device)
+            worker = None if self.feed is None else self.feed.worker
+            stream = torch.cuda.current_stream(device)
             weakref.finalize(self, _release, self.buckets, worker, stream).atexit = False
         for bucket in self.buckets:
             bucket.broadcast_weights(self.replicas)

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from ._grouped import Grouping
+from ._journal import Started
 from .heap import off_main_heap
 
 Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
@@ -70,6 +71,7 @@ class Communicator:
         self.nccl = device.type == "cuda"
         self.received = 0  # bytes
         self.grouping = Grouping(group, device)
+        self.journal: list[Started] | None = None  # gets NCCL's collectives
         self._first: list[dist.Work] = []  # what the next wait() completes
 
     def global_rank(self, rank: int) -> int:
@@ -118,10 +120,19 @@ class Communicator:
         start = partial(collective, *args, group=self.group, async_op=True)
         return self.grouping.start(start) if self.nccl else off_main_heap(start)
 
+    def _note(self, started: Started) -> None:
+        if self.nccl and self.journal is not None:
+            self.journal.append(started)
+
+    def _start_all_gather(self, result: torch.Tensor, own: torch.Tensor) -> dist.Work:
+        self._note(Started("all_gather", [own.nbytes], [result.nbytes]))
+        return self._start(dist.all_gather_into_tensor, result, own)
+
     def exchange(
         self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
     ) -> Waiter:
         self.received += sum(recv_counts) - recv_counts[self.rank]
+        self._note(Started("all_to_all", send_counts, recv_counts))
         work = self._start(
             dist.all_to_all_single,
             self.at(recv, sum(recv_counts)),
@@ -137,7 +148,7 @@ class Communicator:
             return self._padded_all_gather(own, result, counts)
         self.received += result.numel() - own.numel()
         if self.nccl:
-            work = self._start(dist.all_gather_into_tensor, result, own)
+            work = self._start_all_gather(result, own)
             return partial(self._complete, [work])
 
         # Twice as fast as gloo's all-gather, which goes through a copy.
@@ -163,7 +174,7 @@ class Communicator:
         blocks = padded.split(longest)
         blocks[self.rank][: own.numel()] = own
         self.received += padded.numel() - longest
-        work = self._start(dist.all_gather_into_tensor, padded, blocks[self.rank])
+        work = self._start_all_gather(padded, blocks[self.rank])
 
         def finish(_: bool) -> bool:
             self.wait(work)
@@ -214,6 +225,7 @@ class Communicator:
         """Starts to make flags the largest of all ranks', which they are after the next wait().
         Where a rank is gone, this operation fails on all at once, and not all others do."""
         self.received += 2 * flags.nbytes
+        self._note(Started("all_reduce", [flags.nbytes], [flags.nbytes]))
         self._first = [self._start(dist.all_reduce, flags, dist.ReduceOp.MAX)]
 
 

@@ -64,8 +64,8 @@ class Feed:
         self.worker = Worker() if groups is None else worker_beside(self._device, self._has_nodes)
         self._comm = Communicator(buckets[0].comm.group, self._device)
         self._grouping = Grouping(buckets[0].comm.group, self._device)
-        for bucket in buckets:
-            bucket.comm.grouping = self._grouping
+        for comm in self._comm, *(bucket.comm for bucket in buckets):
+            comm.grouping, comm.journal = self._grouping, None if groups is None else groups.journal
         slots = {p: (bucket, i) for bucket in buckets for i, p in enumerate(bucket.parameters)}
         self._slots = [slots[p] for p in parameters]
         total = sum(p.length * p.tensor.element_size() for p in parameters)
@@ -98,6 +98,7 @@ class Feed:
         self._audited = []
         if audit and self._groups is not None:  # checksums stand in for the gradients
             self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
+        self.worker.share(*self._audited, self.scale)
         every = enumerate(self.parameters)
         self.places = {id(p.tensor): k for k, p in every if p.listed and p.tied is None}
         self.closed, self._used = [False] * len(self.parameters), set()
@@ -156,16 +157,16 @@ class Feed:
         """Within a step: its gradients must never reach the weights, so nothing can follow. Those
         that are still in `grad` are freed, or the next optimizer would find them."""
         if self.in_step and self._groups is not None and not self.is_abandoned():
-            self._groups.abandon(cause)
+            self._groups.abandoned_because = cause
             for p in self.parameters:
                 free_gradient(p.tensor)
 
     def is_abandoned(self) -> bool:
-        return self._groups is not None and self._groups.abandoned_because() is not None
+        return self._groups is not None and self._groups.abandoned_because is not None
 
     def expect_usable(self) -> None:
         """Raises RuntimeError after abandon(), and while a CUDA graph is being captured."""
-        if self._groups is not None and (cause := self._groups.abandoned_because()) is not None:
+        if self._groups is not None and (cause := self._groups.abandoned_because) is not None:
             raise RuntimeError(
                 f"scape: {cause}. With overlap_backward, a step that has begun cannot be dropped. "
                 "No weight has changed; to go on, make a new optimizer and scheduler on all ranks, "

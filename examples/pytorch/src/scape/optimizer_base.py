@@ -26,7 +26,7 @@ from .local_optimizer import LocalOptimizer
 from .local_state import OverwriteWarning
 from .parallel import ModelParts
 from .parameters import local, with_placeholders
-from .private_groups import PrivateGroups, abort_abandoned
+from .private_groups import PrivateGroups, end_abandoned
 from .rank_local import RankLocal
 from .state import KEY
 from .survey import Survey
@@ -122,7 +122,7 @@ class OptimizerBase(torch.optim.Optimizer):
             parts.stage = leader._sync.parts.stage
 
         displace_others(self._hooks, (p.tensor for p in survey.entries))
-        abort_abandoned(group, survey.device)
+        end_abandoned(group, survey.device)
         replicas = Communicator(group, survey.device)
         self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
         self._private = None

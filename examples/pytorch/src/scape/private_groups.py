@@ -7,13 +7,13 @@ import gc
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from itertools import compress
+from dataclasses import dataclass, field
 
 import torch
 import torch.distributed as dist
 
 from . import topology
+from ._journal import Started, catch_up
 from .communicator import explain_errors
 from .parallel import Ranks, ranks_of
 
@@ -26,28 +26,46 @@ class _Groups:
     within: dist.ProcessGroup | None
     between: dist.ProcessGroup
     device: torch.device
-    user: weakref.ref[PrivateGroups]
+    user: weakref.ref[PrivateGroups] | None
     # Steps. The worker counts `ended`, perhaps after the next one has begun.
     begun: int = 0
     ended: int = 0
-    abandoned_because: str | None = None
-    aborted: bool = False
+    journal: list[Started] = field(default_factory=list)  # of the last step that has begun
+    retired: bool = False
+
+    def is_used(self) -> bool:
+        return self.user is not None and self.user() is not None
 
     def is_abandoned(self) -> bool:
-        """If so, they may have unmatched collectives, and are never used again."""
-        return self.abandoned_because is not None or (self.begun > self.ended and not self.user())
+        """If so, they may have unmatched collectives."""
+        user = self.user and self.user()
+        return self.begun > self.ended and (user is None or user.abandoned_because is not None)
 
-    def abort(self) -> None:
-        """An unmatched NCCL kernel would block every device-wide synchronization, until torch's
-        watchdog ends the process. Gloo's collectives only wait on their own threads."""
-        self.abandoned_because = self.abandoned_because or "another rank has abandoned this step"
-        if self.device.type == "cuda" and not self.aborted:
-            self.aborted = True
+    def take_from_user(self) -> None:
+        if (user := self.user and self.user()) is not None:
+            user.abandoned_because = user.abandoned_because or "another rank has abandoned a step"
+        self.user, self.ended = None, self.begun
+
+    def match(self, parent: dist.ProcessGroup) -> None:
+        """Collective, for NCCL without nodes. Another optimizer can use them afterwards."""
+        journals: list[list[Started]] = [[]] * parent.size()
+        with explain_errors():
+            dist.all_gather_object(
+                journals, self.journal if self.begun > self.ended else [], parent
+            )
+            catch_up(journals, self.between, self.device)
+        self.take_from_user()
+
+    def retire(self) -> None:
+        """Gloo's collectives only wait on their own threads. NCCL's are aborted."""
+        self.take_from_user()
+        if self.device.type == "cuda" and not self.retired:
             for group in filter(None, (self.within, self.between)):
                 if abort := getattr(dist.distributed_c10d, "_abort_process_group", None):
                     abort(group)
                 else:  # before torch 2.6, this aborts too
                     dist.destroy_process_group(group)
+        self.retired = True
 
 
 # torch keeps every group until it is destroyed, so later optimizers take those of deleted ones.
@@ -69,28 +87,43 @@ def _on_any_rank(flags: list[bool], parent: dist.ProcessGroup, device: torch.dev
     return [*map(bool, largest.tolist())]
 
 
-def abort_abandoned(group: dist.ProcessGroup | None, device: torch.device) -> None:
-    """Collective. Ends what earlier optimizers have left in the middle of a step. The ranks do so
-    together, because a rank that aborts alone fails the pending collectives of the others."""
+def end_abandoned(group: dist.ProcessGroup | None, device: torch.device) -> None:
+    """Collective. Ends what earlier optimizers have left in the middle of a step.
+
+    An unmatched NCCL kernel blocks every device-wide synchronization, until torch's watchdog ends
+    the process. Aborting it is the last resort: the watchdog of a rank that has yet to abort may
+    see an error of its peer, and end that process too."""
     parent = group or dist.group.WORLD
     made = _made_for(parent)
     every = [groups for each in _made[dist.group.WORLD].values() for groups in each]
     if any(g.device.type == "cuda" and g.begun > g.ended and not g.is_abandoned() for g in every):
         gc.collect()  # a traceback may be all that refers to their optimizer
-    flags = _on_any_rank([groups.is_abandoned() for groups in made], parent, device)
-    for groups in [*compress(made, flags), *filter(_Groups.is_abandoned, every)]:
-        groups.abort()
+    flags = _on_any_rank(
+        [g.is_abandoned() for g in made] + [g.retired for g in made], parent, device
+    )
+    for groups, abandoned, retired in zip(made, flags, flags[len(made) :]):
+        if abandoned and not retired and groups.device.type == "cuda" and groups.within is None:
+            groups.match(parent)
+        elif abandoned or retired:
+            groups.retire()
+    for groups in filter(_Groups.is_abandoned, every):  # of other ranks than these
+        groups.retire()
 
 
 class PrivateGroups:
-    """Like topology.subgroups(); with nodes of one rank, `between` is a copy of `group`."""
+    """Like topology.subgroups(); with nodes of one rank, `between` is a copy of `group`.
+
+    Attributes:
+        abandoned_because: why the step that has begun will never end, if so.
+        journal: for the collectives that the step starts on `between`.
+    """
 
     def __init__(self, group: dist.ProcessGroup | None, size: int, device: torch.device) -> None:
         """Collective."""
         parent = group or dist.group.WORLD
         kind = size, topology.options_of(parent, device)._timeout, dist.get_backend(parent)
         made = _made_for(parent)
-        taken = [g.kind != kind or g.user() is not None or g.is_abandoned() for g in made]
+        taken = [g.kind != kind or g.is_used() or g.retired for g in made]
         taken = _on_any_rank(taken, parent, device)
         if all(taken):
             with explain_errors():
@@ -103,20 +136,16 @@ class PrivateGroups:
         self._groups = made[[*taken, False].index(False)]
         self._groups.user = weakref.ref(self)
         self.within, self.between = self._groups.within, self._groups.between
+        self.abandoned_because: str | None = None
+        self.journal = self._groups.journal
 
     def begin_step(self) -> None:
         """Call it before the step's first collective starts, and end_step() after its last has."""
         self._groups.begun += 1
+        self.journal.clear()
 
     def end_step(self) -> None:
         self._groups.ended += 1
-
-    def abandon(self, cause: str) -> None:
-        """The step will never end."""
-        self._groups.abandoned_because = cause
-
-    def abandoned_because(self) -> str | None:
-        return self._groups.abandoned_because
 
 
 def _copy(parent: dist.ProcessGroup, device: torch.device, number: int) -> dist.ProcessGroup:

@@ -38,6 +38,9 @@ class Worker:
         """The job `reads` tensors that the caller is about to free."""
         job()
 
+    def share(self, *tensors: torch.Tensor | None) -> None:
+        """Any job may use these small tensors, which the caller may free at any time."""
+
     def wait(self) -> None:
         """Orders what the caller does next after all jobs. Raises what one of them has raised."""
 
@@ -82,6 +85,11 @@ class StreamWorker(Worker):
             self._read.record(self.stream)
             if not self._holds:
                 self.let_go()
+
+    def share(self, *tensors: torch.Tensor | None) -> None:
+        for tensor in tensors:
+            if tensor is not None:
+                tensor.record_stream(self.stream)
 
     def wait(self) -> None:
         torch.cuda.current_stream(self._device).wait_stream(self.stream)

@@ -69,6 +69,8 @@ class Sketch:
         any number of times. Short neighbours share their launches."""
         if self._starts[0] is not parameters:
             self._starts = parameters, [0, *accumulate(p.length for p in parameters)]
+        if self._folded.is_cuda:  # this is a side stream
+            self._folded.record_stream(torch.cuda.current_stream())
         run: list[torch.Tensor] = []
         for k in sorted(batch):
             run.append(elements(batch[k]))

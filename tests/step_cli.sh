@@ -37,6 +37,10 @@ awk '$1 == "alone" { slept = $2 >= 30 } END { exit !slept }' stdout || fail 'the
 step --layer-ms nan && fail 'a layer of nan ms ran'
 grep -q 'must be finite' stderr || fail 'a layer of nan ms'
 
+PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} "$program" -m bench.hooks time --tensors 20 --steps 3 \
+  > stdout 2> stderr || fail 'the hooks'
+says '^last micro-batch( +-?[0-9.]+){3}$'
+
 # Its own peers select the synthetic workload.
 step --peers scape fp32-tuned --help
 says '^The workload synthetic'

@@ -14,7 +14,7 @@ from torch.autograd import Variable
 from torch.utils.hooks import RemovableHandle
 
 from . import _reentrant, _torch_guards, loss_scale
-from .feed import CANNOT_DROP, Feed, free_gradient
+from .feed import CANNOT_DROP, Feed, free_gradient, get_gradient
 from .parallel import is_distributed
 from .parameters import Parameter
 
@@ -129,7 +129,7 @@ class BackwardHooks:
 
     # The backward pass runs these.
 
-    def _take(self, tensor: torch.Tensor) -> None:
+    def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
         feed, key = self._feed, id(tensor)
         keeps = len(tensor._post_accumulate_grad_hooks) > 1  # other hooks expect the sum so far
         if keeps and self.accumulating and not self.has_taken(key):
@@ -143,10 +143,13 @@ class BackwardHooks:
         if feed.closed[k] or not self._counts:
             self._expect_welcome(feed, k)
             self._begin_pass(feed)
-        self._await_end()
+        if torch._C._current_graph_task_id() not in self._tasks:
+            self._await_end()
         self._counts[key] = self._counts.get(key, 0) + 1
         last = not self.accumulating and self._sends_early and self._most.get(key) == 1
-        if last or not keeps:
+        if not (keeps or tensor._backward_hooks):
+            feed.add_fresh(k, tensor, gradient, last)
+        elif last or not keeps:
             feed.add(k, last)
 
     def _expect_welcome(self, feed: Feed, k: int) -> None:
@@ -222,11 +225,11 @@ class BackwardHooks:
         if feed is None or not feed.in_step:
             return
         self._graphs.add(_reentrant.suspects(self._pending))
-        self._absent.update(feed.places.keys() - counts.keys())
-        for key, count in counts.items():
-            if count > self._most.get(key, 0):
-                self._most[key] = count
-        if not self.accumulating:
+        if len(counts) < len(feed.places):
+            self._absent.update(feed.places.keys() - counts.keys())
+        for key, count in () if counts == self._most else counts.items():
+            self._most[key] = max(self._most.get(key, 0), count)
+        if not (self.accumulating or all(feed.closed)):
             self._close_all(feed)
         feed.end_backward()
 
@@ -244,13 +247,13 @@ class BackwardHooks:
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _on_gradient(hooks: weakref.ref[BackwardHooks], tensor: torch.Tensor) -> None:
-    if (alive := hooks()) is None or tensor.grad is None:
+    if (alive := hooks()) is None or (gradient := get_gradient(tensor)) is None:
         return
     if torch.is_grad_enabled():  # with create_graph
         with torch.no_grad():
-            alive._take(tensor)
+            alive._take(tensor, gradient)
     else:
-        alive._take(tensor)
+        alive._take(tensor, gradient)
 
 
 def _remove(hooked: dict[int, tuple[torch.Tensor, RemovableHandle]]) -> None:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
@@ -87,8 +88,10 @@ class Engine:
 
     def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
         """For an engine with buckets. The gradients need not have the dtype of the weights."""
-        for dtype in {gradient.dtype for gradient in gradients.values()}:
-            addresses = {i: g.data_ptr() for i, g in gradients.items() if g.dtype == dtype}
+        by_dtype: dict[torch.dtype, dict[int, int]] = defaultdict(dict)
+        for i, gradient in gradients.items():
+            by_dtype[gradient.dtype][i] = gradient.data_ptr()
+        for dtype, addresses in by_dtype.items():
             element = _ELEMENT_TYPES[dtype]
             self.core.add_gradients([*addresses], [*addresses.values()], element, self.stream())
 

@@ -30,7 +30,8 @@ CANNOT_DROP = (
 # launches, that is at least the given fraction of all gradients.
 BATCH_BYTES, BATCH_FRACTION = 1 << 19, 1 / 32
 
-_set_grad = torch._C.TensorBase.grad.__set__
+# These pass by the guards on `grad`.
+get_gradient, _set_grad = torch._C.TensorBase.grad.__get__, torch._C.TensorBase.grad.__set__
 
 
 def free_gradient(tensor: torch.Tensor) -> None:
@@ -68,8 +69,10 @@ class Feed:
             comm.grouping, comm.journal = self._grouping, None if groups is None else groups.journal
         slots = {p: (bucket, i) for bucket in buckets for i, p in enumerate(bucket.parameters)}
         self._slots = [slots[p] for p in parameters]
-        total = sum(p.length * p.tensor.element_size() for p in parameters)
-        on_gpu = self._device.type == "cuda"
+        packed, on_gpu = [b.table.packed[i] for b, i in self._slots], self._device.type == "cuda"
+        index = self._device.index if on_gpu else -1
+        self._plain = [(t.dtype if t.is_contiguous() else None, t.nbytes, index) for t in packed]
+        total = sum(t.nbytes for t in packed)
         self._batch_limit = max(BATCH_BYTES, total * BATCH_FRACTION if on_gpu else 0)
         self.observers: list[Observer] = []
         self.in_step, self.count = False, 0
@@ -112,9 +115,27 @@ class Feed:
     def add(self, k: int, last: bool) -> None:
         """Takes a parameter's gradient. A trainer's own buffer must not change until the step."""
         bucket, i = self._slots[k]
-        gradient = bucket.table.gradient(i)
-        free_gradient(self.parameters[k].tensor)
-        self._add(k, gradient, last)
+        gradient, tensor = bucket.table.gradient(i), self.parameters[k].tensor
+        free_gradient(tensor)
+        self._add(k, id(tensor), gradient, gradient.nbytes, last)
+
+    def add_fresh(self, k: int, tensor: torch.Tensor, gradient: torch.Tensor, last: bool) -> None:
+        """Like add(), with fewer checks, for a gradient that autograd has just made and no hook has
+        seen. The hooks of many small tensors would otherwise bind the host."""
+        dtype, size, device = self._plain[k]
+        if (
+            type(gradient) is torch.Tensor
+            and gradient.dtype is dtype
+            and not (gradient.is_sparse or gradient.requires_grad or gradient.storage_offset())
+            and gradient.nbytes == size
+            and gradient.get_device() == device
+            and gradient.is_contiguous()
+            and gradient.data_ptr()
+        ):
+            _set_grad(tensor, None)
+            self._add(k, id(tensor), gradient, size, last)
+        else:
+            self.add(k, last)
 
     def close(self, places: Iterable[int]) -> None:
         closed, turn = self.closed, self._turn
@@ -200,16 +221,18 @@ class Feed:
         if wait_for_masks:
             self.worker.wait()
 
-    def _add(self, k: int, gradient: torch.Tensor, last: bool) -> None:
+    def _add(self, k: int, key: int, gradient: torch.Tensor, size: int, last: bool) -> None:
         if k in self._batch:
             self._submit()
         self._batch[k] = gradient
-        self._batch_bytes += gradient.nbytes
+        self._batch_bytes += size
         self.worker.note_producer()
-        self._used.add(id(self.parameters[k].tensor))
+        self._used.add(key)
         self.count += 1
         if last:
-            self.close((k,))
+            self.closed[k] = True
+            if k == self._turn:
+                self.close(())
         if self._batch_bytes >= self._batch_limit:
             self._submit()
 
@@ -232,9 +255,11 @@ class Feed:
             if self.closed[k] or (gradient := found.pop(self.parameters[k], None)) is None:
                 self.close((k,))
                 continue
-            self._add(k, gradient if factor is None else gradient * factor[0], last=True)
+            gradient = gradient if factor is None else gradient * factor[0]
+            tensor = self.parameters[k].tensor
+            self._add(k, id(tensor), gradient, gradient.nbytes, last=True)
             if self._groups is not None:
-                free_gradient(self.parameters[k].tensor)
+                free_gradient(tensor)
 
     def _follow_densities(self, settings: Sequence[Settings]) -> None:
         """Densities decide the sizes of messages, so they change only if all ranks agree."""
@@ -270,12 +295,17 @@ class Feed:
         elif self._audit:
             for k, gradient in batch.items():
                 self._audited[0][k] = checksum(gradient)
-        if negated := [k for k in batch if self._settings[self.parameters[k].group].maximize]:
-            batch = {**batch, **dict(zip(negated, torch._foreach_neg([batch[k] for k in negated])))}
+        if any(group.maximize for group in self._settings):
+            negated = [k for k in batch if self._settings[self.parameters[k].group].maximize]
+            values = torch._foreach_neg([batch[k] for k in negated]) if negated else ()
+            batch = {**batch, **dict(zip(negated, values))}
         by_bucket: dict[Bucket, dict[int, torch.Tensor]] = {}
-        for k, gradient in batch.items():
-            bucket, i = self._slots[k]
-            by_bucket.setdefault(bucket, {})[i] = gradient
+        if len(self._buckets) == 1:  # whose order is that of the places
+            by_bucket[self._buckets[0]] = batch
+        else:
+            for k, gradient in batch.items():
+                bucket, i = self._slots[k]
+                by_bucket.setdefault(bucket, {})[i] = gradient
         # A node's collectives lie between the buckets', and all ranks must keep one order.
         with explain_errors(), self._grouping.together(unless=self._has_nodes):
             for bucket, gradients in by_bucket.items():

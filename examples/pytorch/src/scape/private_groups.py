@@ -33,16 +33,16 @@ class _Groups:
     journal: list[Started] = field(default_factory=list)  # of the last step that has begun
     retired: bool = False
 
-    def is_used(self) -> bool:
-        return self.user is not None and self.user() is not None
+    def live_user(self) -> PrivateGroups | None:
+        return None if self.user is None else self.user()
 
     def is_abandoned(self) -> bool:
         """If so, they may have unmatched collectives."""
-        user = self.user and self.user()
+        user = self.live_user()
         return self.begun > self.ended and (user is None or user.abandoned_because is not None)
 
     def take_from_user(self) -> None:
-        if (user := self.user and self.user()) is not None:
+        if (user := self.live_user()) is not None:
             user.abandoned_because = user.abandoned_because or "another rank has abandoned a step"
         self.user, self.ended = None, self.begun
 
@@ -123,7 +123,7 @@ class PrivateGroups:
         parent = group or dist.group.WORLD
         kind = size, topology.options_of(parent, device)._timeout, dist.get_backend(parent)
         made = _made_for(parent)
-        taken = [g.kind != kind or g.is_used() or g.retired for g in made]
+        taken = [g.kind != kind or g.live_user() is not None or g.retired for g in made]
         taken = _on_any_rank(taken, parent, device)
         if all(taken):
             with explain_errors():

@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 # Read by .ci/run. Decides which stages a run takes.
 : "${turn:?}"
-slices=7
+slices=13
 
 # Pages whose code blocks are compiled.
 cpp_pages=$(grep -lE '^```(cpp|cmake)' README.md docs/*.md | xargs)
@@ -19,42 +19,42 @@ table() {
 # stage              slice   cost  paths
 format               always     5
 docs                 always     5  README.md CHANGELOG.md CONTRIBUTING.md docs/
-tidy                 3         40  shared
-tests                0        600  $cpp_pages $host_tests tests/mpi/ bench/
+tidy                 7         50  shared
+tests                0        730  $cpp_pages $host_tests tests/mpi/ bench/
 tests_extras         0        700
-package              3         40  shared
-wheel                always   250
-pytorch              always   350  $package
-frameworks           1        300  $package tests/frameworks/ README.md docs/
-megatron             2        100  $package tests/megatron_core/
-torchtitan           2        100  $package tests/torchtitan/
-pytorch_gpu          always   600
-pytorch_gpu_extras   1        300
-pytorch_extras       1        200
-frameworks_extras    1        300
-megatron_extras      2        300
-torchtitan_extras    2        300
-wheel_extras         2        200
-convergence          3        250
-convergence_extras   3        150
-step_timer           3        100
-bench                3         50  bench/ tests/convergence/
-bench_extras         3        250
-asan                 4        250  $host_tests
-asan_extras          4        400
-tsan                 4        150  $host_tests
-tsan_extras          4        250
-mpich_extras         2        250
-cuda_tests           5        900  $cpp_pages $cuda_tests
-cuda_schedules       5        500
-cuda_compat          6        400
-cuda_compat_extras   6        400
-cuda_examples        4        500
-cuda_benchmarks      6        250
-cuda_headers         3         30  shared
+package              7         20  shared
+wheel                always   220
+pytorch              always   330  $package
+frameworks           2        130  $package tests/frameworks/ README.md docs/
+megatron             3         25  $package tests/megatron_core/
+torchtitan           4         45  $package tests/torchtitan/
+pytorch_gpu          always   500
+pytorch_gpu_extras   1        340
+pytorch_extras       11       160
+frameworks_extras    2        540
+megatron_extras      3        300
+torchtitan_extras    4        300
+wheel_extras         12       200
+convergence          6        250
+convergence_extras   6        150
+step_timer           6        100
+bench                7         50  bench/ tests/convergence/
+bench_extras         7        250
+asan                 8        320  $host_tests
+asan_extras          8        450
+tsan                 8        210  $host_tests
+tsan_extras          8        300
+mpich_extras         12       250
+cuda_tests           9       1200  $cpp_pages $cuda_tests
+cuda_schedules       9        500
+cuda_compat          10       400
+cuda_compat_extras   10       400
+cuda_examples        5        500
+cuda_benchmarks      7        250
+cuda_headers         3         60  shared
 cuda_headers_extras  3        200
 lint_changed         always    30
-lint                 1        400  shared
+lint                 1       1100  shared
 END
 }
 

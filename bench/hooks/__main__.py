@@ -54,16 +54,18 @@ def step_us(weights: list[torch.Tensor], optimizer: Any) -> tuple[float, float, 
 def host_time(tensors: int, steps: int) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    medians = []
+    runs = []
     for options in SPARSE, {**SPARSE, "overlap_backward": True, "buckets": 8}:
         weights = [torch.nn.Parameter(torch.randn(8, 8)) for _ in range(tensors)]
         with mock.patch("scape.feed.worker_beside", lambda *_: Worker()):
-            optimizer = scape.SparseAdamW(weights, **options)
-        samples = [step_us(weights, optimizer) for _ in range(steps)]
-        medians.append([statistics.median(column) / tensors for column in zip(*samples)])
+            runs.append((weights, scape.SparseAdamW(weights, **options)))
+    # In turns, because the speed of a shared machine drifts.
+    samples = [[step_us(*run) for run in runs] for _ in range(steps)]
     print(f"{'us per tensor':<20}{'without':>9}{'overlap':>9}{'added':>9}")
-    for name, plain, hooked in zip(("first micro-batch", "last micro-batch", "step"), *medians):
-        print(f"{name:<20}{plain:9.1f}{hooked:9.1f}{hooked - plain:9.1f}")
+    for i, name in enumerate(("first micro-batch", "last micro-batch", "step")):
+        rows = [(plain[i], hooked[i], hooked[i] - plain[i]) for plain, hooked in samples]
+        medians = (statistics.median(column) / tensors for column in zip(*rows))
+        print(f"{name:<20}" + "".join(f"{median:9.1f}" for median in medians))
 
 
 def memory(peer: str, layers: int, width: int, steps: int) -> None:

@@ -11,10 +11,10 @@
 
 namespace scape::detail {
 
+inline void print_warning(char const* text) { std::fprintf(stderr, "Warning: %s\n", text); }
+
 //! The Python package replaces it when it is imported.
-inline void (*show_warning)(char const* text) = [](char const* text) {
-  std::fprintf(stderr, "Warning: %s\n", text);
-};
+inline void (*show_warning)(char const* text) = &print_warning;
 
 //! With the operation and the rank, as an error's message has them.
 SCAPE_COLD inline void warn(caller who, std::string const& what) {

@@ -26,6 +26,7 @@ LAYERS = {
     "primitives": "packed_bitmask bitmask/* global_mask partitioned_topk_mask sparse_* "
     "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
     "detail/primitives/*",
+    "geometry": "detail/geometry/*",
     "optimizer": "optim/* detail/optimizer/* detail/buckets/* detail/checkpoint/* checkpoint_set",
     "checkpoint directory": "checkpoint",
     "umbrella": "scape",

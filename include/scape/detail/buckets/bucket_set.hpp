@@ -14,9 +14,9 @@
 #include <vector>
 
 #include <scape/detail/buckets/facts.hpp>
-#include <scape/detail/buckets/geometry.hpp>
 #include <scape/detail/buckets/staged_residual.hpp>
 #include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/density_schedule.hpp>
 #include <scape/detail/optimizer/scaled_groups.hpp>

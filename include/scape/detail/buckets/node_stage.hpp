@@ -11,7 +11,7 @@
 #include <vector>
 
 #include <scape/detail/base/tensor_view.hpp>
-#include <scape/detail/buckets/geometry.hpp>
+#include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/message/residual.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/node_collectives.hpp>

@@ -19,12 +19,12 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/base/xxh64.hpp>
-#include <scape/detail/buckets/geometry.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/format2.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/detail/checkpoint/staged_state.hpp>
+#include <scape/detail/geometry/buckets.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

@@ -12,7 +12,7 @@
 #include <string>
 
 #include <scape/detail/checkpoint/hashing_stream.hpp>
-#include <scape/detail/optimizer/parts.hpp>
+#include <scape/detail/geometry/node_parts.hpp>
 
 namespace scape::detail {
 

@@ -13,8 +13,8 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/buckets/geometry.hpp>
 #include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/float16.hpp>
 

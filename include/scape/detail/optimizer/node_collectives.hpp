@@ -14,9 +14,9 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/comm/scattered_exchange.hpp>
+#include <scape/detail/geometry/node_parts.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/optimizer/node_mean.hpp>
-#include <scape/detail/optimizer/parts.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {

@@ -16,7 +16,7 @@
 #include <vector>
 
 #include <scape/config.hpp>
-#include <scape/detail/optimizer/parts.hpp>
+#include <scape/detail/geometry/node_parts.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {

@@ -168,7 +168,7 @@ def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool
     if not sources and not headers:
         return True
     # Some tests include the documentation's code blocks.
-    pages = [str(page) for page in (ROOT / "README.md", *ROOT.glob("docs/*.md"))]
+    pages = [str(page) for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md"))]
     subprocess.run(["awk", "-f", f"{ROOT}/tests/docs/blocks.awk", *pages], cwd=WORK, check=True)
     tidy = ClangTidy(sources + headers)
     print(f"clang-tidy {tidy.version}: {len(sources)} sources, {len(headers)} headers")

@@ -5,7 +5,7 @@
 slices=13
 
 # Pages whose code blocks are compiled.
-cpp_pages=$(grep -lE '^```(cpp|cmake)' README.md docs/*.md | xargs)
+cpp_pages=$(grep -lE '^```(cpp|cmake)' README.md docs/*.md docs/*/*.md | xargs)
 package='examples/pytorch/ tests/pytorch/'
 host_tests='tests/primitives/ tests/optim/ tests/comm/ tests/checkpoint/'
 cuda_tests='tests/cuda/ tests/nccl/ bench/primitives/cuda/ examples/pytorch/cpp/'

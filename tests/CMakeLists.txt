@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # The documentation's blocks of C++ compile, or the build fails.
-file(GLOB pages CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/README.md ${PROJECT_SOURCE_DIR}/docs/*.md)
+file(GLOB_RECURSE pages CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/docs/*.md)
+list(APPEND pages ${PROJECT_SOURCE_DIR}/README.md)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${pages} docs/blocks.awk)
 set(extracted ${CMAKE_CURRENT_BINARY_DIR}/extracted)
 file(MAKE_DIRECTORY ${extracted})

@@ -15,7 +15,12 @@ headings() { # of a file, as anchors
   sed -n 's/^##* //p' "$1" | tr '[:upper:]' '[:lower:]' | sed 's/[^a-z0-9 _-]//g; s/ /-/g'
 }
 
-for page in *.md docs/*.md bench/primitives/cuda/README.md; do
+manual="README.md $(find docs -name '*.md')"
+# A block's file is named after its page without the folder.
+twins=$(grep -lE '^```(cpp|cmake)' $manual | sed 's|.*/||' | sort | uniq -d)
+[ -z "$twins" ] || complain "two pages with C++ or CMake are named $twins"
+
+for page in CHANGELOG.md CONTRIBUTING.md $manual $(find bench -name '*.md'); do
   folder=$(dirname "$page")
   links=$(sed '/^```/,/^```/d' "$page" | grep -o '](\([^)]*\))' | sed 's/^](//; s/)$//' | grep -v '^https*:')
   for link in $links; do
@@ -40,7 +45,7 @@ for page in *.md docs/*.md bench/primitives/cuda/README.md; do
   done
 done
 
-! command -v python3 > /dev/null || python3 - README.md docs/*.md << 'END' || wrong=1
+! command -v python3 > /dev/null || python3 - $manual << 'END' || wrong=1
 import re, sys
 for page in sys.argv[1:]:
     for block in re.findall(r"^```python\n(.*?)^```", open(page, encoding="utf-8").read(), re.M | re.S):
@@ -50,17 +55,17 @@ END
 # Members of sparse_optimizer_options, and the first column of their two tables.
 members=$(sed -n '/^struct sparse_optimizer_options/,/^}/s/^  [a-z_:0-9]* \([a-z0-9_]*\) = .*/\1/p' \
   include/scape/optim/options.hpp | sort)
-listed=$(for page in docs/optimizer.md docs/upgrading.md; do
+listed=$(for page in docs/cpp/optimizer.md docs/upgrading.md; do
   sed -n '/^| [A-Za-z ]*`sparse_optimizer_options` |/,/^$/p' $page | sed 1,2d
 done | cut -d '|' -f 2 | grep -o '[a-z0-9_]*' | sort)
 [ -n "$members" ] && [ "$members" = "$listed" ] ||
-  complain "docs/optimizer.md and docs/upgrading.md list: $listed; options.hpp has: $members"
+  complain "docs/cpp/optimizer.md and docs/upgrading.md list: $listed; options.hpp has: $members"
 
 # Names of the library, and the options of its programs in commands.
-for name in $(cat README.md docs/*.md | grep -o 'scape::[a-z0-9_]*' | sed 's/scape:://' | sort -u); do
+for name in $(cat $manual | grep -o 'scape::[a-z0-9_]*' | sed 's/scape:://' | sort -u); do
   grep -rqw "$name" include cmake CMakeLists.txt || complain "there is no scape::$name"
 done
-commands=$(cat README.md docs/*.md | sed -n '/^```sh/,/^```/p' | sed -e :a -e '/\\$/N; s/\\\n//; ta')
+commands=$(cat $manual | sed -n '/^```sh/,/^```/p' | sed -e :a -e '/\\$/N; s/\\\n//; ta')
 check_options() { # <program> <folder with its sources>
   for option in $(printf '%s\n' "$commands" | sed -n "s/#.*//; s/.*\/$1 //p" |
     grep -o -e '--[a-z][a-z-]*' | sort -u); do
@@ -84,6 +89,6 @@ missing=$(sed -n '/^| message/,/^$/p' docs/troubleshooting.md | cut -d '|' -f 2 
 done)
 [ -z "$missing" ] || complain "docs/troubleshooting.md quotes what no source has: $missing"
 
-sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/optimizer.md | sed '1,2d' | sed '$d' | sed '$d' |
-  cmp - examples/quickstart/quickstart.cpp || complain 'docs/optimizer.md shows another quickstart'
+sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/cpp/optimizer.md | sed '1,2d' | sed '$d' | sed '$d' |
+  cmp - examples/quickstart/quickstart.cpp || complain 'docs/cpp/optimizer.md shows another quickstart'
 exit $wrong

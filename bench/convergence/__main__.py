@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Trains with scape, dense AdamW and peers, and compares their validation loss and traffic.
 
-Finished runs are kept, so repeating a command resumes it. See docs/benchmarks.md.
+Finished runs are kept, so repeating a command resumes it. See docs/results/running.md.
 """
 
 from __future__ import annotations

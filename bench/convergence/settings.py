@@ -58,7 +58,7 @@ LARGE_BETA2_LLAMA_RATES = (1.5e-3, 3e-3, 6e-3)
 
 @dataclass(frozen=True, order=True)
 class Run:
-    """docs/benchmarks.md describes the fields. make_run() fills in a workload's defaults."""
+    """docs/results/running.md describes the fields. make_run() fills in a workload's defaults."""
 
     workload: str = "llama"
     model: str = ""

@@ -3,7 +3,7 @@
 
     torchrun --nproc_per_node=2 examples/pytorch/megatron_gpt.py --checkpoint gpt-checkpoint
 
-Only build_optimizer() knows of scape. See docs/megatron.md.
+Only build_optimizer() knows of scape. See docs/pytorch/megatron.md.
 """
 
 from __future__ import annotations

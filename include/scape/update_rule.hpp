@@ -151,7 +151,7 @@ struct group_arguments {
 //!
 //!     static void observe(rule_scalars const&, float h, float& v);
 //!
-//! h is its own gradient, clipped. See docs/extending.md.
+//! h is its own gradient, clipped. See docs/cpp/extending.md.
 template <class R>
 concept update_rule = requires(rule_scalars const& c, group_arguments const& g, float x,
                                float& out) {

@@ -19,7 +19,7 @@
 #include "support/optimizer_rig.hpp"
 #include "support/thread_backend.hpp"
 
-// docs/communicators.md speaks of the class below.
+// docs/cpp/communicators.md speaks of the class below.
 namespace {
 
 //! Ranks are threads that show each other their buffers.

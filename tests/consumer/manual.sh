@@ -1,7 +1,7 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 # manual.sh <source folder> <work folder> host|nccl|api_docs
-# Runs the build commands of docs/install.md and docs/nccl_trainer.md as they are written, in a folder
+# Runs the build commands of install.md and trainer.md in docs/cpp as they are written, in a folder
 # like the reader's. The pages' own programs take minutes to compile and run in other
 # tests, so a small one stands in for them. Exits with 77 if a tool is missing.
 set -eu
@@ -11,7 +11,7 @@ mkdir -p "$work"
 cd "$work"
 ln -s "$source" scape
 trap 'rm scape' EXIT # the build folder may lie within the sources
-awk -f scape/tests/docs/blocks.awk scape/docs/install.md scape/docs/nccl_trainer.md
+awk -f scape/tests/docs/blocks.awk scape/docs/cpp/install.md scape/docs/cpp/trainer.md
 
 need() {
   command -v "$1" >/dev/null && return
@@ -41,9 +41,9 @@ case $3 in
   nccl) # with the page's changes for a machine without a GPU, and for an emulator
     need nvcc
     cp scape/tests/consumer/manual_app.cpp app.cu
-    cp nccl_trainer_1.cmake CMakeLists.txt
-    sed 's/-arch=native/-arch=sm_80 -cudart shared/' nccl_trainer_1.sh >nvcc.sh
-    sed 's/=native/=80 -DCMAKE_CUDA_RUNTIME_LIBRARY=Shared/' nccl_trainer_2.sh >cmake.sh
+    cp trainer_1.cmake CMakeLists.txt
+    sed 's/-arch=native/-arch=sm_80 -cudart shared/' trainer_1.sh >nvcc.sh
+    sed 's/=native/=80 -DCMAKE_CUDA_RUNTIME_LIBRARY=Shared/' trainer_2.sh >cmake.sh
     run_and_expect_output nvcc.sh
     run_and_expect_output cmake.sh
     ;;

@@ -213,7 +213,7 @@ def check_the_checks() -> Iterator[str]:
 
 def main() -> int:
     problems, count = list(check_the_checks()), 0
-    for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("bench/*/*/*.md")]:
+    for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("bench/**/*.md")]:
         text = read([page])
         for match in re.finditer(r"^ *```(?:sh|bash|shell)\n(.*?)^ *```", text, re.M | re.S):
             count += 1

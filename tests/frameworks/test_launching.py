@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs the commands of docs/launching.md on this machine, with stand-ins for Slurm's programs."""
+"""Runs the commands of docs/pytorch/launching.md on this machine, with stand-ins for Slurm."""
 
 import os
 import re
@@ -12,6 +12,7 @@ from manual_blocks import ROOT, manual_blocks
 
 pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
 
+PAGE = "pytorch/launching.md"
 STAND_INS = {
     "scontrol": '[ "$*" = "show hostnames $SLURM_JOB_NODELIST" ] && printf "localhost\\nother\\n"',
     "srun": """
@@ -26,7 +27,7 @@ STAND_INS = {
 
 def shell_block(text):
     """The one block with this text, on a free port."""
-    (code,) = [block.code for block in manual_blocks("launching.md", "sh") if text in block.code]
+    (code,) = [block.code for block in manual_blocks(PAGE, "sh") if text in block.code]
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return re.sub(r"\b29[45]00\b", str(probe.getsockname()[1]), code).rstrip()
@@ -70,7 +71,7 @@ def test_torchrun_trains_on_two_nodes(flag, start):
 
 
 def test_the_job_resumes_after_a_failure_and_on_fewer_nodes(start, tmp_path):
-    (block,) = manual_blocks("launching.md", "python")
+    (block,) = manual_blocks(PAGE, "python")
     script, checkpoints = tmp_path / block.script, tmp_path / "checkpoints"
 
     def submit(nodes):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs the commands and the program of docs/paci_pytorch.md as a user would."""
+"""Runs the commands and the program of docs/examples/paci.md as a user would."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from manual_blocks import ROOT, manual_blocks
 
 pytestmark = pytest.mark.slow
-PAGE = "paci_pytorch.md"
+PAGE = "examples/paci.md"
 
 
 def shell(commands, folder):
@@ -28,12 +28,17 @@ def shell(commands, folder):
     return done.stdout
 
 
+def commands_with(text):
+    (block,) = (b for b in manual_blocks(PAGE, "sh") if text in b.code)
+    return block
+
+
 def losses_in(log):
     return [float(loss) for loss in re.findall(r"loss (\S+)", log)]
 
 
 def test_training_and_resuming(tmp_path):
-    training, _ = manual_blocks(PAGE, "sh")
+    training = commands_with("train_llama.py")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     log = shell(training.code, tmp_path)
     print(log)
@@ -55,7 +60,7 @@ def test_the_program(tmp_path):
 
 def test_the_benchmark_runs():
     """At a size that makes its figures meaningless."""
-    _, benchmark = manual_blocks(PAGE, "sh")
+    benchmark = commands_with("bench.paci")
     small = "--stages 2 --windows 2 --micro-batches 4 --forward-ms 1 --width 64 --tokens 128"
     log = shell(f"{benchmark.code.split('#')[0]} {small}", ROOT)
     rows = [line.split() for line in log.splitlines() if not line.startswith("window")]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs the recipes of docs/megatron.md."""
+"""Runs the recipes of docs/pytorch/megatron.md."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from manual_blocks import ROOT, manual_blocks
 from small_gpt import Run, start
 
 pytestmark = pytest.mark.slow
-OWN_SCRIPT, PRETRAIN = manual_blocks("megatron.md", "python|diff")
+OWN_SCRIPT, PRETRAIN = manual_blocks("pytorch/megatron.md", "python|diff")
 
 
 def own_script():
@@ -85,7 +85,7 @@ def test_megatron_lm_switches_from_its_distributed_optimizer(ranks, tmp_path):
 
 
 def test_the_commands_without_a_gpu(tmp_path):
-    (block,) = (b for b in manual_blocks("megatron.md", "sh") if "on_cpu.py" in b.code)
+    (block,) = (b for b in manual_blocks("pytorch/megatron.md", "sh") if "on_cpu.py" in b.code)
     for name in ("examples", "tests"):
         (tmp_path / name).symlink_to(ROOT / name)
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone"]

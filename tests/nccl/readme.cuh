@@ -3,7 +3,7 @@
 
 //! @file
 //! Compiles the documentation's blocks of CUDA code, with what their readers have around them, and
-//! runs those of the README and of docs/nccl_trainer.md.
+//! runs those of the README and of docs/cpp/trainer.md.
 
 #include <doctest/doctest.h>
 
@@ -25,7 +25,7 @@
 
 namespace manual {
 
-#include "nccl_trainer_1.inc"  // its headers are included above
+#include "trainer_1.inc"  // its headers are included above
 
 void readme(ncclComm_t nccl, cudaStream_t stream, std::span<std::byte> scratch,
             scape::layout const& layout, scape::send_plan const& plan,
@@ -40,7 +40,7 @@ void train(ncclComm_t nccl, cudaStream_t stream, std::span<float> weights,
   auto const forward_and_backward = [](std::span<float> w, std::span<float> g, cudaStream_t on) {
     scape::testing::enqueue_copy<float>(g, w, on);
   };
-#include "nccl_trainer_2.inc"
+#include "trainer_2.inc"
 }
 
 TEST_CASE("the manual's NCCL program runs on all devices") { CHECK(main() == 0); }

@@ -26,7 +26,7 @@ using namespace scape::testing;
 
 }  // namespace
 
-TEST_CASE("the program of docs/extending.md converges") { CHECK(own_rule_page::main() == 0); }
+TEST_CASE("the program of docs/cpp/extending.md converges") { CHECK(own_rule_page::main() == 0); }
 
 TEST_CASE("an optimizer with a rule made from scratch follows it") {
   constexpr int n = 100;

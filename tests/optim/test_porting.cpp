@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! What docs/porting.md says of skipping by the mean gradient's norm, and its table of memory.
+//! What docs/cpp/trainer.md says of skipping by the mean gradient's norm, and the memory beside
+//! ZeRO-1 in docs/cpp/optimizer.md.
 
 #include <doctest/doctest.h>
 
@@ -22,7 +23,7 @@ using optimizer = sparse_optimizer<adamw, thread_communicator>;
 
 void finish_unless_above(double limit, optimizer& opt, host_context const& ctx,
                          std::span<float> weights){
-#include "porting_1.inc"
+#include "trainer_3.inc"
 }
 
 //! The skipped steps of 40, of which step 20 has a spike on one rank. A usual norm is about 0.4.

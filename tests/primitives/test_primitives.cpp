@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Runs the examples of docs/primitives.md and docs/extending.md.
+//! Runs the examples of docs/cpp/primitives.md and docs/cpp/extending.md.
 #include <doctest/doctest.h>
 
 #include <algorithm>

@@ -32,7 +32,7 @@ class Block:
 
 
 def manual_blocks(page, language):
-    """`page` is a path or a name in docs/, and `language` a regular expression. Of a diff, a
+    """`page` is absolute or relative to docs/, and `language` a regular expression. Of a diff, a
     block's code is the new side."""
     page = ROOT / "docs" / page
     text, blocks = page.read_text(encoding="utf-8"), []

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Follows docs/torchtitan.md with its own commands."""
+"""Follows docs/pytorch/torchtitan.md with its own commands."""
 
 import re
 import subprocess
@@ -10,7 +10,7 @@ import pytest
 from forking import need_gpus
 from manual_blocks import ROOT, manual_blocks
 
-PAGE = "torchtitan.md"
+PAGE = "pytorch/torchtitan.md"
 
 
 def test_the_page_installs_the_tested_release():

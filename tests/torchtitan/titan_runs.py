@@ -23,7 +23,7 @@ from torchtitan.models.common.attention.cp_attention import UlyssesVarlenInnerAt
 from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.models.common.linear import GroupedLinear
 
-RECIPE = manual_blocks("torchtitan.md", "python")[0]()
+RECIPE = manual_blocks("pytorch/torchtitan.md", "python")[0]()
 EXACT = {"density": 1, "wire": "float32"}
 SPARSE = {"density": 0.1}
 LENGTH = 32

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Dense training and the other ways to communicate less, in PyTorch. See docs/peers.md."""
+"""Dense training and other ways to communicate less, in PyTorch: docs/results/convergence.md."""
 
 from __future__ import annotations
 

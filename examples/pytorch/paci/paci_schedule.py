@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """PACI (arXiv 2606.07881) for torch.distributed.pipelining: 1F1B without a flush, and with one copy
-of the weights. This file needs only torch; see docs/paci_pytorch.md.
+of the weights. This file needs only torch; see docs/examples/paci.md.
 
 Stage s of N, counted from 0, keeps N - s micro-batches in flight and steps its optimizer after
 every `window` backward passes. At most ceil((N - 1 - s) / window) steps, the drift, then lie

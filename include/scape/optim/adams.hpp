@@ -21,7 +21,7 @@ SCAPE_BEGIN_MODE
 //! sqrt(tau) makes it cover the distance. So the dense learning rate carries over. Somewhat longer
 //! steps train better, hence the fourth root. In the dense run a gradient moves the weight in the
 //! steps after it too, by way of m. A weight that is sent now and then would wait for that, hence
-//! Nesterov's momentum n. Derived here and checked by experiment: docs/results.md.
+//! Nesterov's momentum n. Derived here and checked by experiment: docs/results/convergence.md.
 struct adams {
   static constexpr std::string_view name = "adams";
   static constexpr bool keeps_second_moment = false;

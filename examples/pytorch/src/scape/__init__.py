@@ -6,7 +6,7 @@
     model = GPT(config)  # not wrapped
     opt = scape.SparseAdamW(model.parameters(), lr=1e-3, density=0.1, ramp_steps=1000, model=model)
 
-See docs/pytorch.md in the repository.
+See docs/pytorch/start.md in the repository.
 """
 
 from .amp import GradScaler

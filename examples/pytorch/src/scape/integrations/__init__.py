@@ -7,5 +7,5 @@
     from scape.integrations.megatron import get_megatron_optimizer
     from scape.integrations.torchtitan import Trainer
 
-See frameworks.md, megatron.md and torchtitan.md in docs/ of the repository.
+See frameworks.md, megatron.md and torchtitan.md in docs/pytorch/ of the repository.
 """

@@ -5,7 +5,7 @@
 
     optimizer = get_megatron_optimizer(config, chunks, scape={"density": 0.1, "ramp_steps": 1000})
 
-See docs/megatron.md in the repository.
+See docs/pytorch/megatron.md in the repository.
 """
 
 from . import release as _release  # noqa: F401  # refuses other releases before they are imported

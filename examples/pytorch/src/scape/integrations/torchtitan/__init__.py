@@ -5,7 +5,7 @@
 
     config = Trainer.Config(..., scape={"density": 0.1})
 
-See docs/torchtitan.md in the repository.
+See docs/pytorch/torchtitan.md in the repository.
 """
 
 from ..pretraining import expect_release

@@ -27,7 +27,7 @@ from unittest import mock
 import scape
 import torch
 import torch.distributed as dist
-from scape.worker import Worker
+from scape._step.worker import Worker
 
 PEERS = ["ddp-defaults", "ddp", "scape", "overlap_backward"]
 SPARSE: dict[str, Any] = {"density": 0.1, "ramp_steps": 0, "max_grad_norm": 1.0}
@@ -57,7 +57,7 @@ def host_time(tensors: int, steps: int) -> None:
     runs = []
     for options in SPARSE, {**SPARSE, "overlap_backward": True, "buckets": 8}:
         weights = [torch.nn.Parameter(torch.randn(8, 8)) for _ in range(tensors)]
-        with mock.patch("scape.feed.worker_beside", lambda *_: Worker()):
+        with mock.patch("scape._step.gradient_queue.worker_beside", lambda *_: Worker()):
             runs.append((weights, scape.SparseAdamW(weights, **options)))
     # In turns, because the speed of a shared machine drifts.
     samples = [[step_us(*run) for run in runs] for _ in range(steps)]

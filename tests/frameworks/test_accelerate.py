@@ -16,7 +16,7 @@ from accelerate import (
     DDPCommunicationHookType,
     DistributedDataParallelKwargs,
 )
-from scape.integrations import saving
+from scape.integrations._shared import saving
 from scape.integrations.accelerate import Accelerator
 from torch.optim import AdamW, lr_scheduler
 

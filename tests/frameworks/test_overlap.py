@@ -13,7 +13,7 @@ import transformers
 import workload as w
 from accelerate.utils import GradientAccumulationPlugin
 from reference import are_freed
-from scape.feed import Feed
+from scape._step.gradient_queue import GradientQueue
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
 from scripts import SCRIPTS, training_arguments
@@ -62,7 +62,9 @@ def compare(folder, framework):
     assert same_on_all_ranks(sparse.weights()) and sparse.densities[-1] < 0.15
     resumed = w.Run(folder / "resumed", options, resume=sparse.folder)
     norms = true_norms(resumed)
-    with patch.object(Feed, "begin", autospec=True, side_effect=Feed.begin) as begin:
+    with patch.object(
+        GradientQueue, "begin", autospec=True, side_effect=GradientQueue.begin
+    ) as begin:
         script(resumed)
     assert [call.args[2] for call in begin.call_args_list] == [w.MAX_NORM] * len(norms)
     assert resumed.norms == pytest.approx(norms, rel=0.12)  # four standard errors

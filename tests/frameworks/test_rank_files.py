@@ -13,8 +13,8 @@ import torch.distributed as dist
 import workload as w
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import TorchCheckpointIO
-from scape import rank_files
-from scape.integrations import lightning_checkpoints
+from scape._state import rank_files
+from scape.integrations._shared import lightning_checkpoints
 from scape.integrations.accelerate import Accelerator
 from small_runs import RUNS, SAVED, Module, Regression, fit, own_row
 

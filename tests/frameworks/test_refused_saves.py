@@ -13,9 +13,9 @@ import transformers
 import workload as w
 from accelerate.utils import ProjectConfiguration
 from lightning.pytorch.callbacks import Callback, OnExceptionCheckpoint
+from scape._state.rank_files import Folder
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
-from scape.rank_files import Folder
 from scripts import training_arguments
 from small_runs import SAVED, STEPS, Module, Regression, fit, own_row, rows
 

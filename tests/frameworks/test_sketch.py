@@ -8,7 +8,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
-from scape.integrations.clipping import DeferredClipping
+from scape.integrations._shared.clipping import DeferredClipping
 from torch.utils._python_dispatch import TorchDispatchMode
 
 

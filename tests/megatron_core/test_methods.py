@@ -118,7 +118,7 @@ def edits_by_hand():
         run = Run(SPARSE, ddp=OVERLAP, num_layers=1).train(1)
         before = [p.clone() for p in run.parameters()]
         run.backward()
-        run.optimizer.optimizer._sync.settle()  # or the edit would race with the engine
+        run.optimizer.optimizer._replica.settle()  # or the edit would race with the engine
         edit(run.chunks[0], run.parameters()[-1])
         with pytest.raises(RuntimeError, match="a change of main_grad came between"):
             run.step()
@@ -213,7 +213,7 @@ def repeated_passes(folder):
             count += 1
             rejects = rejected and dist.get_rank() == 1
             machine.validate_result(torch.ones(()), lambda _: rejects, "spike", fatal=fatal)  # noqa: B023
-        return count, run.optimizer.optimizer._sync.in_step, machine.should_checkpoint_and_exit()
+        return count, run.optimizer.optimizer._replica.in_step, machine.should_checkpoint_and_exit()
 
     goes_on = False, False, 0
     assert passes() == (1, False, goes_on)

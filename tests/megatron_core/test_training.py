@@ -65,7 +65,7 @@ def overlapped_steps():
     options = {**SPARSE, "ramp_steps": 2, "buckets": 2}
     plain, overlapped = Run(options, **model).train(4), Run(options, ddp=OVERLAP, **model).train(3)
     overlapped.backward()
-    assert overlapped.optimizer.optimizer._sync.in_step
+    assert overlapped.optimizer.optimizer._replica.in_step
     assert overlapped.step().distance(plain) == 0 and overlapped.copies_are_equal()
 
 
@@ -89,7 +89,7 @@ def feature(folder, layout, options):
     for aligned in (False, True) if "pp" in layout else (False,):
         overlapped = Run(SPARSE, ddp=OVERLAP, aligned=aligned, **options).train(8)
         overlapped.backward()
-        assert overlapped.optimizer.optimizer._sync.in_step  # gradients are on their way
+        assert overlapped.optimizer.optimizer._replica.in_step  # gradients are on their way
         overlapped.optimizer.step()
         assert overlapped.distance(sparse) == 0
 

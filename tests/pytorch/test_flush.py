@@ -73,7 +73,7 @@ def test_flush_takes_a_quarter_of_the_step_by_default(ranks):
 
 def without_a_learning_rate():
     def unsent():
-        return optimizer._sync.buckets[0].engine.weight_residual.norm()
+        return optimizer._replica.parameter_sets[0].engine.weight_residual.norm()
 
     model = mlp()
     optimizer = ours(model, SPARSE, overlap_backward=True)

@@ -340,7 +340,7 @@ def test_a_trainers_own_gradient_buffers(ranks):
 
 def one_gradient():
     model = mlp()
-    table = ours(model)._sync.buckets[0].table
+    table = ours(model)._replica.parameter_sets[0].table
     p = model[0].weight
     i = [q.tensor is p for q in table.parameters].index(True)
     sparse = [] if machine.on_gpu() else [(2 * p).to_sparse()]  # the emulator lacks its kernels

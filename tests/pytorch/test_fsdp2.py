@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import scape
-from scape.parameters import Parameter
+from scape._model.parameters import Parameter
 
 try:
     from torch.distributed.fsdp import fully_shard

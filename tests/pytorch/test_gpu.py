@@ -104,7 +104,7 @@ def offloaded():
     for offload in False, True:
         model = nn.Linear(2048, machine.size(2048, emulated=32), bias=False).to(device)
         optimizer = ours(model, SPARSE, offload_residual=offload)
-        sizes.append(sum(b.comm.memory.nbytes for b in optimizer._sync.buckets))
+        sizes.append(sum(b.comm.memory.nbytes for b in optimizer._replica.parameter_sets))
     assert sizes[0] - sizes[1] == pytest.approx(4 * model.weight.numel(), rel=0.01)
 
 

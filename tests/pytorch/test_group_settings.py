@@ -7,7 +7,7 @@ import machine
 import pytest
 import torch.distributed as dist
 from reference import mlp, ours, train
-from scape import topology
+from scape._comm import topology
 
 pytestmark = pytest.mark.skipif(not dist.is_nccl_available(), reason="torch is built without NCCL")
 

@@ -108,7 +108,7 @@ def traffic() -> float:
     assert report["density"] == pytest.approx((0.1 * 1024 + 1) * 512 / n, rel=1e-3)
     assert memory["residual"] == 4 * n / 2
     assert memory["shard"] == pytest.approx(14 * n / 4, rel=0.1)
-    staging = optimizer._sync.buckets[0].comm.staging.nbytes  # for NCCL's equal blocks
+    staging = optimizer._replica.parameter_sets[0].comm.staging.nbytes  # for NCCL's equal blocks
     assert staging <= (n / 2 if machine.on_gpu() else 0)
     assert memory["scratch"] - staging == pytest.approx((4 + 1) * n / 2, rel=0.1)
     return float(received / (2 * n))

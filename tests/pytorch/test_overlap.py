@@ -215,7 +215,7 @@ def sends_during_the_backward_pass():
     last = optimizer.report()
 
     def expect_an_exchange(_):
-        optimizer._sync.settle()
+        optimizer._replica.settle()
         assert "all_to_all_single" in [call.name for call in calls]
 
     with logged() as calls:
@@ -227,7 +227,7 @@ def sends_during_the_backward_pass():
         with model[0].weight.register_hook(expect_an_exchange):
             loss(model, 6).backward()
         optimizer.step()
-        optimizer._sync.settle()
+        optimizer._replica.settle()
         groups = {call.arguments["group"] for call in calls}
         assert len(groups) == 1 and groups.isdisjoint([None, dist.group.WORLD])
     assert groups.pop()._get_backend(machine.device()).options._timeout == forking.TIMEOUT
@@ -347,7 +347,7 @@ def test_more_with_nodes(ranks):
 
 def beside_a_collective_of_the_model():
     """Rank 0's worker waits for rank 1, which lacks a gradient and waits in its backward pass."""
-    scape.worker.QUEUED_BYTES = scape.feed.BATCH_BYTES = 1
+    scape._step.worker.QUEUED_BYTES = scape._step.gradient_queue.BATCH_BYTES = 1
     model = nn.Sequential(*mlp(), *mlp(), *mlp())
     optimizer = ours(model, **{**OVERLAP, "buckets": 16}, ranks_per_node=2)
     train(model, optimizer, 1)

@@ -65,7 +65,7 @@ def between_backward_and_step():
         model[0].bias.grad = torch.ones_like(model[0].bias)
         with pytest.raises(RuntimeError, match=r"'0\.bias' got a gradient after its own was sent"):
             optimizer.step()
-        scape.feed.free_gradient(model[0].bias)
+        scape._step.gradient_queue.free_gradient(model[0].bias)
         optimizer.step()
     train(twin, theirs(twin), 2)
     assert gap(model, twin) < 1e-6

@@ -54,7 +54,7 @@ def trained(device, streams=None, **options):
 def is_bitwise_the_cpu():
     """Every gradient is a batch of its own, so the next one may get its memory."""
     expected = trained("cpu", process_group=dist.new_group(backend="gloo"))
-    with mock.patch.multiple(scape.feed, BATCH_BYTES=1, BATCH_FRACTION=0):
+    with mock.patch.multiple(scape._step.gradient_queue, BATCH_BYTES=1, BATCH_FRACTION=0):
         assert torch.equal(trained(machine.device()), expected)
     streams = [torch.cuda.Stream(), torch.cuda.Stream()]
     assert torch.equal(trained(machine.device(), streams), expected)
@@ -62,7 +62,7 @@ def is_bitwise_the_cpu():
 
 def reuses_the_memory_of_gradients():
     weights = [nn.Parameter(torch.ones(16, 16, device=machine.device())) for _ in range(24)]
-    with mock.patch.object(scape.feed, "BATCH_BYTES", 1):
+    with mock.patch.object(scape._step.gradient_queue, "BATCH_BYTES", 1):
         optimizer = ours(None, SPARSE, weights, **OVERLAP)
     addresses = set()
     for p in weights:
@@ -103,7 +103,7 @@ def frees_its_memory():
             with optimizer.no_sync():
                 model.weight.sum().backward()
         gc.collect()
-        left = torch.cuda.memory_allocated() - optimizer._sync.comm.memory.nbytes
+        left = torch.cuda.memory_allocated() - optimizer._replica.comm.memory.nbytes
         del optimizer
         gc.collect()
         torch.cuda.synchronize()

@@ -7,7 +7,7 @@ import machine
 import pytest
 import torch
 from reference import CLOSE, SPARSE, flat, gap, loss, mlp, ours, theirs, train
-from scape.integrations import sketch
+from scape.integrations._shared import sketch
 from torch import nn
 
 
@@ -75,7 +75,7 @@ def test_weights_stay_where_they_are_and_gradients_are_the_scripts(ranks):
 
 def pieces():
     model = mlp()
-    table = ours(model)._sync.buckets[0].table
+    table = ours(model)._replica.parameter_sets[0].table
     loss(model, 0).backward()
     model[0].bias.grad = None
     tensors = [p.tensor for p in table.parameters]

@@ -36,7 +36,7 @@ def test_messages_are_balanced_when_biases_come_last(ranks: Ranks) -> None:
 def adopt_shards(folder: Path) -> None:
     saved = Run()
     n = saved.optimizer.memory()["residual"] // 4
-    engine = saved.optimizer._sync.buckets[0].engine
+    engine = saved.optimizer._replica.parameter_sets[0].engine
     engine._start([0, (n + 127) // 128 * 64, n])  # as ea9d5b1 cuts them
     saved.train(0, 4)
     saved.save(folder)
@@ -68,7 +68,7 @@ def change_density(folder: Path) -> None:
 
     saved = Run(density=0.5)
     saved.train(0, 3)
-    with mock.patch("scape.communicator.PIECE_BYTES", 50_000):
+    with mock.patch("scape._comm.communicator.PIECE_BYTES", 50_000):
         saved.save(folder)
     for way in WAYS:
         run = Run(density=0.02)
@@ -92,11 +92,12 @@ def test_a_state_of_another_density_loads_whole(ranks: Ranks, tmp_path: Path) ->
 
 def gather_as_on_nccl() -> None:
     run = Run(density=0.01)
-    run.optimizer._sync.buckets[0].comm.nccl = True
+    run.optimizer._replica.parameter_sets[0].comm.nccl = True
     with logged() as calls:
         weights = run.train(0, 5)
     assert weights == Run(density=0.01).train(0, 5)
-    assert run.optimizer._sync.buckets[0].comm.staging.numel() > 0  # some counts were unequal
+    staging = run.optimizer._replica.parameter_sets[0].comm.staging
+    assert staging.numel() > 0  # some counts were unequal
     assert {c.name for c in calls} == {"all_reduce", "all_to_all_single", "all_gather_into_tensor"}
     blocks = [c.received() // 2 for c in calls if c.name == "all_gather_into_tensor"]
     assert all(block % 16 == 0 for block in blocks[1:] if block > 8)  # not the start check or sums

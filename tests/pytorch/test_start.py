@@ -10,7 +10,9 @@ import torch
 import torch.distributed as dist
 from collective_log import logged
 from reference import SPARSE, mlp, ours, train
-from scape import _core, engine, topology
+from scape import _core
+from scape._comm import topology
+from scape._engine import engine
 
 
 def connections(ranks_per_node):
@@ -69,7 +71,7 @@ def test_pinned_memory_has_the_size_that_was_asked_for(ranks):
 def other_threads():
     model = torch.nn.Linear(1024, 1024, device=machine.device())
     optimizer = ours(model)
-    core, stream = (e := optimizer._sync.buckets[0].engine).core, e.stream()
+    core, stream = (e := optimizer._replica.parameter_sets[0].engine).core, e.stream()
     state = core.save(stream)
     sys.setswitchinterval(1000)  # the other thread runs only if a call lets it
     for call in (lambda: core.read(state, stream), lambda: core.report(stream)):

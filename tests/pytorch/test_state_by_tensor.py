@@ -41,24 +41,24 @@ LAST = {"memory_format": torch.channels_last}
 
 def by_tensor(optimizer):
     """What the engines hold, as {(parameter, array): values in the parameter's shape}."""
-    found, sync = {}, optimizer._sync
+    found, replica = {}, optimizer._replica
     optimizer.state_dict()  # waits for the step
-    for bucket in sync.buckets:
-        engine = bucket.engine
+    for parameter_set in replica.parameter_sets:
+        engine = parameter_set.engine
         owned = engine.first_moment, engine.second_moment, engine.weight_residual, engine.ages
         residuals = engine._residual.split([span.length for span in engine.spans])
-        for i, p in enumerate(bucket.parameters):
+        for i, p in enumerate(parameter_set.parameters):
             rows = torch.zeros(5, p.length, dtype=torch.float64, device=machine.device())
             for row, values in zip(rows, owned):
-                for state, own in bucket.pieces(i) if values.numel() else ():
+                for state, own in parameter_set.pieces(i) if values.numel() else ():
                     row[own] = values[state]
-            rows[4, bucket.synced(i)] = residuals[i].double() / bucket.comm.size
-            dist.all_reduce(rows, group=sync.replicas.group)
+            rows[4, parameter_set.synced(i)] = residuals[i].double() / parameter_set.comm.size
+            dist.all_reduce(rows, group=replica.replicas.group)
             like = p.packed()
             for array, row in zip(("m", "v", "rest", "age", "residual"), rows.cpu()):
                 found[p.name, array] = row.clone().as_strided(like.shape, like.stride())
             found[p.name, "steps"] = engine.steps[i].to("cpu", copy=True)
-            found[p.name, "withheld"] = torch.tensor(i in bucket.withheld)
+            found[p.name, "withheld"] = torch.tensor(i in parameter_set.withheld)
     return found
 
 
@@ -106,7 +106,7 @@ class Job:
 
     def whole_state(self):
         self.optimizer.consolidate_state_dict()
-        states, replicas = [self.optimizer.state_dict()], self.optimizer._sync.replicas
+        states, replicas = [self.optimizer.state_dict()], self.optimizer._replica.replicas
         self.optimizer.release_consolidated_state()
         dist.broadcast_object_list(states, replicas.global_rank(0), replicas.group)
         return states[0]
@@ -155,7 +155,7 @@ def convert(before, *afters):
 
 
 def to_and_from_buckets():
-    with mock.patch("scape.state_conversion.CHUNK", 1500):
+    with mock.patch("scape._state.state_conversion.CHUNK", 1500):
         saved = Saved(**OVERLAP, **NODES, **HALVES, lag=2)
         saved.expect_in(saved.own, **LAST, lag=2)
         saved = Saved(**NODES, **LAST)
@@ -185,7 +185,7 @@ def resume():
     for options in {**OVERLAP, **HALVES}, {**OVERLAP, **NODES, **LAST}:
         saved, resumed = Job(**options).train(), Job(**options)
         resumed.model.load_state_dict(saved.model.state_dict())
-        with mock.patch("scape.saved_state.Conversion", None):
+        with mock.patch("scape._state.load.Conversion", None):
             resumed.optimizer.load_state_dict(saved.own_state())
         for job in saved, resumed:
             for step in range(3):
@@ -235,8 +235,8 @@ def without_starts(state):
     parts = state["state"][0]["scape"]
     for key in [key for key in parts if key.endswith("-notes")]:
         notes = json.loads(zlib.decompress(parts[key].numpy().tobytes()))
-        for bucket in notes["buckets"]:
-            del bucket["starts"]
+        for parameter_set in notes["buckets"]:
+            del parameter_set["starts"]
         packed = bytearray(zlib.compress(json.dumps(notes).encode()))
         parts[key] = torch.frombuffer(packed, dtype=torch.uint8)
     return state
@@ -251,7 +251,7 @@ def through_dcp(folder):
             dcp.load({"optimizer": optimizer}, checkpoint_id=folder, planner=planner())
 
         saved.expect_in(load, **OVERLAP, **NODES)
-        with mock.patch("scape.saved_state.Conversion", None):
+        with mock.patch("scape._state.load.Conversion", None):
             saved.expect_in(load, **NODES)
     saved.expect_in(saved.own if dist.get_rank() else saved.whole)
     saved.expect_in(saved.own, shapes=dict(reversed(SHAPES.items())))

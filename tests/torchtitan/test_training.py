@@ -167,7 +167,7 @@ def watch_sending(folder):
     complete = []
 
     def prepare(trainer):
-        feed = trainer.engine.optim.optimizers.sparse._sync.feed
+        feed = trainer.engine.optim.optimizers.sparse._replica.feed
 
         def observed(k, last, add=feed.add):
             if k == 0:

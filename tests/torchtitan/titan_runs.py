@@ -147,10 +147,10 @@ def train(config, options=None, *, until=None, prepare=None, **changes):
     def await_masks():
         """Their all-gather outlasts a step, and is to count exactly once."""
         if options is not None:
-            sync = engine.optim.optimizers.sparse._sync
-            sync.settle()
-            for bucket in sync.buckets:
-                bucket.engine.core.wait_for_masks(0)
+            replica = engine.optim.optimizers.sparse._replica
+            replica.settle()
+            for parameter_set in replica.parameter_sets:
+                parameter_set.engine.core.wait_for_masks(0)
 
     def counted_step(batches):
         if engine.num_completed_steps + 1 < last or replicas is None or machine.on_gpu():

@@ -5,8 +5,8 @@ from typing import Any, Iterable
 
 import torch
 
-from . import loss_scale
-from .backward import any_hooks
+from ._step import loss_scale
+from ._step.backward import any_hooks
 from .optimizer import SparseOptimizer
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.distributed.checkpoint import DefaultLoadPlanner
 
-from .planner import fit_states
+from ._state.dcp import fit_states
 
 
 class LoadPlanner(DefaultLoadPlanner):

@@ -8,23 +8,23 @@ from typing import Any, Callable, Iterable, Iterator, TypeVar
 import torch
 import torch.distributed as dist
 
-from ._storage import expect_present
-from .adamw_state import export_state
-from .arguments import check_arguments, check_divide_factor, engine_buckets
-from .audit import listed
-from .backward import BackwardHooks
-from .declared import ByGroup, Declared
-from .feed import CANNOT_DROP, Observer
-from .joint import optimizers_of
+from ._model.arguments import check_arguments, check_divide_factor, engine_buckets
+from ._model.parameters import hidden_gradients, local
+from ._model.plain_sharding import ByGroup, PlainSharding
+from ._model.rank_local import RankLocal
+from ._model.selection import Entry, entries_of
+from ._model.storage import expect_present
+from ._state.adamw import export_state
+from ._state.dcp import extend_default_planner
+from ._step.audit import listed
+from ._step.backward import BackwardHooks
+from ._step.gradient_queue import CANNOT_DROP, Observer
+from ._step.joint import optimizers_of
+from ._step.second_optimizer import SecondOptimizer, named_parameters
+from ._step.step import Request, take_step
+from ._step.worker import expect_no_capture
 from .optimizer_base import on_own_device
 from .optimizer_state import OptimizerWithState
-from .parameters import hidden_gradients, local
-from .planner import extend_default_planner
-from .rank_local import RankLocal
-from .second_optimizer import SecondOptimizer, named_parameters
-from .selection import Entry, entries_of
-from .step import Request, take_step
-from .worker import expect_no_capture
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -185,7 +185,7 @@ class SparseOptimizer(OptimizerWithState):
             check_divide_factor(gradient_divide_factor)
             own_buffer = self._gradient_name != "grad"
             self._buckets = engine_buckets(buckets, overlap_backward, self._options, own_buffer)
-            self._declared = Declared(split, tied, model)
+            self._declared = PlainSharding(split, tied, model)
             self._followers = optimizers_of(also_steps, SparseOptimizer)
             if overlap_backward:
                 self._hooks = BackwardHooks(self._feed_for)
@@ -224,7 +224,7 @@ class SparseOptimizer(OptimizerWithState):
         raise TypeError("scape: an optimizer cannot be copied or pickled; use state_dict()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if hasattr(self, "_sync"):
+        if hasattr(self, "_replica"):
             raise RuntimeError("scape: parameters cannot be added; make a new optimizer with them")
         super().add_param_group(param_group)
 
@@ -239,7 +239,7 @@ class SparseOptimizer(OptimizerWithState):
         the averaged gradients are not finite, they are set to None, so that `optimizer` skips too.
         On GPUs its step waits for the device to find out.
         """
-        known = [second.optimizer for second in self._sync.second]
+        known = [second.optimizer for second in self._replica.second]
         if isinstance(optimizer, SparseOptimizer) or optimizer in known:
             raise ValueError("scape: the gradients of this optimizer are averaged already")
         theirs = [p for group in optimizer.param_groups for p in group["params"]]
@@ -251,7 +251,7 @@ class SparseOptimizer(OptimizerWithState):
                 "scape: split and tied do not extend to a second optimizer; make its parameters "
                 "DTensors, or leave them to this one"
             )
-        own, replicas = self._rank_local.tensors(theirs), self._sync.replicas
+        own, replicas = self._rank_local.tensors(theirs), self._replica.replicas
         model = self._rank_local.model
         for p, name in named_parameters(optimizer, model).items():
             if p not in own:
@@ -260,7 +260,7 @@ class SparseOptimizer(OptimizerWithState):
             if p not in own:
                 replicas.broadcast(local(p))
         factor = self._divide_factor or replicas.size
-        self._sync.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
+        self._replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
 
     @property
     def overlap_backward(self) -> bool:
@@ -282,7 +282,7 @@ class SparseOptimizer(OptimizerWithState):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
-        if self._hooks is not None and self._sync.in_step and not self._sync.feed.is_abandoned():
+        if self._hooks is not None and self._replica.in_step and not self._replica.feed.is_abandoned():
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
         for other in self._followers:
@@ -317,7 +317,7 @@ class SparseOptimizer(OptimizerWithState):
         expect_no_capture(self._survey.device)
         optimizers = [self, *self._followers]
         for optimizer in optimizers:
-            optimizer._sync.settle("flush()")
+            optimizer._replica.settle("flush()")
         self.zero_grad()
         with hidden_gradients([p for optimizer in optimizers for p in optimizer._parameters]):
             self._step_all(scaled=False, flush=True, lr_scale=lr_scale)
@@ -338,7 +338,7 @@ class SparseOptimizer(OptimizerWithState):
             )
         self._stepped_by_leader = False
         if found_inf is not None:
-            found_inf.copy_(self._sync.buckets[0].engine.nonfinite[0] != 0)
+            found_inf.copy_(self._replica.parameter_sets[0].engine.nonfinite[0] != 0)
 
     def _step_all(self, scaled: bool, flush: bool = False, lr_scale: float = 1) -> None:
         optimizers = [self, *self._followers]
@@ -358,7 +358,7 @@ class SparseOptimizer(OptimizerWithState):
             self._expect_usable_gradients(scaled)
             self._watch_parameters()
         self._has_state, self._consolidated = True, None
-        return Request(self._sync, settings, self._removed_entries)
+        return Request(self._replica, settings, self._removed_entries)
 
     def _expect_usable_gradients(self, scaled: bool) -> None:
         """For overlap_backward. `scaled` says whether a GradScaler has called the step."""
@@ -368,8 +368,8 @@ class SparseOptimizer(OptimizerWithState):
                 "only one can take their gradients; step that one"
             )
         self._hooks.end_passes()
-        self._sync.feed.expect_usable()
-        if scaled and self._sync.in_step and self._sync.feed.scale is None:
+        self._replica.feed.expect_usable()
+        if scaled and self._replica.in_step and self._replica.feed.scale is None:
             raise RuntimeError(
                 "scape: overlap_backward needs the loss scale during the backward pass; use "
                 "scape.GradScaler, and call backward() on what its scale() returns"
@@ -379,30 +379,30 @@ class SparseOptimizer(OptimizerWithState):
     def _set_ramp_steps(self, steps: int) -> None:
         """Collective. Keeps the state, and with it the count of steps."""
         if steps != self._options["ramp_steps"]:
-            self._sync.set_ramp_steps(steps)
+            self._replica.set_ramp_steps(steps)
             self._options["ramp_steps"] = steps
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
         """For GradScaler: a flag that is set on one rank is set on all then. With overlap_backward
         only the step can tell, so the flag is clear until that has run."""
-        device = self._sync.replicas.memory.device
+        device = self._replica.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
         if self._hooks is None:
             for other in self._followers:
-                other._sync.local.expect_gradients()
-                for bucket in other._sync.buckets:
+                other._replica.local.expect_gradients()
+                for bucket in other._replica.parameter_sets:
                     bucket.table.expect_gradients()
             gradients = (p.grad for p in self._tensors_of_followers() if p.grad is not None)
             for gradient in map(local, gradients):
                 flag += ~gradient.to_dense().isfinite().all()
-            self._sync.any_rank(flag)
+            self._replica.any_rank(flag)
         else:
             self._found_inf = flag.zero_()
 
     def gradient_norm(self) -> torch.Tensor:
         """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
-        return self._sync.gradient_norm()
+        return self._replica.gradient_norm()
 
     @on_own_device
     def report(self) -> dict[str, float]:
@@ -413,12 +413,12 @@ class SparseOptimizer(OptimizerWithState):
 
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
         the dense collectives within the node."""
-        return self._sync.report()
+        return self._replica.report()
 
     def memory(self) -> dict[str, int]:
         """Bytes on this rank, besides the model's weights and gradients. With `offload_residual`,
         "residual" is in host memory."""
-        return self._sync.memory()
+        return self._replica.memory()
 
 
 class SparseAdamW(SparseOptimizer):
@@ -432,9 +432,9 @@ class SparseAdamW(SparseOptimizer):
         AdamW has no place for the error-feedback residual and the master weights, which are left
         out. The moments are float32 and on the CPU; those of DTensors are sharded like them.
         Those of rank-local parameters are this rank's."""
-        self._sync.settle("adamw_state_dict()")
+        self._replica.settle("adamw_state_dict()")
         self._follow_changes()
-        entries = export_state(self._sync)
+        entries = export_state(self._replica)
         packed = torch.optim.Optimizer.state_dict(self)["param_groups"]
         state = {
             i: entries[p]

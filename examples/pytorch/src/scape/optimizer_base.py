@@ -11,26 +11,27 @@ from typing import Any, Callable, TypeVar, cast
 import torch
 import torch.distributed as dist
 
-from . import loss_scale, topology
-from ._compile import CompiledGraphs
-from .audit import Audit, listed
-from .backward import BackwardHooks, displace_others
-from .communicator import Communicator, expect_agreement, expect_backend
-from .declared import Declared
-from .engine import expect_kernels
-from .feed import Feed, Observer
-from .groups import Settings, settings_of, unsupported
-from .joint import expect_joinable
-from .listing import Listing
-from .local_optimizer import LocalOptimizer
-from .local_state import OverwriteWarning
-from .parallel import ModelParts
-from .parameters import local, with_placeholders
-from .private_groups import PrivateGroups, end_abandoned
-from .rank_local import RankLocal
-from .state import KEY
-from .survey import Survey
-from .sync import Sync
+from ._comm import topology
+from ._comm.communicator import Communicator, expect_agreement, expect_backend
+from ._comm.private_groups import PrivateGroups, end_abandoned
+from ._engine.engine import expect_kernels
+from ._model.groups import Settings, settings_of, unsupported
+from ._model.inventory import ModelInventory
+from ._model.parallel import ModelParts
+from ._model.parameters import local, with_placeholders
+from ._model.plain_sharding import PlainSharding
+from ._model.rank_local import RankLocal
+from ._state.format import KEY
+from ._state.local import OverwriteWarning
+from ._step import loss_scale
+from ._step.audit import Audit, listed
+from ._step.backward import BackwardHooks, displace_others
+from ._step.compiled_graphs import CompiledGraphs
+from ._step.gradient_queue import GradientQueue, Observer
+from ._step.group_tracker import GroupTracker
+from ._step.joint import expect_joinable
+from ._step.local_optimizer import LocalOptimizer
+from ._step.replica import Replica
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -63,7 +64,7 @@ class OptimizerBase(torch.optim.Optimizer):
     _hooks: BackwardHooks | None  # with overlap_backward
     _gradient_observers: list[Observer]  # likewise
     _overwrite_warning: OverwriteWarning | None
-    _declared: Declared
+    _declared: PlainSharding
     _divide_factor: float | None
     _followers: list[OptimizerBase]  # also_steps
 
@@ -95,7 +96,7 @@ class OptimizerBase(torch.optim.Optimizer):
             for g, values in enumerate(self._settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
             declared, elsewhere = self._declared, self._tensors_of_followers()
-            survey = Survey(self.param_groups, self._rank_local, group, declared, elsewhere)
+            survey = ModelInventory(self.param_groups, self._rank_local, group, declared, elsewhere)
             for p in survey.entries:
                 p.gradient_name = self._gradient_name
             expect_backend(group, survey.device)
@@ -117,9 +118,9 @@ class OptimizerBase(torch.optim.Optimizer):
             options = {**self._options, "buckets": self._buckets}
             expect_agreement([stages], {**survey.tied_facts(stages), **options})
         for other in self._followers:
-            other._leader, other._sync.parts.stage = weakref.ref(self), parts.stage
+            other._leader, other._replica.parts.stage = weakref.ref(self), parts.stage
         if (leader := self._led_by()) is not None:
-            parts.stage = leader._sync.parts.stage
+            parts.stage = leader._replica.parts.stage
 
         displace_others(self._hooks, (p.tensor for p in survey.entries))
         end_abandoned(group, survey.device)
@@ -144,7 +145,7 @@ class OptimizerBase(torch.optim.Optimizer):
         # The moments are sharded, so these are placeholders. Removing one resets a parameter.
         self.state.update({p.tensor: {KEY: 0} for p in self._parameters})
         hooked = self._hooks is not None and self._gradient_name == "grad"
-        self._graphs = CompiledGraphs(self._sync.buckets, overlap=hooked)
+        self._graphs = CompiledGraphs(self._replica.parameter_sets, overlap=hooked)
         self._watch_parameters()
 
     def _start(
@@ -159,28 +160,28 @@ class OptimizerBase(torch.optim.Optimizer):
             overlap_masks = False  # their groups are used next
         divisor = (self._divide_factor or replicas.size) / replicas.size
         how = self._node_size, overlap_masks, self._buckets, self._private, divisor
-        if hasattr(self, "_sync"):
-            self._sync.settle("loading a state")
-        sync = Sync(synced, own, replicas, parts, audit, *how)
+        if hasattr(self, "_replica"):
+            self._replica.settle("loading a state")
+        sync = Replica(synced, own, replicas, parts, audit, *how)
         sync.start({**self._options, "max_norm": self.max_grad_norm or 0.0}, self._settings())
-        for second in self._sync.second if hasattr(self, "_sync") else ():
+        for second in self._replica.second if hasattr(self, "_replica") else ():
             sync.add_second(second)
         if self._hooks is not None:
             sync.feed.observers = self._gradient_observers
-        self._sync: Sync = sync
+        self._replica: Replica = sync
         self._audit, self._placeholders = audit, placeholders
         self._parameters = [p for p in (*synced, *own.parameters) if not p.placeholder]
-        self._listing = Listing(self.param_groups, sync.buckets, own.parameters)
+        self._listing = GroupTracker(self.param_groups, sync.parameter_sets, own.parameters)
 
     def _settings(self) -> list[Settings]:
         return [settings_of(group, self._options["density"]) for group in self.param_groups]
 
     def _watch_parameters(self) -> None:
         if self._hooks is not None and not self._hooks.displaced:
-            self._hooks.watch(self._sync.feed)
+            self._hooks.watch(self._replica.feed)
 
     @on_own_device
-    def _feed_for(self, tensor: torch.Tensor) -> Feed | None:
+    def _feed_for(self, tensor: torch.Tensor) -> GradientQueue | None:
         """Begins a step with the first gradient of a backward pass. None leaves it in `grad`."""
         if not self._has_state and self._listing.follow(self.param_groups) is not None:
             return None  # step() builds the optimizer anew, which changes weights
@@ -189,13 +190,13 @@ class OptimizerBase(torch.optim.Optimizer):
             return None
         self._listing.expect_frozen()
         self._graphs.check()
-        self._sync.begin(self._settings(), self._max_norm(), loss_scale.current())
+        self._replica.begin(self._settings(), self._max_norm(), loss_scale.current())
         self._has_state, self._consolidated = True, None
-        return self._sync.feed
+        return self._replica.feed
 
     def _add_gradient(self, tensor: torch.Tensor) -> None:
         """For an integration with a buffer of its own, once that has a parameter's whole gradient."""
-        feed = self._sync.feed if self._sync.in_step else self._feed_for(tensor)
+        feed = self._replica.feed if self._replica.in_step else self._feed_for(tensor)
         if feed is not None and (k := feed.places.get(id(tensor))) is not None:
             feed.add(k, last=True)
 
@@ -211,17 +212,17 @@ class OptimizerBase(torch.optim.Optimizer):
     def _follow_changes(self) -> None:
         """Of the groups' lists of parameters, and of `state`."""
         self._follow_listing()
-        for bucket in self._sync.buckets:
+        for bucket in self._replica.parameter_sets:
             for i, p in enumerate(bucket.parameters):
                 if p.listed and not self.state.get(p.tensor):
                     self.state[p.tensor] = {KEY: 0}
-                    self._sync.settle(f"removing the entry of '{p.name}' from opt.state")
+                    self._replica.settle(f"removing the entry of '{p.name}' from opt.state")
                     bucket.forget(i)
                     self._removed_entries += 1
                     self._consolidated = None
-        for p in self._sync.local.parameters:
+        for p in self._replica.local.parameters:
             if p.listed and not self.state.get(p.tensor):
-                self._sync.local.load(p, {})
+                self._replica.local.load(p, {})
                 self.state[p.tensor] = {KEY: 0}
                 self._consolidated = None
 
@@ -230,7 +231,7 @@ class OptimizerBase(torch.optim.Optimizer):
             for option in unsupported(group):
                 names = listed([p.name for p in self._parameters if p.group == g])
                 self._audit.warn(f"group {g} ({names}) is trained without its {option}")
-        parts = self._sync.parts
+        parts = self._replica.parts
         if self.max_grad_norm and parts.stage is None and parts.has_other_stages():
             self._audit.warn(
                 "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "

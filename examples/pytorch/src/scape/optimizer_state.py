@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The optimizer's methods that save and load its state. state.py has the format."""
+"""The optimizer's methods that save and load its state. _state/format.py has the format."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ from typing import Any
 
 import torch
 
-from . import rank_files
-from .adamw_state import AdamWState, is_adamw_state
-from .communicator import expect_agreement
-from .groups import settings_of
-from .optimizer_base import OptimizerBase, on_own_device
-from .saved_state import SavedState
-from .state import (
+from ._comm.communicator import expect_agreement
+from ._model.groups import settings_of
+from ._state import rank_files
+from ._state.adamw import AdamWState, is_adamw_state
+from ._state.format import (
     KEY,
     Part,
     expect_describable,
@@ -23,6 +21,8 @@ from .state import (
     own_parts,
     plain_options,
 )
+from ._state.load import SavedState
+from .optimizer_base import OptimizerBase, on_own_device
 
 
 class OptimizerWithState(OptimizerBase):
@@ -30,15 +30,15 @@ class OptimizerWithState(OptimizerBase):
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
-        self._sync.settle("consolidate_state_dict()")
+        self._replica.settle("consolidate_state_dict()")
         self._expect_consolidation(to)
         self._follow_changes()
         self._consolidated = None
-        self._consolidated = gather_parts(self._own_parts(), self._sync.replicas, to)
+        self._consolidated = gather_parts(self._own_parts(), self._replica.replicas, to)
 
     def _expect_consolidation(self, to: int) -> None:
-        size = self._sync.replicas.size
-        if self._sync.parts.meshes:
+        size = self._replica.replicas.size
+        if self._replica.parts.meshes:
             raise RuntimeError(
                 "scape: these ranks have different parts of the model, which one file cannot hold; "
                 "use torch.distributed.checkpoint"
@@ -49,9 +49,9 @@ class OptimizerWithState(OptimizerBase):
     @on_own_device
     def _expect_saveable(self) -> None:
         """Raises what state_dict() would on this rank, without copying the state."""
-        self._sync.settle("saving a checkpoint")
+        self._replica.settle("saving a checkpoint")
         self._follow_changes()
-        expect_describable(self._sync)
+        expect_describable(self._replica)
 
     def release_consolidated_state(self) -> None:
         """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
@@ -61,12 +61,12 @@ class OptimizerWithState(OptimizerBase):
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
         rank; on one that `consolidate_state_dict` chose, the whole state."""
-        self._sync.settle("state_dict()")
+        self._replica.settle("state_dict()")
         self._follow_changes()
         packed = super().state_dict()
         indices = sorted(i for i in packed["state"] if isinstance(i, int))
         state: dict[int, Any] = {i: {KEY: torch.tensor(0, device="cpu")} for i in indices}
-        own = dict if self._sync.replicas.size == 1 else Part
+        own = dict if self._replica.replicas.size == 1 else Part
         parts = {**self._consolidated} if self._consolidated else own(self._own_parts())
         state[indices[0]][KEY] = parts
         return {"state": state, "param_groups": packed["param_groups"]}
@@ -81,12 +81,12 @@ class OptimizerWithState(OptimizerBase):
         Every rank calls it, after loading the model's weights, since it restores this rank's own
         values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
         go on as they were."""
-        self._sync.settle("load_state_dict()")
+        self._replica.settle("load_state_dict()")
         if rank_files.is_index(state_dict):
-            rank_files.load(self, state_dict, self._sync.replicas.group)
+            rank_files.load(self, state_dict, self._replica.replicas.group)
             return
         self._follow_changes()
-        before, sync = dict(vars(self)), self._sync
+        before, sync = dict(vars(self)), self._replica
         if self._survey.has_unsynced_entries():
             placeholders = has_placeholders(state_dict, len(self._survey.entries))
             expect_agreement([sync.replicas.group], {"the state's layout": int(placeholders)})
@@ -113,7 +113,7 @@ class OptimizerWithState(OptimizerBase):
         except Exception as e:  # the others are to hear of it, whatever it is
             error = e
         self.param_groups, self.state = groups, state
-        everyone = [self._sync.replicas.group, *self._sync.parts.groups]
+        everyone = [self._replica.replicas.group, *self._replica.parts.groups]
         expect_agreement(everyone, facts, error)
         if isinstance(saved, SavedState):
             try:
@@ -132,9 +132,9 @@ class OptimizerWithState(OptimizerBase):
     def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
         if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
             if (parts := find_parts(state_dict["state"])) is not None:
-                return SavedState(parts, self._sync)
+                return SavedState(parts, self._replica)
             if is_adamw_state(state_dict):
-                return AdamWState(state_dict, self.param_groups, self._sync)
+                return AdamWState(state_dict, self.param_groups, self._replica)
             entries = state_dict["state"].values()
             if any(isinstance(entry, dict) and KEY in entry for entry in entries):
                 raise ValueError(
@@ -148,14 +148,14 @@ class OptimizerWithState(OptimizerBase):
     ) -> list[dict[str, Any]]:
         """torch.distributed.checkpoint keeps one value per key, so `given` may mix the groups of
         several pipeline stages. Those that this rank saved with its part are `own`."""
-        if own is None or not self._sync.parts.has_other_stages():
+        if own is None or not self._replica.parts.has_other_stages():
             return given
         groups = []
         for g, (current, theirs, ours) in enumerate(zip(self.param_groups, given, own)):
             ours = {k: tuple(v) if k == "betas" else v for k, v in ours.items()}
             groups.append({**theirs, **ours, "params": range(len(current["params"]))})
             replaced = plain_options(theirs) != plain_options(groups[-1])
-            if replaced and self._sync.parts.stage is None:
+            if replaced and self._replica.parts.stage is None:
                 self._audit.warn(
                     f"the state's options of group {g} are not those that this rank saved, and are "
                     "taken for another pipeline stage's; to change options, set them after loading"
@@ -163,4 +163,4 @@ class OptimizerWithState(OptimizerBase):
         return groups if len(given) == len(own) == len(self.param_groups) else given
 
     def _own_parts(self) -> dict[str, Any]:
-        return own_parts(self._sync, self.param_groups, self._placeholders)
+        return own_parts(self._replica, self.param_groups, self._placeholders)

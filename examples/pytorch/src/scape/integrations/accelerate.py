@@ -17,15 +17,15 @@ import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import OPTIMIZER_NAME
 
-from ..local_state import expect_in_memory, own_tensors
+from .._model.rank_local import RankLocal
+from .._model.selection import Entry, patterns_of
+from .._state.local import expect_in_memory, own_tensors
+from .._state.rank_files import Folder, Location
 from ..optimizer import SparseOptimizer
-from ..rank_files import Folder, Location
-from ..rank_local import RankLocal
-from ..selection import Entry, patterns_of
-from . import untrained_models
-from .conversion import Conversion, follow_run_length, repoint
-from .prepared_optimizer import PreparedOptimizer
-from .saving import _expect_saveable, remove_earlier_files, state_to_save
+from ._shared import untrained_models
+from ._shared.conversion import Conversion, follow_run_length, repoint
+from ._shared.prepared_optimizer import PreparedOptimizer
+from ._shared.saving import _expect_saveable, remove_earlier_files, state_to_save
 
 __all__ = ["Accelerator"]
 

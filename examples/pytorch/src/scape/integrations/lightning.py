@@ -14,16 +14,16 @@ from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from ..backward import displace_others
-from ..local_state import own_tensors, warn_of_rank_0
+from .._model.rank_local import DDP_LIST, RankLocal
+from .._state.format import restore_rank_local
+from .._state.local import own_tensors, warn_of_rank_0
+from .._state.rank_files import with_rank_local
+from .._step.backward import displace_others
 from ..optimizer import SparseOptimizer
-from ..rank_files import with_rank_local
-from ..rank_local import DDP_LIST, RankLocal
-from ..state import restore_rank_local
-from .clipping import DeferredClipping
-from .conversion import Conversion, follow_run_length, repoint, share_loss_scale
-from .freed_gradients import allowing_gradients, refusing_gradients
-from .lightning_checkpoints import CheckpointingStrategy, unwrapped
+from ._shared.clipping import DeferredClipping
+from ._shared.conversion import Conversion, follow_run_length, repoint, share_loss_scale
+from ._shared.freed_gradients import allowing_gradients, refusing_gradients
+from ._shared.lightning_checkpoints import CheckpointingStrategy, unwrapped
 
 __all__ = ["ScapeStrategy"]
 

@@ -14,13 +14,13 @@ from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.utils import check_torch_load_is_safe
 
-from ..local_state import saved_tensors, warn_of_rank_0
-from ..rank_files import located, with_rank_local
-from ..state import restore_rank_local
+from .._state.format import restore_rank_local
+from .._state.local import saved_tensors, warn_of_rank_0
+from .._state.rank_files import located, with_rank_local
+from ._shared.conversion import Conversion, repoint
+from ._shared.freed_gradients import refusing_gradients
+from ._shared.prepared_optimizer import PreparedOptimizer
 from .accelerate import Accelerator, refuse_parallelism
-from .conversion import Conversion, repoint
-from .freed_gradients import refusing_gradients
-from .prepared_optimizer import PreparedOptimizer
 
 __all__ = ["Trainer"]
 
@@ -124,7 +124,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """The model's file is rank 0's, so rank-local tensors come from the optimizer's."""
         if not isinstance(self.optimizer, PreparedOptimizer):
             return
-        if not (own := saved_tensors(self.optimizer.optimizer._sync.local)):
+        if not (own := saved_tensors(self.optimizer.optimizer._replica.local)):
             return
         file = Path(checkpoint, OPTIMIZER_NAME)
         state = located(_read(file, mmap=True), file) if file.is_file() else {}

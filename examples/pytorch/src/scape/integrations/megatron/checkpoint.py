@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Saves and loads scape's state through Megatron's dist_checkpointing.
 
-Each part of a rank's state (see scape/state.py) is a tensor of bytes under the key
+Each part of a rank's state (see scape/_state/format.py) is a tensor of bytes under the key
 "optimizer.scape.<section>.<part>". Section 0 is the dense parameters, and 1 the experts. The
 options of the groups are where Megatron's Adam has them.
 
@@ -28,10 +28,10 @@ from megatron.core.dist_checkpointing.mapping import (
 )
 from megatron.core.optimizer.optimizer import MegatronOptimizer
 
-from ...adamw_state import set_master_weights
+from ..._state.adamw import set_master_weights
+from ..._state.format import KEY, find_parts, rank_of
+from ..._state.replica_keys import ranks_to_load, replicas_in, this_replica
 from ...optimizer import SparseOptimizer
-from ...replica_keys import ranks_to_load, replicas_in, this_replica
-from ...state import KEY, find_parts, rank_of
 from .adam_entries import AdamEntries, saved_groups, steps_of
 
 _directory = ""  # that dist_checkpointing has opened last
@@ -85,7 +85,7 @@ class _Request:
         assert self._section.optimizer is not None
         saved = serialization.load_tensors_metadata(_directory)
         sizes = {k[len(prefix) :]: v.global_shape for k, v in saved.items() if k.startswith(prefix)}
-        own = this_replica(self._section.optimizer._sync)
+        own = this_replica(self._section.optimizer._replica)
         if ranks := set(ranks_to_load(sizes, own)):
             parts = {
                 key: torch.empty(size, dtype=torch.uint8, device="cpu")
@@ -186,7 +186,7 @@ class Checkpoints:
         """Megatron has one count for all parameters."""
         optimizer = self._sections[0].optimizer
         assert optimizer is not None
-        return int(optimizer._sync.buckets[0].engine.steps.max())
+        return int(optimizer._replica.parameter_sets[0].engine.steps.max())
 
     @staticmethod
     def _chained(states: list[dict[str, Any]]) -> dict[Any, Any]:
@@ -227,4 +227,4 @@ def _restore(
     optimizer.load_state_dict({"state": adam, "param_groups": groups})
     numbered = enumerate(section.parameters())
     masters = {p: entries[i]["master"] for i, p in numbered if "master" in entries[i]}
-    set_master_weights(optimizer._sync, masters)
+    set_master_weights(optimizer._replica, masters)

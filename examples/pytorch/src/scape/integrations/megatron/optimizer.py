@@ -12,10 +12,10 @@ from megatron.core import optimizer as megatron
 from megatron.core.optimizer.optimizer import MegatronOptimizer, ProxyDict
 from megatron.core.process_groups_config import ProcessGroupCollection
 
-from ...adamw_state import set_master_weights
-from ...communicator import expect_agreement
+from ..._comm.communicator import expect_agreement
+from ..._state.adamw import set_master_weights
 from ...optimizer import SparseOptimizer
-from ..pretraining import Options
+from .._shared.pretraining import Options
 from .checkpoint import Checkpoints, Section
 from .gradients import Handover, changes_after_backward, is_tied, reading_main_grad
 from .settings import NO_MEAN, expect_supported
@@ -214,7 +214,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._follow_clip_grad()
         self.optimizer.step()
         self._just_loaded = False
-        return bool(self.optimizer._sync.buckets[0].engine.nonfinite.item() == 0)
+        return bool(self.optimizer._replica.parameter_sets[0].engine.nonfinite.item() == 0)
 
     def step(self) -> tuple[bool, float | None, None]:
         """Returns whether the step was taken, and the norm of the mean of what was sent."""
@@ -252,7 +252,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._just_loaded = True
         for section in self._sections:
             if section.optimizer is not None:
-                set_master_weights(section.optimizer._sync, {p: p for p in section.parameters()})
+                set_master_weights(section.optimizer._replica, {p: p for p in section.parameters()})
 
     def sharded_state_dict(
         self,

@@ -7,7 +7,7 @@ import runpy
 from importlib.util import find_spec
 from pathlib import Path
 
-from ..pretraining import expect_release
+from .._shared.pretraining import expect_release
 
 
 def _version() -> str | None:

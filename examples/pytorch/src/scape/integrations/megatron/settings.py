@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from megatron.core.distributed import DistributedDataParallel
 
-from ..pretraining import Options
+from .._shared.pretraining import Options
 
 _SHARDED = "scape shards the moments and the master weights itself"
 _GATHERED = "scape gathers the changes of the weights in its step"

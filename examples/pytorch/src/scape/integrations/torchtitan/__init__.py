@@ -8,7 +8,7 @@
 See docs/pytorch/torchtitan.md in the repository.
 """
 
-from ..pretraining import expect_release
+from .._shared.pretraining import expect_release
 
 expect_release("torchtitan", "0.4")
 

@@ -17,7 +17,7 @@ from torchtitan.components.optim import Optim
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from ...optimizer import SparseOptimizer
-from ..pretraining import Options
+from .._shared.pretraining import Options
 from .optimizers import Optimizers
 from .replicas import take_over_replicas
 from .settings import lost_overlap, options_of
@@ -54,7 +54,7 @@ class SparseOptim(Optim):  # type: ignore[misc]
     def _update(self, loss: torch.Tensor) -> torch.Tensor:
         self.optimizers.step()
         sparse = self.optimizers.sparse
-        skipped = sparse._sync.buckets[0].engine.nonfinite[0] != 0
+        skipped = sparse._replica.parameter_sets[0].engine.nonfinite[0] != 0
         # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
         torch._assert_async(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
         return sparse.gradient_norm()
@@ -90,7 +90,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         )
         self._head = self._head_of_chunked_loss()
         if self.parallelism_context.dp_replicate_enabled and (
-            warning := lost_overlap(self.config, self._sparse._sync.overlap_masks)
+            warning := lost_overlap(self.config, self._sparse._replica.overlap_masks)
         ):
             logger.warning(warning)
 
@@ -133,7 +133,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
 
     def _close_head(self) -> None:
         """Buckets leave from the last to the first, so all would wait for the end of the pass."""
-        feed = self._sparse._sync.feed
+        feed = self._sparse._replica.feed
         if feed is not None and feed.in_step:
             feed.close([feed.places[id(p)] for p in self._head])
 

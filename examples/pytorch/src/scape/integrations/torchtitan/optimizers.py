@@ -2,7 +2,7 @@
 """scape's optimizer in the form that torchtitan steps, hooks into and saves.
 
 In a checkpoint, "optimizer" has torchtitan's entries "param_groups.<parameter>.<option>", the
-ranks' parts of state.py under "scape", and with `save_adamw_state` also torchtitan's
+ranks' parts of _state/format.py under "scape", and with `save_adamw_state` also torchtitan's
 "state.<parameter>.<step or moment>".
 """
 
@@ -16,11 +16,11 @@ from typing import Any, cast
 import torch
 from torchtitan.components.optim import OptimizersContainer
 
-from ...adamw_state import MOMENTS
+from ..._state.adamw import MOMENTS
+from ..._state.dcp import Template
+from ..._state.format import KEY, find_parts
+from ..._state.replica_keys import ranks_to_load, this_replica
 from ...optimizer import SparseAdamW, SparseOptimizer
-from ...planner import Template
-from ...replica_keys import ranks_to_load, this_replica
-from ...state import KEY, find_parts
 
 _NOT_SAVED = ("params", "param_names", "capturable")  # of a group, by torchtitan
 
@@ -98,7 +98,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         entries = self._group_entries()
         parts = [key.removeprefix(f"{KEY}.") for key in saved if key.startswith(f"{KEY}.")]
         has_moments = all(f"state.{name}.step" in saved for name in self._named)
-        if parts and (not has_moments or ranks_to_load(parts, this_replica(self.sparse._sync))):
+        if parts and (not has_moments or ranks_to_load(parts, this_replica(self.sparse._replica))):
             return {**entries, **self._scape_entries()}
         if parts:
             warnings.warn(

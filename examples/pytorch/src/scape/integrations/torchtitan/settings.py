@@ -12,7 +12,7 @@ from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.distributed import cuda_graph
 from torchtitan.quantization.utils import has_quantization
 
-from ..pretraining import Options
+from .._shared.pretraining import Options
 
 if TYPE_CHECKING:
     from .trainer import Trainer

@@ -1,0 +1,275 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What the optimizers ask of process groups, with torch.distributed alone."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .grouped import Grouping
+from .journal import Started
+from .heap import off_main_heap
+
+Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
+
+PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
+
+# torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
+_CAUSES = {
+    r"(?i)cuda.*out of memory|failed to cuda (calloc|malloc)": (
+        "this rank's GPU has no memory left for NCCL or CUDA, which cannot use what torch has "
+        "cached; lower the batch size, or NCCL's buffers with NCCL_MAX_P2P_NCHANNELS"
+    ),
+    r"(?i)cuda (driver |runtime )?(error|failure)|unhandled ?cuda ?error": (
+        "CUDA has failed on this rank, in this call or in an earlier kernel; run with "
+        "CUDA_LAUNCH_BLOCKING=1 to see where"
+    ),
+    r"(?i)time[d ]* ?out|connection (closed|reset|refused)|broken pipe|socket|remote ?(error|process)"
+    r"|was aborted|gloo/transport": (
+        "another rank is gone or late, or does not make this call, which all have to; start all "
+        "again from a saved state"
+    ),
+}
+
+
+@contextmanager
+def explain_errors() -> Iterator[None]:
+    """Says what it means that a process group's operation has failed."""
+    rank = dist.get_rank()
+    try:
+        yield
+    except torch.cuda.OutOfMemoryError:
+        raise
+    except RuntimeError as error:
+        if str(error).startswith("scape"):
+            raise
+        causes = (cause for pattern, cause in _CAUSES.items() if re.search(pattern, str(error)))
+        cause = next(causes, "a collective has failed on this rank")
+        raise RuntimeError(f"scape, rank {rank}: {cause} ({error})") from error
+
+
+def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """A copy, since view() refuses some strides even of one element."""
+    return tensor.new_empty(tensor.numel()).copy_(tensor.detach().flatten()).view(torch.uint8)
+
+
+class Communicator:
+    """Moves bytes of its memory between the ranks of a group: scape's communicator."""
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self.group = group
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
+        self.memory = torch.empty(0, dtype=torch.uint8, device=device)
+        self.staging = self.memory.new_empty(0)  # for all-gathers of unequal blocks
+        self.nccl = device.type == "cuda"
+        self.received = 0  # bytes
+        self.grouping = Grouping(group, device)
+        self.journal: list[Started] | None = None  # gets NCCL's collectives
+        self._first: list[dist.Work] = []  # what the next wait() completes
+
+    def global_rank(self, rank: int) -> int:
+        return dist.get_global_rank(self.group or dist.group.WORLD, rank)
+
+    def connect(self, pairwise: bool) -> None:
+        """Collective. NCCL allocates buffers when a kind of collective first runs, gigabytes for
+        `pairwise` messages. In the first step, torch's cache would already hold that memory."""
+        if self.size == 1:
+            return
+        if self.nccl:
+            torch.cuda.empty_cache()
+        sent = self.memory.new_zeros(self.size, 4, dtype=torch.float32).flatten()
+        arrived = torch.empty_like(sent)
+        with explain_errors():
+            if pairwise:
+                dist.all_to_all_single(arrived, sent, group=self.group)
+            else:
+                dist.reduce_scatter_tensor(arrived[:4], sent, group=self.group)
+            dist.all_gather_into_tensor(arrived, sent[:4], group=self.group)
+            dist.all_reduce(sent, group=self.group)
+
+    def allocate(self, size: int) -> int:
+        self.memory = self.memory.new_empty(0)  # frees an earlier allocation first
+        self.memory = self.memory.new_zeros(size)
+        if self.memory.is_cuda:  # the caller fills it on another stream
+            torch.cuda.synchronize(self.memory.device)
+        return self.memory.data_ptr()
+
+    def at(self, address: int, size: int) -> torch.Tensor:
+        return self.memory.narrow(0, address - self.memory.data_ptr() if size else 0, size)
+
+    def wait(self, *works: dist.Work) -> None:
+        first, self._first = self._first, []
+        with explain_errors():
+            for work in [*first, *works]:
+                work.wait()
+
+    def _complete(self, works: Sequence[dist.Work], blocks: bool) -> bool:
+        if not (blocks or all(work.is_completed() for work in works)):
+            return False
+        self.wait(*works)
+        return True
+
+    def _start(self, collective: Callable[..., dist.Work], *args: Any) -> dist.Work:
+        start = partial(collective, *args, group=self.group, async_op=True)
+        return self.grouping.start(start) if self.nccl else off_main_heap(start)
+
+    def _note(self, started: Started) -> None:
+        if self.nccl and self.journal is not None:
+            self.journal.append(started)
+
+    def _start_all_gather(self, result: torch.Tensor, own: torch.Tensor) -> dist.Work:
+        self._note(Started("all_gather", [own.nbytes], [result.nbytes]))
+        return self._start(dist.all_gather_into_tensor, result, own)
+
+    def exchange(
+        self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
+    ) -> Waiter:
+        self.received += sum(recv_counts) - recv_counts[self.rank]
+        self._note(Started("all_to_all", send_counts, recv_counts))
+        work = self._start(
+            dist.all_to_all_single,
+            self.at(recv, sum(recv_counts)),
+            self.at(send, sum(send_counts)),
+            list(recv_counts),
+            list(send_counts),
+        )
+        return partial(self._complete, [work])
+
+    def all_gather(self, send: int, recv: int, counts: Sequence[int]) -> Waiter:
+        own, result = self.at(send, counts[self.rank]), self.at(recv, sum(counts))
+        if self.nccl and min(counts) != max(counts):
+            return self._padded_all_gather(own, result, counts)
+        self.received += result.numel() - own.numel()
+        if self.nccl:
+            work = self._start_all_gather(result, own)
+            return partial(self._complete, [work])
+
+        # Twice as fast as gloo's all-gather, which goes through a copy.
+        blocks = result.split(list(counts))
+        if send != blocks[self.rank].data_ptr():
+            blocks[self.rank].copy_(own)
+        works = [
+            self._start(dist.broadcast, block, self.global_rank(rank))
+            for rank, block in enumerate(blocks)
+            if block.numel() > 0
+        ]
+        return partial(self._complete, works)
+
+    def _padded_all_gather(
+        self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]
+    ) -> Waiter:
+        """For blocks too unequal for the optimizer to pad in its own memory, which torch would send
+        with one broadcast per rank. Only one may be in flight; masks have equal blocks."""
+        longest = max(counts)
+        if self.staging.numel() < self.size * longest:
+            self.staging = self.memory.new_zeros(self.size * longest)
+        padded = self.staging[: self.size * longest]
+        blocks = padded.split(longest)
+        blocks[self.rank][: own.numel()] = own
+        self.received += padded.numel() - longest
+        work = self._start_all_gather(padded, blocks[self.rank])
+
+        def finish(_: bool) -> bool:
+            self.wait(work)
+            torch.cat([block[:count] for block, count in zip(blocks, counts)], out=result)
+            return True
+
+        return finish
+
+    def send_state(self, state: torch.Tensor, to: int) -> None:
+        """Sends bytes in host memory to receive_state(), without a copy of the whole."""
+        for piece in (torch.tensor([state.numel()]), *state.split(PIECE_BYTES)):
+            self._point_to_point(dist.isend, piece.to(self.memory.device), to)
+
+    def receive_state(self, source: int) -> torch.Tensor:
+        length = self.memory.new_empty(1, dtype=torch.int64)
+        self._point_to_point(dist.irecv, length, source)
+        state = torch.empty(int(length), dtype=torch.uint8, device="cpu")
+        for piece in state.split(PIECE_BYTES):
+            arrived = self.memory.new_empty(piece.numel()) if self.nccl else piece
+            self._point_to_point(dist.irecv, arrived, source)
+            piece.copy_(arrived)
+        return state
+
+    def _point_to_point(self, start: Callable[..., Any], tensor: torch.Tensor, peer: int) -> None:
+        """In a batch, because for a plain send NCCL may make and keep a communicator per pair."""
+        operation = dist.P2POp(start, tensor, self.global_rank(peer), self.group)
+        for work in dist.batch_isend_irecv([operation]):
+            work.wait()
+
+    def broadcast(self, tensor: torch.Tensor) -> None:
+        """From rank 0."""
+        whole = tensor.detach().contiguous()
+        with explain_errors():
+            dist.broadcast(whole, self.global_rank(0), self.group)
+        tensor.detach().copy_(whole)
+
+    def broadcast_together(self, tensors: Sequence[torch.Tensor]) -> None:
+        """From rank 0, in one message."""
+        tensors = sorted(tensors, key=lambda t: -t.element_size())  # which keeps each one aligned
+        message = torch.cat([as_bytes(t).to(self.memory.device) for t in tensors])
+        self.broadcast(message)
+        if self.rank != 0:
+            self.received += message.nbytes
+            for tensor, piece in zip(tensors, message.split([t.nbytes for t in tensors])):
+                tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
+
+    def any_rank(self, flags: torch.Tensor) -> None:
+        """Starts to make flags the largest of all ranks', which they are after the next wait().
+        Where a rank is gone, this operation fails on all at once, and not all others do."""
+        self.received += 2 * flags.nbytes
+        self._note(Started("all_reduce", [flags.nbytes], [flags.nbytes]))
+        self._first = [self._start(dist.all_reduce, flags, dist.ReduceOp.MAX)]
+
+
+def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> None:
+    """Raises RuntimeError if the group cannot exchange what the device has: at once, since ranks that
+    have not chosen their GPU yet cannot tell each other."""
+    backends = dist.get_backend_config(group)
+    if ("cuda:nccl" if device.type == "cuda" else "cpu:") not in backends:
+        raise RuntimeError(
+            f"scape: the weights are on {device} and the process group has {backends}; make "
+            "the optimizer after moving the model, and use NCCL for GPUs"
+        )
+
+
+def _difference(own: Mapping[str, Any], theirs: Mapping[str, Any], rank: int) -> str | None:
+    for what, other in itertools.zip_longest(own, theirs):
+        if what is not None and what not in theirs:
+            return f"{what} exists here and not on rank {rank}"
+        if other is not None and other not in own:
+            return f"{other} exists on rank {rank} and not here"
+        if repr(own[what]) != repr(theirs[what]):  # a NaN differs from itself
+            return f"{what} is {own[what]}, which differs from {theirs[what]} on rank {rank}"
+    return None
+
+
+@explain_errors()
+def expect_agreement(
+    groups: Iterable[dist.ProcessGroup | None],
+    own: Mapping[str, Any],
+    error: Exception | None = None,
+) -> None:
+    """Raises the same error on all ranks of the groups if one has an error, or something else than
+    the first of a group. Ranks that are in several groups pass on what they heard. The keys of `own`
+    name its values in the message."""
+    text = None if error is None else f"rank {dist.get_rank()}: {error}"
+    for group in groups:
+        first = dist.get_global_rank(group or dist.group.WORLD, 0)
+        facts: list[Any] = [own if error is None else None]
+        dist.broadcast_object_list(facts, first, group)
+        if text is None and facts[0] is not None:
+            difference = _difference(own, facts[0], first)
+            text = difference and f"rank {dist.get_rank()}: {difference}"
+        texts: list[str | None] = [None] * dist.get_world_size(group)
+        dist.all_gather_object(texts, text, group)
+        text = next((found for found in texts if found is not None), None)
+    if text is not None:
+        raise ValueError(f"scape, {text}") from error

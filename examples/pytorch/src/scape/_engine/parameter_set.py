@@ -1,0 +1,300 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Parameters of one dtype and one sharding, with their C++ optimizer.
+
+The option `buckets` counts "the engine's buckets": ranges of one set's elements, each sent as soon
+as its gradients are complete.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .._comm.communicator import Communicator, explain_errors
+from .._model.groups import Settings
+from .._model.parameters import Parameter
+from .._model.tensor_table import TensorTable, elements
+from .engine import Engine, Span
+from .node import Node, Slices
+from .sliced_node import SlicedNode
+
+# By default an engine has so many buckets, unless they would have fewer elements than that.
+DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH = 8, 1 << 19
+
+
+def sort_into_buckets(
+    parameters: Sequence[Parameter], order: Sequence[Parameter] | None
+) -> list[list[Parameter]]:
+    """A replicated tensor must not compete in a top-k with split ones: its copies would part.
+    Nor must a tied one, for the same reason. Each list is in the given `order`, if there is one."""
+    parameter_sets: dict[object, list[Parameter]] = {}
+    for p in parameters:
+        parameter_sets.setdefault((p.tensor.dtype, p.split_ranks(), p.tied), []).append(p)
+    if order is not None:
+        places = {p: k for k, p in enumerate(order)}
+        return [
+            sorted(parameter_set, key=places.__getitem__)
+            for parameter_set in parameter_sets.values()
+        ]
+    # What has an odd length is last, and all others are aligned in the layout.
+    return [
+        sorted(parameter_set, key=lambda p: p.length % 64 != 0)
+        for parameter_set in parameter_sets.values()
+    ]
+
+
+def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """A script may give two parameters one gradient."""
+    return [*{tensor.data_ptr(): tensor for tensor in tensors if tensor.numel()}.values()]
+
+
+class ParameterSet:
+    """Methods take parameters by their index in `parameters`.
+
+    An engine with buckets gets its gradients from a GradientQueue, which calls begin(),
+    add_gradients(), complete_from() and select(). One without them gets those that collect() finds.
+
+    Attributes:
+        gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
+        withheld: the frozen parameters whose master weights may be ahead of the model.
+    """
+
+    def __init__(
+        self,
+        parameters: list[Parameter],
+        between: dist.ProcessGroup | None,
+        within: dist.ProcessGroup | None,
+        engine_buckets: int | None,
+        divisor: float,
+    ) -> None:
+        """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync.
+        `engine_buckets` is 0 for none, and None for the default. The step takes the ranks' mean
+        gradient, divided by `divisor`."""
+        self.parameters, self._divisor = parameters, divisor
+        self.split, self.tied = parameters[0].split_ranks(), parameters[0].tied
+        self.table = TensorTable(parameters)
+        if engine_buckets is None:
+            length = sum(p.length for p in parameters)
+            engine_buckets = min(max(length // LEAST_BUCKET_LENGTH, 1), DEFAULT_BUCKETS)
+        self._engine_buckets = engine_buckets
+        self.node: Slices | None = None
+        if within is not None and engine_buckets:
+            self.node = SlicedNode(within, self.table, engine_buckets)
+        elif within is not None:
+            self.node = Node(within, self.table)
+        self.comm = Communicator(between, self.table.device)
+        self.withheld: set[int] = set()
+        self.gradients: list[torch.Tensor] = []
+        self._whole: list[torch.Tensor] = []  # the weights, during a step
+        self._synced: list[torch.Tensor] = []  # of these, what this rank syncs sparsely
+        self._lengths = self.node.lengths if self.node else [p.length for p in parameters]
+        self._offsets = [0, *accumulate(self._lengths)]
+        self._negated: list[torch.Tensor] = []
+        self._received = 0  # bytes, in the last step that select() has ended
+
+    def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
+        options = {**options, "buckets": self._engine_buckets}
+        self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def broadcast_weights(self, replicas: Communicator) -> None:
+        """Collective. From rank 0."""
+        weights = self.table.weights()
+        for tensor in weights:
+            replicas.broadcast(elements(tensor))
+        self.table.write_back(weights, after_step=False)
+
+    def replace(self, i: int, tensor: torch.Tensor) -> None:
+        """Puts another tensor of the same kind in a parameter's place."""
+        if isinstance(self.node, Node):
+            self.node.flat.release(i)
+        self.parameters[i].tensor = tensor
+        if isinstance(self.node, Node):
+            self.node.flat.watch(i)
+
+    def spans(self, groups: Sequence[Settings]) -> list[Span]:
+        return [
+            Span(p.saved_name, length, p.tensor.dim() > 1, groups[p.group].density)
+            for p, length in zip(self.parameters, self._lengths)
+        ]
+
+    def has_other_densities(self, groups: Sequence[Settings]) -> bool:
+        pairs = zip(self.parameters, self.engine.spans)
+        return any(groups[p.group].density != span.density for p, span in pairs)
+
+    def begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
+        """Begins a step of an engine with buckets. `scale` is GradScaler's."""
+        self.engine.set_max_norm(max_norm)
+        self._set_divisor(scale)
+
+    def firsts(self) -> set[int]:
+        """The parameters that start a collective once they and all later ones are complete."""
+        if isinstance(self.node, SlicedNode):
+            return self.node.firsts()
+        begins = self.engine.boundaries[: -1 : self.comm.size]
+        return {0, *(bisect_right(self._offsets, b, hi=len(self._lengths)) - 1 for b in begins)}
+
+    def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
+        if isinstance(self.node, SlicedNode):
+            for i, gradient in gradients.items():
+                self.node.add(i, gradient)
+        else:
+            self.engine.add_gradients(gradients)
+
+    def complete_from(self, first: int) -> None:
+        """Collective. Call it for each of firsts(), from the last to the first."""
+        if isinstance(self.node, SlicedNode):
+            self.engine.add_gradients(self.node.close(first))
+        self.engine.core.complete_from(first, self.engine.stream())
+
+    def select(self) -> None:
+        """Collective. Ends a step of an engine with buckets."""
+        self.engine.core.select(self.engine.stream())
+        self._received = self.comm.received
+
+    def collect(self) -> list[bool]:
+        """Begins a step of an engine without buckets. Returns which parameters have a gradient."""
+        self.comm.received = 0
+        gradients, used = self.table.gradients()
+        self.gradients = gradients
+        if isinstance(self.node, Node):
+            self.gradients = self.node.flat.collect(gradients)
+        return used
+
+    def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
+        """`scale` is GradScaler's."""
+        engine = self.engine
+        if self.table.dtype == torch.float16 and not engine.buckets:  # in place it would underflow
+            self._set_divisor(scale)
+        elif not engine.buckets:
+            if self._divisor != 1:  # which an engine starts with
+                self._set_divisor(None)
+            if scale is not None and (scaled := _distinct(self.gradients)):
+                torch._foreach_div_(scaled, scale.reshape(()))
+        rows = [array("f", group[:5]).tobytes() for group in groups]
+        data = bytearray().join([rows[p.group] for p in self.parameters])
+        values = torch.frombuffer(data, dtype=torch.float32).view(-1, 5)
+        values = values.to(self.table.device, non_blocking=True)
+        engine.arguments.copy_(values[:, :2])
+        engine.settings[:, :3] = values[:, 2:]
+        pairs = zip(self.parameters, self.gradients)
+        self._negated = _distinct(gradient for p, gradient in pairs if groups[p.group].maximize)
+
+    def check(self) -> None:
+        self._whole = self.table.weights()
+        self._synced = self.node.own_parts(self._whole) if self.node else self._whole
+        for gradient in self._negated:
+            gradient.neg_()
+        gradients = self.gradients
+        if isinstance(self.node, Node):
+            self.node.reduce_scatter()
+            gradients = self.node.means
+        weights = [tensor.data_ptr() for tensor in self._synced]
+        addresses = [gradient.data_ptr() for gradient in gradients] or [0] * len(weights)
+        self.engine.core.check(weights, addresses, self.engine.stream())
+
+    def reduce(self) -> None:
+        self.engine.core.reduce(self.engine.stream())
+
+    def count_step(self, used: torch.Tensor, used_here: Sequence[bool]) -> None:
+        """Call it after reduce(), once `nonfinite` is final. `used` marks the parameters with a
+        gradient on any rank. For the others the step does not count, as with torch.optim."""
+        engine = self.engine
+        engine.settings[:, 3] = used
+        if missing := [i for i, has in enumerate(used_here) if not has]:
+            idle = ((used == 0) & (engine.nonfinite == 0)).to(engine.ages.dtype)
+            for i in missing:
+                for state, _ in self._owned(i):
+                    engine.ages[state].sub_(idle[i])
+
+    def update(self, frozen: Sequence[int], still: Sequence[int], wait_for_masks: bool) -> None:
+        """The `still` parameters, which include the `frozen` ones, keep their bits. What error
+        feedback has yet to deliver to them goes into their master weights."""
+        engine = self.engine
+        if not engine.weight_residual_kept:
+            frozen = still = ()  # nothing is ever late
+        thawed = sorted(self.withheld.difference(still))
+        if thawed and engine.nonfinite.item() == 0:
+            for i in thawed:
+                self._catch_up(i)
+        self.withheld.update(i for i in frozen if engine.spans[i].sparse)
+        before = {i: self._weights(i).clone() for i in still if engine.has_moved}
+
+        density = engine.core.update(engine.stream())
+        engine.has_moved |= len(still) < len(self.parameters)
+        for i, old in before.items():
+            for state, own in self._owned(i):
+                engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
+            self._weights(i).copy_(old)
+        if wait_for_masks and not engine.buckets:
+            engine.core.wait_for_masks(engine.stream())
+        if self.node:
+            self.node.all_gather(self._whole, density)
+        for gradient in self._negated:
+            gradient.neg_()
+        self.table.write_back(self._whole, after_step=True)
+        self.gradients, self._negated, self._whole, self._synced = [], [], [], []  # frees them
+
+    def forget(self, i: int) -> None:
+        """Gives a parameter the state of a new optimizer."""
+        engine = self.engine
+        for state, _ in self._owned(i):
+            for values in (engine.first_moment, engine.second_moment, engine.ages):
+                values[state] = 0
+        engine.steps[i] = 0
+        engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
+
+    def synced(self, i: int) -> slice:
+        """The elements of a parameter, in the order of its memory, that this rank's engine has."""
+        first = min(self.node.skipped[i], self.parameters[i].length) if self.node else 0
+        return slice(first, first + self._lengths[i])
+
+    def pieces(self, i: int) -> list[tuple[slice, slice]]:
+        """The runs of a parameter that this rank owns: in the engine's moments and ages, and in
+        the whole parameter, in the order of its memory."""
+        first = self.synced(i).start
+        runs = self._owned(i)
+        return [(state, slice(first + own.start, first + own.stop)) for state, own in runs]
+
+    def report(self) -> dict[str, float]:
+        received = self._received if self.engine.buckets else self.comm.received
+        report = {**self.engine.core.report(self.engine.stream()), "bytes": received}
+        return {**report, **self.node.report()} if self.node else report
+
+    def memory(self) -> dict[str, int]:
+        parts = self.engine.memory()
+        parts["scratch"] += self.table.copied_bytes()
+        if self.node:
+            parts["scratch"] += self.node.scratch_bytes()
+        return parts
+
+    def _set_divisor(self, scale: torch.Tensor | None) -> None:
+        self.engine.divisor[:] = self._divisor if scale is None else scale * self._divisor
+
+    def _owned(self, i: int) -> list[tuple[slice, slice]]:
+        """Like pieces(), but second in _weights(i)."""
+        return self.engine.owned(self._offsets[i], self._offsets[i + 1])
+
+    def _weights(self, i: int) -> torch.Tensor:
+        """The elements of a parameter that this rank syncs sparsely."""
+        return elements(self._synced[i])
+
+    def _catch_up(self, i: int) -> None:
+        """Collective. Sets a parameter to its master weights with one dense all-reduce."""
+        weights, runs = self._weights(i), self._owned(i)
+        master = torch.zeros_like(weights, dtype=torch.float32)
+        for state, own in runs:
+            master[own] = weights[own] + self.engine.weight_residual[state]
+        self.comm.received += 2 * master.nbytes
+        with explain_errors():
+            dist.all_reduce(master, group=self.comm.group)
+        weights.copy_(master)
+        for state, own in runs:
+            self.engine.weight_residual[state] = master[own] - weights[own]
+        self.withheld.remove(i)

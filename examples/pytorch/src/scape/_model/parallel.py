@@ -1,0 +1,133 @@
+# SPDX-License-Identifier: Apache-2.0
+"""DTensors, and the sums that give a model split over ranks one norm and one skip decision."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .._comm.communicator import explain_errors
+
+Ranks = tuple[int, ...]
+
+
+def is_distributed(tensor: torch.Tensor) -> bool:
+    return hasattr(tensor, "device_mesh")
+
+
+def ranks_of(group: dist.ProcessGroup | None) -> Ranks:
+    return tuple(dist.get_process_group_ranks(group or dist.group.WORLD))
+
+
+def mesh_groups(tensor: torch.Tensor, replicated: bool) -> list[dist.ProcessGroup]:
+    """The groups over which a DTensor is replicated, or else split, in the order of its mesh."""
+    placements = enumerate(getattr(tensor, "placements", ()))
+    return [
+        tensor.device_mesh.get_group(i) for i, p in placements if p.is_replicate() == replicated
+    ]
+
+
+def split_ranks(tensor: torch.Tensor) -> tuple[Ranks, ...]:
+    return tuple(ranks_of(group) for group in mesh_groups(tensor, replicated=False))
+
+
+def placed_like(value: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
+    """Collective if the placements differ, as for the partial gradients of sequence parallelism."""
+    if is_distributed(value) and value.placements != parameter.placements:
+        return value.redistribute(placements=parameter.placements)
+    return value
+
+
+def describe(tensor: torch.Tensor) -> str:
+    """Which elements of which tensor this rank has."""
+    text = f"shape {tuple(tensor.shape)}"
+    for i, placement in enumerate(getattr(tensor, "placements", ())):
+        mesh = tensor.device_mesh
+        if not placement.is_replicate() and mesh.size(i) > 1:
+            text += f", part {mesh.get_local_rank(i)} of {mesh.size(i)} along {placement.dim}"
+            if hasattr(placement, "split_factor"):
+                text += f" in {placement.split_factor} strides"
+    return text
+
+
+class ModelParts:
+    """The ranks that hold the other parts of this rank's replica of the model.
+
+    Attributes:
+        meshes: the groups that tensors are split over, and those of the DTensors' other mesh
+            dimensions, but for those between replicas.
+        pipeline: the ranks of the other stages, if any.
+        stage: this rank's place in the pipeline and the length of that, if known.
+    """
+
+    def __init__(
+        self, replicas: dist.ProcessGroup | None, pipeline: dist.ProcessGroup | None
+    ) -> None:
+        self._replicas = set(ranks_of(replicas))
+        self.meshes: dict[Ranks, dist.ProcessGroup] = {}
+        self.pipeline = pipeline
+        if pipeline is not None:
+            if not isinstance(pipeline, dist.ProcessGroup):
+                raise TypeError(f"pipeline_group is {pipeline!r}, expected a group with this rank")
+            if len(self._replicas.intersection(ranks_of(pipeline))) > 1:
+                raise ValueError(
+                    "pipeline_group and process_group share more than this rank; process_group "
+                    "is the ranks with the same stage"
+                )
+        self.stage = None if pipeline is None else (dist.get_rank(pipeline), pipeline.size())
+
+    def include(
+        self, tensors: Iterable[torch.Tensor], declared: Iterable[dist.ProcessGroup] = ()
+    ) -> None:
+        meshes = dict.fromkeys(t.device_mesh for t in tensors if is_distributed(t))
+        for group in [*(g for mesh in meshes for g in mesh.get_all_groups()), *declared]:
+            if not self._replicas.issuperset(ranks_of(group)):
+                self.meshes.setdefault(ranks_of(group), group)
+
+    @property
+    def groups(self) -> list[dist.ProcessGroup]:
+        return [*self.meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
+
+    def stage_size(self) -> int:
+        """The number of ranks of this pipeline stage, over all replicas."""
+        return len(self._replicas) * math.prod(map(len, self.meshes))
+
+    def has_other_stages(self) -> bool:
+        """Whether the job has ranks that are neither replicas nor in the meshes."""
+        return self.pipeline is not None or self.stage_size() < dist.get_world_size()
+
+    def position(self) -> tuple[object, ...]:
+        """Where this rank is within its replica, whatever the number of replicas."""
+        return self.stage, *sorted((dist.get_rank(g), g.size()) for g in self.meshes.values())
+
+    def add_within_stage(self, value: torch.Tensor) -> None:
+        """Collective. Adds `value` up over the meshes, in place."""
+        with explain_errors():
+            for group in self.meshes.values():
+                dist.all_reduce(value, group=group)
+
+    def add_over_stages(self, value: torch.Tensor) -> None:
+        """Collective, in place."""
+        if self.pipeline is not None:
+            with explain_errors():
+                dist.all_reduce(value, group=self.pipeline)
+
+    def squared_norm(
+        self, squares: Sequence[torch.Tensor], splits: Sequence[Sequence[Ranks]]
+    ) -> torch.Tensor:
+        """Collective. Returns this stage's squared norm, the same on all its ranks.
+
+        Each of `squares` has one element and is of tensors that are split over its `splits`. The
+        other mesh dimensions hold copies, which count once.
+        """
+        total = torch.cat(list(squares))
+        with explain_errors():
+            for ranks, group in self.meshes.items():
+                dist.all_reduce(total, group=group)
+                for i, split in enumerate(splits):
+                    if ranks not in split:
+                        total[i] /= len(ranks)
+        return total.sum(0, keepdim=True)

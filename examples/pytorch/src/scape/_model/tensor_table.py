@@ -1,0 +1,190 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The weights and gradients that a step reads and writes: the model's own, where possible."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Optional
+
+import torch
+
+from .parallel import is_distributed, placed_like
+from .parameters import DTYPES, Parameter, local, mark_shared
+from .storage import expect_gradient, expect_like
+
+# The sizes of the allowed dtypes, the shape, the strides unless it is contiguous, and the length.
+_Form = tuple[dict[torch.dtype, int], torch.Size, Optional[tuple[int, ...]], int]
+
+
+def elements(tensor: torch.Tensor) -> torch.Tensor:
+    """A 1-D view of a tensor without gaps, in the order of its memory."""
+    return tensor.as_strided((tensor.numel(),), (1,))
+
+
+def _form(like: torch.Tensor, dtypes: Sequence[torch.dtype]) -> _Form:
+    strides = None if like.is_contiguous() else like.stride()
+    return {dtype: dtype.itemsize for dtype in dtypes}, like.shape, strides, like.numel()
+
+
+class TensorTable:
+    """The engine takes each tensor's elements in the order that its memory had at the start. A
+    tensor that has another order by now, has gaps, shares memory or is on another device is copied
+    for the step. One whose elements are not in memory is a RuntimeError.
+
+    Attributes:
+        packed: per parameter, its shape and strides at the start, as a tensor without memory.
+    """
+
+    def __init__(self, parameters: list[Parameter]) -> None:
+        self.parameters = parameters
+        # For collectives: unlike their order here, this one is the same on all ranks of a mesh.
+        self._by_name = sorted(range(len(parameters)), key=lambda i: parameters[i].name)
+        self.dtype, self.device = parameters[0].tensor.dtype, parameters[0].tensor.device
+        self.packed = [p.packed() for p in parameters]
+        # A trainer's own buffer may be wider than the weights, and the engine takes it as it is.
+        has_buffers = any(p.gradient_name != "grad" for p in parameters)
+        self._gradient_types = DTYPES if has_buffers else (self.dtype,)
+        # Every step compares these for every tensor, while a GPU may be waiting for the host.
+        self._weight_forms = [_form(like, (self.dtype,)) for like in self.packed]
+        self._gradient_forms = [_form(like, self._gradient_types) for like in self.packed]
+        self._fitting: list[bool] | None = None  # from expect_unchanged() to weights()
+        self._addresses: list[int] = []
+        self._has_dtensors = any(is_distributed(p.tensor) for p in parameters)
+        self._absent = torch.empty(0, dtype=self.dtype, device=self.device)
+
+    def expect_unchanged(self) -> None:
+        """Raises RuntimeError unless a step can use all weights. Call it right before weights(),
+        which relies on what it has found."""
+        self._fitting = None
+        tensors = self._local_tensors()
+        fitting = [*map(self._fits, self._weight_forms, tensors)]
+        for i in () if all(fitting) else range(len(fitting)):
+            if not fitting[i]:
+                self._expect_weight(i, tensors[i])
+        self._fitting = fitting
+
+    def expect_gradients(self) -> None:
+        """Raises what gradients() would, without its copies and collectives."""
+        for i, (p, form) in enumerate(zip(self.parameters, self._gradient_forms)):
+            gradient = p.gradient() if p.listed else None
+            if gradient is not None and not self._fits(form, self._part(i, gradient)):
+                self._expect_gradient(i, gradient)
+
+    def expect_shapes(self) -> None:
+        """For saving the state, which describes the weights and does not read them."""
+        for i, tensor in enumerate(self._local_tensors()):
+            if tensor.shape != self.packed[i].shape:
+                self._expect_weight(i, tensor)
+
+    def weights(self) -> list[torch.Tensor]:
+        """Pass them to write_back() once they are changed."""
+        if self._fitting is None:
+            self.expect_unchanged()
+        fitting, self._fitting = self._fitting or [], None
+        tensors = self._local_tensors()
+        if (addresses := [tensor.data_ptr() for tensor in tensors]) != self._addresses:
+            mark_shared(self.parameters, ())
+            self._addresses = addresses
+        return [
+            tensor if fits and not p.shared else self._copy(i, tensor, self.dtype)
+            for i, (p, tensor, fits) in enumerate(zip(self.parameters, tensors, fitting))
+        ]
+
+    def write_back(self, weights: list[torch.Tensor], after_step: bool) -> None:
+        """Memory that parameters share gets the step of each, as with torch.optim."""
+        copies = [
+            (own, copy, p.shared and after_step)
+            for p, own, copy in zip(self.parameters, self._local_tensors(), weights)
+            if own.data_ptr() != copy.data_ptr()
+        ]
+        for own, copy, adds in copies:
+            if adds:
+                copy.sub_(own)
+        for own, copy, adds in copies:
+            if adds:
+                own.add_(copy)
+            else:
+                own.copy_(copy)
+        for p in self.parameters:  # so that autograd refuses a graph with the old weights
+            torch.autograd.graph.increment_version(p.tensor)
+
+    def gradients(self) -> tuple[list[torch.Tensor], list[bool]]:
+        """Also returns which parameters have one. The others get an empty tensor."""
+        gradients, used = [self._absent] * len(self.parameters), [False] * len(self.parameters)
+        for i in self._by_name if self._has_dtensors else range(len(used)):
+            p = self.parameters[i]
+            if p.listed and (gradient := p.gradient()) is not None:
+                is_ready = not self._has_dtensors and self._fits(self._gradient_forms[i], gradient)
+                gradients[i], used[i] = gradient if is_ready else self.gradient(i), True
+        return gradients, used
+
+    def gradient(self, i: int) -> torch.Tensor:
+        """Of one parameter that has one, outside autograd in any grad mode. It does not look at the
+        weights, which may be offloaded. Collective if it has to redistribute a DTensor."""
+        p = self.parameters[i]
+        gradient = p.gradient()
+        if gradient is None:
+            raise RuntimeError(f"scape: {p.gradient_name} of parameter '{p.name}' is None")
+        part = self._part(i, gradient) if self._has_dtensors else gradient
+        if self._fits(self._gradient_forms[i], part):
+            return part.detach() if part.requires_grad else part
+        self._expect_gradient(i, gradient)
+        with torch.no_grad():
+            dense = local(placed_like(gradient, p.tensor)).detach()
+            dense = dense.to_dense() if dense.is_sparse else dense
+            if self._fits(self._gradient_forms[i], dense):
+                return dense
+            kept = dense.dtype in self._gradient_types
+            return self._copy(i, dense, dense.dtype if kept else self.dtype)
+
+    def copied_bytes(self) -> int:
+        """Of the weights that weights() copies."""
+        return sum(
+            tensor.nbytes
+            for p, form, tensor in zip(self.parameters, self._weight_forms, self._local_tensors())
+            if p.shared or not self._fits(form, tensor)
+        )
+
+    def _local_tensors(self) -> list[torch.Tensor]:
+        tensors = [p.tensor for p in self.parameters]
+        return [*map(local, tensors)] if self._has_dtensors else tensors
+
+    def _part(self, i: int, gradient: torch.Tensor) -> torch.Tensor:
+        """This rank's part of a DTensor that is placed like its parameter, or else the argument."""
+        placements = getattr(gradient, "placements", None)
+        if placements is not None and placements == self.parameters[i].tensor.placements:
+            return gradient._local_tensor  # to_local() would go through autograd
+        return gradient
+
+    def _fits(self, form: _Form, tensor: torch.Tensor) -> bool:
+        """Whether the engine can take its address."""
+        sizes, shape, strides, length = form
+        size = sizes.get(tensor.dtype)
+        if size is None or tensor.is_sparse or tensor.device != self.device:
+            return False
+        offset = tensor.storage_offset() * size
+        fits: bool = (
+            tensor.shape == shape
+            and (tensor.is_contiguous() if strides is None else tensor.stride() == strides)
+            and tensor.data_ptr() != offset  # a subclass that wraps another tensor has no memory
+            and tensor.untyped_storage().nbytes() >= offset + length * size
+        )
+        return fits
+
+    def _expect_weight(self, i: int, weight: torch.Tensor) -> None:
+        expect_like(weight, self.packed[i], f"parameter '{self.parameters[i].name}'")
+
+    def _expect_gradient(self, i: int, gradient: torch.Tensor) -> None:
+        p = self.parameters[i]
+        shape = p.tensor.shape if is_distributed(gradient) else self.packed[i].shape
+        expect_gradient(gradient, shape, f"parameter '{p.name}'")
+        if is_distributed(gradient) and gradient.placements == p.tensor.placements:
+            expect_gradient(gradient._local_tensor, self.packed[i].shape, f"parameter '{p.name}'")
+        if p.gradient_name != "grad" and gradient.dtype not in DTYPES:
+            raise RuntimeError(
+                f"scape: {p.gradient_name} of parameter '{p.name}' is {gradient.dtype}, expected "
+                "float32, bfloat16 or float16"
+            )
+
+    def _copy(self, i: int, tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        return torch.empty_like(self.packed[i], dtype=dtype, device=self.device).copy_(tensor)

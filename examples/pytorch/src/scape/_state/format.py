@@ -1,0 +1,172 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The format of the optimizer's state_dict.
+
+As with torch.optim, "state" has an entry per parameter. Shards do not follow tensors, so the
+first parameter's entry holds everything and the others a 0:
+
+    {"scape": {"ranks": number of replicas,
+               "<global rank>": the first bucket's state as bytes, in the C++ checkpoint format,
+               "<global rank>-1": the second bucket's, and so on,
+               "<global rank>-notes": compressed JSON; see own_parts(),
+               "<global rank>-local": its rank-local tensors, if any; see local_state,
+               "<global rank>-replica-...": one byte; see replica_keys}}
+
+Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. All values
+are tensors, because it misplaces others below an integer key. In 0.2, "state" itself was this dict,
+with one bucket and no notes.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import warnings
+import zlib
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .._comm.communicator import Communicator, explain_errors
+from .._step.replica import Replica
+from .local import LocalState, expect_packable, pack
+from .replica_keys import this_replica
+from .state_layout import layout_of
+from .state_transfer import gather_objects
+
+KEY = "scape"
+Parts = dict[str, Any]
+
+
+class Part(dict[str, Any]):
+    """One rank's part of the state. Files often hold rank 0's alone."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        warnings.warn(
+            "scape: this is one rank's part of the optimizer's state; if other ranks do not save "
+            "theirs too, call consolidate_state_dict() before state_dict()",
+            stacklevel=2,
+        )
+        return OrderedDict, (), None, None, iter(self.items())
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Part:
+        return Part({key: copy.deepcopy(value, memo) for key, value in self.items()})
+
+
+def rank_of(key: str) -> str:
+    return key.partition("-")[0]
+
+
+def bucket_key(rank: object, parameter_set: int) -> str:
+    return f"{rank}-{parameter_set}" if parameter_set else str(rank)
+
+
+def plain_options(group: dict[str, Any]) -> dict[str, Any]:
+    """The options of a group that JSON can hold."""
+    found: dict[str, Any] = {}
+    for option, value in group.items():
+        if torch.is_tensor(value) and value.numel() == 1:
+            value = value.item()
+        items = value if isinstance(value, (tuple, list)) else [value]
+        if option != "params" and all(isinstance(x, (int, float, str, type(None))) for x in items):
+            found[option] = list(value) if items is value else value
+    return found
+
+
+def expect_describable(replica: Replica) -> None:
+    """Raises RuntimeError if own_parts() would give a state that cannot be loaded."""
+    for parameter_set in replica.parameter_sets:
+        parameter_set.table.expect_shapes()
+    expect_packable(replica.local)
+
+
+def own_parts(replica: Replica, groups: Sequence[dict[str, Any]], placeholders: bool) -> Parts:
+    """`placeholders` says whether the buckets are those of parameters.with_placeholders().
+    A bucket's notes refer to the tensors in the order of its bytes; "starts" is Layout's."""
+    expect_describable(replica)
+    notes = {
+        "ranks_per_node": replica.ranks_per_node,
+        "placeholders": placeholders,
+        "groups": [plain_options(group) for group in groups],
+        "buckets": [
+            {
+                "sharding": {p.name: p.describe() for p in parameter_set.parameters},
+                "starts": layout_of(parameter_set).starts,
+                "steps": parameter_set.engine.steps.tolist(),
+                "withheld": sorted(parameter_set.withheld),
+            }
+            for parameter_set in replica.parameter_sets
+        ],
+    }
+    rank = dist.get_rank()
+    parts: Parts = {"ranks": torch.tensor(replica.replicas.size, device="cpu")}
+    for b, parameter_set in enumerate(replica.parameter_sets):
+        parts[bucket_key(rank, b)] = parameter_set.engine.core.save(parameter_set.engine.stream())
+    packed = bytearray(zlib.compress(json.dumps(notes).encode()))
+    parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
+    parts[this_replica(replica).key] = torch.zeros(1, dtype=torch.uint8, device="cpu")
+    if (own := pack(replica.local)) is not None:
+        parts[f"{rank}-local"] = own
+    return parts
+
+
+def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
+    """Collective. Returns the parts of all ranks on rank `to`."""
+    keys = [key for key in own if key != "ranks"]
+    every = gather_objects(keys, comm)
+    with explain_errors():
+        if comm.rank != to:
+            for key in keys:
+                comm.send_state(own[key], to)
+            return None
+        parts = {"ranks": own["ranks"]}
+        for rank in range(comm.size):
+            for key in every[rank]:
+                parts[key] = own[key] if rank == to else comm.receive_state(rank)
+    return parts
+
+
+def find_parts(state: dict[Any, Any]) -> Parts | None:
+    """In the "state" of a state_dict of any release."""
+    if "ranks" in state:
+        return state
+    entries = (entry.get(KEY) for entry in state.values() if isinstance(entry, dict))
+    return next((parts for parts in entries if isinstance(parts, dict) and "ranks" in parts), None)
+
+
+def has_placeholders(state_dict: Any, entries: int) -> bool:
+    """Whether a state has a place for each of the groups' `entries`, even repeated and rank-local
+    ones. Releases before the note did. False for what is no valid state."""
+    try:
+        parts = find_parts(state_dict["state"]) or {}
+        notes = read_notes(next((parts[key] for key in parts if key.endswith("-notes")), None))
+        places = (
+            sum(len(parameter_set["steps"]) for parameter_set in notes["buckets"])
+            if notes
+            else entries
+        )
+        return bool(parts) and bool(notes.get("placeholders", places == entries))
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return False
+
+
+def restore_rank_local(model: torch.nn.Module, state_dict: dict[str, Any]) -> bool:
+    """Gives `model` this rank's own tensors from a whole state of as many ranks, without an
+    optimizer. Returns whether the state has them."""
+    parts = find_parts(state_dict.get("state", {})) or {}
+    packed = parts.get(f"{dist.get_rank()}-local")
+    if packed is None or int(parts["ranks"]) != dist.get_world_size():
+        return False
+    LocalState(packed).restore_model(model)
+    return True
+
+
+def read_notes(packed: torch.Tensor | None) -> dict[str, Any]:
+    if packed is None:
+        return {}
+    try:
+        return dict(json.loads(zlib.decompress(packed.cpu().numpy().tobytes())))
+    except zlib.error as error:
+        raise ValueError(f"the state is corrupt ({error})") from error

@@ -1,0 +1,91 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Matches a state's tensors with the parameters, by the names that Parameter.saved_name gave."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from .._engine.parameter_set import ParameterSet
+from .._model.parameters import Parameter
+from .._step.audit import listed
+
+ADVICE = "; load it as it was saved, and move the run with adamw_state_dict()"
+_STRIDES = re.compile(r", strides \(([\d, ]+)\)$")
+
+
+class Match(NamedTuple):
+    """Which saved bucket has a bucket's parameters, and the index of each one there."""
+
+    parameter_set: int
+    indices: list[int]
+
+
+def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
+    """Without the strides, and numbered: a placeholder has the name of a parameter before it."""
+    seen: Counter[str] = Counter()
+    keys = []
+    for name in (_STRIDES.sub("", name) for name in names):
+        keys.append((name, seen[name]))
+        seen[name] += 1
+    return keys
+
+
+def match_sets(
+    saved: Sequence[Sequence[str]], parameter_sets: Sequence[ParameterSet]
+) -> list[Match]:
+    """`saved` has the names in each saved bucket. Raises ValueError for those of another model."""
+    theirs = [_keys(names) for names in saved]
+    ours = [
+        _keys([p.saved_name for p in parameter_set.parameters]) for parameter_set in parameter_sets
+    ]
+    there, here = (Counter(name for keys in side for name, _ in keys) for side in (theirs, ours))
+    differences = [
+        f"only {side} has {listed(names)}"
+        for side, names in (("the state", there - here), ("this optimizer", here - there))
+        if names
+    ]
+    if differences:
+        raise ValueError(f"the state is of other parameters: {', and '.join(differences)}")
+
+    unmatched = {b: {key: i for i, key in enumerate(keys)} for b, keys in enumerate(theirs)}
+    matches = []
+    for keys in ours:
+        b = next((b for b, index in unmatched.items() if index.keys() == set(keys)), None)
+        if b is None:
+            raise ValueError(
+                f"the parameters with the dtype and sharding of '{keys[0][0]}' are not those that "
+                f"shared them when the state was saved{ADVICE}"
+            )
+        index = unmatched.pop(b)
+        matches.append(Match(b, [index[key] for key in keys]))
+    return matches
+
+
+def expect_unique_names(parameters: Sequence[Parameter]) -> None:
+    counts = Counter(p.name for p in parameters if not p.placeholder)
+    if repeated := [name for name, count in counts.items() if count > 1]:
+        raise ValueError(
+            f"several parameters are named {listed(repeated)}, so the state cannot be converted "
+            f"to other options{ADVICE}"
+        )
+
+
+def memory_order(saved_name: str, shape: Sequence[int]) -> list[int] | None:
+    """The dimensions longer than 1, from the outermost in memory to the innermost. None if the
+    name's strides are of another shape."""
+    order = [d for d, size in enumerate(shape) if size > 1]
+    if (found := _STRIDES.search(saved_name)) is None or 0 in shape:
+        return order
+    strides = [*map(int, re.findall(r"\d+", found[1]))]
+    if len(strides) != len(shape):
+        return None
+    order.sort(key=lambda d: -strides[d])
+    expected = 1
+    for d in reversed(order):
+        if strides[d] != expected:
+            return None
+        expected *= shape[d]
+    return order

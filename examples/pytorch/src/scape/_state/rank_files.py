@@ -1,0 +1,226 @@
+# SPDX-License-Identifier: Apache-2.0
+"""An optimizer's state as one file per rank, beside the file that a framework writes.
+
+In place of the state, the framework's file has an index: a state_dict without parts, and with
+
+    "scape_files": {"folder": where it was saved, "stem": ..., "ranks": ...,
+                    "save": a random id, "rank_local": whether a rank has tensors of its own}
+
+The file "<stem>.rank-<r>-of-<ranks>" is torch.save of {"save": that id, "parts": rank r's parts}.
+format.py has the format of the parts.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Union
+
+import fsspec
+import torch
+import torch.distributed as dist
+
+from .._comm.communicator import expect_agreement, explain_errors
+from .format import KEY, Parts
+
+INDEX = "scape_files"
+Location = Union[str, "os.PathLike[str]"]  # a path, or a URL of fsspec's
+
+
+def is_url(location: Location) -> bool:
+    return "://" in str(location)
+
+
+class Folder:
+    """A folder on a disk or in an object store."""
+
+    def __init__(self, location: Location) -> None:
+        self.location = str(location)
+        if is_url(location):
+            self.fs, self._root = fsspec.core.url_to_fs(self.location)
+        else:
+            self.location = os.path.abspath(os.path.expanduser(location))
+            self.fs, self._root = fsspec.filesystem("file"), self.location
+
+    @classmethod
+    def of(cls, file: Location) -> tuple[Folder, str]:
+        """Returns a file's folder and its name."""
+        folder, name = (posixpath if is_url(file) else os.path).split(str(file))
+        return cls(folder), name
+
+    def path(self, name: str) -> str:
+        return posixpath.join(self._root, name)
+
+    def has(self, name: str) -> bool:
+        self.fs.invalidate_cache()  # other ranks write here
+        return bool(self.fs.isfile(self.path(name)))
+
+    def create(self, name: str) -> None:
+        """Makes an empty file, and the folder if need be."""
+        self.fs.makedirs(self._root, exist_ok=True)
+        self.fs.touch(self.path(name))
+
+    def rank_files(self, stem_pattern: str) -> dict[str, str]:
+        """Returns the names of the rank files whose stem matches, each with its stem."""
+        self.fs.invalidate_cache()
+        try:
+            names = map(posixpath.basename, self.fs.ls(self._root, detail=False))
+        except OSError:
+            return {}
+        matches = (re.fullmatch(rf"({stem_pattern})\.rank-\d+-of-\d+", name) for name in names)
+        return {match[0]: match[1] for match in matches if match}
+
+    def remove(self, names: Iterable[str]) -> None:
+        for name in names:
+            try:
+                self.fs.rm_file(self.path(name))
+            except FileNotFoundError:  # another node's main process was first
+                continue
+
+    def write(self, name: str, content: object) -> None:
+        with self.fs.open(self.path(name), "wb") as file:
+            torch.save(content, file)
+
+    def read(self, name: str) -> Any:
+        options = {"map_location": "cpu", "weights_only": True}
+        if not is_url(self.location):  # a machine's ranks then share the pages
+            return torch.load(self.path(name), mmap=True, **options)
+        with self.fs.open(self.path(name), "rb") as file:
+            return torch.load(file, **options)
+
+
+def file_name(stem: str, rank: int, ranks: int) -> str:
+    return f"{stem}.rank-{rank}-of-{ranks}"
+
+
+def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str) -> dict[str, Any]:
+    """Collective. Returns the index once all files are complete, or raises OSError on all ranks.
+    Files of an earlier save are replaced only once all ranks have written."""
+    rank, ranks = dist.get_rank(), dist.get_world_size()
+    index = optimizer.state_dict()
+    entry = index["state"][min(index["state"])]
+    parts, entry[KEY] = dict(entry[KEY]), torch.tensor(0, device="cpu")
+    name = draft = file_name(stem, rank, ranks)
+
+    def together(action: Callable[[], None]) -> list[bool]:
+        error = None
+        try:
+            action()
+        except Exception as e:  # the others are to hear of it, whatever it is
+            error = f"scape, rank {rank}: cannot write {folder.path(name)} ({e})"
+        errors, has_own = zip(*gather((error, f"{rank}-local" in parts)))
+        if any(errors):
+            folder.remove([draft] if folder.has(draft) else [])
+            raise OSError(next(filter(None, errors)))
+        return list(has_own)
+
+    def write_draft() -> None:
+        nonlocal draft
+        if folder.has(name):
+            draft = f".scape-{save}-{rank}"
+        folder.write(draft, {"save": save, "parts": parts})
+
+    def replace() -> None:
+        if draft != name:
+            folder.fs.mv(folder.path(draft), folder.path(name))
+
+    together(write_draft)
+    has_own = together(replace)
+    files = {"folder": folder.location, "stem": stem, "ranks": ranks, "save": save}
+    return {**index, INDEX: {**files, "rank_local": any(has_own)}}
+
+
+def gather(own: Any) -> list[Any]:
+    every = [own] * dist.get_world_size()
+    with explain_errors():
+        dist.all_gather_object(every, own)
+    return every
+
+
+def is_index(state_dict: object) -> bool:
+    return isinstance(state_dict, Mapping) and INDEX in state_dict
+
+
+def located(state_dict: Any, file: Location) -> Any:
+    """For a state_dict that was read from `file`. An index then refers to the rank files beside
+    that, or beside the target of a link. If the file was moved alone, they are where they were."""
+    if not is_index(state_dict):
+        return state_dict
+    files = state_dict[INDEX]
+    places = [file] if is_url(file) else [file, os.path.realpath(file)]
+    folders = [*(Folder.of(place)[0].location for place in places), files["folder"]]
+    found = (folder for folder in folders if _has_files(folder, files["stem"]))
+    return {**state_dict, INDEX: {**files, "folder": next(found, folders[0])}}
+
+
+def _has_files(location: str, stem: str) -> bool:
+    try:
+        return bool(Folder(location).rank_files(re.escape(stem)))
+    except Exception:  # such as an object store that this job cannot use
+        return False
+
+
+def load(
+    optimizer: torch.optim.Optimizer, index: Mapping[str, Any], group: dist.ProcessGroup | None
+) -> None:
+    """Collective. A rank reads the others' files only if its own does not suffice."""
+    ranks, reason = index[INDEX]["ranks"], ""
+    if ranks == dist.get_world_size(group):
+        own = _read(index, [dist.get_rank(group)], group)
+        try:
+            optimizer.load_state_dict(own)
+            return
+        except ValueError as error:  # on all ranks, and nothing has changed
+            reason = f". The ranks' own files did not suffice: {error}"
+    optimizer.load_state_dict(_read(index, range(ranks), group, reason))
+
+
+def with_rank_local(state_dict: Any) -> Any:
+    """Collective. Returns a state_dict with this rank's own tensors, if they were saved."""
+    if not is_index(state_dict):
+        return state_dict
+    files = state_dict[INDEX]
+    if files["rank_local"] and files["ranks"] == dist.get_world_size():
+        return _read(state_dict, [dist.get_rank()], None)
+    return {}
+
+
+def _read(
+    index: Mapping[str, Any], ranks: Iterable[int], group: dist.ProcessGroup | None, note: str = ""
+) -> dict[str, Any]:
+    """Collective. Returns the state_dict with the parts of `ranks`, or raises ValueError on all."""
+    parts: Parts = {}
+    error = None
+    try:
+        for rank in ranks:
+            parts.update(_read_parts(index[INDEX], rank))
+    except Exception as e:  # the others are to hear of it, whatever it is
+        error = ValueError(f"{e}{note}")
+    expect_agreement([group], {"the checkpoint's id": index[INDEX]["save"]}, error)
+    state = {**index["state"], min(index["state"]): {KEY: parts}}
+    return {"state": state, "param_groups": index["param_groups"]}
+
+
+def _read_parts(files: Mapping[str, Any], rank: int) -> Parts:
+    folder, name = Folder(files["folder"]), file_name(files["stem"], rank, files["ranks"])
+    path = folder.path(name)
+    if not folder.has(name):
+        raise ValueError(
+            f"{path} is missing. Each rank saved its part of the optimizer's state in such a file; "
+            "copy them with the checkpoint, or save with consolidate_checkpoints=True"
+        )
+    try:
+        content = folder.read(name)
+        save, parts = content["save"], dict(content["parts"])
+    except Exception as error:
+        raise ValueError(f"{path} is corrupt or cannot be read ({error})") from error
+    if save != files["save"]:
+        raise ValueError(
+            f"{path} is of another checkpoint than the files beside it; a save was interrupted, "
+            "or files of two checkpoints were mixed"
+        )
+    if str(rank) not in parts:
+        raise ValueError(f"{path} has the state of another rank than its name says")
+    return parts

@@ -1,0 +1,64 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the saved ranks that had the same part of the model as this one.
+
+Each rank's state has a key "<global rank>-replica-<i>-of-<n>-<part>", where <part> is a hash of the
+names and shards of its parameters and of its position within the replica. The key says it all,
+because a checkpoint's planner sees keys and no values.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import torch.distributed as dist
+
+from .._step.replica import Replica
+
+
+class ReplicaKey(NamedTuple):
+    rank: str
+    number: int
+    of: int
+    part: str
+
+    @property
+    def key(self) -> str:
+        return f"{self.rank}-replica-{self.number}-of-{self.of}-{self.part}"
+
+
+def this_replica(replica: Replica) -> ReplicaKey:
+    parameters = (
+        p
+        for parameter_set in replica.parameter_sets
+        for p in parameter_set.parameters
+        if not p.placeholder
+    )
+    text = repr((sorted((p.name, p.describe()) for p in parameters), replica.parts.position()))
+    part = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+    return ReplicaKey(str(dist.get_rank()), replica.replicas.rank, replica.replicas.size, part)
+
+
+def replicas_in(keys: Iterable[str]) -> list[ReplicaKey]:
+    matches = (re.fullmatch(r"(\d+)-replica-(\d+)-of-(\d+)-(\w+)", key) for key in keys)
+    return [ReplicaKey(m[1], int(m[2]), int(m[3]), m[4]) for m in matches if m]
+
+
+def all_replicas(keys: Iterable[str], part: str) -> list[str]:
+    """The global ranks that saved a part, in their order as replicas. Empty unless `keys` has each
+    of them once: stages that no pipeline_group tells apart may look alike."""
+    found = sorted((r for r in replicas_in(keys) if r.part == part), key=lambda r: r.number)
+    complete = all((r.number, r.of) == (i, len(found)) for i, r in enumerate(found))
+    return [r.rank for r in found] if complete else []
+
+
+def ranks_to_load(keys: Iterable[str], own: ReplicaKey) -> list[str]:
+    """Of the saved ranks: the one in this one's place, or with another number of replicas all that
+    had its part. Empty if `keys` do not tell."""
+    keys = list(keys)
+    if own.key in keys:
+        return [own.rank]
+    ranks = all_replicas(keys, own.part)
+    return [ranks[own.number]] if len(ranks) == own.of else ranks

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: Apache-2.0
+"""One step: from the gradients of the backward pass to new weights."""

@@ -1,0 +1,53 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The small message by which the ranks agree on a step."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+
+import torch
+
+from .._model.groups import Settings
+
+_COMPLEMENT = bytes(range(255, -1, -1))
+_SCALARS = ("max_grad_norm", "the number of entries removed from opt.state")
+
+
+class StepAgreement:
+    """One step's flags and hyperparameters, as bytes for an all-reduce that takes their maximum.
+
+    The hyperparameters travel with their complement, whose maximum gives their minimum.
+
+    Attributes:
+        message: what is all-reduced, in place.
+        used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
+        moves: likewise, 1 unless it is frozen or its learning rate is 0.
+    """
+
+    def __init__(
+        self,
+        used: Sequence[bool],
+        moves: Sequence[bool],
+        scalars: tuple[float, int],
+        groups: Sequence[Settings],
+        device: torch.device,
+    ) -> None:
+        values = array("f", [*scalars, *(x for group in groups for x in group)]).tobytes()
+        data = bytearray([*used, *moves]) + values + values.translate(_COMPLEMENT)
+        self.message = torch.frombuffer(data, dtype=torch.uint8).to(device, non_blocking=True)
+        sizes = [len(used), len(moves), len(values), len(values)]
+        self.used, self.moves, self._largest, self._complement = self.message.split(sizes)
+
+    def differences(self) -> torch.Tensor:
+        """After the all-reduce: per byte of the hyperparameters, 0 if all ranks have the same."""
+        return self._largest ^ ~self._complement
+
+
+def differing(differences: torch.Tensor) -> list[tuple[str, int | None]]:
+    """The options that differences() marks, with their groups. Waits for the device."""
+    found: list[tuple[str, int | None]] = []
+    for i in differences.view(torch.int32).nonzero().flatten().tolist():
+        group, option = divmod(i - len(_SCALARS), len(Settings._fields))
+        found.append((_SCALARS[i], None) if group < 0 else (Settings._fields[option], group))
+    return found

@@ -1,0 +1,295 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Looks for what would make a run differ from DistributedDataParallel without an error."""
+
+from __future__ import annotations
+
+import hashlib
+import warnings
+import zlib
+from collections.abc import Collection, Mapping, Sequence
+from itertools import compress
+
+import torch
+import torch.distributed as dist
+
+from .._comm.communicator import Communicator, as_bytes, explain_errors
+from .._model.parallel import ModelParts, Ranks, is_distributed, mesh_groups, ranks_of
+from .._model.parameters import Parameter, local, plain_name
+from .._model.plain_sharding import PlainSharding
+from .._model.rank_local import RankLocal
+from .._model.storage import absence, expect_present
+from .agreement import differing
+
+PERIOD = 128  # steps between audits, once the first ones have passed
+OFFLOADED = -(1 << 64)  # for the checksum or fingerprint of a tensor that is not in memory
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+
+
+def listed(names: Collection[str]) -> str:
+    """For a message: the first few."""
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return ", ".join(f"'{name}'" for name in list(names)[:3]) + more
+
+
+def checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """An integer sum, which does not depend on the order of the terms. It is its own checksum."""
+    bits = local(tensor).detach()
+    bits = torch.view_as_real(bits) if bits.is_complex() else bits
+    bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
+    return bits.sum(dtype=bits.dtype)
+
+
+def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
+    """Waits for the device."""
+    sums = [torch.zeros((), dtype=torch.int64, device=device)]
+    sums += [checksum(tensor).to(device, torch.int64) for tensor in tensors]
+    return list(torch.stack(sums)[1:].tolist())
+
+
+def _weight_checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
+    """With OFFLOADED for those that are. Some offloaders leave an empty tensor."""
+    present = [tensor.numel() > 0 and not absence(tensor) for tensor in tensors]
+    sums = iter(checksums([*compress(tensors, present)], device))
+    return [next(sums) if is_present else OFFLOADED for is_present in present]
+
+
+def fingerprint(tensor: torch.Tensor) -> int:
+    """Unlike a sum, it tells counts with one total apart. Copies the tensor to the host."""
+    if absence(tensor):
+        return OFFLOADED
+    return zlib.crc32(as_bytes(local(tensor).to_dense()).cpu().numpy())
+
+
+class Audit:
+    """Compares the ranks in steps 0, 1, 2, 4, ... and then every PERIOD, and warns once of each
+    finding. Buffers that differ are broadcast from then on, in every step. A tensor that some rank
+    has offloaded is not compared."""
+
+    def __init__(
+        self,
+        replicas: Communicator,
+        parts: ModelParts,
+        parameters: Sequence[Parameter],
+        rank_local: RankLocal,
+        declared: PlainSharding,
+        elsewhere: set[torch.Tensor],
+    ) -> None:
+        """The tensors of `elsewhere` are other optimizers' to check."""
+        self._declared, self._elsewhere = declared, elsewhere
+        self._replicas, self._parts, self._parameters = replicas, parts, parameters
+        self._model, self._rank_local = rank_local.model, rank_local
+        self._device = replicas.memory.device
+        in_model = set(() if self._model is None else self._model.parameters())
+        self._of_model = [p for p in parameters if p.tensor in in_model]
+        self._changing: dict[tuple[torch.nn.Module, str], str] = {}  # buffers, with their names
+        self._differences: torch.Tensor | None = None
+        self._warned: set[object] = set()
+        self.restart()
+
+    def restart(self) -> None:
+        self._steps = 0
+        self._due = True
+
+    def warn(self, text: str, topic: object = None) -> None:
+        """Once for each topic, by default for each text."""
+        if (topic or text) not in self._warned:
+            self._warned.add(topic or text)
+            warnings.warn(f"scape: {text}", stacklevel=2)
+
+    def is_next_due(self) -> bool:
+        step = self._steps
+        return step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
+
+    def expect_buffers(self) -> None:
+        """Raises RuntimeError unless those that the next step broadcasts are in memory."""
+        for place, name in self._changing.items():
+            if (buffer := getattr(*place, None)) is not None:
+                expect_present(buffer, f"buffer '{name}', which each step broadcasts,")
+
+    def before_step(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
+        """Collective. The checksum() of a gradient may stand in for it."""
+        self.expect_buffers()
+        self._due = self.is_next_due()
+        self._steps += 1
+        if self._due:
+            self._check_gradients(gradients, has_gradient)
+            own = self._rank_local.tensors()
+            self._check_parameters(own | self._elsewhere)
+            self._find_changing_buffers(own)
+        if self._changing:
+            self._replicas.broadcast_together([getattr(*place) for place in self._changing])
+
+    def note_hyperparameters(self, differences: torch.Tensor) -> None:
+        """Takes StepAgreement.differences(). A GPU keeps them until an audit is due."""
+        if self._differences is not None and self._differences.shape == differences.shape:
+            differences |= self._differences
+        self._differences = differences
+        if differences.is_cuda and not self._due:
+            return
+        self._differences = None
+        for option, group in differing(differences):
+            names = [p.name for p in self._parameters if p.group == group]
+            where = "" if group is None else f" of group {group} ({listed(names)})"
+            self.warn(
+                f"{option}{where} differs between ranks; set it alike on all of them, and give a "
+                "scheduler that follows the loss the mean over the ranks"
+            )
+
+    def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
+        """Collective. For after loading a state that does not have their values."""
+        sums = _weight_checksums([p.tensor for p in parameters], self._device)
+        same = sums and self._replicas.size > 1 and self._same(self._replicas.group, sums)
+        if same and set(sums) != {OFFLOADED}:
+            self.warn(
+                f"the rank-local {listed([p.name for p in parameters])} are the same on all ranks, "
+                "and the loaded state does not have each rank's own; restore those yourself"
+            )
+
+    def check_rank_local_shapes(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Collective. For frameworks, which load rank 0's model on every rank."""
+        shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        if unlike := self._differing(self._replicas.group, shapes):
+            self.warn(
+                f"the rank-local {listed(unlike)} have other shapes on other ranks or are missing "
+                "there, so the framework will fail to load rank 0's model from a checkpoint"
+            )
+
+    def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
+        sums = checksums(gradients, self._device)
+        if not self._same(self._replicas.group, (sums, has_gradient)):
+            self._check_clipping(gradients)
+        elif not has_gradient:
+            self.warn(
+                "no parameter has a gradient on any rank, so this step trains nothing; with FSDP2 "
+                "on a 2-D mesh, do not turn its all-reduce off, but shard over the inner dimension"
+            )
+        elif any(sums) and self._replicas.size > 1:
+            self.warn(
+                "all ranks have the same gradient. If it was averaged already, all of it still "
+                "crosses the network, which report() does not count: remove "
+                "DistributedDataParallel, shard FSDP2 over the inner mesh dimension alone, or use "
+                "scape.integrations under Trainer, Accelerate and Lightning. Otherwise give each "
+                "rank its own data"
+            )
+
+    def _check_clipping(self, gradients: Sequence[torch.Tensor]) -> None:
+        """Different gradients whose norms are all one round number have been clipped to it."""
+        norms = [g.norm().float() for g in gradients if g.is_floating_point()]
+        norm = float(torch.stack(norms).norm()) if norms else 0.0
+        limit = float(f"{norm:.2g}")
+        clipped = abs(norm - limit) < 1e-4 * limit
+        if self._same(self._replicas.group, clipped and limit) and clipped:
+            self.warn(
+                f"each rank's own gradient seems to have been clipped to {limit}, where DDP's mean "
+                "gradient would be; remove clip_grad_norm_ and pass max_grad_norm",
+                "clipped",
+            )
+
+    def _check_parameters(self, own: set[torch.Tensor]) -> None:
+        held = {p.tensor: p.name for p in self._parameters if p.listed}
+        names = dict(held)
+        if self._model is not None:
+            named = {p: plain_name(name) for name, p in self._model.named_parameters()}
+            foreign = (p for p in named if p.requires_grad and p not in held and p not in own)
+            names.update({p: named[p] for p in foreign})
+            if gone := [p.name for p in self._of_model if p.listed and p.tensor not in named]:
+                self.warn(
+                    f"the model no longer has the {listed(gone)} that the optimizer trains; make "
+                    "the optimizer after replacing parameters"
+                )
+        sums = dict(zip(names, _weight_checksums(list(names), self._device)))
+
+        apart = self._differing(self._replicas.group, {names[p]: sums[p] for p in names})
+        ours = set(held.values())
+        if others := [name for name in apart if name not in ours]:
+            self.warn(
+                f"ranks have different {listed(others)}, which this optimizer does not train; for "
+                "a second optimizer, call average_gradients(that optimizer), and name in "
+                "rank_local what is meant to differ"
+            )
+        if changed := [name for name in apart if name in ours]:
+            self.warn(
+                f"ranks have different {listed(changed)}; change weights alike on all ranks",
+                "changed",
+            )
+        self._check_copies(names, sums)
+
+    def _check_copies(
+        self, names: Mapping[torch.Tensor, str], sums: Mapping[torch.Tensor, int]
+    ) -> None:
+        """Within this replica of the model."""
+        split = {p.tensor: p.split for p in self._parameters}
+        split = {**self._declared.split_over(t for t in names if t not in split), **split}
+
+        def is_copied(p: torch.Tensor, ranks: Ranks) -> bool:
+            if is_distributed(p):
+                return ranks in map(ranks_of, mesh_groups(p, replicated=True))
+            return ranks not in map(ranks_of, split[p])
+
+        for ranks, group in self._parts.meshes.items():
+            copies = {names[p]: sums[p] for p in names if is_copied(p, ranks)}
+            if apart := self._differing(group, copies):
+                self.warn(
+                    f"ranks {list(ranks)} have different {listed(apart)}, which the gradient norm "
+                    "takes for copies; give them the same values and gradients on all these ranks, "
+                    "or name them in split",
+                    ("copies", ranks),
+                )
+        for group in self._declared.tied_groups:
+            tied = [p for p in self._parameters if p.tied is group]
+            by_place = {str(i): sums.get(p.tensor) for i, p in enumerate(tied)}
+            if apart := [tied[int(i)].name for i in self._differing(group, by_place)]:
+                self.warn(
+                    f"ranks {list(ranks_of(group))} have different {listed(apart)}, which are "
+                    "tied; give the copies the same values and options, and sum their gradients "
+                    "over these ranks before step()",
+                    ("tied", ranks_of(group)),
+                )
+
+    def _find_changing_buffers(self, own: set[torch.Tensor]) -> None:
+        if self._model is None or self._rank_local.all_buffers:
+            self._changing = {}
+            return
+        places = {
+            f"{prefix}.{name}": (module, name)
+            for prefix, module in self._model.named_modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+            and buffer not in own
+            and buffer.layout == torch.strided
+            and not is_distributed(buffer)
+        }
+        buffers = [getattr(*place) for place in places.values()]
+        group = self._replicas.group
+        shapes = {name: (*b.shape, str(b.dtype)) for name, b in zip(places, buffers)}
+        if unlike := self._differing(group, shapes):
+            self.warn(
+                f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
+            )
+        apart = self._differing(group, dict(zip(places, map(fingerprint, buffers))))
+        self._changing = {
+            place: plain_name(name.lstrip("."))
+            for name, place in places.items()
+            if name not in unlike and (name in apart or place in self._changing)
+        }
+
+    def _same(self, group: dist.ProcessGroup | None, value: object) -> bool:
+        digest = hashlib.blake2b(repr(value).encode(), digest_size=8).digest()
+        bounds = torch.frombuffer(bytearray(digest), dtype=torch.uint8).to(self._device)
+        bounds = torch.stack([bounds, ~bounds])
+        if group is self._replicas.group:
+            self._replicas.received += 2 * bounds.nbytes
+        with explain_errors():
+            dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
+        return bool(torch.equal(bounds[0], ~bounds[1]))
+
+    def _differing(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
+        """The keys whose values differ between the ranks and are OFFLOADED on none."""
+        if self._same(group, own):
+            return []
+        every = [own] * dist.get_world_size(group)
+        with explain_errors():
+            dist.all_gather_object(every, own, group)
+        keys = dict.fromkeys(key for values in every for key in values)
+        found = {key: {values.get(key) for values in every} for key in keys}
+        return [key for key, values in found.items() if len(values) > 1 and OFFLOADED not in values]

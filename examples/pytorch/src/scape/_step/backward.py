@@ -1,0 +1,273 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Takes each gradient from the backward pass when it is ready, for `overlap_backward`."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch.autograd import Variable
+from torch.utils.hooks import RemovableHandle
+
+from .._model.parallel import is_distributed
+from .._model.parameters import Parameter
+from . import loss_scale, reentrant, torch_guards
+from .gradient_queue import CANNOT_DROP, GradientQueue, free_gradient, get_gradient
+
+
+class BackwardHooks:
+    """One optimizer's hooks, which end with it.
+
+    Reentrant checkpointing and FSDP2 can give a parameter several gradients in one pass. So its
+    gradient counts as the last only if earlier passes gave it one each, and one of them had as many
+    reentrant nodes as this one; else the end of the pass closes it. Results do not depend on which
+    it is.
+
+    Attributes:
+        accumulating: the depth of no_sync().
+        displaced: whether a newer optimizer has some of the parameters.
+    """
+
+    def __init__(self, feed_for: Callable[[torch.Tensor], GradientQueue | None]) -> None:
+        """The optimizer's method `feed_for` begins a step if necessary, or declines a gradient."""
+        self._feed_for = weakref.WeakMethod(feed_for)
+        self.accumulating, self.displaced = 0, False
+        self._feed: GradientQueue | None = None
+        # Tensors are known by their ids, which are faster than their hashes.
+        self._hooked: dict[int, tuple[torch.Tensor, RemovableHandle]] = {}
+        # Learned from earlier passes.
+        self._most: dict[int, int] = {}  # gradients in one pass
+        self._absent: set[int] = set()  # from some pass
+        self._graphs: set[frozenset[tuple[str, int]]] = set()  # their _reentrant.suspects()
+        self._reentrant = False  # in some pass
+        # Of this pass.
+        self._counts: dict[int, int] = {}
+        self._pending: Counter[str] = Counter()
+        self._sends_early = False
+        self._tasks: set[int] = set()
+        self._on_nodes: list[RemovableHandle] = []
+        weakref.finalize(self, _remove, self._hooked)
+        torch_guards.takers.add(self)
+        torch_guards.install()
+        reentrant.watch_functions()
+
+    def watch(self, feed: GradientQueue) -> None:
+        """Hooks the parameters whose gradients autograd accumulates, unless they have a hook."""
+        self._feed = feed
+        for p in feed.parameters:
+            tensor = p.tensor
+            if id(tensor) in self._hooked or p.gradient_name != "grad":
+                continue
+            if p.listed and tensor.requires_grad:
+                torch_guards.taker_of.pop(id(tensor), None)
+                hook = functools.partial(_on_gradient, weakref.ref(self))
+                self._hooked[id(tensor)] = tensor, tensor.register_post_accumulate_grad_hook(hook)
+                torch_guards.taker_of[id(tensor)] = self
+                torch_guards.watch_grad(type(tensor))
+
+    def end_passes(self) -> None:
+        """Call it before a step. A pass that is still open has failed where no guard saw it."""
+        if self._tasks and self._feed is not None and torch._C._current_graph_task_id() < 0:
+            self._feed.abandon("a backward pass ended early")
+        self._forget_pass()
+
+    def displace(self) -> None:
+        self.displaced = True
+        if self._feed is not None:
+            self._feed.abandon("a newer optimizer has parameters of this one")
+        self._forget_pass()
+        for key in self._hooked:
+            torch_guards.taker_of.pop(key, None)
+        _remove(self._hooked)
+
+    # _torch_guards calls these.
+
+    def is_in_step(self, key: int) -> bool:
+        """Whether the tensor is a parameter of a step that has begun."""
+        return self._feed is not None and self._feed.in_step and key in self._feed.places
+
+    def has_taken(self, key: int) -> bool:
+        return self._feed is not None and self._feed.has_taken(key)
+
+    def on_cleared(self, key: int, to_none: bool, call: str) -> None:
+        if self._feed is not None:
+            self._feed.clear(key, to_none, call)
+
+    def on_replaced(self, key: int) -> None:
+        if self._feed is not None and self._feed.has_part_of(key):  # else step() refuses it
+            self._feed.clear(key, False, "an assignment to grad")
+
+    def register_before_own(self, key: int, register: Callable[[], Any]) -> Any:
+        """A script's hooks come first, as they do before DistributedDataParallel's."""
+        if self._feed is not None and self._feed.has_part_of(key):
+            raise RuntimeError(
+                "scape: with overlap_backward, this hook would not see the micro-batches that have "
+                "run; register it before the step's first backward pass"
+            )
+        handle, (tensor, own) = register(), self._hooked[key]
+        hooks = tensor._post_accumulate_grad_hooks
+        hooks[own.id] = hooks.pop(own.id)  # autograd ignores the order of move_to_end()
+        return handle
+
+    def gradients_taken(self) -> int:
+        return 0 if self._feed is None else self._feed.count
+
+    def on_finished_pass(self) -> None:
+        if self._tasks:
+            self._end_pass()
+
+    def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
+        if self._feed is not None and self._feed.count != taken_before:
+            text = str(error).partition("\n")[0]
+            self._feed.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
+        if torch._C._current_graph_task_id() < 0:
+            self._forget_pass()
+
+    # The backward pass runs these.
+
+    def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
+        feed, key = self._feed, id(tensor)
+        keeps = len(tensor._post_accumulate_grad_hooks) > 1  # other hooks expect the sum so far
+        if keeps and self.accumulating and not self.has_taken(key):
+            return
+        if feed is None or not feed.in_step:
+            if (feed_for := self._feed_for()) is None or (feed := feed_for(tensor)) is None:
+                return
+            self._feed = feed
+        if (k := feed.places.get(key)) is None:
+            return
+        if feed.closed[k] or not self._counts:
+            self._expect_welcome(feed, k)
+            self._begin_pass(feed)
+        if torch._C._current_graph_task_id() not in self._tasks:
+            self._await_end()
+        self._counts[key] = self._counts.get(key, 0) + 1
+        last = not self.accumulating and self._sends_early and self._most.get(key) == 1
+        if not (keeps or tensor._backward_hooks):
+            feed.add_fresh(k, tensor, gradient, last)
+        elif last or not keeps:
+            feed.add(k, last)
+
+    def _expect_welcome(self, feed: GradientQueue, k: int) -> None:
+        p = feed.parameters[k]
+        try:
+            feed.expect_usable()
+            if feed.closed[k]:
+                raise RuntimeError(self._too_late(p))
+            if (loss_scale.current() is None) != (feed.scale is None):
+                raise RuntimeError(
+                    "scape: with overlap_backward, GradScaler must scale all backward passes of a "
+                    "step or none"
+                )
+        except RuntimeError:
+            free_gradient(p.tensor)
+            raise
+
+    def _too_late(self, p: Parameter) -> str:
+        if self._counts:
+            return (
+                f"scape: parameter '{p.name}' got more gradients in this backward pass than in "
+                "earlier ones with the same number of reentrant checkpoints, after its own was "
+                "sent; checkpoint with use_reentrant=False, or run all passes under opt.no_sync()"
+            )
+        return (
+            f"scape: a second backward pass reached parameter '{p.name}' before step(). Run all "
+            "passes of a step but the last under opt.no_sync(), and delete this optimizer if "
+            f"another has taken its place. {CANNOT_DROP}"
+        )
+
+    def _begin_pass(self, feed: GradientQueue) -> None:
+        self._pending = reentrant.pending()
+        self._sends_early = reentrant.suspects(self._pending) in self._graphs
+        if not self.accumulating:  # or what gets no gradient would hold back all earlier buckets
+            feed.close([k for k, p in enumerate(feed.parameters) if self._gets_none(p)])
+
+    def _gets_none(self, p: Parameter) -> bool:
+        tensor = p.tensor
+        if not p.listed or (not tensor.requires_grad and tensor.grad is None):
+            return True
+        if id(tensor) not in self._absent or tensor.grad is not None:
+            return False
+        if self._reentrant or self._pending or is_distributed(tensor):
+            return False  # this graph does not tell
+        if torch._C._current_graph_task_id() < 0:
+            return False
+        with torch.enable_grad():
+            node = torch.autograd.graph.get_gradient_edge(tensor).node
+        return not torch._C._will_engine_execute_node(node)
+
+    def _await_end(self, *_: object) -> None:
+        task = torch._C._current_graph_task_id()
+        if task not in self._tasks and task >= 0:
+            self._tasks.add(task)
+            Variable._execution_engine.queue_callback(self._end_task)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _end_task(self) -> None:
+        if (outer := torch._C._current_autograd_node()) is None:
+            reentrant.end_pass()
+            self._end_pass()
+            return
+        self._reentrant = True
+        reentrant.note_reentry(outer)
+        following = (node for node, _ in outer.next_functions if node is not None)
+        self._on_nodes += [node.register_prehook(self._await_end) for node in following]
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _end_pass(self) -> None:
+        feed, counts = self._feed, self._counts
+        self._forget_pass()
+        if feed is None or not feed.in_step:
+            return
+        self._graphs.add(reentrant.suspects(self._pending))
+        if len(counts) < len(feed.places):
+            self._absent.update(feed.places.keys() - counts.keys())
+        for key, count in () if counts == self._most else counts.items():
+            self._most[key] = max(self._most.get(key, 0), count)
+        if not (self.accumulating or all(feed.closed)):
+            self._close_all(feed)
+        feed.end_backward()
+
+    def _close_all(self, feed: GradientQueue) -> None:
+        for k in reversed(feed.places.values()):
+            if not feed.closed[k] and feed.parameters[k].tensor.grad is not None:
+                feed.add(k, last=False)
+        feed.close([k for k, p in enumerate(feed.parameters) if p.tied is None])
+
+    def _forget_pass(self) -> None:
+        for handle in self._on_nodes:
+            handle.remove()
+        self._counts, self._tasks, self._on_nodes = {}, set(), []
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _on_gradient(hooks: weakref.ref[BackwardHooks], tensor: torch.Tensor) -> None:
+    if (alive := hooks()) is None or (gradient := get_gradient(tensor)) is None:
+        return
+    if torch.is_grad_enabled():  # with create_graph
+        with torch.no_grad():
+            alive._take(tensor, gradient)
+    else:
+        alive._take(tensor, gradient)
+
+
+def _remove(hooked: dict[int, tuple[torch.Tensor, RemovableHandle]]) -> None:
+    while hooked:
+        hooked.popitem()[1][1].remove()
+
+
+def displace_others(own: BackwardHooks | None, tensors: Iterable[torch.Tensor]) -> None:
+    """An earlier optimizer of these parameters would take the gradients of a new one."""
+    for tensor in tensors:
+        hooks = torch_guards.taker_of.get(id(tensor))
+        if isinstance(hooks, BackwardHooks) and hooks is not own:
+            hooks.displace()
+
+
+def any_hooks() -> bool:
+    return bool(torch_guards.takers)

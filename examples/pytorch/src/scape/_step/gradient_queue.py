@@ -1,0 +1,337 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Collects gradients one at a time, and hands them in batches to engines that send in buckets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+import torch
+
+from .._comm.communicator import Communicator, explain_errors
+from .._comm.grouped import Grouping
+from .._comm.private_groups import PrivateGroups
+from .._engine.parameter_set import ParameterSet
+from .._model.groups import Settings
+from .._model.parameters import Parameter
+from .agreement import StepAgreement, differing
+from .audit import checksum
+from .worker import Worker, expect_no_capture, worker_beside
+
+# The worker shows it each batch of gradients, by their places, before they are added.
+Observer = Callable[[Sequence[Parameter], dict[int, torch.Tensor]], None]
+
+CANNOT_DROP = (
+    "With overlap_backward, gradients are in the error-feedback residual once their backward pass "
+    "has run, so a step cannot be dropped; step() skips one that is not finite"
+)
+
+# A batch ends with a bucket, with the pass, or at this size. On a GPU, where each batch costs
+# launches, that is at least the given fraction of all gradients.
+BATCH_BYTES, BATCH_FRACTION = 1 << 19, 1 / 32
+
+# These pass by the guards on `grad`.
+get_gradient, _set_grad = torch._C.TensorBase.grad.__get__, torch._C.TensorBase.grad.__set__
+
+
+def free_gradient(tensor: torch.Tensor) -> None:
+    """Unlike an assignment, this does not count as a script that throws the gradient away."""
+    _set_grad(tensor, None)
+
+
+class GradientQueue:
+    """A step is begin(), any add() and close(), finish(), the engines' own step, and select().
+
+    Methods take parameters by their place in `parameters`, which is in forward order. The engines
+    learn that a parameter is closed only once all later ones are. So all ranks start the same
+    collectives in the same order, whatever order their gradients arrive in.
+
+    Attributes:
+        in_step: true from begin() until the engines take over.
+        closed: per parameter, whether this step takes no more gradients for it.
+        places: of the parameters that the groups list, by the id of their tensors. Tied ones are
+            left out: the trainer has yet to sum their gradients, which finish() takes.
+        scale: the loss scale of this step's gradients.
+        count: of the gradients taken in all steps.
+    """
+
+    def __init__(
+        self,
+        parameter_sets: list[ParameterSet],
+        parameters: list[Parameter],
+        groups: PrivateGroups | None,
+    ) -> None:
+        """With `groups`, the buckets' own, it works beside the model and frees the gradients."""
+        self._parameter_sets, self.parameters, self._groups = parameter_sets, parameters, groups
+        self._device = parameter_sets[0].table.device
+        self._has_nodes = parameter_sets[0].node is not None
+        self.worker = Worker() if groups is None else worker_beside(self._device, self._has_nodes)
+        self._comm = Communicator(parameter_sets[0].comm.group, self._device)
+        self._grouping = Grouping(parameter_sets[0].comm.group, self._device)
+        for comm in self._comm, *(parameter_set.comm for parameter_set in parameter_sets):
+            comm.grouping, comm.journal = self._grouping, None if groups is None else groups.journal
+        slots = {
+            p: (parameter_set, i)
+            for parameter_set in parameter_sets
+            for i, p in enumerate(parameter_set.parameters)
+        }
+        self._slots = [slots[p] for p in parameters]
+        packed, on_gpu = [b.table.packed[i] for b, i in self._slots], self._device.type == "cuda"
+        index = self._device.index if on_gpu else -1
+        self._plain = [(t.dtype if t.is_contiguous() else None, t.nbytes, index) for t in packed]
+        total = sum(t.nbytes for t in packed)
+        self._batch_limit = max(BATCH_BYTES, total * BATCH_FRACTION if on_gpu else 0)
+        self.observers: list[Observer] = []
+        self.in_step, self.count = False, 0
+        self.closed: list[bool] = []
+        self.places: dict[int, int] = {}
+        self.scale: torch.Tensor | None = None
+        self._audited: list[torch.Tensor] = []
+        self._batch: dict[int, torch.Tensor] = {}
+        self._batch_bytes = 0
+        self._firsts: list[int] | None = None  # the places whose closing starts a collective
+        # By id: the tensors with a gradient in this step, those that had one in the last step and
+        # would still have it under torch.optim, and those of the latter that would hold zeros.
+        self._used, self._had, self._zeroed = set[int](), set[int](), set[int]()
+
+    def begin(
+        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None, audit: bool
+    ) -> None:
+        """With `audit`, finish() returns what Audit needs of the gradients."""
+        self.expect_usable()
+        if self._groups is not None:
+            self._groups.begin_step()
+        self._follow_densities(settings)
+        self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
+        self.worker.submit(partial(self._begin, max_norm, self.scale))
+        self._settings, self._audit = settings, audit
+        self._audited = []
+        if audit and self._groups is not None:  # checksums stand in for the gradients
+            self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
+        self.worker.share(*self._audited, self.scale)
+        every = enumerate(self.parameters)
+        self.places = {id(p.tensor): k for k, p in every if p.listed and p.tied is None}
+        self.closed, self._used = [False] * len(self.parameters), set()
+        self._turn = len(self.parameters) - 1
+        if self._firsts is None:
+            firsts = {
+                (parameter_set, i)
+                for parameter_set in self._parameter_sets
+                for i in parameter_set.firsts()
+            }
+            self._firsts = [k for k, slot in enumerate(self._slots) if slot in firsts]
+        self._unsent = list(self._firsts)
+        self.in_step = True
+
+    def add(self, k: int, last: bool) -> None:
+        """Takes a parameter's gradient. A trainer's own buffer must not change until the step."""
+        parameter_set, i = self._slots[k]
+        gradient, tensor = parameter_set.table.gradient(i), self.parameters[k].tensor
+        free_gradient(tensor)
+        self._add(k, id(tensor), gradient, gradient.nbytes, last)
+
+    def add_fresh(self, k: int, tensor: torch.Tensor, gradient: torch.Tensor, last: bool) -> None:
+        """Like add(), with fewer checks, for a gradient that autograd has just made and no hook has
+        seen. The hooks of many small tensors would otherwise bind the host."""
+        dtype, size, device = self._plain[k]
+        if (
+            type(gradient) is torch.Tensor
+            and gradient.dtype is dtype
+            and not (gradient.is_sparse or gradient.requires_grad or gradient.storage_offset())
+            and gradient.nbytes == size
+            and gradient.get_device() == device
+            and gradient.is_contiguous()
+            and gradient.data_ptr()
+        ):
+            _set_grad(tensor, None)
+            self._add(k, id(tensor), gradient, size, last)
+        else:
+            self.add(k, last)
+
+    def close(self, places: Iterable[int]) -> None:
+        closed, turn = self.closed, self._turn
+        for k in places:
+            closed[k] = True
+        while turn >= 0 and closed[turn]:
+            turn -= 1
+        self._turn = turn
+        if self._unsent and self._unsent[-1] > turn:
+            self._submit()
+
+    def end_backward(self) -> None:
+        self._submit()
+        self.worker.end_backward()
+
+    # These three take a parameter by the id of its tensor.
+
+    def has_taken(self, key: int) -> bool:
+        """Whether the step that has begun has a gradient for it."""
+        return self.in_step and key in self._used
+
+    def has_part_of(self, key: int) -> bool:
+        """Likewise, and more may come."""
+        return self.has_taken(key) and key in self.places and not self.closed[self.places[key]]
+
+    def clear(self, key: int, to_none: bool, call: str) -> None:
+        """Follows a script that sets a gradient to None or to zeros."""
+        if self.has_taken(key):
+            self.abandon(
+                f"{call} came between a backward pass and step(). If that pass was not meant for "
+                "these parameters, freeze them for it, or use backward(inputs=...)"
+            )
+        elif to_none:
+            self._had.discard(key)
+            self._zeroed.discard(key)
+        elif key in self._had:
+            self._zeroed.add(key)
+
+    def abandon(self, cause: str) -> None:
+        """Within a step: its gradients must never reach the weights, so nothing can follow. Those
+        that are still in `grad` are freed, or the next optimizer would find them."""
+        if self.in_step and self._groups is not None and not self.is_abandoned():
+            self._groups.abandoned_because = cause
+            for p in self.parameters:
+                free_gradient(p.tensor)
+
+    def is_abandoned(self) -> bool:
+        return self._groups is not None and self._groups.abandoned_because is not None
+
+    def expect_usable(self) -> None:
+        """Raises RuntimeError after abandon(), and while a CUDA graph is being captured."""
+        if self._groups is not None and (cause := self._groups.abandoned_because) is not None:
+            raise RuntimeError(
+                f"scape: {cause}. With overlap_backward, a step that has begun cannot be dropped. "
+                "No weight has changed; to go on, make a new optimizer and scheduler on all ranks, "
+                "and load the last checkpoint"
+            )
+        expect_no_capture(self._device)
+
+    def finish(self, scale: torch.Tensor | None) -> tuple[list[bool], list[torch.Tensor]]:
+        """Adds what is still in `grad` and has the loss scale `scale`, and waits for the worker.
+        Returns which parameters had a gradient, in the buckets' order, and what to audit."""
+        for p, closed in zip(self.parameters, self.closed):
+            if closed and p.listed and p.tensor.grad is not None:
+                raise RuntimeError(
+                    f"scape: parameter '{p.name}' got a gradient after its own was sent. With "
+                    "overlap_backward, remove DistributedDataParallel, and set gradients before "
+                    "the backward pass or run that under opt.no_sync()"
+                )
+        if self._turn >= 0:
+            self._add_remaining(self.scale if scale is None else None)
+        self.worker.wait()
+        self._comm.wait()
+        had = self._had = self._used | self._zeroed
+        self._zeroed = set()
+        used = [
+            p.listed and id(p.tensor) in had for b in self._parameter_sets for p in b.parameters
+        ]
+        audited, self._audited, self._audit = self._audited, [], False
+        return used, audited
+
+    def select(self, wait_for_masks: bool) -> None:
+        """Starts the top-k and the all-gather of the next masks."""
+        self.worker.submit(partial(self._select, wait_for_masks))
+        if wait_for_masks:
+            self.worker.wait()
+
+    def _add(self, k: int, key: int, gradient: torch.Tensor, size: int, last: bool) -> None:
+        if k in self._batch:
+            self._submit()
+        self._batch[k] = gradient
+        self._batch_bytes += size
+        self.worker.note_producer()
+        self._used.add(key)
+        self.count += 1
+        if last:
+            self.closed[k] = True
+            if k == self._turn:
+                self.close(())
+        if self._batch_bytes >= self._batch_limit:
+            self._submit()
+
+    def _submit(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, {}, 0
+        firsts = []
+        while self._unsent and self._unsent[-1] > self._turn:
+            firsts.append(self._unsent.pop())
+        if batch or firsts:
+            self.worker.submit(partial(self._add_batch, batch, firsts), [*batch.values()])
+
+    def _add_remaining(self, factor: torch.Tensor | None) -> None:
+        found = {
+            p: gradient
+            for parameter_set in self._parameter_sets
+            for p, gradient, has in zip(parameter_set.parameters, *parameter_set.table.gradients())
+            if has
+        }
+        for k in range(self._turn, -1, -1):
+            if self.closed[k] or (gradient := found.pop(self.parameters[k], None)) is None:
+                self.close((k,))
+                continue
+            gradient = gradient if factor is None else gradient * factor[0]
+            tensor = self.parameters[k].tensor
+            self._add(k, id(tensor), gradient, gradient.nbytes, last=True)
+            if self._groups is not None:
+                free_gradient(tensor)
+
+    def _follow_densities(self, settings: Sequence[Settings]) -> None:
+        """Densities decide the sizes of messages, so they change only if all ranks agree."""
+        control = StepAgreement([], [], (0, 0), settings, self._device)
+        self.worker.submit(partial(self._compare, control), [control.message])
+        if changed := [b for b in self._parameter_sets if b.has_other_densities(settings)]:
+            self.worker.wait()
+            self._comm.wait()
+            if all(option != "density" for option, _ in differing(control.differences())):
+                for parameter_set in changed:
+                    parameter_set.engine.set_spans(parameter_set.spans(settings))
+
+    # The worker runs these.
+
+    def _compare(self, control: StepAgreement) -> None:
+        self._parameter_sets[0].comm.received = 2 * control.message.nbytes
+        for parameter_set in self._parameter_sets[1:]:
+            parameter_set.comm.received = 0
+        with explain_errors():
+            self._comm.any_rank(control.message)
+
+    def _begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
+        for parameter_set in self._parameter_sets:
+            parameter_set.begin(max_norm, scale)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _add_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
+        """Then closes each of `firsts` with the parameters after it."""
+        for observer in self.observers if batch else ():
+            observer(self.parameters, batch)
+        if self._audit and self._groups is None:
+            self._audited += batch.values()
+        elif self._audit:
+            for k, gradient in batch.items():
+                self._audited[0][k] = checksum(gradient)
+        if any(group.maximize for group in self._settings):
+            negated = [k for k in batch if self._settings[self.parameters[k].group].maximize]
+            values = torch._foreach_neg([batch[k] for k in negated]) if negated else ()
+            batch = {**batch, **dict(zip(negated, values))}
+        by_set: dict[ParameterSet, dict[int, torch.Tensor]] = {}
+        if len(self._parameter_sets) == 1:  # whose order is that of the places
+            by_set[self._parameter_sets[0]] = batch
+        else:
+            for k, gradient in batch.items():
+                parameter_set, i = self._slots[k]
+                by_set.setdefault(parameter_set, {})[i] = gradient
+        # A node's collectives lie between the buckets', and all ranks must keep one order.
+        with explain_errors(), self._grouping.together(unless=self._has_nodes):
+            for parameter_set, gradients in by_set.items():
+                parameter_set.add_gradients(gradients)
+            for parameter_set, i in map(self._slots.__getitem__, firsts):
+                parameter_set.complete_from(i)
+
+    def _select(self, wait_for_masks: bool) -> None:
+        with explain_errors():
+            with self._grouping.together():
+                for parameter_set in self._parameter_sets:
+                    parameter_set.select()
+            for parameter_set in self._parameter_sets if wait_for_masks else ():
+                parameter_set.engine.core.wait_for_masks(parameter_set.engine.stream())
+        if self._groups is not None:
+            self._groups.end_step()

@@ -1,0 +1,80 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Follows changes to the lists of parameters in an optimizer's `param_groups`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from .._engine.parameter_set import ParameterSet
+from .._model.parallel import describe, split_ranks
+from .._model.parameters import Parameter
+
+Groups = Sequence[dict[str, Any]]
+
+
+def _kind(tensor: torch.Tensor) -> tuple[object, ...]:
+    return tensor.dtype, tensor.device, describe(tensor), split_ranks(tensor)
+
+
+class GroupTracker:
+    """What the groups listed when they were last looked at."""
+
+    def __init__(
+        self, groups: Groups, parameter_sets: Sequence[ParameterSet], local: Sequence[Parameter]
+    ) -> None:
+        """`local` are the rank-local parameters."""
+        self._parameter_sets = parameter_sets
+        self._parameters = [
+            *(p for parameter_set in parameter_sets for p in parameter_set.parameters),
+            *local,
+        ]
+        self._remember(groups)
+
+    def expect_frozen(self) -> None:
+        """Raises RuntimeError if a parameter that is in no bucket needs a gradient by now."""
+        if any(p.requires_grad for p in self._untrained):
+            raise RuntimeError(
+                "scape: a parameter needs a gradient that needed none when the optimizer was made; "
+                "make a new optimizer after unfreezing parameters"
+            )
+
+    def follow(self, groups: Groups) -> str | None:
+        """Parameters may move between groups, leave them, or give their place to a tensor of the
+        same kind. For any other new tensor, changes nothing and returns where it is."""
+        if [[*map(id, group["params"])] for group in groups] == self._ids:
+            return None
+        places = {
+            p.tensor: (b, i) for b in self._parameter_sets for i, p in enumerate(b.parameters)
+        }
+        group_of = {p: g for g, group in enumerate(groups) for p in group["params"]}
+        known, replacements = {*(p.tensor for p in self._parameters), *self._untrained}, []
+        for g, group in enumerate(groups):
+            before = self._lists[g] if g < len(self._lists) else []
+            for i, new in enumerate(group["params"]):
+                if new in known or not new.requires_grad:
+                    continue
+                old = before[i] if i < len(before) else None
+                if old is None or old not in places or old in group_of:
+                    return f"parameter {i} of group {g}"
+                parameter_set, index = places[old]
+                if _kind(old) != _kind(new):
+                    name = parameter_set.parameters[index].name
+                    return f"the replacement of parameter '{name}'"
+                replacements.append((parameter_set, index, new))
+                known.add(new)
+        for parameter_set, index, new in replacements:
+            parameter_set.replace(index, new)
+        for p in self._parameters:
+            p.listed = p.tensor in group_of
+            p.group = group_of.get(p.tensor, min(p.group, len(groups) - 1))
+        self._remember(groups)
+        return None
+
+    def _remember(self, groups: Groups) -> None:
+        self._lists = [list(group["params"]) for group in groups]
+        self._ids = [[*map(id, tensors)] for tensors in self._lists]
+        trained = {p.tensor for p in self._parameters}
+        self._untrained = [p for tensors in self._lists for p in tensors if p not in trained]

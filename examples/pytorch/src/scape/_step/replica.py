@@ -1,0 +1,191 @@
+# SPDX-License-Identifier: Apache-2.0
+"""An optimizer's parameter sets and the groups that they sync over. step.py has the step."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .._comm import topology
+from .._comm.communicator import Communicator, expect_agreement, explain_errors
+from .._comm.private_groups import PrivateGroups
+from .._engine.parameter_set import ParameterSet, sort_into_buckets
+from .._model.groups import Settings
+from .._model.parallel import ModelParts
+from .._model.parameters import Parameter, in_forward_order
+from .audit import Audit
+from .gradient_queue import GradientQueue
+from .local_optimizer import LocalOptimizer
+from .second_optimizer import SecondOptimizer
+from .worker import StreamWorker, Worker
+
+
+def _release(
+    parameter_sets: list[ParameterSet], worker: Worker | None, stream: torch.cuda.Stream
+) -> None:
+    """Lets a deleted optimizer's GPU memory go. torch keeps the tensors of a collective that nobody
+    has waited for, such as the next masks', and the top-k may still run. The host does not wait."""
+    if torch.cuda._is_in_bad_fork():
+        return
+    if isinstance(worker, StreamWorker):
+        worker.let_go()
+        stream = worker.stream
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        for parameter_set in parameter_sets:
+            for memory in parameter_set.comm.memory, parameter_set.comm.staging:
+                memory.record_stream(stream)
+            with suppress(RuntimeError, ValueError):  # the process group has failed or is gone
+                parameter_set.engine.core.wait_for_masks(stream.cuda_stream)
+
+
+class Replica:
+    """Its constructor, start(), begin(), set_ramp_steps() and any_rank() are collective.
+
+    Attributes:
+        feed: gives the engines their gradients, if they have buckets.
+        comm: the first bucket's, which also carries the control message.
+    """
+
+    def __init__(
+        self,
+        parameters: list[Parameter],
+        local: LocalOptimizer,
+        replicas: Communicator,
+        parts: ModelParts,
+        audit: Audit,
+        ranks_per_node: int,
+        overlap_masks: bool | None,
+        engine_buckets: int | None,
+        private: PrivateGroups | None,
+        divisor: float,
+    ) -> None:
+        """`engine_buckets` and `divisor` are ParameterSet's. With `private` groups, the engines run
+        beside the model."""
+        self.replicas, self.parts, self.audit = replicas, parts, audit
+        self.local, self.ranks_per_node = local, ranks_per_node
+        self.second: list[SecondOptimizer] = []
+        self._within, between = None, replicas.group
+        if private is not None:
+            self._within, between = private.within, private.between
+        elif ranks_per_node > 1:
+            device = replicas.memory.device
+            self._within, between = topology.subgroups(replicas.group, ranks_per_node, device)
+        one_group = between in (None, dist.group.WORLD) and not parts.groups
+        if overlap_masks is None:
+            overlap_masks = one_group or private is not None
+        self.overlap_masks = overlap_masks
+        model = local.rank_local.model
+        order = None if engine_buckets == 0 else in_forward_order(parameters, model)
+        self.parameter_sets = [
+            ParameterSet(members, between, self._within, engine_buckets, divisor)
+            for members in sort_into_buckets(parameters, order)
+        ]
+        self.feed = None if order is None else GradientQueue(self.parameter_sets, order, private)
+        self.comm = self.parameter_sets[0].comm
+
+    def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
+        """Makes the engines, and gives all ranks rank 0's weights."""
+        self.comm.connect(pairwise=True)
+        if self._within is not None:
+            Communicator(self._within, self.comm.memory.device).connect(pairwise=False)
+        if self.comm.group is not self.replicas.group:
+            self.replicas.connect(pairwise=False)
+        error = None
+        try:
+            for parameter_set in self.parameter_sets:
+                parameter_set.start_engine(options, settings)
+        except (RuntimeError, ValueError) as e:
+            if self._within is None:
+                raise
+            error = e
+        if self._within is not None:  # options can be valid for some slices only
+            expect_agreement([self.replicas.group], {}, error)
+        if (device := self.comm.memory.device).type == "cuda":
+            worker = None if self.feed is None else self.feed.worker
+            stream = torch.cuda.current_stream(device)
+            weakref.finalize(self, _release, self.parameter_sets, worker, stream).atexit = False
+        for parameter_set in self.parameter_sets:
+            parameter_set.broadcast_weights(self.replicas)
+
+    def add_second(self, optimizer: SecondOptimizer) -> None:
+        self.parts.include(optimizer.parameters())
+        self.second.append(optimizer)
+
+    @property
+    def in_step(self) -> bool:
+        """Whether the engines have gradients of a step that is yet to be taken."""
+        return self.feed is not None and self.feed.in_step
+
+    def settle(self, needs_state: str | None = None) -> None:
+        """Waits for the worker; call it before touching an engine. `needs_state` names an
+        operation that is refused in the middle of a step."""
+        if needs_state and self.feed is not None and self.feed.in_step:
+            self.feed.expect_usable()
+            raise RuntimeError(
+                f"scape: with overlap_backward, {needs_state} is not possible between a backward "
+                "pass and step(), where part of the gradient is on its way; do it after step()"
+            )
+        if self.feed is not None:
+            self.feed.worker.wait()
+
+    def begin(
+        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
+    ) -> None:
+        """Lets `feed` take gradients. The step calls it if nothing else has."""
+        if self.feed is not None and not self.feed.in_step:
+            self.feed.begin(settings, max_norm, scale, self.audit.is_next_due())
+
+    def set_ramp_steps(self, steps: int) -> None:
+        self.settle("a change of the sparsity warm-up")
+        for parameter_set in self.parameter_sets:
+            parameter_set.engine.set_ramp_steps(steps)
+
+    def any_rank(self, flag: torch.Tensor) -> None:
+        """Makes a flag nonzero on all ranks and in all parts of the model if it is on one."""
+        self.start_maximum(flag)
+        self.comm.wait()
+        self.parts.add_within_stage(flag)
+        self.parts.add_over_stages(flag)
+
+    def gradient_norm(self) -> torch.Tensor:
+        return self.parameter_sets[0].engine.squared_norm[0].sqrt().float()
+
+    def report(self) -> dict[str, float]:
+        self.settle()
+        reports = [parameter_set.report() for parameter_set in self.parameter_sets]
+        report = dict(reports[0])
+        for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
+            report[key] = sum(r[key] for r in reports)
+        report["bytes"] += self.replicas.received
+        lengths = [
+            sum(p.length for p in parameter_set.parameters) for parameter_set in self.parameter_sets
+        ]
+        total = sum(lengths)
+        if len(reports) > 1 and total > 0:
+            sent = sum(r["density"] * length for r, length in zip(reports, lengths))
+            report["density"] = sent / total
+        return report
+
+    def memory(self) -> dict[str, int]:
+        self.settle()
+        parts = [parameter_set.memory() for parameter_set in self.parameter_sets]
+        total = {key: sum(part[key] for part in parts) for key in parts[0]}
+        total["shard"] += self.local.nbytes()
+        return total
+
+    def start_maximum(self, values: torch.Tensor) -> None:
+        """Over all replicas, in place. It is complete after the next self.comm.wait()."""
+        self.comm.any_rank(values)
+        if self._within is not None:
+            self.comm.wait()  # two groups must not run at once
+            self.reduce_within_node(values, dist.ReduceOp.MAX)
+
+    def reduce_within_node(self, values: torch.Tensor, operation: Any) -> None:
+        if self._within is not None:
+            with explain_errors():
+                dist.all_reduce(values, operation, group=self._within)

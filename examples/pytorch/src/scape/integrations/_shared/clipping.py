@@ -1,0 +1,172 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Defers a framework's gradient clipping to the optimizer's step, which knows the ranks' mean."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+from ..._step.gradient_watch import GradientWatch
+from ...optimizer import SparseOptimizer
+from .sketch import Sketch
+
+
+class DeferredClipping:
+    """Clipping requests for one optimizer's current gradients. They end with its next step, or when
+    the script clears the gradients without one."""
+
+    def __init__(self, optimizer: SparseOptimizer, with_norm: bool = True) -> None:
+        """With overlap_backward, `with_norm` costs a pass over each gradient before it is freed."""
+        self._optimizer = optimizer
+        self._sketch: Sketch | None = None  # of the freed gradients
+        if optimizer.overlap_backward and with_norm:
+            sketch = self._sketch = Sketch(optimizer._survey.device)
+            optimizer._gradient_observers.append(sketch.add_batch)
+            self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
+        self._limit_is_announced = False
+        self._norm: torch.Tensor | None = None
+        self._limit: float | None = None  # as requested
+        self._own_limit: float | None = None
+        self._gradients = GradientWatch(optimizer)
+        self._watched: tuple[torch.Tensor, int] | None = None
+        self._warned = self._warned_of_spikes = False
+
+    def parameters(self) -> list[torch.Tensor]:
+        """Returns the parameters whose gradients the step clips."""
+        groups = self._optimizer.param_groups
+        return [p for group in groups for p in group["params"] if p.requires_grad]
+
+    def has_taken_gradients(self) -> bool:
+        """Whether overlap_backward has freed gradients that the next step is to apply."""
+        return self._optimizer._replica.in_step
+
+    @contextmanager
+    def announcing(self, max_norm: float | None) -> Iterator[None]:
+        """Encloses a backward pass after which `max_norm` will be requested. overlap_backward clips
+        spikes during that pass, by the limit that it finds with the step's first gradient."""
+        optimizer = self._optimizer
+        own = optimizer.max_grad_norm
+        if not (optimizer.overlap_backward and max_norm and max_norm > 0 and self._limit is None):
+            yield
+            return
+        self._limit_is_announced = True
+        optimizer.max_grad_norm = min(own or math.inf, float(max_norm))
+        try:
+            yield
+        finally:
+            optimizer.max_grad_norm = own
+
+    def request(self, max_norm: float) -> None:
+        """The smallest of the requests and the optimizer's own `max_grad_norm` applies, as if each
+        had clipped in turn."""
+        if not max_norm > 0:
+            raise ValueError(f"scape: the norm to clip to is {max_norm}, expected more than 0")
+        self.check()
+        optimizer = self._optimizer
+        if self._limit is None or optimizer.max_grad_norm != self._limit:
+            self._own_limit = optimizer.max_grad_norm
+        self._limit = min(self._own_limit or math.inf, self._limit or math.inf, float(max_norm))
+        optimizer.max_grad_norm = self._limit
+        was_known = self._limit_is_announced or (self._own_limit or math.inf) < math.inf
+        if optimizer.overlap_backward and not (was_known or max_norm == math.inf):
+            self._warn_of_spikes(max_norm)
+        self._gradients.mark(self._on_new_gradients)
+
+    def _warn_of_spikes(self, max_norm: float) -> None:
+        if not (self._warned_of_spikes or self._is_lossless()):
+            self._warned_of_spikes = True
+            warnings.warn(
+                "scape: with overlap_backward, a limit that comes after the backward pass clips "
+                "what is sent, but no longer keeps a rank's spikes out of the error-feedback "
+                f"residual; also pass max_grad_norm={max_norm} among scape's options",
+                stacklevel=4,
+            )
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def norm(self) -> torch.Tensor:
+        """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
+        clips and sends the whole gradient unquantized, `finish` writes the exact norm into it."""
+        self.check()
+        self._optimizer._follow_listing()
+        replica = self._optimizer._replica
+        own = replica.local.own_square() if replica.local.parameters else None
+        if replica.feed is None or not replica.in_step:
+            sketch = Sketch(self._optimizer._survey.device)
+            sketch.add_tables([parameter_set.table for parameter_set in replica.parameter_sets])
+            self._norm = sketch.mean_norm(replica.replicas.group, own)
+        elif self._sketch is not None:
+            replica.settle()  # the worker fills the sketch
+            self._norm = self._sketch.mean_norm(replica.replicas.group, own, replica.feed.scale)
+        else:
+            raise RuntimeError(
+                "scape: with overlap_backward, ask for the gradient norm in "
+                "on_before_optimizer_step"
+            )
+        self._gradients.mark(self._on_new_gradients)
+        return self._norm
+
+    def check(self) -> None:
+        """Call it before the step."""
+        self._gradients.check()
+
+    def finish(self) -> None:
+        """Call it after the step, also if GradScaler has left that out."""
+        optimizer, norm = self._optimizer, self._norm
+        if norm is not None and optimizer.max_grad_norm and self._is_lossless():
+            norm.copy_(torch.where(norm.isfinite(), optimizer.gradient_norm(), norm))
+        self.withdraw()
+
+    def withdraw(self) -> None:
+        """Ends the requests. A limit that the script has set meanwhile stays."""
+        if self._limit is not None and self._optimizer.max_grad_norm == self._limit:
+            self._optimizer.max_grad_norm = self._own_limit
+        self._limit = self._norm = self._watched = None
+        self._gradients.release()
+
+    def close(self) -> None:
+        """Call it when the framework is done with the optimizer."""
+        self.withdraw()
+        if self._sketch is not None:
+            self._optimizer._gradient_observers.remove(self._sketch.add_batch)
+            self._after_step.remove()
+            self._sketch = None
+
+    def _on_new_gradients(self, cleared: bool) -> None:
+        if cleared and not self.has_taken_gradients():
+            self.withdraw()
+            return
+        self._norm = None
+        if self._limit is not None:
+            self._gradients.mark(self._on_new_gradients)
+            self._optimizer._audit.warn(
+                "a backward pass adds to gradients that were to be clipped. scape clips in the "
+                "step, so the limit applies to their sum; clip after the last backward pass"
+            )
+
+    def _is_lossless(self) -> bool:
+        dense = all(settings.density == 1 for settings in self._optimizer._settings())
+        return dense and self._optimizer._options["wire"] == "float32"
+
+    def watch(self) -> None:
+        """Call it when the gradients are as the step expects them: after backward or unscaling."""
+        groups = self._optimizer.param_groups
+        gradients = (p.grad for group in groups for p in group["params"] if p.grad is not None)
+        gradient = next(gradients, None)
+        self._watched = None if gradient is None else (gradient, gradient._version)
+
+    def warn_if_clipped_locally(self) -> None:
+        """Warns once if gradients were changed in place since `watch`."""
+        watched, self._watched = self._watched, None
+        if watched is None or self._warned or watched[0]._version == watched[1]:
+            return
+        self._warned = True
+        warnings.warn(
+            "scape: gradients were changed between backward and step, where they are each rank's "
+            "own and not yet averaged. If that was torch's clip_grad_norm_, the result differs "
+            "from DDP's: use the framework's clipping instead",
+            stacklevel=3,
+        )

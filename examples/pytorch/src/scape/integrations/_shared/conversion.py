@@ -1,0 +1,141 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Replaces a script's torch.optim.AdamW and GradScaler with scape's."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Mapping
+from numbers import Integral
+from typing import Any, Callable
+
+import torch
+
+from ..._model.selection import entries_of
+from ..._state.local import saved_tensors
+from ...amp import GradScaler
+from ...optimizer import SparseOptimizer
+from .options import as_dict, keyword_arguments, pop_optimizer_class
+
+_follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
+
+
+class Conversion:
+    """Holds the user's options: SparseAdamW's keyword-only arguments except `model`, and
+
+    total_steps: the run's optimizer steps, of which `ramp_steps` defaults to a quarter.
+    optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
+    consolidate_checkpoints: whether the framework's file holds the state of all ranks.
+    """
+
+    def __init__(self, options: Mapping[str, Any] | None) -> None:
+        self._given = as_dict(options)
+        self.consolidate: bool | None = self._given.pop("consolidate_checkpoints", None)
+        if not isinstance(self.consolidate, (bool, type(None))):
+            raise TypeError(
+                f"scape: consolidate_checkpoints is {self.consolidate!r}, expected True, False or "
+                "None"
+            )
+        self._options = dict(self._given)
+        self._total_steps = self._options.pop("total_steps", None)
+        self._class = pop_optimizer_class(self._options)
+        if self._total_steps is not None and not (
+            isinstance(self._total_steps, Integral) and int(self._total_steps) > 0
+        ):
+            raise ValueError(
+                f"scape: total_steps is {self._total_steps!r}, expected a positive integer"
+            )
+        known = [name for name in keyword_arguments() if name != "model"]
+        for name in self._options:
+            if name not in known:
+                raise TypeError(
+                    f"scape: {name!r} is not one of the options {', '.join(known)}, total_steps, "
+                    "optimizer_class and consolidate_checkpoints; lr, betas, eps and weight_decay "
+                    "come from your AdamW"
+                )
+        try:
+            self.rank_local = entries_of(self._options.pop("rank_local", None))
+        except TypeError as error:
+            raise TypeError(f"scape: {error}") from None
+
+    def option(self, name: str, default: Any) -> Any:
+        return self._options.get(name, default)
+
+    def __call__(
+        self, optimizer: torch.optim.Optimizer, total_steps: Callable[[], int], **defaults: Any
+    ) -> SparseOptimizer:
+        """Collective. Returns the optimizer to use. Calls `total_steps` only if the sparsity
+        warm-up depends on it. The user's options override the framework's `defaults`."""
+        if isinstance(optimizer, SparseOptimizer):
+            if self._given:
+                raise ValueError(
+                    f"scape: the options {self._given} cannot be applied to an existing "
+                    f"{type(optimizer).__name__}; pass them to its constructor"
+                )
+            return optimizer
+        if not isinstance(optimizer, torch.optim.AdamW):
+            raise TypeError(
+                f"scape: the optimizer is {type(optimizer).__name__}, expected torch.optim.AdamW, "
+                "scape.SparseAdamW or scape.SparseAdamS; without DDP nothing would average its "
+                "gradients"
+            )
+        options = {"rank_local": self.rank_local, **defaults, **self._options}
+        dense = options.get("density") == 1 and all(
+            group.get("density") in (None, 1) for group in optimizer.param_groups
+        )
+        derived = options.get("ramp_steps") is None and not dense
+        if derived:
+            options["ramp_steps"] = _warm_up(self._total_steps or total_steps())
+        sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
+        _track_steps(sparse)
+        sparse._audit.check_rank_local_shapes(saved_tensors(sparse._replica.local))
+        if derived and self._total_steps is None:
+            _follow_the_framework.add(sparse)
+        return sparse
+
+
+def _warm_up(total_steps: int) -> int:
+    return int(total_steps) // 4
+
+
+def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int | None]) -> None:
+    """Collective. Call it when a run begins with a converted optimizer: a warm-up that came from
+    the framework's length of an earlier run gets that of this one, if it is known."""
+    if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
+        optimizer._set_ramp_steps(_warm_up(steps))
+
+
+def _track_steps(sparse: SparseOptimizer) -> None:
+    """Reports the steps of `sparse` to torch's schedulers, which warn unless they see the first."""
+    successor, step = weakref.ref(sparse), type(sparse).step
+
+    @functools.wraps(step)
+    def tracked_step(*args: Any, **kwargs: Any) -> Any:
+        optimizer: Any = successor()
+        optimizer._opt_called = True
+        return step(optimizer, *args, **kwargs)
+
+    tracked_step.__dict__["_wrapped_by_lr_sched"] = True
+    sparse.__dict__["step"] = tracked_step
+
+
+def repoint(scheduler: Any, optimizer: torch.optim.Optimizer) -> None:
+    """Attaches a scheduler to `optimizer` if it was made for the AdamW that this replaced."""
+    groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
+    if groups is optimizer.param_groups and isinstance(scheduler.optimizer, torch.optim.AdamW):
+        scheduler.optimizer = optimizer
+
+
+def share_loss_scale(scaler: torch.amp.GradScaler | None, optimizer: SparseOptimizer) -> None:
+    """Makes the framework's scaler keep one scale on all ranks. After an overflow on any rank it
+    does not call `step`, which is how frameworks recognise a skipped step."""
+    if scaler is None:
+        return
+    if type(scaler) in (torch.amp.GradScaler, torch.cuda.amp.GradScaler):
+        scaler.__class__ = GradScaler
+    if not isinstance(scaler, GradScaler):
+        raise TypeError(
+            f"scape: the scaler is {type(scaler).__name__}, which would have another scale on each "
+            "rank; derive it from scape.GradScaler"
+        )
+    optimizer._step_supports_amp_scaling = False

@@ -1,0 +1,58 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Refuses callbacks that use gradients which `overlap_backward` has freed.
+
+They would find None, and most then do nothing without a word.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from ...optimizer import SparseOptimizer
+
+_GRAD = torch.Tensor.grad
+
+
+class _Guard(TorchFunctionMode):  # type: ignore[misc]
+    def __init__(self, optimizers: list[SparseOptimizer], hook: str) -> None:
+        super().__init__()
+        self._optimizers, self._hook = optimizers, hook
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if getattr(function, "__self__", None) is _GRAD:
+            self._expect_kept(args[0])
+        return function(*args, **kwargs or {})
+
+    def _expect_kept(self, tensor: torch.Tensor) -> None:
+        for optimizer in self._optimizers:
+            for p in (
+                p
+                for parameter_set in optimizer._replica.parameter_sets
+                for p in parameter_set.parameters
+            ):
+                if p.tensor is tensor and not p.placeholder and tensor.requires_grad:
+                    raise RuntimeError(
+                        f"scape: {self._hook} uses the gradient of '{p.name}', which "
+                        "overlap_backward has sent and freed during the backward pass. Use the "
+                        "framework's clipping and scape's gradient norm, change gradients with "
+                        "Tensor.register_hook, or turn overlap_backward off"
+                    )
+
+
+def refusing_gradients(optimizers: Iterable[object], hook: str) -> AbstractContextManager[Any]:
+    """Inside, `grad` of a parameter whose gradient one of `optimizers` frees is a RuntimeError."""
+    freeing = [o for o in optimizers if isinstance(o, SparseOptimizer) and o.overlap_backward]
+    return _Guard(freeing, hook) if freeing else nullcontext()
+
+
+def allowing_gradients() -> AbstractContextManager[Any]:
+    """For scape's own functions, which a callback may call."""
+    context: AbstractContextManager[Any] = torch._C.DisableTorchFunction()
+    return context

@@ -1,0 +1,107 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The part of ScapeStrategy that writes, finds and deletes a checkpoint's rank files."""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.core.optimizer import LightningOptimizer
+from lightning.pytorch.plugins import TorchCheckpointIO
+from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.utilities import rank_zero_warn
+
+from ..._state.rank_files import INDEX, Location, located
+from ...optimizer import SparseOptimizer
+from .checkpoint_files import CheckpointFiles
+from .saving import _expect_saveable, state_to_save, whole_state
+
+LARGE_STATE_BYTES = 8 << 30  # about a minute at 1 Gbit/s
+
+
+class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
+    def __init__(self, consolidate: bool | None, **launch: Any) -> None:
+        self._consolidate = consolidate
+        self._new_stems: set[str] = set()  # of rank files whose checkpoint is not written yet
+        super().__init__(**launch)
+
+    def optimizer_state(self, optimizer: Any) -> Any:
+        sparse = unwrapped(optimizer)
+        if not isinstance(sparse, SparseOptimizer):
+            return super().optimizer_state(optimizer)
+        path = _path_being_saved()
+        # Of all optimizers, or the rank files of the first would stay when the second is refused.
+        every = dict.fromkeys([sparse, *map(unwrapped, self.optimizers)])
+        own = [other for other in every if isinstance(other, SparseOptimizer)]
+        _expect_saveable(own, None, self.is_global_zero, not path or self._consolidate is not False)
+        if path is None or self._consolidates(sparse):
+            return whole_state(sparse, self.is_global_zero)
+        files = CheckpointFiles(path)
+        state = state_to_save(sparse, files.folder, files.new_stem(), self.is_global_zero, False)
+        if INDEX in state:
+            self._new_stems.add(state[INDEX]["stem"])
+        return state
+
+    def _consolidates(self, optimizer: SparseOptimizer) -> bool:
+        """By default it does, because scripts, plugins and loggers copy a .ckpt file alone."""
+        if self._consolidate is False and type(self.checkpoint_io) is not TorchCheckpointIO:
+            raise ValueError(
+                "scape: with consolidate_checkpoints=False the ranks' files would bypass "
+                f"{type(self.checkpoint_io).__name__}; remove one of the two"
+            )
+        gathered = self.world_size * optimizer.memory()["residual"]
+        if self._consolidate is None and gathered > LARGE_STATE_BYTES:
+            rank_zero_warn(
+                f"scape: rank 0 gathers over {gathered >> 30} GiB for each checkpoint while the "
+                "others wait, which may exceed their timeout; with "
+                "ScapeStrategy(consolidate_checkpoints=False) each rank writes its own file"
+            )
+        return self._consolidate is not False
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: Location, storage_options: Any = None
+    ) -> None:
+        with self._removing_rank_files(filepath):
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def remove_checkpoint(self, filepath: Location) -> None:
+        with self._removing_rank_files(filepath):
+            super().remove_checkpoint(filepath)
+
+    @contextmanager
+    def _removing_rank_files(self, path: Location) -> Iterator[None]:
+        """Deletes the rank files to which the checkpoint does not refer any more afterwards."""
+        new, self._new_stems = self._new_stems, set()
+        if not (self.is_global_zero and type(self.checkpoint_io) is TorchCheckpointIO):
+            yield
+            return
+        files = CheckpointFiles(path)
+        earlier = files.stems_in_use()
+        try:
+            yield
+        finally:
+            files.remove_unused(earlier | new)
+
+    def load_checkpoint(self, checkpoint_path: Location, *args: Any, **kwargs: Any) -> Any:
+        checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
+        if states := checkpoint.get("optimizer_states"):
+            checkpoint["optimizer_states"] = [located(state, checkpoint_path) for state in states]
+        return checkpoint
+
+
+def _path_being_saved() -> Location | None:
+    """Lightning collects the optimizers' states before it tells the strategy the path. None where
+    a script collects them, which may put them anywhere."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code is inspect.unwrap(Trainer.save_checkpoint).__code__:
+            path: Location | None = frame.f_locals.get("filepath")
+            return path
+    return None
+
+
+def unwrapped(optimizer: Any) -> Any:
+    return optimizer.optimizer if isinstance(optimizer, LightningOptimizer) else optimizer

@@ -1,0 +1,60 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What the integrations for Megatron-Core and torchtitan share: options and a version check."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from importlib import metadata
+from typing import Any
+
+from ...optimizer import SparseAdamW
+from .options import as_dict, keyword_arguments, pop_optimizer_class
+
+# Arguments of the optimizer that follow from the framework's own settings.
+_FROM_THE_FRAMEWORK = (
+    *("also_steps", "broadcast_buffers", "gradient_divide_factor", "max_grad_norm", "model"),
+    *("pipeline_group", "process_group", "rank_local", "ranks_per_node", "split", "tied"),
+)
+
+
+def expect_release(distribution: str, series: str, version: str | None = None) -> None:
+    """Raises ImportError unless the installed `version` is of `series`, such as "0.4". Both
+    frameworks change the internals that scape uses from one release to the next."""
+    try:
+        version = version or metadata.version(distribution)
+    except metadata.PackageNotFoundError:
+        raise ImportError(f"scape: this needs {distribution} {series}, which is missing") from None
+    if not version.startswith(f"{series}."):
+        raise ImportError(
+            f"scape: this needs {distribution} {series} and found {version}; install it with "
+            f"pip install '{distribution}=={series}.*'"
+        )
+
+
+class Options:
+    """The user's options. The constructor raises TypeError for unknown or mistyped ones.
+
+    Attributes:
+        arguments: for the constructor of `optimizer_class`.
+        optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
+        save_adamw_state: whether checkpoints also get the entries of the framework's AdamW.
+    """
+
+    def __init__(self, options: Mapping[str, Any] | None) -> None:
+        self.arguments = as_dict(options)
+        self.optimizer_class = pop_optimizer_class(self.arguments)
+        self.save_adamw_state = self.arguments.pop("save_adamw_state", False)
+        if not isinstance(self.save_adamw_state, bool):
+            raise TypeError(
+                f"scape: save_adamw_state is {self.save_adamw_state!r}, expected True or False"
+            )
+        if self.save_adamw_state and not issubclass(self.optimizer_class, SparseAdamW):
+            raise TypeError("scape: save_adamw_state needs SparseAdamW; AdamS has no second moment")
+        known = [name for name in keyword_arguments() if name not in _FROM_THE_FRAMEWORK]
+        for name in self.arguments:
+            if name not in known:
+                raise TypeError(
+                    f"scape: {name!r} is not one of the options {', '.join(known)}, "
+                    "optimizer_class and save_adamw_state; hyperparameters, clipping and process "
+                    "groups come from the framework's own settings"
+                )

@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Prepares an optimizer's sharded state for the ranks that write a framework's checkpoint."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import time
+import uuid
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ..._state import rank_files
+from ..._state.local import expect_in_memory
+from ..._state.rank_files import INDEX, Folder, file_name, gather, is_url
+from ...optimizer import SparseOptimizer
+
+PATIENCE_SECONDS = 30.0
+_meetings = 0
+
+
+def state_to_save(
+    optimizer: SparseOptimizer, folder: Folder, stem: str, writes: bool, consolidate: bool | None
+) -> dict[str, Any]:
+    """Collective. Returns what the framework is to put into `folder` where `writes` is true: the
+    index of the ranks' files, or the whole state. Without `consolidate` that depends on whether
+    all ranks reach the folder: files elsewhere would be neither found nor deleted with it."""
+    if not _may_write_rank_files(optimizer, consolidate):
+        return whole_state(optimizer, writes)
+    save, stem, reached = _probe(folder, stem, writes, required=consolidate is False)
+    if consolidate is None and not all(map(all, reached)):
+        return whole_state(optimizer, writes)
+    optimizer.release_consolidated_state()
+    return rank_files.write(optimizer, folder, stem, save)
+
+
+def _may_write_rank_files(optimizer: SparseOptimizer, consolidate: bool | None) -> bool:
+    if consolidate or dist.get_world_size() == 1:
+        return False
+    has_all_ranks = bool(optimizer._replica.replicas.size == dist.get_world_size())
+    if consolidate is False and not has_all_ranks:
+        raise ValueError("scape: consolidate_checkpoints=False needs a process_group of all ranks")
+    return has_all_ranks
+
+
+def _expect_saveable(
+    optimizers: Sequence[SparseOptimizer],
+    folder: Folder | None,
+    writes: bool,
+    consolidate: bool | None,
+    other_tensors: dict[str, torch.Tensor] | None = None,
+) -> None:
+    """Collective. Raises on all ranks what state_to_save() would refuse on one, so call it before
+    the framework touches a file. `folder` is the checkpoint's or one above it, or None to leave it
+    untested. `other_tensors` are rank-local ones that are saved too."""
+    wait_for_all_ranks()  # first, since following changes of the groups may be collective
+    try:
+        for optimizer in optimizers:
+            optimizer._expect_saveable()
+            if not _may_write_rank_files(optimizer, consolidate):
+                optimizer._expect_consolidation(dist.get_rank() if writes else 0)
+        expect_in_memory(other_tensors or {})
+    except Exception as e:  # the others are to hear of it, whatever it is
+        _meet(f"scape: rank {dist.get_rank()} cannot save: {str(e).removeprefix('scape: ')}")
+        raise
+    _meet()
+    if consolidate is False and folder is not None and dist.get_world_size() > 1:
+        _probe(folder, "", writes, required=True)
+        _meet()  # the framework may count the folder's entries, and the probe's files are gone now
+
+
+def remove_earlier_files(folder: Folder, stem: str, state: dict[str, Any]) -> None:
+    """For a folder that is saved to again: deletes the rank files that `state` did not replace."""
+    ranks = state[INDEX]["ranks"] if INDEX in state else 0
+    current = {file_name(stem, rank, ranks) for rank in range(ranks)}
+    folder.remove(folder.rank_files(re.escape(stem)).keys() - current)
+
+
+def _probe(
+    folder: Folder, stem: str, writes: bool, required: bool
+) -> tuple[str, str, list[list[bool]]]:
+    """Collective. Returns rank 0's id for this save and its stem, and for each rank whether it
+    reaches the folder of each rank that `writes`. If `required`, each has to reach one. After an
+    error, the folders that it has made are gone again."""
+    own, error, made = uuid.uuid4().hex, None, []
+    try:
+        if writes:
+            made = _missing_folders(folder)
+            folder.create(f".scape-{own}")
+    except Exception as e:  # the others are to hear of it, whatever it is
+        error = f"scape, rank {dist.get_rank()}: cannot write into {folder.location} ({e})"
+    try:
+        ids, stems, writers, errors = zip(*gather((own, stem, writes, error)))
+        if any(errors):
+            raise OSError(next(filter(None, errors)))
+        seen = [folder.has(f".scape-{writer}") for writer in itertools.compress(ids, writers)]
+        reached = gather(seen)
+        if required and (lost := [rank for rank, found in enumerate(reached) if not any(found)]):
+            raise ValueError(
+                f"scape: with consolidate_checkpoints=False each rank writes into the checkpoint's "
+                f"folder, which rank {lost[0]} does not reach; use a shared file system, or "
+                "save_on_each_node under Trainer and Accelerate"
+            )
+        made = []
+        return ids[0], stems[0], reached
+    finally:
+        if writes and error is None:
+            folder.remove([f".scape-{own}"])
+        for path in made:
+            with suppress(OSError):  # another rank has put something there
+                os.rmdir(path)
+
+
+def _missing_folders(folder: Folder) -> list[str]:
+    """Of a folder on a disk and those above it, innermost first."""
+    missing, path = [], folder.location
+    while not is_url(path) and not os.path.lexists(path):
+        missing.append(path)
+        path = os.path.dirname(path)
+    return missing
+
+
+def whole_state(optimizer: SparseOptimizer, writes: bool) -> dict[str, Any]:
+    """Collective. Returns the state of all ranks where `writes` is true, and {} elsewhere."""
+    state: dict[str, Any] = {}
+    for rank in itertools.compress(itertools.count(), gather(writes)):
+        optimizer.consolidate_state_dict(to=rank)
+        if rank == dist.get_rank():
+            state = optimizer.state_dict()
+        optimizer.release_consolidated_state()
+    return state
+
+
+def wait_for_all_ranks() -> None:
+    """Under DDP a script may save on the main process alone. The ranks meet in the store, because
+    a collective would then pair up with the next step's, and hang or fail without a reason."""
+    _meet()
+
+
+def _meet(refusal: str | None = None) -> None:
+    """Raises RuntimeError with another rank's `refusal`. A rank that gives up waiting withdraws, so
+    that a later save of all ranks works."""
+    global _meetings
+    store, key = dist.distributed_c10d._get_default_store(), f"scape/save/{_meetings}"
+    problem = (
+        "scape: other ranks have not begun to save this checkpoint. Each holds a part of the "
+        "optimizer's state, so save on every rank, not only on the main process"
+    )
+    if refusal is not None:
+        store.set(f"{key}/refusal", refusal)
+    if store.add(key, 1) == dist.get_world_size():
+        store.set(f"{key}/complete", "")
+    start, warned = time.monotonic(), False
+    try:
+        while not store.check([f"{key}/complete"]):
+            waited = time.monotonic() - start
+            if waited > store.timeout.total_seconds():
+                raise RuntimeError(problem)
+            if waited > PATIENCE_SECONDS and not warned:
+                warnings.warn(problem, stacklevel=5)
+                warned = True
+            time.sleep(min(0.001 + waited / 10, 1.0))
+    except BaseException:
+        store.add(key, -1)
+        raise
+    _meetings += 1
+    if refusal is None and store.check([f"{key}/refusal"]):
+        raise RuntimeError(store.get(f"{key}/refusal").decode())

@@ -1,0 +1,32 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Rank-local tensors of models that have no optimizer to save them, such as MoCo's key encoder.
+
+Each rank writes a file into the checkpoint's folder: torch.save of local_state's bytes.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from ..._state.local import LocalState, encode, warn_of_rank_0
+
+
+def _file(folder: str | Path) -> Path:
+    return Path(folder, f"rank_local_{dist.get_rank()}_of_{dist.get_world_size()}.pt")
+
+
+def save(tensors: dict[str, torch.Tensor], folder: str | Path) -> None:
+    if tensors:
+        torch.save(encode(tensors, {}), _file(folder))
+
+
+def load(tensors: dict[str, torch.Tensor], folder: str | Path) -> None:
+    missing = set(tensors)
+    if tensors and _file(folder).is_file():
+        saved = LocalState(torch.load(_file(folder), map_location="cpu", weights_only=True))
+        saved.restore_values(tensors)
+        missing -= saved.values.keys()
+    warn_of_rank_0(sorted(missing), _file(folder).name)

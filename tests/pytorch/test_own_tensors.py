@@ -7,7 +7,7 @@ import machine
 import pytest
 import torch
 from reference import CLOSE, SPARSE, flat, gap, loss, mlp, ours, theirs, train
-from scape.integrations._shared import sketch
+from scape._step import sketch
 from torch import nn
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import reduce
 
 import pytest
+import released_names
 import scape
 import scape.integrations.torchtitan
 import torch
@@ -108,3 +109,7 @@ def test_overlap_is_off_or_refused(monkeypatch, path, value, message):
 def test_the_config_can_be_logged():
     config = config_with({}, optimizer_class=scape.SparseAdamS, residual_dtype=torch.bfloat16)
     assert json.loads(json.dumps(config.to_dict()))["scape"]["residual_dtype"] == "torch.bfloat16"
+
+
+def test_released_names_import():
+    released_names.check("torchtitan")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Optimizers for data-parallel training that send about 2 % of the bytes.
+"""Optimizers for data-parallel training that send a few percent of the bytes.
 
 `SparseAdamW` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
 
@@ -9,8 +9,12 @@
 See docs/pytorch/start.md in the repository.
 """
 
+from . import _compat
+from ._version import __version__ as __version__
 from .amp import GradScaler
 from .checkpoint import LoadPlanner
 from .optimizer import SparseAdamS, SparseAdamW
 
 __all__ = ["GradScaler", "LoadPlanner", "SparseAdamS", "SparseAdamW"]
+
+__getattr__ = _compat.aliases_of(__name__)

@@ -3,28 +3,21 @@ from __future__ import annotations
 
 import math
 from contextlib import contextmanager
-from typing import Any, Callable, Iterable, Iterator, TypeVar
+from typing import Any, Callable, Iterator, TypeVar
 
 import torch
-import torch.distributed as dist
 
-from ._model.arguments import check_arguments, check_divide_factor, engine_buckets
 from ._model.parameters import hidden_gradients, local
-from ._model.plain_sharding import ByGroup, PlainSharding
-from ._model.rank_local import RankLocal
-from ._model.selection import Entry, entries_of
 from ._model.storage import expect_present
+from ._optimizer_base import on_own_device
+from ._optimizer_state import OptimizerWithState
 from ._state.adamw import export_state
-from ._state.dcp import extend_default_planner
+from ._state.format import Part as Part  # was defined here
 from ._step.audit import listed
-from ._step.backward import BackwardHooks
-from ._step.gradient_queue import CANNOT_DROP, Observer
-from ._step.joint import optimizers_of
+from ._step.gradient_queue import CANNOT_DROP
 from ._step.second_optimizer import SecondOptimizer, named_parameters
 from ._step.step import Request, take_step
 from ._step.worker import expect_no_capture
-from .optimizer_base import on_own_device
-from .optimizer_state import OptimizerWithState
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -122,80 +115,6 @@ class SparseOptimizer(OptimizerWithState):
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
-
-    def __init__(
-        self,
-        params: Iterable[Any],
-        lr: float = 1e-3,
-        betas: tuple[float, float] = (0.9, 0.95),
-        eps: float = 1e-8,
-        weight_decay: float = 0.01,
-        *,
-        density: float = 0.1,
-        ramp_steps: int | None = None,
-        ramp_power: float = 1.0,
-        max_grad_norm: float | None = None,
-        wire: str = "float4",
-        process_group: dist.ProcessGroup | None = None,
-        model: torch.nn.Module | None = None,
-        block_length: int = 1,
-        ranks_per_node: int | str = 1,
-        overlap_masks: bool | None = None,
-        pipeline_group: dist.ProcessGroup | None = None,
-        lag: int = 1,
-        offload_residual: bool = False,
-        broadcast_buffers: bool = True,
-        rank_local: Entry | Iterable[Entry] | None = None,
-        overlap_backward: bool = False,
-        buckets: int | None = None,
-        residual_dtype: str | torch.dtype = "float32",
-        split: ByGroup | None = None,
-        tied: ByGroup | None = None,
-        gradient_divide_factor: float | None = None,
-        also_steps: SparseOptimizer | Iterable[SparseOptimizer] | None = None,
-    ) -> None:
-        if not dist.is_initialized():
-            raise RuntimeError("scape: call torch.distributed.init_process_group first")
-        self.max_grad_norm = max_grad_norm
-        self._options = {
-            "rule": self._rule,
-            "density": density,
-            "ramp_steps": -1 if ramp_steps is None else ramp_steps,
-            "ramp_power": ramp_power,
-            "beta1": betas[0],
-            "beta2": betas[1],
-            "epsilon": eps,
-            "wire": str(wire),
-            "block_length": block_length,
-            "lag": lag,
-            "offload_residual": bool(offload_residual),
-            "residual_dtype": str(residual_dtype).removeprefix("torch."),
-        }
-        self._gradient_observers: list[Observer] = []
-        self._hooks = None
-        self._found_inf: torch.Tensor | None = None  # GradScaler's, for the step to write
-        self._overwrite_warning = None
-        self._process_group, self._pipeline_group = process_group, pipeline_group
-        self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
-        self._divide_factor, self._followers = gradient_divide_factor, []
-        self._stepped_by_leader = False
-        error = None
-        try:
-            check_arguments(self._options, model)
-            check_divide_factor(gradient_divide_factor)
-            own_buffer = self._gradient_name != "grad"
-            self._buckets = engine_buckets(buckets, overlap_backward, self._options, own_buffer)
-            self._declared = PlainSharding(split, tied, model)
-            self._followers = optimizers_of(also_steps, SparseOptimizer)
-            if overlap_backward:
-                self._hooks = BackwardHooks(self._feed_for)
-            self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
-            defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
-            super().__init__(params, defaults)
-        except (TypeError, ValueError) as e:
-            error = e
-        self._build(error)
-        extend_default_planner()
 
     @classmethod
     def from_optimizer(cls: type[Self], optimizer: torch.optim.AdamW, **options: Any) -> Self:

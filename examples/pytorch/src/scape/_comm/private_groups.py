@@ -8,14 +8,15 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
 
-from .._model.parallel import Ranks, ranks_of
 from . import topology
 from .communicator import explain_errors
 from .journal import Started, catch_up
+from .topology import Ranks, ranks_of
 
 _FIRST_NUMBER = 1 << 30  # above those that torch counts
 
@@ -138,6 +139,10 @@ class PrivateGroups:
         self.within, self.between = self._groups.within, self._groups.between
         self.abandoned_because: str | None = None
         self.journal = self._groups.journal
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        for group in filter(None, (self.within, self.between)):
+            dist.set_timeout(timeout, group)
 
     def begin_step(self) -> None:
         """Call it before the step's first collective starts, and end_step() after its last has."""

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from .communicator import explain_errors
 
+Ranks = tuple[int, ...]
 Subgroups = tuple[dist.ProcessGroup, dist.ProcessGroup]
 _NOT_INHERITED = {
     # These identify a group, and say where its communicator comes from.
@@ -34,6 +35,15 @@ _NOT_INHERITED = {
 # torch keeps every group until it is destroyed, so optimizers share theirs.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, timedelta], Subgroups]]
 _subgroups = WeakKeyDictionary()
+
+
+def ranks_of(group: dist.ProcessGroup | None) -> Ranks:
+    return tuple(dist.get_process_group_ranks(group or dist.group.WORLD))
+
+
+def group_of_one() -> dist.ProcessGroup:
+    """Of this rank alone. All ranks call it."""
+    return dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
 
 def check_request(ranks_per_node: object, group: dist.ProcessGroup | None, sharded: bool) -> None:

@@ -9,17 +9,12 @@ from collections.abc import Iterable, Sequence
 import torch
 import torch.distributed as dist
 
-from .._comm.communicator import explain_errors
-
-Ranks = tuple[int, ...]
+from .._comm.collectives import sum_over
+from .._comm.topology import Ranks, ranks_of
 
 
 def is_distributed(tensor: torch.Tensor) -> bool:
     return hasattr(tensor, "device_mesh")
-
-
-def ranks_of(group: dist.ProcessGroup | None) -> Ranks:
-    return tuple(dist.get_process_group_ranks(group or dist.group.WORLD))
 
 
 def mesh_groups(tensor: torch.Tensor, replicated: bool) -> list[dist.ProcessGroup]:
@@ -105,15 +100,13 @@ class ModelParts:
 
     def add_within_stage(self, value: torch.Tensor) -> None:
         """Collective. Adds `value` up over the meshes, in place."""
-        with explain_errors():
-            for group in self.meshes.values():
-                dist.all_reduce(value, group=group)
+        for group in self.meshes.values():
+            sum_over(group, value)
 
     def add_over_stages(self, value: torch.Tensor) -> None:
         """Collective, in place."""
         if self.pipeline is not None:
-            with explain_errors():
-                dist.all_reduce(value, group=self.pipeline)
+            sum_over(self.pipeline, value)
 
     def squared_norm(
         self, squares: Sequence[torch.Tensor], splits: Sequence[Sequence[Ranks]]
@@ -124,10 +117,9 @@ class ModelParts:
         other mesh dimensions hold copies, which count once.
         """
         total = torch.cat(list(squares))
-        with explain_errors():
-            for ranks, group in self.meshes.items():
-                dist.all_reduce(total, group=group)
-                for i, split in enumerate(splits):
-                    if ranks not in split:
-                        total[i] /= len(ranks)
+        for ranks, group in self.meshes.items():
+            sum_over(group, total)
+            for i, split in enumerate(splits):
+                if ranks not in split:
+                    total[i] /= len(ranks)
         return total.sum(0, keepdim=True)

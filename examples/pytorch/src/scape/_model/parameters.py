@@ -10,8 +10,9 @@ from typing import Any, Iterable, Iterator
 import torch
 import torch.distributed as dist
 
+from .._comm.topology import Ranks, ranks_of
+from .parallel import describe, is_distributed, mesh_groups
 from .storage import absence, expect_present
-from .parallel import Ranks, describe, is_distributed, mesh_groups, ranks_of
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 

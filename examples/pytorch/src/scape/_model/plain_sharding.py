@@ -10,7 +10,8 @@ from typing import Union
 import torch
 import torch.distributed as dist
 
-from .parallel import is_distributed, ranks_of
+from .._comm.topology import ranks_of
+from .parallel import is_distributed
 from .parameters import Parameter
 from .selection import Entry, Selection, entries_of
 

@@ -12,8 +12,10 @@ from itertools import compress
 import torch
 import torch.distributed as dist
 
-from .._comm.communicator import Communicator, as_bytes, explain_errors
-from .._model.parallel import ModelParts, Ranks, is_distributed, mesh_groups, ranks_of
+from .._comm.collectives import maximum_over, objects_of
+from .._comm.communicator import Communicator, as_bytes
+from .._comm.topology import Ranks, ranks_of
+from .._model.parallel import ModelParts, is_distributed, mesh_groups
 from .._model.parameters import Parameter, local, plain_name
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
@@ -279,17 +281,14 @@ class Audit:
         bounds = torch.stack([bounds, ~bounds])
         if group is self._replicas.group:
             self._replicas.received += 2 * bounds.nbytes
-        with explain_errors():
-            dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
+        maximum_over(group, bounds)
         return bool(torch.equal(bounds[0], ~bounds[1]))
 
     def _differing(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
         """The keys whose values differ between the ranks and are OFFLOADED on none."""
         if self._same(group, own):
             return []
-        every = [own] * dist.get_world_size(group)
-        with explain_errors():
-            dist.all_gather_object(every, own, group)
+        every = objects_of(group, own)
         keys = dict.fromkeys(key for values in every for key in values)
         found = {key: {values.get(key) for values in every} for key in keys}
         return [key for key, values in found.items() if len(values) > 1 and OFFLOADED not in values]

@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
-import torch.distributed as dist
 from torch.optim.adamw import adamw
 
-from .._comm.communicator import Communicator, explain_errors
+from .._comm.collectives import sum_over
+from .._comm.communicator import Communicator
 from .._model.groups import Settings
 from .._model.parameters import Parameter
 from .._model.rank_local import RankLocal
@@ -76,8 +76,7 @@ class LocalOptimizer:
         """Collective. The sum of own_square() over the ranks. `scale` is GradScaler's."""
         square = self.own_square()
         self._replicas.received += 2 * square.nbytes
-        with explain_errors():
-            dist.all_reduce(square, group=self._replicas.group)
+        sum_over(self._replicas.group, square)
         return square if scale is None else square / scale / scale
 
     def step(

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 import torch
-import torch.distributed as dist
 
-from .._comm.communicator import Communicator, explain_errors
-from .._model.parallel import Ranks, mesh_groups, placed_like, split_ranks
+from .._comm.collectives import sum_over
+from .._comm.communicator import Communicator
+from .._comm.topology import Ranks
+from .._model.parallel import mesh_groups, placed_like, split_ranks
 from .._model.parameters import local, plain_name
 from .._model.storage import OFFLOADING, expect_gradient, expect_present, has_backend
 from .gradient_watch import GradientWatch
@@ -102,8 +103,7 @@ class SecondOptimizer:
         found = self._squares([p for p in self.parameters() if p not in self._own])
         own = self._squares([p for p in self.parameters() if p in self._own])
         for split, square in own.items():
-            with explain_errors():
-                dist.all_reduce(square, group=self._replicas.group)
+            sum_over(self._replicas.group, square)
             found[split] = square + found.get(split, 0)
         return found if scale is None else {key: x / scale / scale for key, x in found.items()}
 
@@ -140,9 +140,8 @@ class SecondOptimizer:
         for square in self.squares(None).values():
             self._skip += ~square.isfinite()
         split = (group for p in self.parameters() for group in mesh_groups(p, replicated=False))
-        with explain_errors():
-            for group in dict.fromkeys(split):
-                dist.all_reduce(self._skip, group=group)
+        for group in dict.fromkeys(split):
+            sum_over(group, self._skip)
 
     def _average(self) -> None:
         comm, parameters = self._replicas, [p for p in self.parameters() if p not in self._own]
@@ -163,7 +162,6 @@ class SecondOptimizer:
             flat = torch.cat([gradient.flatten() for gradient in gradients])
             flat.div_(self._divide_factor)
             comm.received += 2 * flat.nbytes * (comm.size - 1) // comm.size
-            with explain_errors():
-                dist.all_reduce(flat, group=comm.group)
+            sum_over(comm.group, flat)
             for gradient, mean in zip(gradients, flat.split([g.numel() for g in gradients])):
                 gradient.copy_(mean.view_as(gradient))

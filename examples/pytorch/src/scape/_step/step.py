@@ -11,8 +11,8 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
+from .._comm.topology import Ranks
 from .._model.groups import Settings
-from .._model.parallel import Ranks
 from .agreement import StepAgreement, differing
 from .replica import Replica
 

@@ -17,10 +17,8 @@ import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import OPTIMIZER_NAME
 
-from .._model.rank_local import RankLocal
-from .._model.selection import Entry, patterns_of
-from .._state.local import expect_in_memory, own_tensors
-from .._state.rank_files import Folder, Location
+from .. import _host
+from .._host import Entry, RankLocal, expect_in_memory, own_tensors, patterns_of, rank_files
 from ..optimizer import SparseOptimizer
 from ._shared import untrained_models
 from ._shared.conversion import Conversion, follow_run_length, repoint
@@ -144,7 +142,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """The rank-local tensors of the prepared models that no optimizer's state covers."""
         if not self._uses_scape:
             return {}
-        covered = (opt.optimizer._rank_local.model for opt in self._prepared_optimizers())
+        covered = (_host.model_of(opt.optimizer) for opt in self._prepared_optimizers())
         modules = {module for model in covered if model is not None for module in model.modules()}
         all_buffers = not self._conversion.option("broadcast_buffers", self._broadcasts_buffers())
         found = {}
@@ -275,7 +273,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             )
         return super().join_uneven_inputs(joinables, even_batches)
 
-    def save_state(self, output_dir: Location | None = None, *args: Any, **kwargs: Any) -> Any:
+    def save_state(
+        self, output_dir: rank_files.Location | None = None, *args: Any, **kwargs: Any
+    ) -> Any:
         """As Accelerate's, but every rank has to call it. A refused save changes no file."""
         each_node = self.project_configuration.save_on_each_node
         writes = self.is_local_main_process if each_node else self.is_main_process
@@ -284,7 +284,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         place = Path(self.project_dir, "checkpoints") if automatic else output_dir
         self._expect_saveable(place, writes, self._untrained_rank_local())
 
-        def save_shards(_models: object, _weights: object, folder: Location) -> None:
+        def save_shards(_models: object, _weights: object, folder: rank_files.Location) -> None:
             for prepared, file in self._optimizer_files(folder):
                 self._save_shards(prepared, file, writes, is_new)
 
@@ -314,17 +314,19 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         untrained_models.load(self._untrained_rank_local(), folders[0])
         return result
 
-    def _optimizer_files(self, folder: Location) -> Iterator[tuple[PreparedOptimizer, Path]]:
+    def _optimizer_files(
+        self, folder: rank_files.Location
+    ) -> Iterator[tuple[PreparedOptimizer, Path]]:
         for i, optimizer in enumerate(self._optimizers):
             if isinstance(optimizer, PreparedOptimizer):
                 yield optimizer, Path(folder, f"{OPTIMIZER_NAME}{f'_{i}' if i else ''}.bin")
 
     def _expect_saveable(
-        self, place: Location | None, writes: bool, untrained: dict[str, torch.Tensor]
+        self, place: rank_files.Location | None, writes: bool, untrained: dict[str, torch.Tensor]
     ) -> None:
         """Collective. `place` is the checkpoint's folder, or the one in which that will be made."""
         if optimizers := [prepared.optimizer for prepared in self._prepared_optimizers()]:
-            folder = None if place is None else Folder(place)
+            folder = None if place is None else rank_files.Folder(place)
             _expect_saveable(optimizers, folder, writes, self._conversion.consolidate, untrained)
         else:
             expect_in_memory(untrained)
@@ -343,7 +345,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     ) -> None:
         """Collective. Where `writes` is true, `state_dict` then gives what belongs into `file`. If
         this fails, a folder that `is_new` is deleted, or a restart would take it for the latest."""
-        folder, stem = Folder.of(file)
+        folder, stem = rank_files.Folder.of(file)
         consolidate = self._conversion.consolidate
         try:
             state = state_to_save(prepared.optimizer, folder, stem, writes, consolidate)
@@ -376,14 +378,12 @@ def _end_of(scheduler: Any) -> int | None:
 
 def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
     """For an optimizer that the script has made itself."""
-    rank_local = optimizer._rank_local
-    if rank_local.model is not None and not rank_local.all_buffers:
-        rank_local.all_buffers = True
-        if next(rank_local.model.buffers(), None) is not None:
-            optimizer._audit.warn(
-                "broadcast_buffers=False applies from now on, but the optimizer has already given "
-                "all ranks rank 0's buffers; pass it to the optimizer's constructor too"
-            )
+    if _host.stop_broadcasting_buffers(optimizer):
+        _host.warn(
+            optimizer,
+            "broadcast_buffers=False applies from now on, but the optimizer has already given "
+            "all ranks rank 0's buffers; pass it to the optimizer's constructor too",
+        )
 
 
 def _keep_dense(optimizer: torch.optim.Optimizer) -> None:

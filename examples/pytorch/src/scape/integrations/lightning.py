@@ -14,11 +14,8 @@ from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from .._model.rank_local import DDP_LIST, RankLocal
-from .._state.format import restore_rank_local
-from .._state.local import own_tensors, warn_of_rank_0
-from .._state.rank_files import with_rank_local
-from .._step.backward import displace_others
+from .. import _host
+from .._host import DDP_LIST, RankLocal, own_tensors, rank_files, restore_rank_local, warn_of_rank_0
 from ..optimizer import SparseOptimizer
 from ._shared.clipping import DeferredClipping
 from ._shared.conversion import Conversion, follow_run_length, repoint, share_loss_scale
@@ -91,7 +88,9 @@ class ScapeStrategy(CheckpointingStrategy):
             return
         # The model's state is rank 0's, and no optimizer will restore the other ranks' own.
         states = checkpoint.get("optimizer_states", ())
-        restored = [restore_rank_local(module, with_rank_local(state)) for state in states]
+        restored = [
+            restore_rank_local(module, rank_files.with_rank_local(state)) for state in states
+        ]
         if not any(restored) and self.world_size > 1:
             warn_of_rank_0(own_tensors(self._rank_local()), "an optimizer's state of as many ranks")
 
@@ -226,7 +225,7 @@ class ScapeStrategy(CheckpointingStrategy):
         for clipping in self._clippings.values():
             clipping.close()
         for optimizer in self._converted:  # or it would take the gradients of any later pass
-            displace_others(None, (p.tensor for p in optimizer._parameters))
+            _host.stop_taking_gradients(optimizer)
         self._clippings, self._converted = {}, []
         super().teardown()
 

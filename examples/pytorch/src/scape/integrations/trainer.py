@@ -14,9 +14,8 @@ from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.utils import check_torch_load_is_safe
 
-from .._state.format import restore_rank_local
-from .._state.local import saved_tensors, warn_of_rank_0
-from .._state.rank_files import located, with_rank_local
+from .. import _host
+from .._host import rank_files, restore_rank_local, warn_of_rank_0
 from ._shared.conversion import Conversion, repoint
 from ._shared.freed_gradients import refusing_gradients
 from ._shared.prepared_optimizer import PreparedOptimizer
@@ -124,11 +123,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """The model's file is rank 0's, so rank-local tensors come from the optimizer's."""
         if not isinstance(self.optimizer, PreparedOptimizer):
             return
-        if not (own := saved_tensors(self.optimizer.optimizer._replica.local)):
+        if not (own := _host.rank_local_tensors(self.optimizer.optimizer)):
             return
         file = Path(checkpoint, OPTIMIZER_NAME)
-        state = located(_read(file, mmap=True), file) if file.is_file() else {}
-        if not restore_rank_local(self.model, with_rank_local(state)):
+        state = rank_files.located(_read(file, mmap=True), file) if file.is_file() else {}
+        if not restore_rank_local(self.model, rank_files.with_rank_local(state)):
             warn_of_rank_0(own, OPTIMIZER_NAME)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
@@ -138,7 +137,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             if checkpoint:
                 self._restore_rank_local(checkpoint)
             return
-        self.optimizer.load_state_dict(located(_read(files[0]), files[0]))
+        self.optimizer.load_state_dict(rank_files.located(_read(files[0]), files[0]))
         self.lr_scheduler.load_state_dict(_read(files[1]))
 
 

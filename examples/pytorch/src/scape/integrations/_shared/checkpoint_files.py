@@ -11,12 +11,12 @@ import re
 import uuid
 import zipfile
 
-from ..._state.rank_files import Folder, Location
+from ..._host import rank_files
 
 
 class CheckpointFiles:
-    def __init__(self, checkpoint: Location) -> None:
-        self.folder, self._name = Folder.of(checkpoint)
+    def __init__(self, checkpoint: rank_files.Location) -> None:
+        self.folder, self._name = rank_files.Folder.of(checkpoint)
 
     def new_stem(self) -> str:
         return f"{self._name}.{uuid.uuid4().hex[:8]}"

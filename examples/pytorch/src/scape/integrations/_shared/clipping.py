@@ -10,9 +10,9 @@ from contextlib import contextmanager
 
 import torch
 
-from ..._step.gradient_watch import GradientWatch
+from ... import _host
+from ..._host import GradientWatch
 from ...optimizer import SparseOptimizer
-from .sketch import Sketch
 
 
 class DeferredClipping:
@@ -22,11 +22,7 @@ class DeferredClipping:
     def __init__(self, optimizer: SparseOptimizer, with_norm: bool = True) -> None:
         """With overlap_backward, `with_norm` costs a pass over each gradient before it is freed."""
         self._optimizer = optimizer
-        self._sketch: Sketch | None = None  # of the freed gradients
-        if optimizer.overlap_backward and with_norm:
-            sketch = self._sketch = Sketch(optimizer._survey.device)
-            optimizer._gradient_observers.append(sketch.add_batch)
-            self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
+        self._estimate = _host.NormEstimate(optimizer, of_freed=with_norm)
         self._limit_is_announced = False
         self._norm: torch.Tensor | None = None
         self._limit: float | None = None  # as requested
@@ -42,7 +38,7 @@ class DeferredClipping:
 
     def has_taken_gradients(self) -> bool:
         """Whether overlap_backward has freed gradients that the next step is to apply."""
-        return self._optimizer._replica.in_step
+        return _host.in_step(self._optimizer)
 
     @contextmanager
     def announcing(self, max_norm: float | None) -> Iterator[None]:
@@ -77,7 +73,7 @@ class DeferredClipping:
         self._gradients.mark(self._on_new_gradients)
 
     def _warn_of_spikes(self, max_norm: float) -> None:
-        if not (self._warned_of_spikes or self._is_lossless()):
+        if not (self._warned_of_spikes or _host.is_lossless(self._optimizer)):
             self._warned_of_spikes = True
             warnings.warn(
                 "scape: with overlap_backward, a limit that comes after the backward pass clips "
@@ -91,17 +87,8 @@ class DeferredClipping:
         """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
         clips and sends the whole gradient unquantized, `finish` writes the exact norm into it."""
         self.check()
-        self._optimizer._follow_listing()
-        replica = self._optimizer._replica
-        own = replica.local.own_square() if replica.local.parameters else None
-        if replica.feed is None or not replica.in_step:
-            sketch = Sketch(self._optimizer._survey.device)
-            sketch.add_tables([parameter_set.table for parameter_set in replica.parameter_sets])
-            self._norm = sketch.mean_norm(replica.replicas.group, own)
-        elif self._sketch is not None:
-            replica.settle()  # the worker fills the sketch
-            self._norm = self._sketch.mean_norm(replica.replicas.group, own, replica.feed.scale)
-        else:
+        self._norm = self._estimate()
+        if self._norm is None:
             raise RuntimeError(
                 "scape: with overlap_backward, ask for the gradient norm in "
                 "on_before_optimizer_step"
@@ -116,7 +103,7 @@ class DeferredClipping:
     def finish(self) -> None:
         """Call it after the step, also if GradScaler has left that out."""
         optimizer, norm = self._optimizer, self._norm
-        if norm is not None and optimizer.max_grad_norm and self._is_lossless():
+        if norm is not None and optimizer.max_grad_norm and _host.is_lossless(self._optimizer):
             norm.copy_(torch.where(norm.isfinite(), optimizer.gradient_norm(), norm))
         self.withdraw()
 
@@ -130,10 +117,7 @@ class DeferredClipping:
     def close(self) -> None:
         """Call it when the framework is done with the optimizer."""
         self.withdraw()
-        if self._sketch is not None:
-            self._optimizer._gradient_observers.remove(self._sketch.add_batch)
-            self._after_step.remove()
-            self._sketch = None
+        self._estimate.close()
 
     def _on_new_gradients(self, cleared: bool) -> None:
         if cleared and not self.has_taken_gradients():
@@ -142,14 +126,11 @@ class DeferredClipping:
         self._norm = None
         if self._limit is not None:
             self._gradients.mark(self._on_new_gradients)
-            self._optimizer._audit.warn(
+            _host.warn(
+                self._optimizer,
                 "a backward pass adds to gradients that were to be clipped. scape clips in the "
-                "step, so the limit applies to their sum; clip after the last backward pass"
+                "step, so the limit applies to their sum; clip after the last backward pass",
             )
-
-    def _is_lossless(self) -> bool:
-        dense = all(settings.density == 1 for settings in self._optimizer._settings())
-        return dense and self._optimizer._options["wire"] == "float32"
 
     def watch(self) -> None:
         """Call it when the gradients are as the step expects them: after backward or unscaling."""

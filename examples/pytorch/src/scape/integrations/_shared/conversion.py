@@ -11,8 +11,8 @@ from typing import Any, Callable
 
 import torch
 
-from ..._model.selection import entries_of
-from ..._state.local import saved_tensors
+from ... import _host
+from ..._host import entries_of
 from ...amp import GradScaler
 from ...optimizer import SparseOptimizer
 from .options import as_dict, keyword_arguments, pop_optimizer_class
@@ -88,7 +88,7 @@ class Conversion:
             options["ramp_steps"] = _warm_up(self._total_steps or total_steps())
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         _track_steps(sparse)
-        sparse._audit.check_rank_local_shapes(saved_tensors(sparse._replica.local))
+        _host.warn_of_rank_local_shapes(sparse)
         if derived and self._total_steps is None:
             _follow_the_framework.add(sparse)
         return sparse
@@ -102,7 +102,7 @@ def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int 
     """Collective. Call it when a run begins with a converted optimizer: a warm-up that came from
     the framework's length of an earlier run gets that of this one, if it is known."""
     if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
-        optimizer._set_ramp_steps(_warm_up(steps))
+        _host.set_ramp_steps(optimizer, _warm_up(steps))
 
 
 def _track_steps(sparse: SparseOptimizer) -> None:
@@ -138,4 +138,4 @@ def share_loss_scale(scaler: torch.amp.GradScaler | None, optimizer: SparseOptim
             f"scape: the scaler is {type(scaler).__name__}, which would have another scale on each "
             "rank; derive it from scape.GradScaler"
         )
-    optimizer._step_supports_amp_scaling = False
+    _host.leave_skipping_to_scaler(optimizer)

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
+from ... import _host
 from ...optimizer import SparseOptimizer
 
 _GRAD = torch.Tensor.grad
@@ -32,18 +33,14 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
 
     def _expect_kept(self, tensor: torch.Tensor) -> None:
         for optimizer in self._optimizers:
-            for p in (
-                p
-                for parameter_set in optimizer._replica.parameter_sets
-                for p in parameter_set.parameters
-            ):
-                if p.tensor is tensor and not p.placeholder and tensor.requires_grad:
-                    raise RuntimeError(
-                        f"scape: {self._hook} uses the gradient of '{p.name}', which "
-                        "overlap_backward has sent and freed during the backward pass. Use the "
-                        "framework's clipping and scape's gradient norm, change gradients with "
-                        "Tensor.register_hook, or turn overlap_backward off"
-                    )
+            name = _host.synced_name(optimizer, tensor)
+            if name is not None and tensor.requires_grad:
+                raise RuntimeError(
+                    f"scape: {self._hook} uses the gradient of '{name}', which "
+                    "overlap_backward has sent and freed during the backward pass. Use the "
+                    "framework's clipping and scape's gradient norm, change gradients with "
+                    "Tensor.register_hook, or turn overlap_backward off"
+                )
 
 
 def refusing_gradients(optimizers: Iterable[object], hook: str) -> AbstractContextManager[Any]:

@@ -15,7 +15,7 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import rank_zero_warn
 
-from ..._state.rank_files import INDEX, Location, located
+from ..._host import rank_files
 from ...optimizer import SparseOptimizer
 from .checkpoint_files import CheckpointFiles
 from .saving import _expect_saveable, state_to_save, whole_state
@@ -42,8 +42,8 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
             return whole_state(sparse, self.is_global_zero)
         files = CheckpointFiles(path)
         state = state_to_save(sparse, files.folder, files.new_stem(), self.is_global_zero, False)
-        if INDEX in state:
-            self._new_stems.add(state[INDEX]["stem"])
+        if rank_files.INDEX in state:
+            self._new_stems.add(state[rank_files.INDEX]["stem"])
         return state
 
     def _consolidates(self, optimizer: SparseOptimizer) -> bool:
@@ -63,17 +63,17 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         return self._consolidate is not False
 
     def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: Location, storage_options: Any = None
+        self, checkpoint: dict[str, Any], filepath: rank_files.Location, storage_options: Any = None
     ) -> None:
         with self._removing_rank_files(filepath):
             super().save_checkpoint(checkpoint, filepath, storage_options)
 
-    def remove_checkpoint(self, filepath: Location) -> None:
+    def remove_checkpoint(self, filepath: rank_files.Location) -> None:
         with self._removing_rank_files(filepath):
             super().remove_checkpoint(filepath)
 
     @contextmanager
-    def _removing_rank_files(self, path: Location) -> Iterator[None]:
+    def _removing_rank_files(self, path: rank_files.Location) -> Iterator[None]:
         """Deletes the rank files to which the checkpoint does not refer any more afterwards."""
         new, self._new_stems = self._new_stems, set()
         if not (self.is_global_zero and type(self.checkpoint_io) is TorchCheckpointIO):
@@ -86,19 +86,23 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         finally:
             files.remove_unused(earlier | new)
 
-    def load_checkpoint(self, checkpoint_path: Location, *args: Any, **kwargs: Any) -> Any:
+    def load_checkpoint(
+        self, checkpoint_path: rank_files.Location, *args: Any, **kwargs: Any
+    ) -> Any:
         checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
         if states := checkpoint.get("optimizer_states"):
-            checkpoint["optimizer_states"] = [located(state, checkpoint_path) for state in states]
+            checkpoint["optimizer_states"] = [
+                rank_files.located(state, checkpoint_path) for state in states
+            ]
         return checkpoint
 
 
-def _path_being_saved() -> Location | None:
+def _path_being_saved() -> rank_files.Location | None:
     """Lightning collects the optimizers' states before it tells the strategy the path. None where
     a script collects them, which may put them anywhere."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if frame.f_code is inspect.unwrap(Trainer.save_checkpoint).__code__:
-            path: Location | None = frame.f_locals.get("filepath")
+            path: rank_files.Location | None = frame.f_locals.get("filepath")
             return path
     return None
 

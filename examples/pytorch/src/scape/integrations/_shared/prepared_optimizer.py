@@ -9,7 +9,7 @@ from typing import Any, Callable
 import torch
 from accelerate.optimizer import AcceleratedOptimizer
 
-from ..._state.rank_files import located
+from ..._host import rank_files
 from ...optimizer import SparseOptimizer
 from .clipping import DeferredClipping
 from .conversion import share_loss_scale
@@ -49,4 +49,6 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
 
     def load_state_dict(self, state_dict: Any) -> None:
         file = self.file_to_load
-        super().load_state_dict(state_dict if file is None else located(state_dict, file))
+        super().load_state_dict(
+            state_dict if file is None else rank_files.located(state_dict, file)
+        )

@@ -16,9 +16,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..._state import rank_files
-from ..._state.local import expect_in_memory
-from ..._state.rank_files import INDEX, Folder, file_name, gather, is_url
+from ... import _host
+from ..._host import expect_in_memory, rank_files
 from ...optimizer import SparseOptimizer
 
 PATIENCE_SECONDS = 30.0
@@ -26,7 +25,11 @@ _meetings = 0
 
 
 def state_to_save(
-    optimizer: SparseOptimizer, folder: Folder, stem: str, writes: bool, consolidate: bool | None
+    optimizer: SparseOptimizer,
+    folder: rank_files.Folder,
+    stem: str,
+    writes: bool,
+    consolidate: bool | None,
 ) -> dict[str, Any]:
     """Collective. Returns what the framework is to put into `folder` where `writes` is true: the
     index of the ranks' files, or the whole state. Without `consolidate` that depends on whether
@@ -43,7 +46,7 @@ def state_to_save(
 def _may_write_rank_files(optimizer: SparseOptimizer, consolidate: bool | None) -> bool:
     if consolidate or dist.get_world_size() == 1:
         return False
-    has_all_ranks = bool(optimizer._replica.replicas.size == dist.get_world_size())
+    has_all_ranks = bool(_host.replica_count(optimizer) == dist.get_world_size())
     if consolidate is False and not has_all_ranks:
         raise ValueError("scape: consolidate_checkpoints=False needs a process_group of all ranks")
     return has_all_ranks
@@ -51,7 +54,7 @@ def _may_write_rank_files(optimizer: SparseOptimizer, consolidate: bool | None) 
 
 def _expect_saveable(
     optimizers: Sequence[SparseOptimizer],
-    folder: Folder | None,
+    folder: rank_files.Folder | None,
     writes: bool,
     consolidate: bool | None,
     other_tensors: dict[str, torch.Tensor] | None = None,
@@ -62,9 +65,9 @@ def _expect_saveable(
     wait_for_all_ranks()  # first, since following changes of the groups may be collective
     try:
         for optimizer in optimizers:
-            optimizer._expect_saveable()
+            _host.expect_saveable(optimizer)
             if not _may_write_rank_files(optimizer, consolidate):
-                optimizer._expect_consolidation(dist.get_rank() if writes else 0)
+                _host.expect_consolidation(optimizer, dist.get_rank() if writes else 0)
         expect_in_memory(other_tensors or {})
     except Exception as e:  # the others are to hear of it, whatever it is
         _meet(f"scape: rank {dist.get_rank()} cannot save: {str(e).removeprefix('scape: ')}")
@@ -75,15 +78,15 @@ def _expect_saveable(
         _meet()  # the framework may count the folder's entries, and the probe's files are gone now
 
 
-def remove_earlier_files(folder: Folder, stem: str, state: dict[str, Any]) -> None:
+def remove_earlier_files(folder: rank_files.Folder, stem: str, state: dict[str, Any]) -> None:
     """For a folder that is saved to again: deletes the rank files that `state` did not replace."""
-    ranks = state[INDEX]["ranks"] if INDEX in state else 0
-    current = {file_name(stem, rank, ranks) for rank in range(ranks)}
+    ranks = state[rank_files.INDEX]["ranks"] if rank_files.INDEX in state else 0
+    current = {rank_files.file_name(stem, rank, ranks) for rank in range(ranks)}
     folder.remove(folder.rank_files(re.escape(stem)).keys() - current)
 
 
 def _probe(
-    folder: Folder, stem: str, writes: bool, required: bool
+    folder: rank_files.Folder, stem: str, writes: bool, required: bool
 ) -> tuple[str, str, list[list[bool]]]:
     """Collective. Returns rank 0's id for this save and its stem, and for each rank whether it
     reaches the folder of each rank that `writes`. If `required`, each has to reach one. After an
@@ -96,11 +99,11 @@ def _probe(
     except Exception as e:  # the others are to hear of it, whatever it is
         error = f"scape, rank {dist.get_rank()}: cannot write into {folder.location} ({e})"
     try:
-        ids, stems, writers, errors = zip(*gather((own, stem, writes, error)))
+        ids, stems, writers, errors = zip(*rank_files.gather((own, stem, writes, error)))
         if any(errors):
             raise OSError(next(filter(None, errors)))
         seen = [folder.has(f".scape-{writer}") for writer in itertools.compress(ids, writers)]
-        reached = gather(seen)
+        reached = rank_files.gather(seen)
         if required and (lost := [rank for rank, found in enumerate(reached) if not any(found)]):
             raise ValueError(
                 f"scape: with consolidate_checkpoints=False each rank writes into the checkpoint's "
@@ -117,10 +120,10 @@ def _probe(
                 os.rmdir(path)
 
 
-def _missing_folders(folder: Folder) -> list[str]:
+def _missing_folders(folder: rank_files.Folder) -> list[str]:
     """Of a folder on a disk and those above it, innermost first."""
     missing, path = [], folder.location
-    while not is_url(path) and not os.path.lexists(path):
+    while not rank_files.is_url(path) and not os.path.lexists(path):
         missing.append(path)
         path = os.path.dirname(path)
     return missing
@@ -129,7 +132,7 @@ def _missing_folders(folder: Folder) -> list[str]:
 def whole_state(optimizer: SparseOptimizer, writes: bool) -> dict[str, Any]:
     """Collective. Returns the state of all ranks where `writes` is true, and {} elsewhere."""
     state: dict[str, Any] = {}
-    for rank in itertools.compress(itertools.count(), gather(writes)):
+    for rank in itertools.compress(itertools.count(), rank_files.gather(writes)):
         optimizer.consolidate_state_dict(to=rank)
         if rank == dist.get_rank():
             state = optimizer.state_dict()

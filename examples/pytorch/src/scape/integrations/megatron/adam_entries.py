@@ -15,7 +15,8 @@ from megatron.core.dist_checkpointing.optimizer import (
     make_sharded_optimizer_tensor,
 )
 
-from ..._state.adamw import MOMENTS, export_state, master_weights
+from ... import _host
+from ..._host import MOMENTS
 from ...optimizer import SparseOptimizer
 
 Groups = Sequence[dict[str, Any]]
@@ -51,7 +52,7 @@ class AdamEntries:
 
     def to_save(self, optimizer: SparseOptimizer | None, steps: int, bf16: bool) -> dict[str, Any]:
         """Collective. What sharded_state_dict() of Megatron's optimizer would return."""
-        entries = {} if optimizer is None else export_state(optimizer._replica)
+        entries = {} if optimizer is None else _host.adamw_entries(optimizer)
         state: dict[Any, Any] = {
             i: {name: self._entry(i, name, entries[p][name]) for name in MOMENTS}
             for i, p in enumerate(self._parameters)
@@ -63,7 +64,7 @@ class AdamEntries:
             groups = [{**group, "step": steps, "bias_correction": True} for group in groups]
         if not bf16:
             return {"state": state, "param_groups": groups}
-        masters = {} if optimizer is None else master_weights(optimizer._replica)
+        masters = {} if optimizer is None else _host.master_weights(optimizer)
         numbers = {p: i for i, p in enumerate(self._parameters)}
         return {
             "optimizer": {"state": state, "param_groups": groups},

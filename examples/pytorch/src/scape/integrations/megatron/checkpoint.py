@@ -28,9 +28,8 @@ from megatron.core.dist_checkpointing.mapping import (
 )
 from megatron.core.optimizer.optimizer import MegatronOptimizer
 
-from ..._state.adamw import set_master_weights
-from ..._state.format import KEY, find_parts, rank_of
-from ..._state.replica_keys import ranks_to_load, replicas_in, this_replica
+from ... import _host
+from ..._host import KEY, find_parts, rank_of, ranks_to_load, replicas_in
 from ...optimizer import SparseOptimizer
 from .adam_entries import AdamEntries, saved_groups, steps_of
 
@@ -85,7 +84,7 @@ class _Request:
         assert self._section.optimizer is not None
         saved = serialization.load_tensors_metadata(_directory)
         sizes = {k[len(prefix) :]: v.global_shape for k, v in saved.items() if k.startswith(prefix)}
-        own = this_replica(self._section.optimizer._replica)
+        own = _host.replica_key(self._section.optimizer)
         if ranks := set(ranks_to_load(sizes, own)):
             parts = {
                 key: torch.empty(size, dtype=torch.uint8, device="cpu")
@@ -127,7 +126,7 @@ def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
     parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
     del parts["ranks"]
     key = next(key for key in parts if key.endswith("-notes"))
-    room = sum(len(p.name) + 256 for p in optimizer._parameters)
+    room = sum(len(name) + 256 for name in _host.parameter_names(optimizer))
     room += 2048 * len(optimizer.param_groups)
     parts[key] = torch.cat([parts[key], parts[key].new_zeros(max(room - len(parts[key]), 0))])
     return parts
@@ -186,7 +185,7 @@ class Checkpoints:
         """Megatron has one count for all parameters."""
         optimizer = self._sections[0].optimizer
         assert optimizer is not None
-        return int(optimizer._replica.parameter_sets[0].engine.steps.max())
+        return _host.steps_taken(optimizer)
 
     @staticmethod
     def _chained(states: list[dict[str, Any]]) -> dict[Any, Any]:
@@ -227,4 +226,4 @@ def _restore(
     optimizer.load_state_dict({"state": adam, "param_groups": groups})
     numbered = enumerate(section.parameters())
     masters = {p: entries[i]["master"] for i, p in numbered if "master" in entries[i]}
-    set_master_weights(optimizer._replica, masters)
+    _host.set_master_weights(optimizer, masters)

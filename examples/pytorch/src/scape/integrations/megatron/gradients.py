@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from megatron.core import rerun_state_machine as reruns
 
+from ... import _host
 from ...optimizer import SparseOptimizer
 
 _CANNOT_DROP = "a step cannot be dropped after its last backward pass; call step() first"
@@ -29,7 +30,7 @@ _WRITERS = {
 
 
 def reading_main_grad(kind: type[SparseOptimizer]) -> type[SparseOptimizer]:
-    return type(kind.__name__, (kind,), {"_gradient_name": "main_grad"})
+    return _host.reading_gradients(kind, "main_grad")
 
 
 def is_tied(p: torch.Tensor) -> bool:
@@ -184,7 +185,7 @@ class Handover:
         for p in parameters:
             if p in self._early and p not in self._given and (owner := self._early[p]()):
                 self._given[p] = p.main_grad, p.main_grad._version
-                owner._add_gradient(p)
+                _host.add_gradient(owner, p)
 
     def _finish(self, group: Any, force_all_reduce: bool = False) -> None:
         """Megatron's own check of this rank's gradients, which it makes before reducing them."""

@@ -12,8 +12,8 @@ from megatron.core import optimizer as megatron
 from megatron.core.optimizer.optimizer import MegatronOptimizer, ProxyDict
 from megatron.core.process_groups_config import ProcessGroupCollection
 
-from ..._comm.communicator import expect_agreement
-from ..._state.adamw import set_master_weights
+from ... import _host
+from ..._host import expect_agreement
 from ...optimizer import SparseOptimizer
 from .._shared.pretraining import Options
 from .checkpoint import Checkpoints, Section
@@ -199,7 +199,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         flags = largest.new_full((2,), self._handover.has_sent())
         flags[0] = ~largest.isfinite().all()
         for group in self._all_ranks:
-            torch.distributed.all_reduce(flags, torch.distributed.ReduceOp.MAX, group)
+            _host.maximum_over(group, flags)
         found, sent = map(bool, flags.tolist())
         if found and sent:
             self.step_with_ready_grads()
@@ -214,7 +214,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._follow_clip_grad()
         self.optimizer.step()
         self._just_loaded = False
-        return bool(self.optimizer._replica.parameter_sets[0].engine.nonfinite.item() == 0)
+        return not _host.skipped(self.optimizer).item()
 
     def step(self) -> tuple[bool, float | None, None]:
         """Returns whether the step was taken, and the norm of the mean of what was sent."""
@@ -252,7 +252,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._just_loaded = True
         for section in self._sections:
             if section.optimizer is not None:
-                set_master_weights(section.optimizer._replica, {p: p for p in section.parameters()})
+                _host.set_master_weights(section.optimizer, {p: p for p in section.parameters()})
 
     def sharded_state_dict(
         self,

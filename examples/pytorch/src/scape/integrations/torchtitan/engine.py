@@ -7,23 +7,21 @@ import logging
 from collections import Counter
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import spmd_types
 import torch
-import torch.distributed as dist
 from torchtitan.components.loss import ChunkedLossWrapper
 from torchtitan.components.optim import Optim
+from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
+from ... import _host
 from ...optimizer import SparseOptimizer
 from .._shared.pretraining import Options
 from .optimizers import Optimizers
 from .replicas import take_over_replicas
 from .settings import lost_overlap, options_of
-
-if TYPE_CHECKING:
-    from .trainer import Trainer
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +52,7 @@ class SparseOptim(Optim):  # type: ignore[misc]
     def _update(self, loss: torch.Tensor) -> torch.Tensor:
         self.optimizers.step()
         sparse = self.optimizers.sparse
-        skipped = sparse._replica.parameter_sets[0].engine.nonfinite[0] != 0
+        skipped = _host.skipped(sparse)
         # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
         torch._assert_async(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
         return sparse.gradient_norm()
@@ -90,7 +88,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         )
         self._head = self._head_of_chunked_loss()
         if self.parallelism_context.dp_replicate_enabled and (
-            warning := lost_overlap(self.config, self._sparse._replica.overlap_masks)
+            warning := lost_overlap(self.config, _host.overlaps_masks(self._sparse))
         ):
             logger.warning(warning)
 
@@ -99,10 +97,10 @@ class Engine(TrainingEngine):  # type: ignore[misc]
             return bool(super().load_checkpoint())
 
     def forward_backward(self, **arguments: Any) -> ForwardBackwardResult:
-        if self._steps_here == 1 and (private := self._sparse._private) is not None:
+        if self._steps_here == 1:
             # torchtitan has just done so for the groups that it knows.
             timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
-            dist.set_timeout(timeout, private.between)
+            _host.set_timeout(self._sparse, timeout)
         self._steps_here += 1
         self._passes_left = len(arguments["microbatch_groups"])
         return super().forward_backward(**arguments)
@@ -133,9 +131,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
 
     def _close_head(self) -> None:
         """Buckets leave from the last to the first, so all would wait for the end of the pass."""
-        feed = self._sparse._replica.feed
-        if feed is not None and feed.in_step:
-            feed.close([feed.places[id(p)] for p in self._head])
+        _host.close_gradients(self._sparse, self._head)
 
     def _head_of_chunked_loss(self) -> list[torch.Tensor]:
         """The parameters whose gradients are complete before the model's backward pass."""

@@ -16,10 +16,8 @@ from typing import Any, cast
 import torch
 from torchtitan.components.optim import OptimizersContainer
 
-from ..._state.adamw import MOMENTS
-from ..._state.dcp import Template
-from ..._state.format import KEY, find_parts
-from ..._state.replica_keys import ranks_to_load, this_replica
+from ... import _host
+from ..._host import KEY, MOMENTS, Template, find_parts, ranks_to_load
 from ...optimizer import SparseAdamW, SparseOptimizer
 
 _NOT_SAVED = ("params", "param_names", "capturable")  # of a group, by torchtitan
@@ -98,7 +96,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         entries = self._group_entries()
         parts = [key.removeprefix(f"{KEY}.") for key in saved if key.startswith(f"{KEY}.")]
         has_moments = all(f"state.{name}.step" in saved for name in self._named)
-        if parts and (not has_moments or ranks_to_load(parts, this_replica(self.sparse._replica))):
+        if parts and (not has_moments or ranks_to_load(parts, _host.replica_key(self.sparse))):
             return {**entries, **self._scape_entries()}
         if parts:
             warnings.warn(

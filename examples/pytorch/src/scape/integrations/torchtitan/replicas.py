@@ -8,11 +8,13 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 from torchtitan.distributed import ParallelismContext
 
+from ... import _host
+
 
 def take_over_replicas(model: torch.nn.Module, context: ParallelismContext) -> dist.ProcessGroup:
     """Collective. Turns HSDP's all-reduce off, and returns the group that it was over."""
     if not context.dp_replicate_enabled:  # torchtitan's group of one rank is a fake
-        return dist.new_group([dist.get_rank()], use_local_synchronization=True)
+        return _host.group_of_one()
     # The public set_custom_all_reduce refuses a module with expert-parallel parameters.
     modules = (module for module in model.modules() if isinstance(module, FSDPModule))
     groups = [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]

@@ -4,22 +4,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.optim import AdamW, Optim, OptimizersContainer
 from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.distributed import cuda_graph
 from torchtitan.quantization.utils import has_quantization
+from torchtitan.trainer import Trainer
 
 from .._shared.pretraining import Options
 
-if TYPE_CHECKING:
-    from .trainer import Trainer
-
 
 def options_of(config: Trainer.Config) -> Options:
-    """With the defaults that follow from the config. Raises TypeError or ValueError."""
+    """Of its `scape`, with the defaults that follow from it. Raises TypeError or ValueError."""
     options = Options(config.scape)
     if refused := list(_unsupported(config)):
         raise ValueError(f"scape does not support {'; nor '.join(refused)}")

@@ -9,6 +9,7 @@ import torch
 
 from ._comm.communicator import expect_agreement
 from ._model.groups import settings_of
+from ._optimizer_base import OptimizerBase, on_own_device
 from ._state import rank_files
 from ._state.adamw import AdamWState, is_adamw_state
 from ._state.format import (
@@ -22,7 +23,6 @@ from ._state.format import (
     plain_options,
 )
 from ._state.load import SavedState
-from .optimizer_base import OptimizerBase, on_own_device
 
 
 class OptimizerWithState(OptimizerBase):

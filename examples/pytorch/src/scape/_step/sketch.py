@@ -15,9 +15,9 @@ from itertools import accumulate
 import torch
 import torch.distributed as dist
 
-from ..._comm.communicator import explain_errors
-from ..._model.parameters import Parameter
-from ..._model.tensor_table import TensorTable, elements
+from .._comm.collectives import sum_over
+from .._model.parameters import Parameter
+from .._model.tensor_table import TensorTable, elements
 
 BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
 BLOCK = 509 * BINS  # with a prime factor, so that blocks do not line up with a matrix's rows
@@ -96,8 +96,7 @@ class Sketch:
             sketch /= loss_scale
         if local_square is not None:
             sketch = torch.cat([sketch, local_square.float()])
-        with explain_errors():
-            dist.all_reduce(sketch, group=group)
+        sum_over(group, sketch)
         norm = sketch[:BINS].norm() / dist.get_world_size(group)
         return norm if local_square is None else norm.hypot(sketch[BINS].sqrt())
 

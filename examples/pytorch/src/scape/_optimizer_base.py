@@ -6,7 +6,7 @@ from __future__ import annotations
 import weakref
 from contextlib import nullcontext
 from functools import wraps
-from typing import Any, Callable, TypeVar, cast
+from typing import Any, Callable, Iterable, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -15,12 +15,15 @@ from ._comm import topology
 from ._comm.communicator import Communicator, expect_agreement, expect_backend
 from ._comm.private_groups import PrivateGroups, end_abandoned
 from ._engine.engine import expect_kernels
+from ._model.arguments import check_arguments, check_divide_factor, engine_buckets
 from ._model.groups import Settings, settings_of, unsupported
 from ._model.inventory import ModelInventory
 from ._model.parallel import ModelParts
 from ._model.parameters import local, with_placeholders
-from ._model.plain_sharding import PlainSharding
+from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
+from ._model.selection import Entry, entries_of
+from ._state.dcp import extend_default_planner
 from ._state.format import KEY
 from ._state.local import OverwriteWarning
 from ._step import loss_scale
@@ -29,7 +32,7 @@ from ._step.backward import BackwardHooks, displace_others
 from ._step.compiled_graphs import CompiledGraphs
 from ._step.gradient_queue import GradientQueue, Observer
 from ._step.group_tracker import GroupTracker
-from ._step.joint import expect_joinable
+from ._step.joint import Member, expect_joinable, optimizers_of
 from ._step.local_optimizer import LocalOptimizer
 from ._step.replica import Replica
 
@@ -49,27 +52,88 @@ def on_own_device(method: Method) -> Method:
 
 
 class OptimizerBase(torch.optim.Optimizer):
-    """What the step and the state dict of `SparseOptimizer` share."""
+    """The constructor of `SparseOptimizer`, and what its step and its state dict share."""
 
-    # Set by SparseOptimizer, from its arguments.
-    max_grad_norm: float | None
-    _rule: str
-    _options: dict[str, Any]
-    _rank_local: RankLocal
-    _process_group: dist.ProcessGroup | None
-    _pipeline_group: dist.ProcessGroup | None
-    _ranks_per_node: int | str
-    _overlap_masks: bool | None
-    _buckets: int | None  # of each engine: 0 for none, None for the default
-    _hooks: BackwardHooks | None  # with overlap_backward
-    _gradient_observers: list[Observer]  # likewise
-    _overwrite_warning: OverwriteWarning | None
-    _declared: PlainSharding
-    _divide_factor: float | None
-    _followers: list[OptimizerBase]  # also_steps
-
+    _rule: str  # names the C++ update rule
     _gradient_name = "grad"  # an integration may name its trainer's own buffer
     _leader: weakref.ref[OptimizerBase] | None = None
+
+    def __init__(
+        self,
+        params: Iterable[Any],
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.95),
+        eps: float = 1e-8,
+        weight_decay: float = 0.01,
+        *,
+        density: float = 0.1,
+        ramp_steps: int | None = None,
+        ramp_power: float = 1.0,
+        max_grad_norm: float | None = None,
+        wire: str = "float4",
+        process_group: dist.ProcessGroup | None = None,
+        model: torch.nn.Module | None = None,
+        block_length: int = 1,
+        ranks_per_node: int | str = 1,
+        overlap_masks: bool | None = None,
+        pipeline_group: dist.ProcessGroup | None = None,
+        lag: int = 1,
+        offload_residual: bool = False,
+        broadcast_buffers: bool = True,
+        rank_local: Entry | Iterable[Entry] | None = None,
+        overlap_backward: bool = False,
+        buckets: int | None = None,
+        residual_dtype: str | torch.dtype = "float32",
+        split: ByGroup | None = None,
+        tied: ByGroup | None = None,
+        gradient_divide_factor: float | None = None,
+        also_steps: OptimizerBase | Iterable[OptimizerBase] | None = None,
+    ) -> None:
+        if not dist.is_initialized():
+            raise RuntimeError("scape: call torch.distributed.init_process_group first")
+        self.max_grad_norm = max_grad_norm
+        self._options: dict[str, Any] = {
+            "rule": self._rule,
+            "density": density,
+            "ramp_steps": -1 if ramp_steps is None else ramp_steps,
+            "ramp_power": ramp_power,
+            "beta1": betas[0],
+            "beta2": betas[1],
+            "epsilon": eps,
+            "wire": str(wire),
+            "block_length": block_length,
+            "lag": lag,
+            "offload_residual": bool(offload_residual),
+            "residual_dtype": str(residual_dtype).removeprefix("torch."),
+        }
+        self._gradient_observers: list[Observer] = []
+        self._hooks: BackwardHooks | None = None
+        self._found_inf: torch.Tensor | None = None  # GradScaler's, for the step to write
+        self._overwrite_warning: OverwriteWarning | None = None
+        self._process_group, self._pipeline_group = process_group, pipeline_group
+        self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
+        self._divide_factor, self._followers = gradient_divide_factor, []
+        self._stepped_by_leader = False
+        error = None
+        try:
+            check_arguments(self._options, model)
+            check_divide_factor(gradient_divide_factor)
+            own_buffer = self._gradient_name != "grad"
+            self._buckets = engine_buckets(buckets, overlap_backward, self._options, own_buffer)
+            self._declared = PlainSharding(split, tied, model)
+            self._followers = optimizers_of(also_steps, OptimizerBase, OptimizerBase._shares_step)
+            if overlap_backward:
+                self._hooks = BackwardHooks(self._feed_for)
+            self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
+            defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
+            super().__init__(params, defaults)
+        except (TypeError, ValueError) as e:
+            error = e
+        self._build(error)
+        extend_default_planner()
+
+    def _shares_step(self) -> bool:
+        return bool(self._followers) or self._led_by() is not None
 
     def _led_by(self) -> OptimizerBase | None:
         """The optimizer that has this one in `also_steps`."""
@@ -107,7 +171,9 @@ class OptimizerBase(torch.optim.Optimizer):
             parts = ModelParts(group, self._pipeline_group)
             parts.include((p.tensor for p in survey.synced), declared.split_groups)
             declared.check_groups(group, parts.pipeline)
-            expect_joinable(self, parts)
+            for other in self._followers:
+                theirs = Member(other._replica.parts, other._hooks is not None, other.max_grad_norm)
+                expect_joinable(Member(parts, self._hooks is not None, self.max_grad_norm), theirs)
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)

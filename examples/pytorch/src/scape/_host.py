@@ -1,0 +1,228 @@
+# SPDX-License-Identifier: Apache-2.0
+"""All that an integration may ask of an optimizer beyond its public methods.
+
+Integrations import only this module, public ones and their own `_shared`. Names that are imported
+as themselves are passed on to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+
+import torch
+
+from ._comm.collectives import maximum_over as maximum_over
+from ._comm.communicator import expect_agreement as expect_agreement
+from ._comm.topology import group_of_one as group_of_one
+from ._model.rank_local import DDP_LIST as DDP_LIST
+from ._model.rank_local import RankLocal as RankLocal
+from ._model.selection import Entry as Entry
+from ._model.selection import entries_of as entries_of
+from ._model.selection import patterns_of as patterns_of
+from ._state import adamw, replica_keys
+from ._state import local as local_state
+from ._state import rank_files as rank_files
+from ._state.adamw import MOMENTS as MOMENTS
+from ._state.dcp import Template as Template
+from ._state.format import KEY as KEY
+from ._state.format import find_parts as find_parts
+from ._state.format import rank_of as rank_of
+from ._state.format import restore_rank_local as restore_rank_local
+from ._state.local import LocalState as LocalState
+from ._state.local import encode as encode
+from ._state.local import expect_in_memory as expect_in_memory
+from ._state.local import own_tensors as own_tensors
+from ._state.local import warn_of_rank_0 as warn_of_rank_0
+from ._state.replica_keys import ranks_to_load as ranks_to_load
+from ._state.replica_keys import replicas_in as replicas_in
+from ._step.backward import displace_others
+from ._step.gradient_watch import GradientWatch as GradientWatch
+from ._step.sketch import Sketch
+from .optimizer import SparseOptimizer
+
+# The step
+
+
+def in_step(optimizer: SparseOptimizer) -> bool:
+    """Whether gradients have been taken that the next step is to apply."""
+    return optimizer._replica.in_step
+
+
+def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
+    """Whether the last step was skipped, as a bool on the weights' device. Does not wait."""
+    return optimizer._replica.parameter_sets[0].engine.nonfinite[0] != 0
+
+
+def steps_taken(optimizer: SparseOptimizer) -> int:
+    """The largest of the parameters' counts. Waits for the device."""
+    return int(optimizer._replica.parameter_sets[0].engine.steps.max())
+
+
+def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
+    """Collective. Keeps the state, and with it the count of steps."""
+    optimizer._set_ramp_steps(steps)
+
+
+def leave_skipping_to_scaler(optimizer: SparseOptimizer) -> None:
+    """From now on a GradScaler that has found an overflow does not call `step`."""
+    optimizer._step_supports_amp_scaling = False
+
+
+def is_lossless(optimizer: SparseOptimizer) -> bool:
+    """Whether a step sends the whole gradient, unquantized."""
+    dense = all(settings.density == 1 for settings in optimizer._settings())
+    return dense and optimizer._options["wire"] == "float32"
+
+
+def warn(optimizer: SparseOptimizer, text: str) -> None:
+    """Once per optimizer and text."""
+    optimizer._audit.warn(text)
+
+
+# Gradients
+
+
+def reading_gradients(kind: type[SparseOptimizer], attribute: str) -> type[SparseOptimizer]:
+    """A class like `kind` that finds each gradient in this attribute of its parameter."""
+    return type(kind.__name__, (kind,), {"_gradient_name": attribute})
+
+
+def add_gradient(optimizer: SparseOptimizer, parameter: torch.Tensor) -> None:
+    """With overlap_backward and reading_gradients(): the attribute has the step's whole sum."""
+    optimizer._add_gradient(parameter)
+
+
+def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tensor]) -> None:
+    """With overlap_backward: nothing more is added to these gradients in this step."""
+    queue = optimizer._replica.feed
+    if queue is not None and queue.in_step:
+        queue.close([queue.places[id(p)] for p in parameters])
+
+
+def stop_taking_gradients(optimizer: SparseOptimizer) -> None:
+    """Removes the hooks of overlap_backward for good."""
+    displace_others(None, (p.tensor for p in optimizer._parameters))
+
+
+def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
+    """The name of a parameter whose gradient the optimizer sends, or None for any other tensor."""
+    synced = (p for each in optimizer._replica.parameter_sets for p in each.parameters)
+    return next((p.name for p in synced if p.tensor is tensor and not p.placeholder), None)
+
+
+class NormEstimate:
+    """Of the ranks' mean gradient before the step, from a count sketch."""
+
+    def __init__(self, optimizer: SparseOptimizer, of_freed: bool) -> None:
+        """With overlap_backward, `of_freed` costs a pass over each gradient before it is freed."""
+        self._optimizer = optimizer
+        self._freed: Sketch | None = None
+        if optimizer.overlap_backward and of_freed:
+            sketch = self._freed = Sketch(optimizer._survey.device)
+            optimizer._gradient_observers.append(sketch.add_batch)
+            self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
+
+    def __call__(self) -> torch.Tensor | None:
+        """Collective. None if the gradients have been freed unseen."""
+        self._optimizer._follow_listing()
+        replica = self._optimizer._replica
+        own = replica.local.own_square() if replica.local.parameters else None
+        if replica.feed is None or not replica.in_step:
+            sketch = Sketch(self._optimizer._survey.device)
+            sketch.add_tables([parameter_set.table for parameter_set in replica.parameter_sets])
+            return sketch.mean_norm(replica.replicas.group, own)
+        if self._freed is None:
+            return None
+        replica.settle()  # the worker fills the sketch
+        return self._freed.mean_norm(replica.replicas.group, own, replica.feed.scale)
+
+    def close(self) -> None:
+        if self._freed is not None:
+            self._optimizer._gradient_observers.remove(self._freed.add_batch)
+            self._after_step.remove()
+            self._freed = None
+
+
+# Process groups
+
+
+def replica_count(optimizer: SparseOptimizer) -> int:
+    return optimizer._replica.replicas.size
+
+
+def overlaps_masks(optimizer: SparseOptimizer) -> bool:
+    """The argument `overlap_masks`, with its default resolved."""
+    return optimizer._replica.overlap_masks
+
+
+def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
+    """Of the groups that overlap_backward has made for this optimizer."""
+    if optimizer._private is not None:
+        optimizer._private.set_timeout(timeout)
+
+
+# Rank-local tensors
+
+
+def model_of(optimizer: SparseOptimizer) -> torch.nn.Module | None:
+    """The argument `model`."""
+    return optimizer._rank_local.model
+
+
+def rank_local_tensors(optimizer: SparseOptimizer) -> local_state.Tensors:
+    """Those that the optimizer's state holds, by name."""
+    return local_state.saved_tensors(optimizer._replica.local)
+
+
+def warn_of_rank_local_shapes(optimizer: SparseOptimizer) -> None:
+    """Collective. Warns if they differ, since frameworks load rank 0's model on all ranks."""
+    optimizer._audit.check_rank_local_shapes(rank_local_tensors(optimizer))
+
+
+def stop_broadcasting_buffers(optimizer: SparseOptimizer) -> bool:
+    """As broadcast_buffers=False, from now on. Returns whether any have been broadcast."""
+    rank_local = optimizer._rank_local
+    if rank_local.model is None or rank_local.all_buffers:
+        return False
+    rank_local.all_buffers = True
+    return next(rank_local.model.buffers(), None) is not None
+
+
+# Checkpoints
+
+
+def parameter_names(optimizer: SparseOptimizer) -> list[str]:
+    return [p.name for p in optimizer._parameters]
+
+
+def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
+    """Names this rank's replica and its part of the model in a saved state."""
+    return replica_keys.this_replica(optimizer._replica)
+
+
+def expect_saveable(optimizer: SparseOptimizer) -> None:
+    """Raises what state_dict() would on this rank, without copying the state."""
+    optimizer._expect_saveable()
+
+
+def expect_consolidation(optimizer: SparseOptimizer, to: int) -> None:
+    """Raises what consolidate_state_dict() would on this rank."""
+    optimizer._expect_consolidation(to)
+
+
+def adamw_entries(optimizer: SparseOptimizer) -> adamw.Entries:
+    """Collective. Each parameter's entry in the state of a torch.optim.AdamW."""
+    return adamw.export_state(optimizer._replica)
+
+
+def master_weights(optimizer: SparseOptimizer) -> dict[torch.Tensor, torch.Tensor]:
+    """Collective. Of the plain 16-bit parameters, in float32 on the CPU."""
+    return adamw.master_weights(optimizer._replica)
+
+
+def set_master_weights(
+    optimizer: SparseOptimizer, weights: Mapping[torch.Tensor, torch.Tensor]
+) -> None:
+    """By plain parameter. The model must have its weights: scape keeps the difference."""
+    adamw.set_master_weights(optimizer._replica, weights)

@@ -4,7 +4,10 @@
 #include <chrono>
 #include <string>
 
+#include <scape/hierarchy/mpi.hpp>
+
 #include "cases/buckets.hpp"
+#include "cases/recorded_weights.hpp"
 #include "cases/sparse_optimizer.hpp"
 #include "cases/step_shapes.hpp"
 

@@ -66,6 +66,7 @@ def _config(**options):
         pipeline_model_parallel_size=stages,
         virtual_pipeline_model_parallel_size=chunks,
         expert_model_parallel_size=parallel_state.get_expert_model_parallel_world_size(),
+        context_parallel_size=parallel_state.get_context_parallel_world_size(),
         params_dtype=dtype,
         pipeline_dtype=dtype,
         finalize_model_grads_func=finalize_model_grads,
@@ -135,7 +136,8 @@ class Run:
         return losses, total
 
     def backward(self):
-        seed = 1000 * self.schedule.num_steps + parallel_state.get_data_parallel_rank()
+        replica = parallel_state.get_data_parallel_rank(with_context_parallel=True)
+        seed = 1000 * self.schedule.num_steps + replica
         random = torch.Generator().manual_seed(seed)
         starts = torch.randint(len(TEXT) - LENGTH, (MICROBATCHES, BATCH, 1), generator=random)
         batches = TEXT[starts + torch.arange(LENGTH + 1)].to(machine.device())
@@ -195,7 +197,7 @@ class Run:
         equal = True
         for p in self.parameters():
             if getattr(p, "allreduce", True):
-                groups = [parallel_state.get_data_parallel_group()]
+                groups = [parallel_state.get_data_parallel_group(with_context_parallel=True)]
                 if not getattr(p, "tensor_model_parallel", False):
                     groups.append(parallel_state.get_tensor_model_parallel_group())
             else:

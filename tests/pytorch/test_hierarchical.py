@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from collective_log import logged
 from conftest import Ranks
+from reference import no_warning
 from runs import WAYS, Run
 from small_model import loss
 from torch import nn
@@ -187,10 +188,19 @@ def find_nodes() -> None:
         os.environ["GROUP_RANK"] = nodes[rank]
         with pytest.raises(ValueError, match=text):
             Run(ranks_per_node=value)
-    with pytest.raises(ValueError, match="a process_group of all ranks"):
-        Run(ranks_per_node=2, process_group=dist.new_subgroups(2)[0])
-    with pytest.warns(UserWarning, match="dense gradients between hosts"):
-        Run(ranks_per_node=4)
+    for nodes, value, text in (
+        ("0101", 2, "dense gradients between hosts"),
+        ("0123", 1, None),
+        ("0123", 2, None),  # two sites
+        ("0122", 2, None),
+        ("0000", 1, None),
+        ("0011", 1, r'2 replicas share .* \(node 0\).*ranks_per_node="auto"'),
+        ("0011", 1, None),  # only once
+        ("0011", 4, "dense gradients between hosts"),
+    ):
+        os.environ["GROUP_RANK"] = nodes[rank]
+        with no_warning() if text is None else pytest.warns(UserWarning, match=text):
+            Run(ranks_per_node=value)
 
     run = Run(ranks_per_node="auto", process_group=dist.new_group(timeout=timeout))
     run.train(0, 3)  # these steps audit all ranks
@@ -203,6 +213,29 @@ def find_nodes() -> None:
 
 def test_nodes_are_found_or_refused_on_all_ranks(ranks: Ranks) -> None:
     ranks(4, find_nodes)
+
+
+def in_subgroups() -> None:
+    """Ranks 0 to 2 are a job of their own. Rank 3 takes no part, and has other groups."""
+    rank, three = dist.get_rank(), dist.new_group([0, 1, 2])
+    pairs, _ = dist.new_subgroups_by_enumeration([[0, 1], [2, 3]])
+    if rank < 3:
+        with pytest.raises(ValueError, match="node 0 has 2 and node 1 has 1 of process_group"):
+            Run(ranks_per_node=2, process_group=three)
+    options = {"density": 1, "wire": "float32", "max_grad_norm": None, "ranks_per_node": 4}
+    for group, overlap in (three, False), (three, True), (pairs, False), (pairs, True):
+        if rank < 3 or group is pairs:
+            flat = Run(**{**options, "ranks_per_node": 1}, process_group=group)
+            run = Run(**options, process_group=group, overlap_backward=overlap)
+            flat.train(0, 2)
+            run.train(0, 2)
+            assert run.optimizer.report()["node_bytes"] > 0
+            torch.testing.assert_close(run.model.state_dict(), flat.model.state_dict())
+    dist.barrier(dist.new_group())  # torch's own count of groups is still equal on all ranks
+
+
+def test_only_the_ranks_of_a_subgroup_make_its_nodes(ranks: Ranks) -> None:
+    ranks(4, in_subgroups)
 
 
 def order_of_collectives() -> None:

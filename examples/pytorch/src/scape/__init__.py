@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Optimizers for data-parallel training that send a few percent of the bytes.
+"""Sparse, quantized optimizers that replace DDP and AdamW on slow links.
 
 `SparseAdamW` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
 

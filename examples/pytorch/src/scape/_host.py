@@ -14,6 +14,7 @@ import torch
 
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.communicator import expect_agreement as expect_agreement
+from ._comm.topology import check_request
 from ._comm.topology import group_of_one as group_of_one
 from ._model.rank_local import DDP_LIST as DDP_LIST
 from ._model.rank_local import RankLocal as RankLocal
@@ -147,8 +148,13 @@ class NormEstimate:
 # Process groups
 
 
+def check_ranks_per_node(value: object) -> None:
+    """Raises the ValueError that an optimizer would for this argument with any process group."""
+    check_request(value)
+
+
 def replica_count(optimizer: SparseOptimizer) -> int:
-    return optimizer._replica.replicas.size
+    return int(optimizer._replica.replicas.size)
 
 
 def overlaps_masks(optimizer: SparseOptimizer) -> bool:

@@ -18,7 +18,7 @@ from ._engine.engine import expect_kernels
 from ._model.arguments import check_arguments, check_divide_factor, engine_buckets
 from ._model.groups import Settings, settings_of, unsupported
 from ._model.inventory import ModelInventory
-from ._model.parallel import ModelParts
+from ._model.parallel import ModelParts, is_distributed
 from ._model.parameters import local, with_placeholders
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
@@ -166,7 +166,8 @@ class OptimizerBase(torch.optim.Optimizer):
             expect_backend(group, survey.device)
             if survey.device.type == "cuda":
                 expect_kernels()
-            topology.check_request(ranks_per_node, group, bool(survey.split))
+            split = (p.tensor for p in survey.synced if p.split_over())
+            topology.check_request(ranks_per_node, any(map(is_distributed, split)))
             facts.update(survey.facts())
             parts = ModelParts(group, self._pipeline_group)
             parts.include((p.tensor for p in survey.synced), declared.split_groups)
@@ -177,12 +178,18 @@ class OptimizerBase(torch.optim.Optimizer):
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)
-        if parts.pipeline is not None:
-            expect_agreement([parts.pipeline], {"max_grad_norm": self.max_grad_norm})
-        expect_agreement(declared.split_groups, survey.split_facts())
-        for stages in declared.tied_groups:
-            options = {**self._options, "buckets": self._buckets}
-            expect_agreement([stages], {**survey.tied_facts(stages), **options})
+        stages = [] if parts.pipeline is None else [parts.pipeline]
+        try:
+            node_size = topology.node_size(ranks_per_node, group)
+        except ValueError as e:
+            error = e
+        expect_agreement([*declared.split_groups, *stages], {}, error)
+        nodes = {"the number of replicas per node": node_size}  # else copies would drift apart
+        expect_agreement(stages, {"max_grad_norm": self.max_grad_norm})
+        expect_agreement(declared.split_groups, {**survey.split_facts(), **nodes})
+        for tied in declared.tied_groups:
+            options = {**self._options, "buckets": self._buckets, **nodes}
+            expect_agreement([tied], {**survey.tied_facts(tied), **options})
         for other in self._followers:
             other._leader, other._replica.parts.stage = weakref.ref(self), parts.stage
         if (leader := self._led_by()) is not None:
@@ -191,7 +198,7 @@ class OptimizerBase(torch.optim.Optimizer):
         displace_others(self._hooks, (p.tensor for p in survey.entries))
         end_abandoned(group, survey.device)
         replicas = Communicator(group, survey.device)
-        self._survey, self._node_size = survey, topology.node_size(ranks_per_node, group)
+        self._survey, self._node_size = survey, node_size
         self._private = None
         if self._hooks is not None:
             self._private = PrivateGroups(group, self._node_size, survey.device)

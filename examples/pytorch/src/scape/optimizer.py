@@ -49,10 +49,11 @@ class SparseOptimizer(OptimizerWithState):
             the second by default.
         eps: added to the root.
         weight_decay: decoupled.
-        density: share of the parameters that are sent in a step; 1 is the dense optimizer. Tensors
+        density: fraction of the parameters that are sent in a step; 1 is the dense optimizer. Tensors
             of one dimension are always sent.
-        ramp_steps: steps in which the density falls from 1: a quarter of the run, half of it for a
-            density of 1 %. Has to be given where the density is below 1.
+        ramp_steps: the sparsity warm-up, in which the density falls from 1: a quarter of the run,
+            or half of it with a large batch or a density of 2 % or less. Has to be given where the
+            density is below 1.
         ramp_power: step t of that warm-up sends density ** ((t / ramp_steps) ** ramp_power). Below
             1 it leaves the high densities sooner, so that the same bytes pay for a longer one: for a
             density of 1 %, use 0.65 over half of the run.
@@ -63,16 +64,16 @@ class SparseOptimizer(OptimizerWithState):
         wire: "float4", "float8", "bfloat16" or "float32", for every value sent. What rounding
             leaves out is sent later.
         process_group: the ranks that each have a copy of the model; all by default. Where it is
-            split too, as by FSDP2, the ranks with the same part.
+            split too, as by FSDP2, the ranks with the same model partition.
         model: give it, and its buffers and its parameters that are not trained here become those of
             rank 0 too, and errors and saved states name the parameters: give it always or never.
             It also lets the optimizer warn of parameters that come to differ between ranks.
         block_length: 8 or 16 selects runs of so many neighbouring parameters (block top-k), which
             makes the step faster and the mask smaller, at some cost in loss. 1 selects singly.
-        ranks_per_node: above 1, hierarchical sync: so many consecutive ranks average their
-            gradients densely, and each syncs one slice of the model sparsely with the other nodes.
-            "auto" counts the ranks of each node. All nodes must have equally many. Not with FSDP2,
-            nor with a process_group of only some ranks.
+        ranks_per_node: above 1, hierarchical sync. So many consecutive ranks of the whole job are a
+            node, which may be a site of several hosts; "auto" makes each host a node. The ranks of
+            `process_group` in one node average their gradients densely, and each syncs one node
+            part sparsely with the other nodes. All nodes must have equally many. Not with FSDP2.
         overlap_masks: whether the next mask's all-gather may still run when `step` returns. NCCL
             can deadlock if another group is used meanwhile, so by default it may only where the
             optimizer uses the default group alone, or with `overlap_backward`. Results do not
@@ -325,7 +326,7 @@ class SparseOptimizer(OptimizerWithState):
 
     @on_own_device
     def report(self) -> dict[str, float]:
-        """Of the last step, for any logger: its number from 0, the share of the parameters that was
+        """Of the last step, for any logger: its number from 0, the fraction of the parameters that was
         sent, the bytes that this rank received, whether it was skipped and how many were so far, the
         norm of the mean gradient (0 if skipped or without max_grad_norm), and milliseconds by phase.
         On GPUs it waits for the step, and the times are those of enqueuing it.

@@ -5,8 +5,6 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -17,8 +15,6 @@ from . import topology
 from .communicator import explain_errors
 from .journal import Started, catch_up
 from .topology import Ranks, ranks_of
-
-_FIRST_NUMBER = 1 << 30  # above those that torch counts
 
 
 @dataclass
@@ -127,12 +123,11 @@ class PrivateGroups:
         taken = [g.kind != kind or g.live_user() is not None or g.retired for g in made]
         taken = _on_any_rank(taken, parent, device)
         if all(taken):
-            with explain_errors():
-                within, between = (
-                    topology.new_subgroups(parent, size, device)
-                    if size > 1
-                    else (None, _copy(parent, device, len(made)))
-                )
+            within, between = (
+                topology.new_subgroups(parent, size, device)
+                if size > 1
+                else (None, topology.new_part(parent, [ranks_of(parent)], device))
+            )
             made.append(_Groups(kind, within, between, device, weakref.ref(self)))
         self._groups = made[[*taken, False].index(False)]
         self._groups.user = weakref.ref(self)
@@ -151,31 +146,3 @@ class PrivateGroups:
 
     def end_step(self) -> None:
         self._groups.ended += 1
-
-
-def _copy(parent: dist.ProcessGroup, device: torch.device, number: int) -> dist.ProcessGroup:
-    """Only the ranks of `parent` call it. They have made `number` private groups so far."""
-    ranks, options = [*ranks_of(parent)], topology.options_of(parent, device)
-    arguments = ranks, options._timeout, dist.get_backend(parent), topology.inherited(options)
-    order = {} if ranks == sorted(ranks) else {"sort_ranks": False}
-    if len(ranks) == dist.get_world_size():
-        return dist.new_group(*arguments, **order)
-    with _without_other_ranks(_FIRST_NUMBER + number):
-        return dist.new_group(*arguments, use_local_synchronization=True, **order)
-
-
-@contextmanager
-def _without_other_ranks(number: int) -> Iterator[None]:
-    """Even with use_local_synchronization, torch names a group by a count that must stay equal on
-    all ranks, and splits an NCCL communicator off the default group's if that has a device."""
-    world, default = dist.distributed_c10d._world, dist.group.WORLD
-    count, device = world.group_count, default.bound_device_id
-    world.group_count = number
-    if device is not None:
-        default.bound_device_id = None
-    try:
-        yield
-    finally:
-        world.group_count = count
-        if device is not None:
-            default.bound_device_id = device

@@ -3,11 +3,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import os
 import socket
 import warnings
 from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from numbers import Integral
 from typing import Any
@@ -16,10 +19,12 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from .collectives import objects_of
 from .communicator import explain_errors
 
 Ranks = tuple[int, ...]
 Subgroups = tuple[dist.ProcessGroup, dist.ProcessGroup]
+_EQUAL_NODES = "ranks_per_node needs equally many ranks on all nodes"
 _NOT_INHERITED = {
     # These identify a group, and say where its communicator comes from.
     "group_name",
@@ -35,6 +40,9 @@ _NOT_INHERITED = {
 # torch keeps every group until it is destroyed, so optimizers share theirs.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, timedelta], Subgroups]]
 _subgroups = WeakKeyDictionary()
+# Per default group: how often the ranks of a parent have made groups without the others.
+_made_alone: WeakKeyDictionary[dist.ProcessGroup, Counter[Ranks]] = WeakKeyDictionary()
+_has_warned = False
 
 
 def ranks_of(group: dist.ProcessGroup | None) -> Ranks:
@@ -46,63 +54,97 @@ def group_of_one() -> dist.ProcessGroup:
     return dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
 
-def check_request(ranks_per_node: object, group: dist.ProcessGroup | None, sharded: bool) -> None:
-    """Raises ValueError if `ranks_per_node` is invalid or conflicts with the other arguments."""
+def check_request(ranks_per_node: object, has_dtensors: bool = False) -> None:
+    """Raises ValueError if `ranks_per_node` is invalid, or is given for split DTensors."""
     positive = isinstance(ranks_per_node, Integral) and int(ranks_per_node) > 0
     if isinstance(ranks_per_node, bool) or not (positive or ranks_per_node == "auto"):
         raise ValueError(
             f"ranks_per_node is {ranks_per_node!r}, expected a positive integer or 'auto'"
         )
-    if ranks_per_node == 1:
-        return
-    if sharded:
+    if ranks_per_node != 1 and has_dtensors:
         raise ValueError(
-            "ranks_per_node needs the whole model on every rank; with FSDP2 within the nodes, "
-            "leave it out and pass the group between the nodes as process_group"
+            "ranks_per_node needs plain tensors; with FSDP2 within the nodes, leave it out and "
+            "pass the group between the nodes as process_group"
         )
-    if group is not None and dist.get_process_group_ranks(group) != [*range(dist.get_world_size())]:
+    if isinstance(ranks_per_node, Integral) and dist.get_world_size() % int(ranks_per_node) != 0:
         raise ValueError(
-            "ranks_per_node needs a process_group of all ranks in their order, because all ranks "
-            "take part in making its subgroups"
+            f"{_EQUAL_NODES}, but {dist.get_world_size()} ranks do not divide into nodes of "
+            f"{ranks_per_node}"
         )
 
 
 def node_size(ranks_per_node: int | str, group: dist.ProcessGroup | None) -> int:
-    """Collective. Resolves "auto"; raises ValueError on all ranks if the nodes are unequal."""
-    if ranks_per_node == 1:
+    """Collective. How many ranks of `group` each node has. A node is a host, or `ranks_per_node`
+    consecutive ranks of the whole job. Raises ValueError on all ranks of `group`."""
+    ranks = ranks_of(group)
+    if ranks_per_node == 1 and len(ranks) <= 2:  # nothing to warn of
         return 1
     name = socket.gethostname()
     if "GROUP_RANK" in os.environ:  # set by torchrun; containers may share a host name
         name += f" (node {os.environ['GROUP_RANK']})"
-    hosts = [name] * dist.get_world_size(group)
-    with explain_errors():
-        dist.all_gather_object(hosts, name, group)
-
-    counts = Counter(hosts)
-    automatic = ranks_per_node == "auto"
-    size = counts[hosts[0]] if automatic else int(ranks_per_node)
-    stray = next((r for r, host in enumerate(hosts) if host != hosts[r - r % size]), None)
-    unequal = next((host for host in counts if counts[host] != counts[hosts[0]]), None)
-    if unequal is not None and (automatic or stray is not None):
-        raise ValueError(
-            f"scape: ranks_per_node needs equally many ranks on all nodes, but {hosts[0]} has "
-            f"{counts[hosts[0]]} and {unequal} has {counts[unequal]}"
-        )
-    if len(hosts) % size != 0:
-        raise ValueError(
-            f"scape: ranks_per_node needs equally many ranks on all nodes, but {len(hosts)} ranks "
-            f"do not divide into nodes of {size}"
-        )
-    if stray is not None:
-        first = stray - stray % size
-        places = f"rank {first} is on {hosts[first]} and rank {stray} on {hosts[stray]}"
-        if automatic:
-            raise ValueError(f"scape: the {size} ranks of a node must be consecutive, but {places}")
-        warnings.warn(
-            f"scape: ranks_per_node={size} sends dense gradients between hosts: {places}",
-            stacklevel=3,
-        )
+    hosts = dict(zip(ranks, objects_of(group, name)))
+    if ranks_per_node == "auto":
+        return _equal_size(hosts)
+    nodes = {rank: f"node {rank // int(ranks_per_node)}" for rank in ranks}
+    size = _equal_size(nodes)
+    if size == 1:
+        _warn_of_shared_hosts(hosts)
+    else:
+        _check_hosts(int(ranks_per_node), nodes, hosts)
     return size
+
+
+def _equal_size(places: dict[int, str]) -> int:
+    """`places` are by rank, in the group's order."""
+    ranks, size = [*places], _expect_equal(places)
+    for i, rank in enumerate(ranks):
+        if places[rank] != places[first := ranks[i - i % size]]:
+            raise ValueError(
+                f"the {size} ranks of a node must be consecutive, but rank {first} is on "
+                f"{places[first]} and rank {rank} on {places[rank]}"
+            )
+    return size
+
+
+def _expect_equal(places: dict[int, str]) -> int:
+    (first, size), *others = Counter(places.values()).items()
+    for place, count in others:
+        if count != size:
+            raise ValueError(
+                f"{_EQUAL_NODES}, but {first} has {size} and {place} has {count} of process_group"
+            )
+    return size
+
+
+def _check_hosts(ranks_per_node: int, nodes: dict[int, str], hosts: dict[int, str]) -> None:
+    """A node may be a part of one host, or one of several sites of whole hosts."""
+    first_of_node: dict[str, int] = {}
+    first_of_host: dict[str, int] = {}
+    pairs = [(first_of_node.setdefault(nodes[rank], rank), rank) for rank in nodes]
+    apart = next(((a, b) for a, b in pairs if hosts[a] != hosts[b]), None)
+    cuts_a_host = any(nodes[first_of_host.setdefault(hosts[r], r)] != nodes[r] for r in nodes)
+    if apart is not None and (cuts_a_host or ranks_per_node == dist.get_world_size()):
+        if cuts_a_host:
+            _expect_equal(hosts)
+        warnings.warn(
+            f"scape: ranks_per_node={ranks_per_node} sends dense gradients between hosts: rank "
+            f"{apart[0]} is on {hosts[apart[0]]} and rank {apart[1]} on {hosts[apart[1]]}",
+            stacklevel=5,
+        )
+
+
+def _warn_of_shared_hosts(hosts: dict[int, str]) -> None:
+    global _has_warned
+    counts = Counter(hosts.values())
+    if 1 < len(counts) < len(hosts) and not _has_warned:
+        _has_warned = True
+        host, count = counts.most_common(1)[0]
+        warnings.warn(
+            f"scape: {count} replicas share {host}, and each exchanges its own messages with every "
+            "rank of the other hosts, which multiplies the bytes and the connections between "
+            'them. Pass ranks_per_node="auto", or let FSDP2 shard over all ranks of a host',
+            stacklevel=5,
+        )
 
 
 def inherited(options: Any) -> Any:
@@ -129,22 +171,55 @@ def options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
 
 def new_subgroups(parent: dist.ProcessGroup, size: int, device: torch.device) -> Subgroups:
     """Like subgroups(), but not shared with other optimizers."""
-    options = options_of(parent, device)
-    timeout = options._timeout
-    ranks, backend = dist.get_process_group_ranks(parent), dist.get_backend(parent)
-    nodes = [ranks[first : first + size] for first in ranks[::size]]
+    ranks = ranks_of(parent)
+    nodes = [ranks[first : first + size] for first in range(0, len(ranks), size)]
     positions = [ranks[position::size] for position in range(size)]
+    return new_part(parent, nodes, device), new_part(parent, positions, device)
+
+
+def new_part(
+    parent: dist.ProcessGroup, parts: Sequence[Ranks], device: torch.device
+) -> dist.ProcessGroup:
+    """A new group of the one of `parts` that has this rank. Only the ranks of `parent` call it."""
+    options = options_of(parent, device)
+
+    def make(ranks: Ranks, **how: bool) -> dist.ProcessGroup:
+        if [*ranks] != sorted(ranks):
+            how["sort_ranks"] = False
+        backend = dist.get_backend(parent)
+        return dist.new_group([*ranks], options._timeout, backend, inherited(options), **how)
+
+    own = next(i for i, ranks in enumerate(parts) if dist.get_rank() in ranks)
     with explain_errors():
-        within, between = (
-            dist.new_subgroups_by_enumeration(members, timeout, backend, inherited(options))[0]
-            for members in (nodes, positions)
-        )
-    return within, between
+        if parent.size() == dist.get_world_size():
+            return [*map(make, parts)][own]
+        count = _made_alone.setdefault(dist.group.WORLD, Counter())
+        count[ranks_of(parent)] += 1
+        with _without_other_ranks(f"scape {ranks_of(parent)} {count[ranks_of(parent)]} {own}"):
+            return make(parts[own], use_local_synchronization=True)
+
+
+@contextmanager
+def _without_other_ranks(identity: str) -> Iterator[None]:
+    """Even with use_local_synchronization, torch names a group by counts that may differ between
+    its ranks, or must stay equal on all others. It also splits an NCCL communicator off the default
+    group's if that has a device, in which all ranks would have to take part."""
+    c10d, default = dist.distributed_c10d, dist.group.WORLD
+    namer, device = c10d._process_group_name, default.bound_device_id
+    c10d._process_group_name = lambda *_, **__: hashlib.sha256(identity.encode()).hexdigest()[:40]
+    if device is not None:
+        default.bound_device_id = None
+    try:
+        yield
+    finally:
+        c10d._process_group_name = namer
+        if device is not None:
+            default.bound_device_id = device
 
 
 def subgroups(group: dist.ProcessGroup | None, size: int, device: torch.device) -> Subgroups:
-    """Collective. Returns this rank's node, and the ranks with its position in each node. Both
-    have the backend, the timeout and the NCCL settings of `group`, which holds all ranks."""
+    """Collective over `group`. Returns its ranks in this node, and those with this rank's position
+    in each node. Both have the backend, the timeout and the NCCL settings of `group`."""
     parent = group or dist.group.WORLD
     timeout = options_of(parent, device)._timeout
     known = _subgroups.setdefault(parent, {})

@@ -241,5 +241,5 @@ class SavedState:
         if len(saved) != len(self._parameter_sets):
             raise ValueError(
                 f"the saved parameters had {len(saved)} combinations of dtype and sharding, and "
-                f"these have {len(self._buckets)}{ADVICE}"
+                f"these have {len(self._parameter_sets)}{ADVICE}"
             )

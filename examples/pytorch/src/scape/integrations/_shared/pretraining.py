@@ -13,7 +13,7 @@ from .options import as_dict, keyword_arguments, pop_optimizer_class
 # Arguments of the optimizer that follow from the framework's own settings.
 _FROM_THE_FRAMEWORK = (
     *("also_steps", "broadcast_buffers", "gradient_divide_factor", "max_grad_norm", "model"),
-    *("pipeline_group", "process_group", "rank_local", "ranks_per_node", "split", "tied"),
+    *("pipeline_group", "process_group", "rank_local", "split", "tied"),
 )
 
 
@@ -40,7 +40,8 @@ class Options:
         save_adamw_state: whether checkpoints also get the entries of the framework's AdamW.
     """
 
-    def __init__(self, options: Mapping[str, Any] | None) -> None:
+    def __init__(self, options: Mapping[str, Any] | None, with_nodes: bool = False) -> None:
+        """`with_nodes` allows ranks_per_node."""
         self.arguments = as_dict(options)
         self.optimizer_class = pop_optimizer_class(self.arguments)
         self.save_adamw_state = self.arguments.pop("save_adamw_state", False)
@@ -50,7 +51,8 @@ class Options:
             )
         if self.save_adamw_state and not issubclass(self.optimizer_class, SparseAdamW):
             raise TypeError("scape: save_adamw_state needs SparseAdamW; AdamS has no second moment")
-        known = [name for name in keyword_arguments() if name not in _FROM_THE_FRAMEWORK]
+        refused = [*_FROM_THE_FRAMEWORK, *([] if with_nodes else ["ranks_per_node"])]
+        known = [name for name in keyword_arguments() if name not in refused]
         for name in self.arguments:
             if name not in known:
                 raise TypeError(

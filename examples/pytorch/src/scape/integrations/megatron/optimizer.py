@@ -37,9 +37,9 @@ def get_megatron_optimizer(
 
     Args:
         scape: `density`, `ramp_steps`, `ramp_power`, `wire`, `block_length`, `lag`, `buckets`,
-            `residual_dtype`, `offload_residual` and `overlap_masks`, as for scape.SparseAdamW;
-            `optimizer_class`; and `save_adamw_state`, with which Megatron's own Adam can load the
-            checkpoints too.
+            `residual_dtype`, `offload_residual`, `overlap_masks` and `ranks_per_node`, as for
+            scape.SparseAdamW; `optimizer_class`; and `save_adamw_state`, with which Megatron's own
+            Adam can load the checkpoints too.
 
     Raises:
         ValueError: on all ranks, for an option or a setting of Megatron's that is not supported.
@@ -47,7 +47,8 @@ def get_megatron_optimizer(
     """
     error = None
     try:
-        options = Options(scape)
+        options = Options(scape, with_nodes=True)
+        _host.check_ranks_per_node(options.arguments.get("ranks_per_node", 1))
         groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
         expect_supported(config, model_chunks, groups, options)
         if dump_param_to_param_group_map is not None:

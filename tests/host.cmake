@@ -23,7 +23,7 @@ elseif(SCAPE_SANITIZE)
       compat_communicators compat_collectives compat_views thread_limits checkpoint
       checkpoint_directory checkpoint_faults float16 lagged_mask_allgather layout mask_code
       own_communicator packed_bitmask partitioned_topk_mask sparse_optimizer bounded_staleness
-      threads two_levels wire workspace xxh64 buckets checkpoint_geometry)
+      threads two_levels wire workspace xxh64 buckets checkpoint_geometry resharding)
 endif()
 if(NOT SCAPE_TEST_ALL)
   list(FILTER sanitized EXCLUDE REGEX ^compat_)

@@ -28,9 +28,10 @@
 #include <scape/detail/checkpoint/durable_file.hpp>
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
-#include <scape/detail/checkpoint/run.hpp>
+#include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/comm/gather_values.hpp>
 #include <scape/detail/optimizer/internals.hpp>
+#include <scape/detail/optimizer/serialization.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
 #include <scape/error.hpp>
@@ -85,13 +86,17 @@ class checkpoint_directory {
   //! file cannot be written; and before that, if the folder cannot be read, or has a complete set
   //! of a run that began no earlier than this one: then two trainings save there, or a newer one
   //! has taken over.
+  //!
+  //! With saved_residuals::mean the ranks average their residuals over the communicator first. The
+  //! running job keeps its own; after a load() every rank has the mean. Ranks that pass different
+  //! values all throw argument_error.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
-            Weights const& weights) {
+            Weights const& weights, saved_residuals residuals = saved_residuals::per_rank) {
     auto const who = caller_of("checkpoint_directory::save", optimizer);
     auto const all = checked_weights<false>(who, ctx, optimizer, weights);
     auto const own = share_of(optimizer);
-    gather_reports(who, ctx, optimizer, {});  // a set without all ranks' files is of no use
+    auto const mean = begin_save(who, ctx, optimizer, residuals);
     if (run_.number == 0) run_ = run_of(optimizer);
     checkpoint_set now{run_.number, optimizer.calls(), run_.id, who.size};
     if (now.run == 0 || now.step <= run_.saved) {  // new, or it may have gone back
@@ -117,7 +122,7 @@ class checkpoint_directory {
     listing there;
     std::exception_ptr failure;
     try {
-      there = write_file(who, ctx, own, detail::runs_of(all), now);
+      there = write_file(who, ctx, own, detail::runs_of(all), mean, now);
     } catch (peer_error const&) {
       throw;
     } catch (...) {  // of this rank alone; the others are waiting for it
@@ -131,8 +136,8 @@ class checkpoint_directory {
   //! For whatever converts to a span, such as {pointer, length}.
   template <detail::library_optimizer Optimizer>
   void save(typename Optimizer::context_type const& ctx, Optimizer& optimizer,
-            std::span<float const> weights) {
-    save<Optimizer, std::span<float const>>(ctx, optimizer, weights);
+            std::span<float const> weights, saved_residuals residuals = saved_residuals::per_rank) {
+    save<Optimizer, std::span<float const>>(ctx, optimizer, weights, residuals);
   }
 
   //! Restores weights and optimizer from the newest complete set whose files are whole and fit this
@@ -140,9 +145,9 @@ class checkpoint_directory {
   //! checkpoint files, or only those of a first save that was interrupted. Collective: all ranks
   //! take the same set, or all throw checkpoint_error, and weights, optimizer and this object are
   //! as they were: if the folder or a file cannot be read, or if no set can be used. Deletes
-  //! nothing but what killed processes had half written. Needs memory for a second copy of weights
-  //! and state. With `last`, for a training that goes back: only sets up to this step count, and
-  //! once one is loaded, later ones are deleted.
+  //! nothing but what killed processes had half written. Needs host memory for a second copy of
+  //! this rank's weights and state. With `last`, for a training that goes back: only sets up to
+  //! this step count, and once one is loaded, later ones are deleted.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
@@ -161,15 +166,17 @@ class checkpoint_directory {
       using weight = typename decltype(all)::value_type;
       std::vector<weight> staged;
       std::optional<typename decltype(local)::loaded_state> state;
-      auto own = attempt(outcome::damaged, [&](report&) {
+      auto own = attempt(outcome::damaged, [&](report& r) {
         state.emplace(local.optimizer.start_load(ctx));
-        staged = detail::set_reader{who, folder_, result.set, state->loader_}.read<weight>();
+        detail::set_reader reader{who, folder_, result.set, state->loader_};
+        staged = reader.read<weight>();
+        r.balance = reader.reading.balance();
       });
       std::erase_if(untried, [&](checkpoint_set const& set) { return !(set < result.set); });
       if (!untried.empty()) own.next = untried.back();
       ranks = gather_reports(who, ctx, optimizer, own);
-      auto const bad = std::ranges::find(ranks, outcome::damaged, &report::result);
-      if (bad == ranks.end()) {
+      auto const why = why_unusable(result.set, ranks);
+      if (why.empty()) {
         local.optimizer.restore(*state);
         detail::place_weights<typename Optimizer::context_type>(
             who, staged.data(), state->loader_.target().runs, detail::runs_of(all));
@@ -184,7 +191,7 @@ class checkpoint_directory {
         return loaded_checkpoint{result.set, std::move(result.passed_over)};
       }
       auto& text = result.passed_over;
-      text += (text.empty() ? "" : "; ") + std::string(bad->why.data());
+      text += (text.empty() ? "" : "; ") + why;
     }
     for (auto const& rank : ranks) {
       if (rank.next.ranks == 0) continue;
@@ -253,9 +260,11 @@ class checkpoint_directory {
   //! What a rank tells the others.
   struct report {
     outcome result = outcome::good;
-    std::int64_t runs = 0;  // the greatest number of one in the folder
-    std::uint64_t id = 0;   // for the new one; that of rank 0 counts
-    checkpoint_set next;    // the newest complete set that is untried
+    std::int64_t runs = 0;      // the greatest number of one in the folder
+    std::uint64_t id = 0;       // for the new one; that of rank 0 counts
+    checkpoint_set next;        // the newest complete set that is untried
+    std::uint64_t balance = 0;  // see shared_reading.hpp
+    saved_residuals residuals = saved_residuals::per_rank;
     std::array<char, 512> why = {};
   };
 
@@ -299,7 +308,8 @@ class checkpoint_directory {
   }
   template <class Optimizer>
   detail::checkpoint_run& run_of(Optimizer& optimizer) const {
-    return detail::internals::of(share_of(optimizer).optimizer).runs[folder_.string()];
+    return detail::run_in(detail::internals::of(share_of(optimizer).optimizer).runs,
+                          folder_.string());
   }
   void expect_own(detail::caller who, checkpoint_set const& set) const {
     if (set.ranks == 0 || run_.owns(set)) return;
@@ -332,11 +342,54 @@ class checkpoint_directory {
           "' has a later step in an older format; move the run-* files away to continue from it";
     }
   }
+  //! What is wrong with a set that all ranks have tried to read; "" if nothing is.
+  [[nodiscard]] std::string why_unusable(checkpoint_set const& set,
+                                         std::span<report const> ranks) const {
+    std::uint64_t total = 0;
+    for (auto const& rank : ranks) {
+      if (rank.result == outcome::damaged) return rank.why.data();
+      total += rank.balance;
+    }
+    if (total == 0) return {};
+    return "the ranks have read different bytes from the set of '" + path(set, 0).string() +
+           "'; a copy of a file is corrupt, or the ranks' layouts or options differ";
+  }
+
+  //! Collective, since a set without all ranks' files is of no use. Returns the state with the
+  //! residuals' mean, if that is to be saved.
+  template <class Optimizer>
+  static std::optional<detail::mean_state> begin_save(detail::caller who,
+                                                      typename Optimizer::context_type const& ctx,
+                                                      Optimizer& optimizer,
+                                                      saved_residuals residuals) {
+    bool const mean = residuals == saved_residuals::mean;
+    detail::expect(mean || residuals == saved_residuals::per_rank, who,
+                   "residuals is neither per_rank nor mean");
+    auto& state = detail::internals::of(share_of(optimizer).optimizer);
+    if (mean) state.expect_ready(who, ctx);
+    report own;
+    own.residuals = residuals;
+    for (auto const& rank : gather_reports(who, ctx, optimizer, own)) {
+      detail::expect(rank.residuals == residuals, who,
+                     "only some ranks save the residuals' mean; pass the same value on all");
+    }
+    if (!mean) return std::nullopt;
+    auto const average = [&] {
+      return detail::mean_state(who, ctx, *state.comm, state.where,
+                                detail::view_of(who, state, ctx));
+    };
+    if constexpr (detail::has_parts<Optimizer>) {
+      return detail::on_level(*optimizer.ranks_, detail::level::between_nodes, average);
+    } else {
+      return average();
+    }
+  }
   //! Writes this rank's file of `now`. Returns what the folder had before, and whether it has the
   //! marker of a first save.
   template <class Context, class Share, class Weights>
   listing write_file(detail::caller who, Context const& ctx, Share const& own,
-                     Weights const& weights, checkpoint_set const& now) const {
+                     Weights const& weights, std::optional<detail::mean_state> const& mean,
+                     checkpoint_set const& now) const {
     auto there = list(who);
     for (auto const& [set, ranks] : there.sets) {
       if (detail::is_complete(set, ranks) && set.run >= run_.number) expect_own(who, set);
@@ -352,7 +405,7 @@ class checkpoint_directory {
         detail::write_weights(who, out, now, own.optimizer.parameters(),
                               detail::internals::of(own.optimizer).where.runs, own.optimizer.rank(),
                               weights, detail::runtime<Context>::copy);
-        own.optimizer.save(ctx, out);
+        mean ? mean->save(who, out) : own.optimizer.save(ctx, out);
       });
     } catch (std::system_error const& e) {
       detail::fail_checkpoint(who, "cannot write '" + name.string() + "': " + e.code().message());

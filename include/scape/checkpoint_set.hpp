@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! How checkpoint_directory identifies a checkpoint.
+//! How checkpoint_directory identifies a checkpoint, and what one holds.
 
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
@@ -36,6 +36,12 @@ struct checkpoint_set {
   //! Older first.
   // NOLINTNEXTLINE(modernize-use-nullptr): clang-tidy 14 misreads the defaulted comparison
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
+};
+
+//! What checkpoint_directory::save() keeps of the error-feedback residuals.
+enum class saved_residuals : std::uint8_t {
+  per_rank,  //!< each rank's own, so that a restart on the same ranks is bitwise
+  mean       //!< their mean, sharded, so that a checkpoint does not grow with the ranks
 };
 
 //! What a training continues from. It binds as `auto [set, passed_over]`.

@@ -114,7 +114,16 @@ class runless_folder {
   checkpoint_listing there_;
 };
 
-//! The inverse of read_format2_weights().
+//! Reads the shard that begins at `begin`, and returns where it ends.
+inline std::int64_t read_format2_weights(format2::reader from, std::int64_t begin,
+                                         std::span<float> weights) {
+  auto const range = read_weights_header(from, {}, 0, std::ssize(weights));
+  from.expect_same("the first weight", range.begin, begin);
+  read_weight_values(from, {range}, {{0, std::ssize(weights)}}, weights);
+  return range.end;
+}
+
+//! Its inverse.
 inline void write_format2_weights(std::ostream& out, layout const& l, int shard,
                                   std::span<float const> weights) {
   fnv1a hash;

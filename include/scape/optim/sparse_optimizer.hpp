@@ -349,12 +349,12 @@ class sparse_optimizer {
   };
   [[nodiscard]] loaded_state read(context_type const& ctx, std::istream& in) {
     auto state = start_load(ctx);
-    state.loader_.add_own(in);
+    detail::load_own_stream(state.loader_, in);
     return state;
   }
   [[nodiscard]] loaded_state read(context_type const& ctx, std::span<std::istream* const> files) {
     auto state = start_load(ctx);
-    state.loader_.add_all(files);
+    detail::load_streams(state.loader_, files);
     return state;
   }
   void restore(loaded_state& state) { detail::restore_state(state_, state.loader_); }

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Formats 6 and 7, in which an optimizer's state is saved, one file per rank.
+//! Formats 6 to 8, in which an optimizer's state is saved, one file per rank.
 //!
 //! Little-endian, numbers of 64 bits but for the version: "scapeopt", the version (32 bits); rank,
 //! number of ranks P, lag, steps, skipped steps; the update rule's name; the number of tensors, and
@@ -12,7 +12,12 @@
 //! hash was right.
 //!
 //! Format 7 is written only for several buckets or a bfloat16 residual. The number of buckets B
-//! follows the skipped steps, and there are B P + 1 boundaries: see buckets/geometry.hpp.
+//! follows the skipped steps, and there are B P + 1 boundaries: see geometry/buckets.hpp.
+//!
+//! Format 8 has the header of format 7. In place of the residual it has the rank's shard of the
+//! residuals' mean, and of the masks only that shard's words.
+//!
+//! The functions are templates so that only a program that saves or loads compiles them.
 
 #include <algorithm>
 #include <array>
@@ -27,6 +32,7 @@
 #include <vector>
 
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/geometry/node_parts.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
@@ -48,6 +54,9 @@ struct checkpoint_header {
 //! The owner's weights minus the model's, and that section's name while it holds them whole.
 inline constexpr std::string_view rest_section = "rest of weights";
 inline constexpr std::string_view master_section = "master weights";
+
+inline constexpr std::string_view residual_section = "residual", mean_section = "mean residual";
+inline constexpr std::string_view masks_section = "masks";
 
 //! How a part of the state is spread over the ranks.
 enum class spread : std::uint8_t {
@@ -90,6 +99,7 @@ struct checkpoint_section {
 
 inline constexpr magic_bytes checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', 'p', 't'};
 inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version = 7;
+inline constexpr std::uint32_t mean_checkpoint_version = 8, nameless_checkpoint_version = 2;
 
 //! The header of one file. The loader validates it.
 struct stored_header {
@@ -100,25 +110,43 @@ struct stored_header {
   std::int64_t skipped = 0;
   std::vector<std::int64_t> boundaries = {};  //!< of the shards that were saved
   double beta1 = 0;
-  // Not in format 2.
   std::int64_t ranks = 0;
+  // Not in format 2.
   std::string rule = {};
   std::vector<std::string> names = {};
   std::vector<std::int64_t> lengths = {};
+  //! Only in format 2: written by dense_optimizer, so the file holds only moments.
+  bool dense = false;
 };
 
-//! Chooses the version itself.
-inline void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
-                            std::span<checkpoint_section const> sections) {
-  auto const buckets = (std::ssize(header.boundaries) - 1) / header.ranks;
-  bool const newer = buckets > 1 || std::ranges::any_of(sections, [](auto const& section) {
-                       return section.kind == spread::summed && section.element != sizeof(float);
-                     });
-  hashing_writer to(who, out);
-  to.write(checkpoint_magic);
-  to.value(newer ? bucket_checkpoint_version : checkpoint_version);
+//! One rank's state as a file would have it. The sections refer to the optimizer's memory.
+struct state_view {
+  model_part part;
+  stored_header header;
+  std::vector<checkpoint_section> sections;
+
+  //! Of the whole job.
+  [[nodiscard]] int ranks() const noexcept { return static_cast<int>(header.ranks) * part.count; }
+};
+
+//! The oldest format that can hold a state.
+template <class = void>
+[[nodiscard]] std::uint32_t version_for(stored_header const& header,
+                                        std::span<checkpoint_section const> sections) {
+  bool newer = std::ssize(header.boundaries) - 1 > header.ranks;
+  for (auto const& section : sections) {
+    if (section.name == mean_section) return mean_checkpoint_version;
+    newer = newer || (section.kind == spread::summed && section.element != sizeof(float));
+  }
+  return newer ? bucket_checkpoint_version : checkpoint_version;
+}
+
+//! Writes the header after magic and version.
+template <class Writer>
+void write_header(Writer& to, std::uint32_t version, stored_header const& header) {
   to.write(std::array{header.rank, header.ranks, header.lag, header.step, header.skipped});
-  if (newer) to.value(std::int64_t{buckets});
+  if (version != checkpoint_version)
+    to.value(std::int64_t{(std::ssize(header.boundaries) - 1) / header.ranks});
   to.text(header.rule);
   to.value(std::int64_t{std::ssize(header.names)});
   for (std::size_t t = 0; t < header.names.size(); ++t) {
@@ -128,6 +156,17 @@ inline void save_checkpoint(caller who, std::ostream& out, stored_header const& 
   to.write(header.boundaries);
   to.value(header.beta1);
   to.hash();
+}
+
+//! Chooses the version itself.
+template <class = void>
+void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
+                     std::span<checkpoint_section const> sections) {
+  auto const version = version_for(header, sections);
+  hashing_writer to(who, out);
+  to.write(checkpoint_magic);
+  to.value(version);
+  write_header(to, version, header);
   to.value(std::int64_t{std::ssize(sections)});
   for (auto const& section : sections) {
     to.text(section.name);
@@ -140,12 +179,12 @@ inline void save_checkpoint(caller who, std::ostream& out, stored_header const& 
 
 //! Reads the header after magic and version. `ranks` and `tensors` are the numbers to expect, where
 //! they are known; the latter only limits what is read.
-inline stored_header read_header(hashing_reader& from, std::uint32_t version,
-                                 std::optional<int> ranks = {},
-                                 std::optional<std::int64_t> tensors = {}) {
+template <class Reader>
+stored_header read_header(Reader& from, std::uint32_t version, std::optional<int> ranks = {},
+                          std::optional<std::int64_t> tensors = {}) {
   auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
   if (ranks) from.expect_same("the number of ranks", size, std::int64_t{*ranks});
-  auto const buckets = version == bucket_checkpoint_version ? from.number() : 1;
+  auto const buckets = version == checkpoint_version ? 1 : from.number();
   if (size < 1 || size > max_shards || buckets < 1 || buckets > max_buckets)
     from.fail("the file's number of ranks or of buckets cannot be");
   stored_header header{version, rank, lag, step, skipped, {}, 0, size, from.text()};
@@ -165,9 +204,9 @@ inline stored_header read_header(hashing_reader& from, std::uint32_t version,
 }
 
 //! Refuses another rule or model. The file must have `lengths` elements of the model's tensors.
-inline void expect_model(hashing_reader const& from, stored_header const& file,
-                         std::string_view rule, layout const& model,
-                         std::span<std::int64_t const> lengths) {
+template <class Reader>
+void expect_model(Reader const& from, stored_header const& file, std::string_view rule,
+                  layout const& model, std::span<std::int64_t const> lengths) {
   if (file.rule != rule)
     from.fail("the update rule in the file is " + file.rule + ", expected " + std::string(rule));
   auto const spans = model.spans();

@@ -31,7 +31,7 @@
 
 namespace scape::detail::format2 {
 
-inline constexpr std::uint32_t version = 2;
+inline constexpr std::uint32_t version = nameless_checkpoint_version;
 
 //! The hash pads each read to whole words, so a field may only be split at multiples of 8 bytes.
 using reader = basic_hashing_reader<fnv1a>;
@@ -68,13 +68,9 @@ using reader = basic_hashing_reader<fnv1a>;
   return {who, in, hash};
 }
 
-struct header {
-  stored_header common;
-  bool dense = false;  //!< written by dense_optimizer: the file holds only moments
-};
-
 //! Reads the header after magic and version. Refuses another rule, model or number of ranks.
-inline header read_header(reader& from, checkpoint_header const& expected, layout const& layout,
+template <class Reader>
+stored_header read_header(Reader& from, checkpoint_header const& expected, layout const& layout,
                           int ranks) {
   auto const [shards, model, rule] = from.value(std::array<std::uint64_t, 3>{});
   auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
@@ -91,18 +87,19 @@ inline header read_header(reader& from, checkpoint_header const& expected, layou
   }
   // A dense state has no masks in flight, so it fits any lag.
   if (dense) from.expect_same("the lag of a dense optimizer", lag, std::int64_t{0});
-  header result{{version, rank, dense ? expected.lag : lag, step, skipped, {}, expected.beta1},
-                dense};
-  for (std::int64_t p = 0; p <= size; ++p) result.common.boundaries.push_back(from.number());
+  stored_header result{version,        rank, dense ? expected.lag : lag, step, skipped, {},
+                       expected.beta1, size};
+  result.dense = dense;
+  for (std::int64_t p = 0; p <= size; ++p) result.boundaries.push_back(from.number());
   return result;
 }
 
 //! Reads the number of sections and returns their names in format 6, in file order.
-inline std::vector<std::string_view> read_section_names(reader& from, bool dense,
-                                                        bool second_moment) {
+template <class Reader>
+std::vector<std::string_view> read_section_names(Reader& from, bool dense, bool second_moment) {
   std::vector<std::string_view> names = {"first moment"};
   if (second_moment) names.emplace_back("second moment");
-  if (!dense) names.insert(names.end(), {"residual", "age", "masks"});
+  if (!dense) names.insert(names.end(), {residual_section, "age", masks_section});
   auto const count = from.number();
   // Only the CUDA backend wrote these, and not for an empty shard.
   if (!dense && count == std::ssize(names) + 1) names.push_back(master_section);
@@ -118,9 +115,10 @@ inline std::vector<std::string_view> read_section_names(reader& from, bool dense
 //! Converts a file's ring of masks, which is indexed by steps taken, to that of format 6, which is
 //! indexed by calls and has one slot less. A step for which the file has no mask sends everything;
 //! `stored` is empty for a dense optimizer. `file` must have been validated.
-[[nodiscard]] inline std::vector<mask_word> convert_masks(stored_header const& file,
-                                                          std::int64_t words_per_shard,
-                                                          std::span<mask_word const> stored) {
+template <class = void>
+[[nodiscard]] std::vector<mask_word> convert_masks(stored_header const& file,
+                                                   std::int64_t words_per_shard,
+                                                   std::span<mask_word const> stored) {
   auto const at = [](std::int64_t i) { return static_cast<std::size_t>(i); };
   auto const ranks = file.boundaries.size() - 1, block = at(words_per_shard);
   auto const words = ranks * block;

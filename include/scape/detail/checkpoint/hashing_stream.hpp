@@ -24,6 +24,14 @@ namespace scape::detail {
   throw checkpoint_error(std::string(who.operation), what, who.rank, who.size);
 }
 
+//! Fails unless a number in a file is what it must be.
+template <class Number>
+void expect_in_file(caller who, std::string_view what, Number got, Number want) {
+  if (got == want) return;
+  fail_checkpoint(who, std::string(what) + " in the file is " + std::to_string(got) +
+                           ", expected " + std::to_string(want));
+}
+
 //! Of the texts in a file, so that a damaged length takes no memory to speak of.
 inline constexpr std::size_t longest_text = 1 << 16;
 
@@ -109,12 +117,9 @@ class basic_hashing_reader {
   void expect_magic(magic_bytes const& magic, std::string_view what) {
     if (value(magic_bytes{}) != magic) fail("this is not " + std::string(what));
   }
-  //! Fails unless a number in the file is what it must be.
   template <class Number>
   void expect_same(std::string_view what, Number got, Number want) const {
-    if (got == want) return;
-    fail(std::string(what) + " in the file is " + std::to_string(got) + ", expected " +
-         std::to_string(want));
+    expect_in_file(who_, what, got, want);
   }
   [[noreturn]] void fail(std::string const& what) const { fail_checkpoint(who_, what); }
 

@@ -2,13 +2,16 @@
 #pragma once
 
 //! @file
-//! The names of checkpoint files, and which of them a folder holds.
+//! The names of checkpoint files, which of them a folder holds, and which a training may delete.
 
+#include <algorithm>
 #include <charconv>
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
 #include <limits>
+#include <map>
+#include <memory>
 #include <optional>
 #include <set>
 #include <string>
@@ -23,6 +26,41 @@
 #include <scape/error.hpp>
 
 namespace scape::detail {
+
+//! For each set, the ranks whose files exist.
+using checkpoint_files = std::map<checkpoint_set, std::set<int>>;
+
+[[nodiscard]] inline bool is_format2(checkpoint_set const& set) noexcept {
+  return set.run == 0 && set.ranks > 0;
+}
+
+struct checkpoint_run {
+  std::int64_t number = 0;  //!< 0 until the run begins
+  std::uint32_t id = 0;
+  checkpoint_set loaded = {};  //!< the set that it began with
+  checkpoint_files seen = {};  //!< the folder's content at that time
+  bool migrated = false;       //!< the training has loaded a format 2 set
+  std::int64_t saved = 0;      //!< the last step that it saved
+
+  [[nodiscard]] bool owns(checkpoint_set const& set) const noexcept {
+    return number > 0 && set.run == number && set.id == id;
+  }
+  //! True for this run's sets, and for those that have gained no file since it began. Format 2 sets
+  //! count only if the training continues one: 0.2b started from step 0 beside them, so they
+  //! may be the only copy of a longer training.
+  [[nodiscard]] bool may_delete(checkpoint_set const& set, std::set<int> const& ranks) const {
+    if (is_format2(set) && !migrated) return false;
+    auto const before = seen.find(set);
+    return owns(set) || (before != seen.end() && std::ranges::includes(before->second, ranks));
+  }
+};
+
+//! The optimizer's run in a folder.
+[[nodiscard]] inline checkpoint_run& run_in(checkpoint_runs& runs, std::string const& folder) {
+  using by_folder = std::map<std::string, checkpoint_run>;
+  if (!runs) runs = std::make_shared<by_folder>();
+  return (*static_cast<by_folder*>(runs.get()))[folder];
+}
 
 inline constexpr std::int64_t most_checkpoint_runs = std::int64_t{1} << 53;
 

@@ -2,14 +2,21 @@
 #pragma once
 
 //! @file
-//! Assembles one rank's optimizer state from files of any released format, and reshards it.
+//! Assembles one rank's optimizer state by a reshard_plan, from the state of any earlier job.
+//!
+//! A source (stream_source.hpp, memory_source.hpp, communicator_source.hpp) drives the loader:
+//!
+//!     describe()  an old rank's header, which is checked against the optimizer and the others
+//!     open()      one of its sections, whose size is checked
+//!     runs()      what this rank takes of that section
+//!     take()      these runs' bytes, in pieces; those of one element by ascending old rank
+//!     finish()    once all that needs() names is there
 
 #include <algorithm>
 #include <bit>
 #include <cstddef>
 #include <cstdint>
-#include <istream>
-#include <map>
+#include <cstring>
 #include <optional>
 #include <span>
 #include <string>
@@ -20,310 +27,349 @@
 #include <scape/config.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/format.hpp>
-#include <scape/detail/checkpoint/format2.hpp>
-#include <scape/detail/checkpoint/hashing_stream.hpp>
-#include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/detail/checkpoint/staged_state.hpp>
-#include <scape/detail/geometry/buckets.hpp>
+#include <scape/detail/geometry/reshard_buckets.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {
 
-//! Collects one rank's state from files of the same model, saved with any ranks, nodes, buckets and
-//! shards. The state stays as it is until commit(). Of the summed parts, rank r of P takes those of
-//! the old ranks r, r + P, r + 2P, ...; in a hierarchy, these count nodes.
-class checkpoint_loader {
+//! A section of an old rank.
+struct stored_array {
+  int source = 0;
+  std::size_t section = 0;  //!< the optimizer's, which it goes to
+  route how = route::sharded;
+  bool masks = false;       //!< they are taken whole or not at all
+  std::size_t element = 0;  //!< bytes
+  std::int64_t length = 0;
+};
+
+//! `bytes` are an array's elements from `first` on. Calls f(piece, its bytes) for what each of the
+//! runs has of them.
+template <class F>
+void for_each_cut(std::span<reshard_run const> runs, std::size_t element, std::int64_t first,
+                  std::span<std::byte const> bytes, F const& f) {
+  for (auto const& run : runs) {
+    auto const piece = run.cut(first - run.from, static_cast<std::int64_t>(bytes.size() / element));
+    if (piece.length == 0) continue;
+    f(piece, bytes.subspan(static_cast<std::size_t>(piece.from - first) * element,
+                           static_cast<std::size_t>(piece.length) * element));
+  }
+}
+
+//! Ranks are numbered node by node, as a checkpoint's files are. The optimizer stays as it is until
+//! commit(). Every refusal is a checkpoint_error. A template so that only a program that loads
+//! compiles it.
+template <class Unused = void>
+class basic_checkpoint_loader {
  public:
   //! `sections` are what commit() replaces. `expected` says nothing of the steps. Refers to `model`
   //! and `to`.
-  checkpoint_loader(caller who, checkpoint_header expected, layout const& model, geometry const& to,
-                    std::vector<checkpoint_section> sections)
+  basic_checkpoint_loader(caller who, checkpoint_header expected, layout const& model,
+                          geometry const& to, std::vector<checkpoint_section> sections)
       : who_(who),
         header_(std::move(expected)),
         model_(&model),
         to_(&to),
         sections_(std::move(sections)),
-        staged_(to, who.rank, sections_),
-        read_(sections_.size()) {
+        new_job_(with_part({}, to)) {
     header_.whole_master_weights = false;  // the files decide
+    for (int i = 0; i < to.part.count; ++i) {
+      if (i == to.part.index) continue;
+      new_job_.parts[at(i)] =
+          end_to_end(part_runs(model.size(), {i, to.part.count}, static_cast<int>(to.runs.size())));
+    }
   }
 
-  //! Reads and checks the state in file `number` of so many, each of them once and a part's in
-  //! ascending order. `part` is the file's, if the caller has read that header. Returns false,
-  //! after the header, if this rank needs nothing else of it.
-  bool add(std::istream& in, int number, int files, std::optional<model_part> part = {},
-           bool reads_all = false) {
-    hashing_reader from(who_, in);
-    auto magic = from.value(magic_bytes{});
-    if (magic == part_magic && !part) {
-      part = read_part(from, files);
-      from = hashing_reader(who_, in);
-      magic = from.value(magic_bytes{});
-    }
-    if (magic != checkpoint_magic) from.fail("this is not a saved optimizer state");
-    auto const count = part.value_or(model_part{}).count;
-    from.expect_same("the rank within the node", part.value_or(model_part{}).index, number % count);
-    old_rank const old{{number % count, count}, number / count, files / count, reads_all};
+  //! Before describe(): old ranks whose state no source has. What only they had becomes zeros.
+  void set_lost(std::vector<int> sources) { lost_ = std::move(sources); }
 
-    auto const version = from.value(std::uint32_t{});
-    if (version == format2::version)
-      return read_format2(format2::reader_after_version(who_, in), old);
-    if (version != checkpoint_version && version != bucket_checkpoint_version) {
-      from.fail("the format version in the file is " + std::to_string(version) + ", expected " +
-                std::to_string(checkpoint_version) + ", " +
-                std::to_string(bucket_checkpoint_version) + " or " +
-                std::to_string(format2::version));
+  //! The header of old rank `source` of so many, which has `part` of the model. A source may be
+  //! described more than once.
+  void describe(int source, int sources, model_part part, stored_header const& file) {
+    auto const nodes = sources / part.count;
+    expect_same("the rank within the node", part.index, source % part.count);
+    expect_same("the number of ranks", file.ranks, nodes);
+    auto const buckets = static_cast<int>((std::ssize(file.boundaries) - 1) / nodes);
+    geometry there{part, nodes, part_runs(model_->size(), part, buckets), file.boundaries};
+    if (file.version != nameless_checkpoint_version)
+      expect_model(*this, file, header_.rule, *model_, lengths_within(*model_, there.runs));
+    expect_same("the rank", file.rank, source / part.count);
+    expect_same("the lag", file.lag, header_.lag);
+    constexpr auto most = std::int64_t{1} << 53;
+    if (std::min(file.step, file.skipped) < 0 || std::max(file.step, file.skipped) > most) {
+      fail("the file says " + std::to_string(file.step) + " steps and " +
+           std::to_string(file.skipped) + " skipped ones, which cannot be");
     }
-    auto const file = read_header(from, version, old.ranks, std::ssize(model_->spans()));
-    expect_model(from, file, header_.rule, *model_, lengths_within(*model_, runs_of(file, old)));
-    if (!accept_header(from, file, old)) return false;
-    for (auto left = from.number(); left > 0; --left) read_section(from, from.text(), old);
-    from.hash();
-    return true;
+    if (!there.is_consistent()) fail("the shards in the file do not cover the tensors");
+    if (std::bit_cast<std::uint64_t>(file.beta1) >= std::bit_cast<std::uint64_t>(1.0))  // or NaN
+      fail("beta1 in the file is outside [0, 1)");
+    if (!plan_) begin(file, there);
+    if (file.version != version_) fail("the files have different format versions");
+    if (file.dense != dense_) fail("the files are of different optimizers");
+    expect_same("the step", file.step, header_.step);
+    expect_same("the number of skipped steps", file.skipped, header_.skipped);
+    accept_part(std::move(there));
+    ranks_[at(source)].unit = static_cast<float>((1 - header_.beta1) / (1 - file.beta1));
+  }
+  //! Whether this rank takes anything of an old one, whose part was described.
+  [[nodiscard]] bool needs(int source) const {
+    auto const takes = [&](route how) { return plan_->count(how, source, rank()) > 0; };
+    if (has_mean()) return takes(route::gathered);
+    return takes(route::sharded) || takes(route::summed) || takes(route::replicated);
   }
 
-  //! Once the files that this rank needs are there; add_own() and add_all() do it themselves.
+  //! A section of `size` bytes of a described rank. Nothing if the optimizer has no use for it.
+  [[nodiscard]] std::optional<stored_array> open(int source, std::string_view name,
+                                                 std::uint64_t size) {
+    auto const found = array_of(source, name, size);
+    if (!found) return {};
+    expect_size(size, *found);
+    auto& opened = ranks_[at(source)].opened;
+    if ((opened >> found->section & 1U) != 0) fail("a file has two of " + std::string(name));
+    opened |= 1U << found->section;
+    return found;
+  }
+  [[nodiscard]] std::vector<reshard_run> runs(stored_array const& array) const {
+    std::vector<reshard_run> result;
+    plan_->for_each_run(array.how, array.source, rank(),
+                        [&](reshard_run const& run) { result.push_back(run); });
+    if (array.masks && !result.empty()) result = {{array.source, rank(), 0, 0, array.length}};
+    return result;
+  }
+  //! `piece` is a part of one of this rank's runs. Masks come in order, and may come unasked, to be
+  //! compared with those of the other ranks.
+  void take(stored_array const& array, reshard_run const& piece, std::span<std::byte const> bytes) {
+    if (array.masks) return take_masks(array, bytes);
+    if (array.how == route::sharded) return staged_->put(array.section, piece.to, bytes);
+    auto const unit = ranks_[at(array.source)].unit;
+    bool const mean = array.how == route::gathered;
+    staged_->add(array.section, piece.to, bytes, array.element,
+                 mean ? unit : plan_->residual_scale(unit),
+                 mean || plan_->from().node_of(array.source) == who_.rank);
+  }
+
   void finish() {
-    if (found_ != length_of(staged_.owned()))
-      fail_checkpoint(who_, "the files do not have the whole shard");
-    for (std::size_t s = 0; s < sections_.size(); ++s) {
-      auto const expected = files_ - (sections_[s].name == rest_section ? empty_shards_ : 0);
-      if (read_[s] == expected || (read_[s] == 0 && (dense_ || !sections_[s].required))) continue;
-      fail_checkpoint(who_, "a file has no " + std::string(sections_[s].name));
+    std::int64_t covered = 0;
+    for (auto const& part : parts_) covered += overlap_of(part.where.runs, to_->runs);
+    if (!plan_ || covered != to_->size()) fail("the files do not have the whole shard");
+    for (int source = 0; source < plan_->from().ranks(); ++source) {
+      if (!plan_->is_lost(source)) expect_sections(source);
     }
-    for (auto const& [index, part] : parts_) {
-      if (!staged_.add_masks(part.where, part.masks))
-        fail_checkpoint(who_, "a mask in the file goes beyond the end of a shard");
-    }
-    masks_ = staged_.finish(*model_, sections_);
-    if (masks_.empty()) return;
+    // Not earlier, since the checksum of a corrupt file is the better explanation.
+    if (other_masks_) fail("the masks are not those of the other ranks");
+    if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
+    staged_->finish(*model_);
+    if (masks().empty()) return;
     xxh64 hash;
-    hash.add(std::as_bytes(std::span(masks_)));
+    hash.add(std::as_bytes(masks()));
     masks_hash_ = hash.value();
   }
-  //! This rank's own file alone, which must have the same shards.
-  void add_own(std::istream& in) {
-    add(in, to_->part.file_of(who_.rank), who_.size * to_->part.count, {}, true);
-    if (parts_.begin()->second.where != *to_) {
-      fail_checkpoint(who_, "the shards in the file begin elsewhere; load the files of all ranks");
-    }
-    finish();
-  }
-  //! The files of all old ranks, in their order.
-  void add_all(std::span<std::istream* const> files) {
-    if (files.empty()) fail_checkpoint(who_, "there are no files");
-    auto const count = static_cast<int>(files.size());
-    for (int f = 0; f < count; ++f) add(*files[at(f)], f, count, {}, to_->part.count == 1);
-    finish();
-  }
-
-  [[nodiscard]] layout const& model() const noexcept { return *model_; }
-  [[nodiscard]] geometry const& target() const noexcept { return *to_; }
-  //! The runs of an old part, once any file was added.
-  [[nodiscard]] run_list old_runs(model_part part) const {
-    auto const buckets = parts_.begin()->second.where.runs.size();
-    return part_runs(model_->size(), part, static_cast<int>(buckets));
-  }
-  //! Steps taken.
-  [[nodiscard]] std::int64_t steps() const noexcept { return header_.step; }
-  //! Steps taken and skipped.
-  [[nodiscard]] std::int64_t calls() const noexcept { return header_.step + header_.skipped; }
-  //! The masks as the optimizer has them, and their hash, which is the same on all its ranks.
-  [[nodiscard]] std::span<mask_word const> masks() const noexcept { return masks_; }
-  [[nodiscard]] std::uint64_t masks_hash() const noexcept { return masks_hash_; }
-
   //! Replaces the state and returns how far it has come.
   checkpoint_header const& commit() {
     for (std::size_t s = 0; s < sections_.size(); ++s) {
-      auto const bytes = staged_.bytes(s);
+      auto const bytes = staged_->bytes(s);
       sections_[s].copy(who_, sections_[s].bytes.data(), bytes.data(), bytes.size());
     }
     return header_;
   }
 
+  // What is loaded into.
+  [[nodiscard]] caller who() const noexcept { return who_; }
+  [[nodiscard]] int rank() const noexcept { return to_->part.file_of(who_.rank); }
+  [[nodiscard]] layout const& model() const noexcept { return *model_; }
+  [[nodiscard]] geometry const& target() const noexcept { return *to_; }
+  [[nodiscard]] checkpoint_header const& header() const noexcept { return header_; }
+  [[nodiscard]] bool has(std::string_view name) const noexcept {
+    return index_of(name) < sections_.size();
+  }
+  [[noreturn]] void fail(std::string const& what) const { fail_checkpoint(who_, what); }
+
+  // After describe().
+  //! It knows the old parts that were described, and the shards of this rank's part.
+  [[nodiscard]] reshard_plan const& plan() const noexcept { return *plan_; }
+  [[nodiscard]] bool has_mean() const noexcept { return version_ == mean_checkpoint_version; }
+  [[nodiscard]] geometry const& old_part(int source) const { return part_of(source).where; }
+  //! Also of a part that was not described.
+  [[nodiscard]] run_list old_runs(model_part part) const {
+    return part_runs(model_->size(), part, buckets_);
+  }
+  //! Steps taken.
+  [[nodiscard]] std::int64_t steps() const noexcept { return header_.step; }
+  //! Steps taken and skipped.
+  [[nodiscard]] std::int64_t calls() const noexcept { return header_.step + header_.skipped; }
+  //! The runs that this rank would have taken from lost ranks.
+  [[nodiscard]] std::vector<reshard_run> lost(route how) const {
+    std::vector<reshard_run> result;
+    for (auto const source : lost_)
+      plan_->for_each_run(how, source, rank(), [&](auto const& run) { result.push_back(run); });
+    return result;
+  }
+
+  // After finish().
+  //! The masks as the optimizer has them, and their hash, which is the same on all its ranks.
+  [[nodiscard]] std::span<mask_word const> masks() const noexcept { return staged_->masks(); }
+  [[nodiscard]] std::uint64_t masks_hash() const noexcept { return masks_hash_; }
+
  private:
-  //! Whose file is being read. In a hierarchy its rank is its node.
   struct old_rank {
-    model_part part;
-    int rank, ranks;
-    bool reads_all;
+    unsigned opened = 0;                // a bit for each of the optimizer's sections
+    float unit = 1;                     // of its residual
+    std::vector<mask_word> masks = {};  // until they are whole
   };
-  //! What the files of one part have in common.
-  struct old_part {
+  //! What the ranks of one part have in common.
+  struct known_part {
     geometry where;
-    std::vector<mask_word> masks = {};
+    std::int64_t words_per_rank = 0;
+    std::optional<std::uint64_t> masks_hash = {};
   };
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  [[nodiscard]] bool takes_sums_of(old_rank old) const noexcept {
-    return old.rank % who_.size == who_.rank;
+  void expect_same(std::string_view what, std::int64_t got, std::int64_t want) const {
+    expect_in_file(who_, what, got, want);
   }
-  [[nodiscard]] geometry const& where(old_rank old) const {
-    return parts_.at(old.part.index).where;
+  void expect_size(std::uint64_t size, stored_array const& array) const {
+    expect_in_file(who_, "the size of a part", size,
+                   std::uint64_t{array.element * at(array.length)});
   }
-  [[nodiscard]] run_list runs_of(stored_header const& file, old_rank old) const {
-    auto const buckets = (std::ssize(file.boundaries) - 1) / old.ranks;
-    return part_runs(model_->size(), old.part, static_cast<int>(buckets));
+  [[nodiscard]] known_part const& part_of(int source) const {
+    return parts_[at(source) % parts_.size()];
   }
+  [[nodiscard]] std::int64_t shard_length(int source) const {
+    auto const& owned = plan_->from().owned_by(source);
+    return owned.empty() ? 0 : owned.back().at + owned.back().end - owned.back().begin;
+  }
+  [[nodiscard]] std::int64_t slots() const noexcept { return header_.lag > 1 ? header_.lag : 1; }
   //! The index of a section, or the number of sections if the optimizer has none of that name.
   [[nodiscard]] std::size_t index_of(std::string_view name) const noexcept {
-    return at(std::ranges::find(sections_, name, &checkpoint_section::name) - sections_.begin());
-  }
-  [[nodiscard]] bool has(std::string_view name) const noexcept {
-    return index_of(name) < sections_.size();
+    std::size_t s = 0;
+    while (s < sections_.size() && sections_[s].name != name) ++s;
+    return s;
   }
 
-  bool read_format2(format2::reader from, old_rank old) {
-    auto const file = format2::read_header(from, header_, *model_, old.ranks);
-    if (!parts_.empty() && version_ == format2::version && file.dense != dense_)
-      from.fail("the files are of different optimizers");
+  void begin(stored_header const& file, geometry const& there) {
+    header_.step = file.step;
+    header_.skipped = file.skipped;
+    version_ = file.version;
     dense_ = file.dense;
-    old.reads_all = true;  // only the hash at its end guards the header
-    accept_header(from, file.common, old);
-    auto const block = where(old).words_per_rank();
-    std::vector<mask_word> masks;
-    for (auto const name : format2::read_section_names(from, dense_, has("second moment"))) {
-      if (name != "masks") {
-        read_section(from, name, old);
-        continue;
-      }
-      auto const words = at(format2::mask_slots(header_.lag) * old.ranks * block);
-      from.expect_same("the size of the masks", from.value(std::uint64_t{}),
-                       std::uint64_t{words * sizeof(mask_word)});
-      masks = read_words(from, words);
-      ++read_.at(index_of(name));
-    }
-    from.hash();
-    accept_masks(old, format2::convert_masks(file.common, block, masks));
-    return true;
+    buckets_ = static_cast<int>(there.runs.size());
+    parts_.resize(at(there.part.count));
+    ranks_.resize(parts_.size() * at(there.ranks));
+    staged_.emplace(*to_, sections_, !has_mean() && who_.rank + who_.size < there.ranks);
   }
-
-  //! Reads the size and content of a section.
-  template <class Reader>
-  void read_section(Reader& from, std::string_view name, old_rank old) {
-    auto const size = from.value(std::uint64_t{});
-    if (name == master_section || name == rest_section)
-      return read_owned_weights(from, name, size, old);
-    if (!has(name)) return from.skip(size);
-    auto const s = index_of(name);
-    auto const expect_size = [&](std::size_t bytes) {
-      from.expect_same("the size of a part", size, std::uint64_t{bytes});
-    };
-    auto const& there = where(old);
-    ++read_[s];
-    if (sections_[s].kind == spread::summed) {
-      bool const halves = version_ == bucket_checkpoint_version && size == 2 * at(there.size());
-      auto const element = halves ? sizeof(bfloat16) : sizeof(float);
-      expect_size(element * at(there.size()));
-      if (!takes_sums_of(old)) return from.skip(size);
-      auto const scale = unit_ * static_cast<float>(who_.size) / static_cast<float>(old.ranks);
-      staged_.read_sums(from, s, there.runs, element, scale, old.rank == who_.rank);
-    } else if (sections_[s].kind == spread::sharded) {
-      auto const runs = there.owned(old.rank);
-      expect_size(sections_[s].element * at(length_of(runs)));
-      staged_.read_shard(from, s, runs, sections_[s].element);
-    } else {
-      auto const slots = at(std::max<std::int64_t>(header_.lag, 1));
-      expect_size(slots * at(old.ranks * there.words_per_rank()) * sizeof(mask_word));
-      accept_masks(old, read_words(from, size / sizeof(mask_word)));
+  void accept_part(geometry there) {
+    constexpr auto differ = "the files are of runs with different shards";
+    if (at(there.part.count) != parts_.size() || std::ssize(there.runs) != buckets_) fail(differ);
+    auto& known = parts_[at(there.part.index)];
+    if (known.where.runs.empty()) {
+      auto old_job = with_part(plan_ ? plan_->from() : job_geometry{}, there);
+      plan_.emplace(std::move(old_job), new_job_, lost_);
+      known.words_per_rank = there.words_per_rank();
+      known.where = std::move(there);
+    } else if (known.where != there) {
+      fail(differ);
     }
   }
 
-  //! Reads rest_section or master_section. The file of an empty shard may have either or none.
-  template <class Reader>
-  void read_owned_weights(Reader& from, std::string_view name, std::uint64_t size, old_rank old) {
-    auto const runs = where(old).owned(old.rank);
-    from.expect_same("the size of a part", size,
-                     std::uint64_t{sizeof(float) * at(length_of(runs))});
+  [[nodiscard]] std::optional<stored_array> array_of(int source, std::string_view name,
+                                                     std::uint64_t size) {
+    auto const shard = shard_length(source);
+    if (name == master_section || name == rest_section) return owned_weights(source, name, size);
+    bool const mean = has_mean();
+    auto const s = index_of(mean && name == mean_section ? residual_section : name);
+    if (s == sections_.size()) return {};
+    auto const& part = part_of(source);
+    if (sections_[s].kind == spread::sharded)
+      return {{source, s, route::sharded, false, sections_[s].element, shard}};
+    if (sections_[s].kind == spread::masks) {
+      auto const words = mean ? mask_words(shard) : part.where.ranks * part.words_per_rank;
+      return {{source, s, mean ? route::gathered : route::replicated, true, sizeof(mask_word),
+               slots() * words}};
+    }
+    if (mean) return {{source, s, route::gathered, false, sizeof(float), shard}};
+    auto const n = part.where.size();
+    bool const halves = version_ == bucket_checkpoint_version && size == 2 * at(n);
+    return {{source, s, route::summed, false, halves ? sizeof(bfloat16) : sizeof(float), n}};
+  }
+  //! rest_section or master_section. The file of an empty shard may have either or none.
+  [[nodiscard]] std::optional<stored_array> owned_weights(int source, std::string_view name,
+                                                          std::uint64_t size) {
+    stored_array const array{source, index_of(rest_section), route::sharded,
+                             false,  sizeof(float),          shard_length(source)};
+    expect_size(size, array);
     bool const whole = name == master_section;
     // 0.2a filled its master weights in the first step.
-    if (size == 0 || (whole && header_.step == 0)) return from.skip(size);
-    if (!has(rest_section)) {
-      if (whole) from.fail("the file has master weights; set options.master_weights");
-      return from.skip(size);
+    if (size == 0 || (whole && header_.step == 0)) return {};
+    if (array.section == sections_.size()) {
+      if (whole) fail("the file has master weights; set options.master_weights");
+      return {};
     }
-    auto const s = index_of(rest_section);
-    if (read_[s]++ > 0 && whole != header_.whole_master_weights)
-      from.fail("only some files have master weights");
+    if (std::exchange(found_rest_, true) && whole != header_.whole_master_weights)
+      fail("only some files have master weights");
     header_.whole_master_weights = whole;
-    staged_.read_shard(from, s, runs, sizeof(float));
+    return array;
   }
-
-  //! Validates a header against the optimizer and the files read before. Returns whether the rest
-  //! of the file is to be read.
-  template <class Reader>
-  bool accept_header(Reader const& from, stored_header const& file, old_rank old) {
-    from.expect_same("the rank", file.rank, std::int64_t{old.rank});
-    from.expect_same("the lag", file.lag, header_.lag);
-    constexpr auto most = std::int64_t{1} << 53;
-    if (std::min(file.step, file.skipped) < 0 || std::max(file.step, file.skipped) > most) {
-      from.fail("the file says " + std::to_string(file.step) + " steps and " +
-                std::to_string(file.skipped) + " skipped ones, which cannot be");
+  void expect_sections(int source) const {
+    auto const opened = ranks_[at(source)].opened;
+    if (opened == 0 && !needs(source)) return;
+    for (std::size_t s = 0; s < sections_.size(); ++s) {
+      auto const& section = sections_[s];
+      bool const expected = section.required ? !dense_ : found_rest_ && shard_length(source) > 0;
+      if (expected && (opened >> s & 1U) == 0) fail("a file has no " + std::string(section.name));
     }
-    geometry const there{old.part, old.ranks, runs_of(file, old), file.boundaries};
-    if (!there.is_consistent()) from.fail("the shards in the file do not cover the tensors");
-    if (parts_.empty()) {
-      header_.step = file.step;
-      header_.skipped = file.skipped;
-      version_ = file.version;
+  }
+
+  void take_masks(stored_array const& array, std::span<std::byte const> bytes) {
+    auto& words = ranks_[at(array.source)].masks;  // grow with what is there, whatever a file says
+    auto const before = words.size();
+    words.resize(before + bytes.size() / sizeof(mask_word));
+    std::memcpy(words.data() + before, bytes.data(), bytes.size());
+    if (std::ssize(words) < array.length) return;
+    auto const all = std::exchange(words, {});
+    if (array.how == route::gathered)
+      return add_mask_blocks(array.source, all, 0, all.size() / at(slots()));
+    auto& part = parts_[at(array.source) % parts_.size()];
+    xxh64 hash;
+    hash.add(std::as_bytes(std::span(all)));
+    if (auto const known = std::exchange(part.masks_hash, hash.value())) {
+      other_masks_ |= known != part.masks_hash;
+      return;
     }
-    auto const& known = parts_.try_emplace(old.part.index, old_part{there}).first->second.where;
-    auto const& first = parts_.begin()->second.where;
-    if (file.version != version_) from.fail("the files have different format versions");
-    from.expect_same("the step", file.step, header_.step);
-    from.expect_same("the number of skipped steps", file.skipped, header_.skipped);
-    if (there != known || first.part.count != old.part.count ||
-        first.runs.size() != there.runs.size())
-      from.fail("the files are of runs with different shards");
-    if (std::bit_cast<std::uint64_t>(file.beta1) >= std::bit_cast<std::uint64_t>(1.0))  // or NaN
-      from.fail("beta1 in the file is outside [0, 1)");
-    unit_ = static_cast<float>((1 - header_.beta1) / (1 - file.beta1));
-
-    auto const owned = there.owned(old.rank);
-    auto const found = overlap_of(owned, staged_.owned());
-    bool const gives_masks = who_.rank % old.ranks == old.rank;
-    bool const overlaps = overlap_of(there.runs, to_->runs) > 0;
-    if (!old.reads_all && found == 0 && !(overlaps && (takes_sums_of(old) || gives_masks)))
-      return false;
-    ++files_;
-    if (length_of(owned) == 0) ++empty_shards_;
-    found_ += found;
-    return true;
+    auto const block = at(part.words_per_rank);
+    for (int node = 0; node < part.where.ranks; ++node)
+      add_mask_blocks(part.where.part.file_of(node), all, at(node) * block, block);
   }
-
-  template <class Reader>
-  static std::vector<mask_word> read_words(Reader& from, std::size_t words) {
-    std::vector<mask_word> masks;  // grows with what is there, whatever the file says
-    while (masks.size() < words) {
-      auto const next = std::min<std::size_t>(words - masks.size(), 1 << 16);
-      masks.resize(masks.size() + next);
-      from.read(std::as_writable_bytes(std::span(masks).last(next)));
+  //! In each slot of `masks`, the `words` from `first` on are for the shard of `owner`.
+  void add_mask_blocks(int owner, std::span<mask_word const> masks, std::size_t first,
+                       std::size_t words) {
+    for (std::size_t slot = 0; slot < at(slots()); ++slot) {
+      auto const bits = masks.subspan(slot * (masks.size() / at(slots())) + first, words);
+      stray_bits_ |= count_bits(bits) != count_bits(bits, {0, shard_length(owner)});
+      plan_->for_each_run(route::gathered, owner, rank(), [&](reshard_run const& run) {
+        staged_->add_mask_bits(slot, run.to, bits.data(), run.from, run.length);
+      });
     }
-    return masks;
-  }
-  void accept_masks(old_rank old, std::vector<mask_word> const& masks) {
-    auto& known = parts_.at(old.part.index).masks;
-    if (known.empty()) known = masks;
-    if (masks != known) fail_checkpoint(who_, "the masks are not those of the other ranks");
   }
 
-  caller who_;
+  caller who_;  // its rank is this rank's node
   checkpoint_header header_;
   layout const* model_;
   geometry const* to_;
   std::vector<checkpoint_section> sections_;
-  staged_state staged_;
-  std::map<int, old_part> parts_;  // by index
-  std::vector<mask_word> masks_;
-  std::vector<int> read_;  // by section, how many files had it
-  int files_ = 0, empty_shards_ = 0;
-  std::uint32_t version_ = 0;  // of the files
-  bool dense_ = false;         // format 2 files that hold only moments
+  job_geometry new_job_;
+  std::vector<int> lost_;
+
+  // From the first header on.
+  std::optional<reshard_plan> plan_;
+  std::optional<staged_state<Unused>> staged_;
+  std::vector<known_part> parts_;
+  std::vector<old_rank> ranks_;
+  std::uint32_t version_ = 0;
+  int buckets_ = 0;
+  bool dense_ = false, found_rest_ = false, stray_bits_ = false, other_masks_ = false;
   std::uint64_t masks_hash_ = 0;
-  std::int64_t found_ = 0;  // elements of the own shard
-  float unit_ = 1;          // of the sums in the file
 };
+using checkpoint_loader = basic_checkpoint_loader<>;
 
 }  // namespace scape::detail

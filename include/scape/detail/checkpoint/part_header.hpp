@@ -18,7 +18,8 @@ namespace scape::detail {
 
 inline constexpr magic_bytes part_magic = {'s', 'c', 'a', 'p', 'e', 'p', 'r', 't'};
 
-inline void write_part(caller who, std::ostream& out, model_part part) {
+template <class = void>
+void write_part(caller who, std::ostream& out, model_part part) {
   if (part.count == 1) return;
   hashing_writer to(who, out);
   to.write(part_magic);
@@ -27,7 +28,8 @@ inline void write_part(caller who, std::ostream& out, model_part part) {
 }
 
 //! Reads the header after its magic, in one of so many files.
-inline model_part read_part(hashing_reader& from, int files) {
+template <class Reader>
+model_part read_part(Reader& from, int files) {
   auto const [count, index] = from.value(std::array<std::int64_t, 2>{});
   from.hash();
   if (count < 1 || count > files || files % count != 0 || index < 0 || index >= count) {

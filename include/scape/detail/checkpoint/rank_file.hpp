@@ -26,6 +26,8 @@
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
 #include <scape/detail/checkpoint/part_header.hpp>
+#include <scape/detail/checkpoint/shared_reading.hpp>
+#include <scape/detail/checkpoint/stream_source.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 
@@ -59,6 +61,17 @@ inline std::array<std::int64_t, 7> weights_identity(checkpoint_set const& set, i
   return {set.run, set.id, set.step, set.ranks, rank, n, begin};
 }
 
+//! The model's elements in a range of an optimizer's vector, which consists of `runs`.
+[[nodiscard]] inline run_list runs_within(run_list const& runs, index_range range) {
+  run_list result;
+  for (std::int64_t first = 0; auto const& run : runs) {
+    auto const from = std::max(first, range.begin), end = std::min(first + run.size(), range.end);
+    if (from < end) result.push_back({run.begin + from - first, run.begin + end - first});
+    first += run.size();
+  }
+  return result;
+}
+
 //! Files hold floats, which represent 16-bit weights exactly. `weights`, the model's, is an
 //! argument of for_each_run(); an absent tensor is written as zeros. `l` is the layout of the
 //! optimizer's vector, which consists of `runs`.
@@ -88,55 +101,57 @@ void write_weights(caller who, std::ostream& out, checkpoint_set const& set, lay
       to.write(floats);
     });
   };
-  for (std::int64_t first = 0; auto const& run : runs) {
-    auto const from = std::max(first, begin), end = std::min(first + run.size(), begin + count);
-    if (from < end) for_each_run(weights + (run.begin + from - first), end - from, write);
-    first += run.size();
-  }
+  for (auto const& run : runs_within(runs, {begin, begin + count}))
+    for_each_run(weights + run.begin, run.size(), write);
   to.hash();
 }
 
-//! Reads `count` weights and their checksum, and returns where they end.
-template <class Reader, class Weight>
-std::int64_t read_weight_values(Reader& from, std::int64_t begin, std::int64_t count,
-                                std::span<Weight> weights) {
-  if (count < 0 || count > std::ssize(weights) - begin) from.fail("the number of weights is wrong");
-  std::vector<float> piece;
-  for (std::int64_t done = 0; done < count; done += std::ssize(piece)) {
-    piece.resize(std::min(static_cast<std::size_t>(count - done), piece_length<float>));
-    from.read(std::as_writable_bytes(std::span(piece)));
-    std::ranges::transform(piece, weights.begin() + begin + done,
-                           [](float x) { return static_cast<Weight>(x); });
-  }
-  from.hash();
-  return begin + count;
+template <class Reader>
+index_range checked_weights_range(Reader const& from, std::int64_t n, std::int64_t begin,
+                                  std::int64_t count) {
+  if (begin < 0 || count < 0 || begin > n || count > n - begin)
+    from.fail("the number of weights is wrong");
+  return {begin, begin + count};
 }
 
-//! Reads the shard of rank p, which begins at `begin`, and returns where it ends.
-template <class Weight>
-std::int64_t read_weights(hashing_reader from, checkpoint_set const& set, int p, std::int64_t begin,
-                          std::span<Weight> weights) {
+//! Reads the header of rank p's weights. Returns their range in a vector of n.
+inline index_range read_weights_header(hashing_reader& from, checkpoint_set const& set, int p,
+                                       std::int64_t n) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
   from.expect_same("the format version", from.value(std::uint32_t{}), weights_version);
-  auto const n = std::ssize(weights);
   auto const got = from.value(std::array<std::int64_t, 7>{});
-  auto const count = from.number();
+  auto const count = from.number(), begin = got[6];
   from.hash();
-  from.expect_same("n", got[5], std::int64_t{n});
+  from.expect_same("n", got[5], n);
   if (got != weights_identity(set, p, n, begin))
     from.fail("the file is another one than its name says");
-  return read_weight_values(from, begin, count, weights);
+  return checked_weights_range(from, n, begin, count);
+}
+//! The same for format 2, whose header has only the magic, n, the shard's offset and its length.
+inline index_range read_weights_header(format2::reader& from, checkpoint_set const& /*set*/,
+                                       int /*p*/, std::int64_t n) {
+  from.expect_magic(weights_magic, "a checkpoint of weights");
+  auto const [length, begin, count] = from.value(std::array<std::int64_t, 3>{});
+  from.expect_same("n", length, n);
+  return checked_weights_range(from, n, begin, count);
 }
 
-//! The same for format 2, whose header has only the magic, n, the shard's offset and its length.
-template <class Weight>
-std::int64_t read_format2_weights(format2::reader from, std::int64_t begin,
-                                  std::span<Weight> weights) {
-  from.expect_magic(weights_magic, "a checkpoint of weights");
-  auto const [n, offset, count] = from.value(std::array<std::int64_t, 3>{});
-  from.expect_same("n", n, std::int64_t{std::ssize(weights)});
-  from.expect_same("the first weight", offset, begin);
-  return read_weight_values(from, begin, count, weights);
+//! Reads the weights of the model's `runs` and their checksum. `weights` are those of `wanted`.
+template <class Reader, class Weight>
+void read_weight_values(Reader& from, run_list const& runs, run_list const& wanted,
+                        std::span<Weight> weights) {
+  std::vector<float> piece;
+  for (std::int64_t done = 0, count = length_of(runs); done < count; done += std::ssize(piece)) {
+    piece.resize(std::min(static_cast<std::size_t>(count - done), piece_length<float>));
+    from.read(std::as_writable_bytes(std::span(piece)));
+    for_each_overlap(runs_within(runs, {done, done + std::ssize(piece)}), wanted,
+                     [&](std::int64_t first, std::int64_t to, std::int64_t n) {
+                       std::transform(piece.begin() + first, piece.begin() + first + n,
+                                      weights.begin() + to,
+                                      [](float x) { return static_cast<Weight>(x); });
+                     });
+  }
+  from.hash();
 }
 
 //! Copies an optimizer's vector from the host into its `runs` of the model's weights.
@@ -160,26 +175,18 @@ struct set_reader {
   std::filesystem::path const& folder;
   checkpoint_set const& set;
   checkpoint_loader& state;
+  shared_reading reading{state};  //!< the set is whole only if the ranks' balances add up to 0
 
   //! Returns the weights of this rank's part, and gives `state` what the rank needs.
   template <class Weight>
-  [[nodiscard]] std::vector<Weight> read() const {
-    model_part first;
-    with_file(who.rank % set.ranks, [&](std::istream&, model_part part) { first = part; });
+  [[nodiscard]] std::vector<Weight> read() {
+    auto const first = describe(who.rank % set.ranks);
     auto const& to = state.target();
-    std::vector<Weight> weights;
+    std::vector<Weight> weights(static_cast<std::size_t>(to.size()));
     for (int i = 0; i < first.count; ++i) {
-      model_part const part{(first.index + i) % first.count, first.count};
-      if (i > 0 && overlap_of(state.old_runs(part), to.runs) == 0) continue;
-      auto old = read_part_of_set<Weight>(part);
-      if (part.count == 1 && to.part.count == 1) {
-        weights = std::move(old);
-        continue;
-      }
-      weights.resize(static_cast<std::size_t>(to.size()));
-      for_each_overlap(state.old_runs(part), to.runs, [&](auto from, auto into, auto n) {
-        std::copy_n(old.begin() + from, n, weights.begin() + into);
-      });
+      model_part const part{i, first.count};
+      if (part == first || overlap_of(state.old_runs(part), to.runs) > 0)
+        read_part_of_set(part, std::span(weights));
     }
     state.finish();
     return weights;
@@ -208,27 +215,47 @@ struct set_reader {
     if (in.bad()) throw unreadable("its end does not come");
   }
 
-  template <class Weight>
-  [[nodiscard]] std::vector<Weight> read_part_of_set(model_part part) const {
+  //! Calls f(reader after the header of the weights, their range in the part's vector).
+  template <class F>
+  void with_weights(std::istream& in, int number, model_part part, F const& f) const {
     auto const n = node_parts{state.model().size(), part.count}[part.index].size();
-    std::vector<Weight> weights(static_cast<std::size_t>(n));
-    std::span const all(weights);
+    auto const read = [&](auto from) { f(from, read_weights_header(from, set, number, n)); };
+    is_format2(set) ? read(format2::reader(who, in)) : read(hashing_reader(who, in));
+  }
+
+  //! Where the weights belong depends on the buckets, which the header after them has.
+  [[nodiscard]] model_part describe(int number) const {
+    model_part result;
+    with_file(number, [&](std::istream& in, model_part part) {
+      with_weights(in, number, part, [&](auto const&, index_range range) {
+        constexpr std::streamoff weight = sizeof(float), checksum = sizeof(std::uint64_t);
+        in.seekg(range.size() * weight + checksum, std::ios::cur);
+      });
+      stream_source const header(state, in, number, set.ranks, result = part);
+    });
+    return result;
+  }
+
+  template <class Weight>
+  void read_part_of_set(model_part part, std::span<Weight> weights) {
+    auto const runs = state.old_runs(part);
     std::int64_t begin = 0;
     for (int node = 0; node < set.ranks / part.count; ++node) {
       int const p = part.file_of(node);
       with_file(p, [&](std::istream& in, model_part found) {
         if (found != part) fail_checkpoint(who, "the file is of another rank within the node");
-        begin = is_format2(set) ? read_format2_weights({who, in}, begin, all)
-                                : read_weights({who, in}, set, p, begin, all);
-        if (!state.add(in, p, set.ranks, part)) return;
-        if (in.peek() != std::ifstream::traits_type::eof())
+        with_weights(in, p, part, [&](auto& from, index_range range) {
+          from.expect_same("the first weight", range.begin, std::exchange(begin, range.end));
+          read_weight_values(from, runs_within(runs, range), state.target().runs, weights);
+        });
+        stream_source file(state, in, p, set.ranks, part);
+        if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())
           fail_checkpoint(who, "the file goes on after its end");
         auto const step = is_format2(set) ? state.steps() : state.calls();
         if (step != set.step) fail_checkpoint(who, "its parts do not fit");
       });
     }
-    if (begin != n) fail_checkpoint(who, "weights are missing");
-    return weights;
+    if (begin != length_of(runs)) fail_checkpoint(who, "weights are missing");
   }
 };
 

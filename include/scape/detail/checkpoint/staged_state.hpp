@@ -2,15 +2,13 @@
 #pragma once
 
 //! @file
-//! A rank's state in host memory while it is loaded. It takes what files of any geometry have of
-//! its elements, which it finds by their place in the model.
+//! A rank's state in host memory while it is loaded.
 
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
 #include <span>
-#include <utility>
 #include <vector>
 
 #include <scape/detail/checkpoint/format.hpp>
@@ -33,129 +31,96 @@ inline void add_bit_run(mask_word const* from, std::int64_t from_bit, mask_word*
   }
 }
 
+template <class T>
+[[nodiscard]] float float_at(std::byte const* bytes) noexcept {
+  T value;
+  std::memcpy(static_cast<void*>(&value), bytes, sizeof(T));
+  return static_cast<float>(value);
+}
+
+//! Adds a piece of a residual, whose floats or bfloat16s have `element` bytes, times `scale` to
+//! `sums`. The `first` term replaces them.
+template <class Sum>
+void add_residual(std::span<std::byte const> values, std::size_t element, float scale, bool first,
+                  std::byte* sums) noexcept {
+  for (std::size_t i = 0; i < values.size(); i += element, sums += sizeof(Sum)) {
+    auto x =
+        element == sizeof(float) ? float_at<float>(&values[i]) : float_at<bfloat16>(&values[i]);
+    x *= scale;
+    if (!first) x += float_at<Sum>(sums);
+    Sum const sum(x);
+    std::memcpy(sums, &sum, sizeof(Sum));
+  }
+}
+
+//! All of it starts as zeros. A template so that only a program that loads compiles it.
+template <class = void>
 class staged_state {
  public:
-  //! Refers to `to`.
-  staged_state(geometry const& to, int rank, std::span<checkpoint_section const> sections)
-      : to_(&to), owned_(to.owned(rank)) {
+  //! Refers to `to`. If the residual has `several_terms`, it is staged as floats, so
+  //! that it is rounded once.
+  staged_state(geometry const& to, std::span<checkpoint_section const> sections, bool several_terms)
+      : to_(&to), sections_(sections.begin(), sections.end()) {
     for (auto const& section : sections) {
       auto const elements = section.bytes.size() / section.element;
-      // Sums are staged as floats, and masks in the order of the optimizer's vector.
-      bytes_.emplace_back(section.kind == spread::summed    ? elements * sizeof(float)
-                          : section.kind == spread::sharded ? section.bytes.size()
-                                                            : 0);
-      if (section.kind != spread::masks || elements == 0) continue;
-      masks_.assign(elements / at(to.ranks * to.words_per_rank()),
-                    std::vector<mask_word>(at(mask_words(to.size()))));
-    }
-  }
-
-  [[nodiscard]] run_list const& owned() const noexcept { return owned_; }
-
-  //! Reads a residual of `element` bytes each over `runs`. It replaces the sums if `first`.
-  template <class Reader>
-  void read_sums(Reader& from, std::size_t section, run_list const& runs, std::size_t element,
-                 float scale, bool first) {
-    std::int64_t done = 0;
-    std::vector<std::byte> buffer;
-    // Format 2's hash allows cuts only at multiples of 8 bytes, so adjacent runs are read as one.
-    for_each_overlap(
-        runs, merged(to_->runs), [&](std::int64_t old, std::int64_t now, std::int64_t n) {
-          from.skip(at(old - done) * element);
-          for (std::int64_t i = 0; i < n; i += piece) {
-            buffer.resize(at(std::min(piece, n - i)) * element);
-            from.read(buffer);
-            add_sums(buffer, element, scale, first, &bytes_[section][at(now + i) * sizeof(float)]);
-          }
-          done = old + n;
-        });
-    from.skip(at(length_of(runs) - done) * element);
-  }
-  //! Reads the `element` bytes each of an old rank that owned `runs`.
-  template <class Reader>
-  void read_shard(Reader& from, std::size_t section, run_list const& runs, std::size_t element) {
-    std::vector<std::byte> all(at(length_of(runs)) * element);
-    from.read(all);
-    for_each_overlap(runs, owned_, [&](std::int64_t old, std::int64_t now, std::int64_t n) {
-      std::memcpy(&bytes_[section][at(now) * element], &all[at(old) * element], at(n) * element);
-    });
-  }
-  //! All slots of an old part's masks. False if a bit has no element.
-  [[nodiscard]] bool add_masks(geometry const& from, std::span<mask_word const> words) {
-    auto const block = from.words_per_rank();
-    if (words.empty()) return true;
-    for (int p = 0; p < from.ranks; ++p) {
-      auto const runs = from.owned(p);
-      for (std::size_t slot = 0; slot < masks_.size(); ++slot) {
-        auto const bits = words.subspan((slot * at(from.ranks) + at(p)) * at(block), at(block));
-        if (count_bits(bits) != count_bits(bits, {0, length_of(runs)})) return false;
-        for_each_overlap(runs, to_->runs, [&](std::int64_t old, std::int64_t now, std::int64_t n) {
-          add_bit_run(bits.data(), old, masks_[slot].data(), now, n);
-        });
+      if (section.kind == spread::masks) {
+        bytes_.emplace_back();
+        if (elements == 0) continue;
+        masks_.resize(elements / at(to.ranks * to.words_per_rank()));
+        for (auto& mask : masks_) mask.resize(at(mask_words(to.size())));
+      } else {
+        bool const wide = several_terms && section.kind == spread::summed;
+        bytes_.emplace_back(elements * (wide ? sizeof(float) : section.element));
       }
     }
-    return true;
   }
 
-  //! Brings the sections into their final form. Returns the masks, without what is frozen by now.
-  std::vector<mask_word> finish(layout const& model, std::span<checkpoint_section const> sections) {
-    auto placed = placed_masks(model);
-    for (std::size_t s = 0; s < sections.size(); ++s) {
-      auto const words = std::as_bytes(std::span(placed));
-      if (sections[s].kind == spread::masks) bytes_[s].assign(words.begin(), words.end());
-      if (bytes_[s].size() > sections[s].bytes.size()) round_to_bfloat16(bytes_[s]);
-    }
-    return placed;
+  void put(std::size_t section, std::int64_t offset, std::span<std::byte const> values) noexcept {
+    std::memcpy(&bytes_[section][at(offset) * sections_[section].element], values.data(),
+                values.size());
   }
-  [[nodiscard]] std::span<std::byte const> bytes(std::size_t section) const {
+  void add(std::size_t section, std::int64_t offset, std::span<std::byte const> values,
+           std::size_t element, float scale, bool first) noexcept {
+    auto& sums = bytes_[section];
+    if (sums.size() == at(to_->size()) * sizeof(float)) {
+      add_residual<float>(values, element, scale, first, &sums[at(offset) * sizeof(float)]);
+    } else {
+      add_residual<bfloat16>(values, element, scale, first, &sums[at(offset) * sizeof(bfloat16)]);
+    }
+  }
+  //! `offset` is in the optimizer's vector.
+  void add_mask_bits(std::size_t slot, std::int64_t offset, mask_word const* bits,
+                     std::int64_t first, std::int64_t count) noexcept {
+    add_bit_run(bits, first, masks_[slot].data(), offset, count);
+  }
+
+  //! Brings the sections into their final form. The masks lose what is frozen by now.
+  void finish(layout const& model) {
+    place_masks(model);
+    for (std::size_t s = 0; s < sections_.size(); ++s) {
+      if (bytes_[s].size() <= sections_[s].bytes.size()) continue;
+      add_residual<bfloat16>(bytes_[s], sizeof(float), 1, true, bytes_[s].data());
+      bytes_[s].resize(sections_[s].bytes.size());
+    }
+  }
+  [[nodiscard]] std::span<mask_word const> masks() const noexcept { return placed_; }
+  [[nodiscard]] std::span<std::byte const> bytes(std::size_t section) const noexcept {
+    if (sections_[section].kind == spread::masks) return std::as_bytes(masks());
     return bytes_[section];
   }
 
  private:
-  static constexpr std::int64_t piece = 1 << 16;
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  static run_list merged(run_list const& runs) {
-    run_list result;
-    for (auto const& run : runs) {
-      if (result.empty() || result.back().end != run.begin) result.push_back(run);
-      result.back().end = run.end;
-    }
-    return result;
-  }
-  template <class T>
-  static float value_at(std::byte const* bytes) noexcept {
-    T value;
-    std::memcpy(static_cast<void*>(&value), bytes, sizeof(T));
-    return static_cast<float>(value);
-  }
-  static void add_sums(std::span<std::byte const> values, std::size_t element, float scale,
-                       bool first, std::byte* sums) noexcept {
-    for (std::size_t i = 0; i < values.size(); i += element, sums += sizeof(float)) {
-      auto x =
-          element == sizeof(float) ? value_at<float>(&values[i]) : value_at<bfloat16>(&values[i]);
-      x *= scale;
-      if (!first) x += value_at<float>(sums);
-      std::memcpy(sums, &x, sizeof(float));
-    }
-  }
-  static void round_to_bfloat16(std::vector<std::byte>& floats) {
-    for (std::size_t i = 0; i < floats.size(); i += sizeof(float)) {
-      bfloat16 const rounded(value_at<float>(&floats[i]));
-      std::memcpy(&floats[i / 2], &rounded, sizeof(rounded));
-    }
-    floats.resize(floats.size() / 2);
-  }
-
-  std::vector<mask_word> placed_masks(layout const& model) {
+  void place_masks(layout const& model) {
     run_list frozen;
     for (auto const& span : model.spans()) {
       if (span.policy == span_policy::frozen)
         frozen.push_back({span.offset, span.offset + span.length});
     }
     auto const block = to_->words_per_rank();
-    std::vector<mask_word> placed(masks_.size() * at(to_->ranks * block));
-    auto* into = placed.data();
+    placed_.resize(masks_.size() * at(to_->ranks * block));
+    auto* into = placed_.data();
     for (auto& mask : masks_) {
       for_each_overlap(frozen, to_->runs, [&](std::int64_t, std::int64_t first, std::int64_t n) {
         for (auto w = first / mask_word_bits; w < mask_words(first + n); ++w)
@@ -167,13 +132,14 @@ class staged_state {
         });
       }
     }
-    return placed;
+    masks_.clear();
   }
 
   geometry const* to_;
-  run_list owned_;
+  std::vector<checkpoint_section> sections_;
   std::vector<std::vector<std::byte>> bytes_;  // by section
-  std::vector<std::vector<mask_word>> masks_;  // by slot
+  std::vector<std::vector<mask_word>> masks_;  // by slot, in the order of the optimizer's vector
+  std::vector<mask_word> placed_;              // as the optimizer has them
 };
 
 }  // namespace scape::detail

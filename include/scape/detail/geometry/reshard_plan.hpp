@@ -61,6 +61,12 @@ struct reshard_run {
   std::int64_t from = 0, to = 0;  //!< offsets in their arrays
   std::int64_t length = 0;
   bool operator==(reshard_run const&) const = default;
+
+  //! What it has of `count` elements from its `first` on, which may be negative.
+  [[nodiscard]] reshard_run cut(std::int64_t first, std::int64_t count) const noexcept {
+    auto const begin = std::max<std::int64_t>(first, 0), end = std::min(first + count, length);
+    return {source, target, from + begin, to + begin, std::max<std::int64_t>(end - begin, 0)};
+  }
 };
 
 //! Runs are computed when they are asked for, in time linear in the two ranks' holdings. An element
@@ -131,6 +137,12 @@ class reshard_plan {
   template <class F>
   void for_each_run_from(route how, int source, F const& f) const {
     for (int target = 0; target < to_.ranks(); ++target) for_each_run(how, source, target, f);
+  }
+  //! How many elements go from one rank to another.
+  [[nodiscard]] std::int64_t count(route how, int source, int target) const {
+    std::int64_t total = 0;
+    for_each_run(how, source, target, [&](reshard_run const& run) { total += run.length; });
+    return total;
   }
 
  private:

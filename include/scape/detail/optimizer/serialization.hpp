@@ -9,10 +9,12 @@
 #include <ostream>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/stream_source.hpp>
 #include <scape/detail/optimizer/state.hpp>
 
 namespace scape::detail {
@@ -24,10 +26,11 @@ template <communicator C>
   auto const& a = s.arrays;
   std::vector<checkpoint_section> result;
   a.residual.visit([&](auto* values) {
-    result = {{"residual", summed, std::span(values, static_cast<std::size_t>(s.layout.size()))},
-              {"first moment", sharded, a.m},
-              {"age", sharded, a.age},
-              {"masks", masks, s.masks.ring().masks()}};
+    result = {
+        {residual_section, summed, std::span(values, static_cast<std::size_t>(s.layout.size()))},
+        {"first moment", sharded, a.m},
+        {"age", sharded, a.age},
+        {masks_section, masks, s.masks.ring().masks()}};
   });
   // An empty shard has them too.
   if (s.config.keeps_second_moment) result.emplace_back("second moment", sharded, a.v);
@@ -36,21 +39,22 @@ template <communicator C>
   return result;
 }
 
+//! Waits for what is in flight. The result is valid until the next step.
 template <communicator C>
-void save_state(optimizer_state<C>& s, typename C::context_type const& ctx, std::ostream& out) {
-  auto const op = s.who("sparse_optimizer::save");
+[[nodiscard]] state_view view_of(caller op, optimizer_state<C>& s,
+                                 typename C::context_type const& ctx) {
   s.expect_ready(op, ctx);
   s.join(ctx);
   s.order.guarded([&] { s.masks.ring().wait_all(s.for_masks(ctx)); });
   auto const now = s.observe(ctx);
   auto const& o = s.config.options;
-  stored_header header{.rank = op.rank,
+  stored_header header{.rank = s.who().rank,
                        .lag = o.lag,
                        .step = now.steps,
                        .skipped = now.skipped_steps,
                        .boundaries = s.where.boundaries,
                        .beta1 = o.beta1,
-                       .ranks = op.size,
+                       .ranks = s.who().size,
                        .rule = std::string(s.config.rule)};
   for (auto const& tensor : s.layout.spans()) {
     header.names.push_back(tensor.name);
@@ -58,10 +62,18 @@ void save_state(optimizer_state<C>& s, typename C::context_type const& ctx, std:
   }
   auto sections = sections_of(s);
   if (s.loaded.whole_master_weights) sections.back().name = master_section;
-  save_checkpoint(op, out, header, sections);
+  header.version = version_for(header, sections);
+  return {s.where.part, std::move(header), std::move(sections)};
 }
 
-//! Ends what is in flight. The result reads files without changing the optimizer.
+template <communicator C>
+void save_state(optimizer_state<C>& s, typename C::context_type const& ctx, std::ostream& out) {
+  auto const op = s.who("sparse_optimizer::save");
+  auto const state = view_of(op, s, ctx);
+  save_checkpoint(op, out, state.header, state.sections);
+}
+
+//! Ends what is in flight. A source fills the result without changing the optimizer.
 template <communicator C>
 [[nodiscard]] checkpoint_loader loader_of(optimizer_state<C>& s,
                                           typename C::context_type const& ctx) {

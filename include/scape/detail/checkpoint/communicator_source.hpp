@@ -1,0 +1,281 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Gives the loaders of a new job the old states that the ranks of a communicator have in memory.
+//!
+//! All ranks say what they have. Each loader then asks the holders for its runs, so a rank that
+//! only gives needs no plan.
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+#include <exception>
+#include <numeric>
+#include <span>
+#include <sstream>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/run_exchange.hpp>
+#include <scape/detail/comm/gather_values.hpp>
+
+namespace scape::detail {
+
+template <communicator C>
+class communicator_source {
+ public:
+  //! `own` is the state of an old rank, in memory that the context can copy, and null for a
+  //! newcomer. `loader` is that of a new rank, and null for one that leaves. Refers to both.
+  communicator_source(caller who, typename C::context_type const& ctx, C& comm,
+                      state_view const* own, checkpoint_loader* loader,
+                      std::size_t round_bytes = exchange_round_bytes)
+      : who_(who), ctx_(ctx), comm_(&comm), own_(own), loader_(loader), round_bytes_(round_bytes) {}
+
+  //! Collective, once. Old ranks that nobody has are lost: see checkpoint_loader::lost(). If one
+  //! rank refuses the states, all throw. Changes no optimizer; the caller commits the loader.
+  void load() {
+    auto const header = own_header();
+    offers_ = gather(own_offer(header));
+    expect_whole_new_job();
+    find_holders();
+    auto const headers = share_headers(header);
+    on_all_loaders([&] { open(headers); });
+    exchange_requests();
+    for (std::size_t i = 0; i < most_sections; ++i) move_section(i);
+    on_all_loaders([&] { loader_->finish(); });
+  }
+
+ private:
+  static constexpr std::size_t most_sections = 8;
+  template <class T>
+  using by_section = std::array<T, most_sections>;  // of the old states
+
+  //! What each rank tells all. Headers grow with the job, so only one of each part travels.
+  struct offer {
+    int target = -1, targets = 0;
+    int source = -1, sources = 0;
+    model_part part = {};
+    std::uint32_t version = 0;
+    std::uint64_t header_bytes = 0, header_hash = 0;
+    by_section<std::array<char, 32>> names = {};
+    by_section<std::size_t> elements = {}, sizes = {};  // bytes
+  };
+  struct request {
+    std::size_t section = 0;
+    reshard_run run;
+  };
+
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+  template <class T>
+  [[nodiscard]] std::vector<T> gather(T const& own) const {
+    return gather_values(who_, ctx_, *comm_, std::vector<T>(1, own));
+  }
+  //! Collective. If f throws on one rank, all throw.
+  template <class F>
+  void on_all_loaders(F const& f) const {
+    std::exception_ptr failure;
+    std::array<char, 256> why = {};
+    try {
+      if (loader_ != nullptr) f();
+    } catch (std::exception const& e) {
+      failure = std::current_exception();
+      ("rank " + std::to_string(comm_->rank()) + " cannot load: " + e.what())
+          .copy(why.data(), why.size() - 1);
+    }
+    auto const ranks = gather(why);
+    if (failure) std::rethrow_exception(failure);
+    for (auto const& text : ranks) {
+      if (text[0] != 0) fail_checkpoint(who_, text.data());
+    }
+  }
+  //! Collective. Rank r gets `bytes` from first[r] on, and counts[s * size + r] is how many it gets
+  //! from rank s. Returns them by sender.
+  [[nodiscard]] std::vector<std::string> send(std::string bytes,
+                                              std::span<std::int64_t const> first,
+                                              std::span<std::int64_t const> counts) const {
+    auto const size = comm_->size(), rank = comm_->rank();
+    checkpoint_section const own("", spread::sharded, std::span(bytes));
+    run_traffic traffic{std::vector<int>(at(size)), 1, &own};
+    std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
+    for (int peer = 0; peer < size; ++peer) {
+      if (auto const n = counts[at(rank) * at(size) + at(peer)]; n > 0)
+        traffic.out.push_back({rank, peer, first[at(peer)], 0, n});
+      if (auto const n = counts[at(peer) * at(size) + at(rank)]; n > 0)
+        traffic.in.push_back({peer, rank, first[at(rank)], 0, n});
+    }
+    std::vector<std::string> received(at(size));
+    run_exchange(who_, ctx_, *comm_, traffic, round_bytes_).run([&](auto const& piece, auto part) {
+      received[at(piece.source)].append(reinterpret_cast<char const*>(part.data()), part.size());
+    });
+    return received;
+  }
+
+  //! As a file has it, but without the rank, so that it is the same for all of a part.
+  [[nodiscard]] std::string own_header() const {
+    if (own_ == nullptr) return {};
+    std::ostringstream out;
+    hashing_writer to(who_, out);
+    auto header = own_->header;
+    header.rank = 0;
+    write_header(to, header.version, header);
+    return out.str();
+  }
+  [[nodiscard]] offer own_offer(std::string const& header) const {
+    offer result;
+    if (loader_ != nullptr) {
+      result.target = loader_->rank();
+      result.targets = loader_->target().ranks * loader_->target().part.count;
+    }
+    if (own_ == nullptr) return result;
+    result.source = own_->part.file_of(static_cast<int>(own_->header.rank));
+    result.sources = own_->ranks();
+    result.part = own_->part;
+    result.version = own_->header.version;
+    result.header_bytes = header.size();
+    xxh64 hash;
+    hash.add(std::as_bytes(std::span(header)));
+    result.header_hash = hash.value();
+    for (std::size_t i = 0; auto const& section : own_->sections) {
+      auto& name = result.names.at(i);
+      section.name.copy(name.data(), name.size() - 1);
+      result.elements[i] = section.element;
+      result.sizes[i++] = section.bytes.size();
+    }
+    return result;
+  }
+
+  // All ranks have the same offers, so they refuse alike.
+  void expect_of(int rank, bool ok, char const* what) const {
+    if (!ok) fail_checkpoint(who_, "rank " + std::to_string(rank) + " " + what);
+  }
+  void expect_whole_new_job() const {
+    auto const loaders =
+        std::ranges::count_if(offers_, [](auto const& o) { return o.target >= 0; });
+    std::vector<char> found(at(loaders));
+    for (int rank = 0; rank < comm_->size(); ++rank) {
+      auto const& o = offers_[at(rank)];
+      if (o.target < 0) continue;
+      expect_of(rank, o.targets == loaders && std::exchange(found[at(o.target)], 1) == 0,
+                "loads for another job than the ranks that load are");
+    }
+  }
+  void find_holders() {
+    for (int rank = 0; rank < comm_->size(); ++rank) {
+      auto const& o = offers_[at(rank)];
+      if (o.source < 0) continue;
+      if (holders_.empty()) {
+        holders_.assign(at(o.sources), -1);
+        speakers_.assign(at(o.part.count), -1);
+        elements_ = o.elements;
+      }
+      expect_of(rank,
+                at(o.sources) == holders_.size() && at(o.part.count) == speakers_.size() &&
+                    o.elements == elements_,
+                "has a state of other ranks, nodes or arrays than those before it");
+      expect_of(rank, std::exchange(holders_[at(o.source)], rank) < 0,
+                "has the state of the same old rank as one before it");
+      auto& speaker = speakers_[at(o.part.index)];
+      if (speaker < 0) speaker = rank;
+      expect_of(rank, o.header_hash == offers_[at(speaker)].header_hash,
+                "has a state of another step, model, rule or shards than those before it");
+    }
+    if (holders_.empty()) fail_checkpoint(who_, "no rank has a state");
+    if (std::ranges::count(speakers_, -1) > 0)
+      fail_checkpoint(who_, "no rank has the masks of one part of the model");
+  }
+
+  [[nodiscard]] std::vector<std::string> share_headers(std::string const& own) const {
+    auto const size = at(comm_->size());
+    std::vector<std::int64_t> counts(size * size);
+    for (auto const speaker : speakers_) {
+      std::ranges::fill(std::span(counts).subspan(at(speaker) * size, size),
+                        static_cast<std::int64_t>(offers_[at(speaker)].header_bytes));
+    }
+    return send(own, std::vector<std::int64_t>(size), counts);
+  }
+  void open(std::vector<std::string> const& texts) {
+    std::vector<stored_header> headers;
+    for (auto const speaker : speakers_) {
+      std::istringstream in(texts[at(speaker)]);
+      hashing_reader from(who_, in);
+      headers.push_back(read_header(from, offers_[at(speaker)].version));
+    }
+    std::vector<int> lost;
+    for (int source = 0; source < std::ssize(holders_); ++source) {
+      if (holders_[at(source)] < 0) lost.push_back(source);
+    }
+    loader_->set_lost(std::move(lost));
+    arrays_.resize(holders_.size());
+    for (auto const holder : holders_) {
+      if (holder < 0) continue;
+      auto const& o = offers_[at(holder)];
+      auto& header = headers[at(o.part.index)];
+      header.rank = o.source / o.part.count;
+      loader_->describe(o.source, o.sources, o.part, header);
+      for (std::size_t i = 0; i < most_sections; ++i) {
+        auto const array = loader_->open(o.source, o.names[i].data(), o.sizes[i]);
+        if (!array) continue;
+        arrays_[at(o.source)][i] = *array;
+        for (auto run : loader_->runs(*array)) {
+          run.target = comm_->rank();
+          in_[i].push_back(run);
+        }
+      }
+    }
+  }
+  void exchange_requests() {
+    std::vector<std::string> by_holder(at(comm_->size()));
+    for (std::size_t i = 0; i < most_sections; ++i) {
+      for (auto const& run : in_[i]) {
+        request const wanted{i, run};
+        by_holder[at(holders_[at(run.source)])].append(reinterpret_cast<char const*>(&wanted),
+                                                       sizeof(wanted));
+      }
+    }
+    std::string all;
+    std::vector<std::int64_t> first, counts;
+    for (auto const& bytes : by_holder) {
+      first.push_back(std::ssize(all));
+      counts.push_back(std::ssize(bytes));
+      all += bytes;
+    }
+    for (auto const& bytes : send(all, first, gather_values(who_, ctx_, *comm_, counts))) {
+      for (std::size_t byte = 0; byte < bytes.size(); byte += sizeof(request)) {
+        request wanted;
+        std::memcpy(static_cast<void*>(&wanted), &bytes[byte], sizeof(wanted));
+        out_[wanted.section].push_back(wanted.run);
+      }
+    }
+  }
+  void move_section(std::size_t i) {
+    if (elements_[i] == 0) return;
+    run_traffic const traffic{holders_, elements_[i], own_ ? &own_->sections[i] : nullptr,
+                              std::move(out_[i]), std::move(in_[i])};
+    run_exchange(who_, ctx_, *comm_, traffic, round_bytes_).run([&](auto const& piece, auto bytes) {
+      loader_->take(arrays_[at(piece.source)][i], piece, bytes);
+    });
+  }
+
+  caller who_;
+  typename C::context_type ctx_;
+  C* comm_;
+  state_view const* own_;
+  checkpoint_loader* loader_;
+  std::size_t round_bytes_;
+  std::vector<offer> offers_;  // by rank of the communicator
+  std::vector<int> holders_;   // by old rank; -1 if it is lost
+  std::vector<int> speakers_;  // by old part, the first rank that has a state of it
+  by_section<std::size_t> elements_ = {};
+  std::vector<by_section<stored_array>> arrays_;  // by old rank
+  by_section<std::vector<reshard_run>> in_, out_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,87 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The state that format 8 stores: of the residuals' mean and of the masks, only the rank's shard.
+
+#include <cstddef>
+#include <cstdint>
+#include <numeric>
+#include <ostream>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/checkpoint/run_exchange.hpp>
+#include <scape/detail/checkpoint/staged_state.hpp>
+#include <scape/detail/geometry/reshard_buckets.hpp>
+
+namespace scape::detail {
+
+//! Keeps these two on the host, and refers to the rest of the optimizer's state.
+class mean_state {
+ public:
+  //! Collective over the ranks that share the part `where`. Changes nothing of the state.
+  template <communicator C>
+  mean_state(caller who, typename C::context_type const& ctx, C& comm, geometry where,
+             state_view state, std::size_t round_bytes = exchange_round_bytes)
+      : state_(std::move(state)) {
+    where.part = {};
+    for (auto& section : state_.sections) {
+      if (section.kind == spread::summed) {
+        average(who, ctx, comm, where, section, round_bytes);
+        section = {mean_section, spread::sharded, std::span(mean_)};
+      } else if (section.kind == spread::masks) {
+        copy_own_masks(who, where, comm.rank(), section);
+        section = {masks_section, spread::masks, std::span(masks_)};
+      }
+    }
+  }
+  mean_state(mean_state&&) noexcept = default;  // a copy's sections would refer to the original
+  mean_state& operator=(mean_state&&) noexcept = default;
+  ~mean_state() = default;
+
+  void save(caller who, std::ostream& out) const {
+    save_checkpoint(who, out, state_.header, state_.sections);
+  }
+
+ private:
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+
+  //! The mean is the residual of a job of one node, whose parts are the shards.
+  template <class C>
+  void average(caller who, typename C::context_type const& ctx, C& comm, geometry const& where,
+               checkpoint_section const& residual, std::size_t round_bytes) {
+    auto const job = with_part({}, where);
+    reshard_plan const plan(job, {job.owned, job.owned});
+    run_traffic traffic{std::vector<int>(at(comm.size())), residual.element, &residual};
+    std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
+    plan.for_each_run_from(route::summed, comm.rank(),
+                           [&](auto const& run) { traffic.out.push_back(run); });
+    plan.for_each_run_to(route::summed, comm.rank(),
+                         [&](auto const& run) { traffic.in.push_back(run); });
+    mean_.resize(at(length_of(where.owned(comm.rank()))));
+    run_exchange(who, ctx, comm, traffic, round_bytes).run([&](auto const& piece, auto bytes) {
+      add_residual<float>(bytes, residual.element, plan.residual_scale(), piece.source == 0,
+                          reinterpret_cast<std::byte*>(&mean_[at(piece.to)]));
+    });
+  }
+  void copy_own_masks(caller who, geometry const& where, int rank, checkpoint_section const& all) {
+    auto const block = at(where.words_per_rank()) * sizeof(mask_word);
+    auto const words = at(mask_words(length_of(where.owned(rank))));
+    if (words == 0) return;
+    for (auto first = at(rank) * block; first < all.bytes.size();
+         first += at(where.ranks) * block) {
+      masks_.resize(masks_.size() + words);
+      all.copy(who, &masks_[masks_.size() - words], &all.bytes[first], words * sizeof(mask_word));
+    }
+  }
+
+  state_view state_;
+  std::vector<float> mean_;
+  std::vector<mask_word> masks_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,191 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Gives a loader the saved states in streams, of any released format.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <istream>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/checkpoint/format2.hpp>
+#include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/part_header.hpp>
+
+namespace scape::detail {
+
+//! One old rank's state. Refers to the loader and the stream.
+template <class Loader>
+class stream_source {
+ public:
+  //! Reads the header of file `number` of so many, and describes it to the loader. `part` is the
+  //! file's, if the caller has read that header.
+  stream_source(Loader& loader, std::istream& in, int number, int files,
+                std::optional<model_part> part = {})
+      : loader_(&loader), in_(&in), number_(number), from_(loader.who(), in) {
+    auto magic = from_.value(magic_bytes{});
+    if (magic == part_magic && !part) {
+      part = read_part(from_, files);
+      from_ = hashing_reader(loader.who(), in);
+      magic = from_.value(magic_bytes{});
+    }
+    if (magic != checkpoint_magic) from_.fail("this is not a saved optimizer state");
+    auto const own = part.value_or(model_part{});
+    from_.expect_same("the rank within the node", own.index, number % own.count);
+    auto const nodes = files / own.count;
+    auto const version = from_.value(std::uint32_t{});
+    if (version == format2::version) {
+      old_.emplace(format2::reader_after_version(loader.who(), in));
+      header_ = format2::read_header(*old_, loader.header(), loader.model(), nodes);
+    } else if (version >= checkpoint_version && version <= mean_checkpoint_version) {
+      header_ = read_header(from_, version, nodes, std::ssize(loader.model().spans()));
+    } else {
+      from_.fail("the format version in the file is " + std::to_string(version) + ", expected " +
+                 std::to_string(checkpoint_version) + " to " +
+                 std::to_string(mean_checkpoint_version) + ", or " +
+                 std::to_string(format2::version));
+    }
+    loader.describe(number, files, own, header_);
+  }
+
+  //! Only the checksum at its end guards the header of such a file.
+  [[nodiscard]] bool is_format2() const noexcept { return old_.has_value(); }
+
+  //! Reads to the end of the state, and compares its checksum. Except in format 2, calls
+  //! see(array, offset, bytes, this rank's runs) for each piece of a section that the loader knows.
+  template <class See>
+  void read_all(See const& see) {
+    if (old_) return read_format2(*old_);
+    for (auto left = from_.number(); left > 0; --left) read_section(from_, from_.text(), see);
+    from_.hash();
+  }
+  void read_all() {
+    read_all([](auto const&...) {});
+  }
+  //! Seeks to this rank's runs and reads only them, so no checksum is compared. Calls
+  //! see(array, offset, bytes) for each piece. Not for format 2.
+  template <class See>
+  void read_runs(See const& see) {
+    for (auto left = from_.number(); left > 0; --left) {
+      auto const name = from_.text();
+      auto const size = from_.value(std::uint64_t{});
+      if (size >> 60 != 0) from_.fail("a part is too long; the file is damaged");
+      auto const start = in_->tellg();
+      auto const seek = [&](std::uint64_t byte) {
+        in_->seekg(start + static_cast<std::streamoff>(byte));
+      };
+      if (auto const array = loader_->open(number_, name, size)) {
+        for (auto const& run : loader_->runs(*array)) {
+          seek(at(run.from) * array->element);
+          read_pieces(from_, *array, run.from, run.length, [&](std::int64_t first, auto bytes) {
+            take(*array, {&run, 1}, first, bytes);
+            see(*array, first, bytes);
+          });
+        }
+      }
+      seek(size);
+    }
+  }
+
+ private:
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+
+  //! Calls f(offset, bytes). The pieces are whole words, as format 2's hash needs them.
+  template <class Reader, class F>
+  void read_pieces(Reader& from, stored_array const& array, std::int64_t first, std::int64_t count,
+                   F const& f) {
+    auto const most = static_cast<std::int64_t>(piece_length<std::byte> / array.element);
+    for (auto const end = first + count; first < end; first += most) {
+      buffer_.resize(at(std::min(most, end - first)) * array.element);
+      from.read(buffer_);
+      f(first, std::span<std::byte const>(buffer_));
+    }
+  }
+  void take(stored_array const& array, std::span<reshard_run const> runs, std::int64_t first,
+            std::span<std::byte const> bytes) {
+    for_each_cut(runs, array.element, first, bytes,
+                 [&](reshard_run const& cut, auto own) { loader_->take(array, cut, own); });
+  }
+  //! Reads the size and content of a section.
+  template <class Reader, class See>
+  void read_section(Reader& from, std::string_view name, See const& see) {
+    auto const size = from.value(std::uint64_t{});
+    auto const array = loader_->open(number_, name, size);
+    if (!array) return from.skip(size);
+    auto runs = loader_->runs(*array);
+    if (array->masks) runs = {{number_, loader_->rank(), 0, 0, array->length}};
+    read_pieces(from, *array, 0, array->length, [&](std::int64_t first, auto bytes) {
+      take(*array, runs, first, bytes);
+      see(*array, first, bytes, runs);
+    });
+  }
+
+  void read_format2(format2::reader& from) {
+    auto const block = loader_->old_part(number_).words_per_rank();
+    std::vector<mask_word> stored;  // grows with what is there, whatever the file says
+    for (auto const name :
+         format2::read_section_names(from, header_.dense, loader_->has("second moment"))) {
+      if (name != masks_section) {
+        read_section(from, name, [](auto const&...) {});
+        continue;
+      }
+      auto const words = at(format2::mask_slots(header_.lag) * header_.ranks * block);
+      from.expect_same("the size of the masks", from.value(std::uint64_t{}),
+                       std::uint64_t{words * sizeof(mask_word)});
+      while (stored.size() < words) {
+        auto const next = std::min(words - stored.size(), piece_length<mask_word>);
+        stored.resize(stored.size() + next);
+        from.read(std::as_writable_bytes(std::span(stored).last(next)));
+      }
+    }
+    from.hash();
+    auto const masks = format2::convert_masks(header_, block, stored);
+    auto const bytes = std::as_bytes(std::span(masks));
+    auto const array = loader_->open(number_, masks_section, bytes.size());
+    if (array && !masks.empty()) loader_->take(*array, {}, bytes);
+  }
+
+  Loader* loader_;
+  std::istream* in_;
+  int number_;
+  hashing_reader from_;
+  std::optional<format2::reader> old_;  // in its place
+  stored_header header_;
+  std::vector<std::byte> buffer_;
+};
+
+//! Loads this rank's own file alone, which must have the same shards.
+template <class Loader>
+void load_own_stream(Loader& loader, std::istream& in) {
+  auto const& to = loader.target();
+  stream_source(loader, in, loader.rank(), to.ranks * to.part.count).read_all();
+  if (loader.old_part(loader.rank()) != to)
+    loader.fail("the shards in the file begin elsewhere; load the files of all ranks");
+  if (loader.has_mean() && to.ranks > 1)
+    loader.fail("the file has a shard of the residuals' mean; load the files of all ranks");
+  loader.finish();
+}
+
+//! Loads the files of all old ranks, one after the other. No peer checks any for this rank, so it
+//! reads to the checksum of each that it needs. A flat job reads all, so its ranks refuse alike.
+template <class Loader>
+void load_streams(Loader& loader, std::span<std::istream* const> files) {
+  if (files.empty()) loader.fail("there are no files");
+  for (int number = 0; auto* const in : files) {
+    stream_source file(loader, *in, number, static_cast<int>(files.size()));
+    if (loader.target().part.count == 1 || file.is_format2() || loader.needs(number))
+      file.read_all();
+    ++number;
+  }
+  loader.finish();
+}
+
+}  // namespace scape::detail

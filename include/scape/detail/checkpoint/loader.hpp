@@ -91,7 +91,7 @@ class basic_checkpoint_loader {
     expect_same("the rank within the node", part.index, source % part.count);
     expect_same("the number of ranks", file.ranks, nodes);
     auto const buckets = static_cast<int>((std::ssize(file.boundaries) - 1) / nodes);
-    geometry there{part, nodes, part_runs(model_->size(), part, buckets), file.boundaries};
+    geometry const there{part, nodes, part_runs(model_->size(), part, buckets), file.boundaries};
     if (file.version != nameless_checkpoint_version)
       expect_model(*this, file, header_.rule, *model_, lengths_within(*model_, there.runs));
     expect_same("the rank", file.rank, source / part.count);
@@ -109,7 +109,7 @@ class basic_checkpoint_loader {
     if (file.dense != dense_) fail("the files are of different optimizers");
     expect_same("the step", file.step, header_.step);
     expect_same("the number of skipped steps", file.skipped, header_.skipped);
-    accept_part(std::move(there));
+    accept_part(there);
     ranks_[at(source)].unit = static_cast<float>((1 - header_.beta1) / (1 - file.beta1));
   }
   //! Whether this rank takes anything of an old one, whose part was described.
@@ -258,7 +258,7 @@ class basic_checkpoint_loader {
     ranks_.resize(parts_.size() * at(there.ranks));
     staged_.emplace(*to_, sections_, !has_mean() && who_.rank + who_.size < there.ranks);
   }
-  void accept_part(geometry there) {
+  void accept_part(geometry const& there) {
     constexpr auto differ = "the files are of runs with different shards";
     if (at(there.part.count) != parts_.size() || std::ssize(there.runs) != buckets_) fail(differ);
     auto& known = parts_[at(there.part.index)];
@@ -266,7 +266,7 @@ class basic_checkpoint_loader {
       auto old_job = with_part(plan_ ? plan_->from() : job_geometry{}, there);
       plan_.emplace(std::move(old_job), new_job_, lost_);
       known.words_per_rank = there.words_per_rank();
-      known.where = std::move(there);
+      known.where = there;
     } else if (known.where != there) {
       fail(differ);
     }

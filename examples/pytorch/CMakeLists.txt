@@ -28,7 +28,7 @@ find_package(Python 3.9 REQUIRED COMPONENTS Interpreter Development.Module
              OPTIONAL_COMPONENTS Development.SABIModule)
 find_package(nanobind CONFIG REQUIRED)
 
-nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp)
+nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/reshard.cpp)
 target_compile_features(_core PRIVATE cxx_std_20)
 target_include_directories(_core PRIVATE include)
 target_compile_definitions(_core PRIVATE SCAPE_NO_DEPRECATED SCAPE_CUDA=$<BOOL:${SCAPE_CUDA}>)

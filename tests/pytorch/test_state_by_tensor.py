@@ -155,7 +155,7 @@ def convert(before, *afters):
 
 
 def to_and_from_buckets():
-    with mock.patch("scape._state.state_conversion.CHUNK", 1500):
+    with mock.patch("scape._state.transfer.CHUNK", 1500):
         saved = Saved(**OVERLAP, **NODES, **HALVES, lag=2)
         saved.expect_in(saved.own, **LAST, lag=2)
         saved = Saved(**NODES, **LAST)
@@ -185,7 +185,7 @@ def resume():
     for options in {**OVERLAP, **HALVES}, {**OVERLAP, **NODES, **LAST}:
         saved, resumed = Job(**options).train(), Job(**options)
         resumed.model.load_state_dict(saved.model.state_dict())
-        with mock.patch("scape._state.load.Conversion", None):
+        with mock.patch("scape._state.load.Resharding", None):
             resumed.optimizer.load_state_dict(saved.own_state())
         for job in saved, resumed:
             for step in range(3):
@@ -251,7 +251,7 @@ def through_dcp(folder):
             dcp.load({"optimizer": optimizer}, checkpoint_id=folder, planner=planner())
 
         saved.expect_in(load, **OVERLAP, **NODES)
-        with mock.patch("scape._state.load.Conversion", None):
+        with mock.patch("scape._state.load.Resharding", None):
             saved.expect_in(load, **NODES)
     saved.expect_in(saved.own if dist.get_rank() else saved.whole)
     saved.expect_in(saved.own, shapes=dict(reversed(SHAPES.items())))
@@ -284,7 +284,7 @@ def refusals():
         refuse(own if rank else other, text, **LAST)
     if rank == 0:
         whole["state"][0]["scape"]["1"][-100] ^= 1
-    refuse(whole, "rank 0: .*checksum", **LAST)
+    refuse(whole, "rank 0: .*checksum", **NODES)
 
 
 def test_what_cannot_be_converted_is_refused_and_changes_nothing(ranks):

@@ -3,7 +3,6 @@
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/function.h>
-#include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/pair.h>
 #include <nanobind/stl/string.h>
@@ -11,6 +10,7 @@
 #include <nanobind/stl/vector.h>
 
 #include "optimizer.hpp"
+#include "reshard.hpp"
 
 namespace nb = nanobind;
 using namespace nb::literals;
@@ -98,37 +98,6 @@ nb::dict report(optimizer& self, address stream) {
   return result;
 }
 
-//! Calls f(key, member) for what Python sees of a saved state's header.
-void for_each_field(scape::detail::stored_header& header, auto const& f) {
-  f("rank", header.rank);
-  f("ranks", header.ranks);
-  f("lag", header.lag);
-  f("steps", header.step);
-  f("skipped", header.skipped);
-  f("rule", header.rule);
-  f("names", header.names);
-  f("lengths", header.lengths);
-  f("boundaries", header.boundaries);
-  f("beta1", header.beta1);
-}
-
-nb::dict parsed(bytes const& state) {
-  auto parts = unlocked([&] { return parse_state(view(state)); });
-  nb::dict result;
-  for_each_field(parts.header, [&](char const* key, auto const& value) { result[key] = value; });
-  result["sections"] = parts.sections;
-  return result;
-}
-
-owned_bytes composed(nb::dict const& fields, std::map<std::string, bytes> const& sections) {
-  scape::detail::stored_header header;
-  for_each_field(header,
-                 [&]<class T>(char const* key, T& value) { value = nb::cast<T>(fields[key]); });
-  std::map<std::string, std::string_view> contents;
-  for (auto const& [name, content] : sections) contents[name] = view(content);
-  return tensor_of(unlocked([&] { return compose_state(header, contents); }));
-}
-
 }  // namespace
 
 NB_MODULE(_core, m) {
@@ -201,21 +170,19 @@ NB_MODULE(_core, m) {
           },
           "state"_a, "stream"_a, nb::keep_alive<0, 1>())
       .def(
-          "read_all",
-          [](optimizer& self, std::vector<bytes> const& states, address stream) {
-            std::vector<std::string_view> views;
-            for (auto const& state : states) views.push_back(view(state));
-            return unlocked([&] { return self.read(views, stream); });
+          "read_pieces",
+          [](optimizer& self, nb::iterable const& pieces, address stream) {
+            piece_stream in(pieces);
+            return unlocked([&] { return self.read(in, stream); });
           },
-          "states"_a, "stream"_a, nb::keep_alive<0, 1>());
+          "pieces"_a, "stream"_a, nb::keep_alive<0, 1>());
 
   nb::class_<loaded_state>(m, "LoadedState")
       .def_ro("calls", &loaded_state::calls)
       .def(
           "restore", [](loaded_state const& self) { self.restore(); }, without_gil);
 
-  m.def("parse_state", parsed, "state"_a);
-  m.def("compose_state", composed, "header"_a, "sections"_a);
+  bind_resharding(m);
   m.def("pinned_bytes", pinned_bytes, "size"_a);
   m.def("device_problem", []() -> std::string {
 #if SCAPE_CUDA

@@ -14,7 +14,6 @@
 #include <cstdint>
 #include <functional>
 #include <istream>
-#include <list>
 #include <memory>
 #include <optional>
 #include <ostream>
@@ -161,9 +160,8 @@ class optimizer {
   [[nodiscard]] virtual counts other_boundaries(std::string_view state) const = 0;
   //! The state that this rank has saved.
   [[nodiscard]] virtual loaded_state read(std::string_view state, address stream) = 0;
-  //! The states of all ranks of a run that may have had another number of them.
-  [[nodiscard]] virtual loaded_state read(std::vector<std::string_view> const& states,
-                                          address stream) = 0;
+  //! Likewise from a stream, which need not be seekable.
+  [[nodiscard]] virtual loaded_state read(std::istream& in, address stream) = 0;
 };
 
 //! Learning rate and weight decay are its own.
@@ -319,17 +317,12 @@ class optimizer_of final : public optimizer {
     return saved.boundaries;
   }
   [[nodiscard]] loaded_state read(std::string_view state, address stream) override {
-    select(stream);
     memory_stream in(state);
-    return loaded(optimizer_.read(context(stream), in));
+    return read(in, stream);
   }
-  [[nodiscard]] loaded_state read(std::vector<std::string_view> const& states,
-                                  address stream) override {
+  [[nodiscard]] loaded_state read(std::istream& in, address stream) override {
     select(stream);
-    std::list<memory_stream> files(states.begin(), states.end());
-    std::vector<std::istream*> pointers;
-    for (auto& file : files) pointers.push_back(&file);
-    return loaded(optimizer_.read(context(stream), pointers));
+    return loaded(optimizer_.read(context(stream), in));
   }
 
  private:

@@ -26,6 +26,7 @@ from ._state import local as local_state
 from ._state import rank_files as rank_files
 from ._state.adamw import MOMENTS as MOMENTS
 from ._state.dcp import Template as Template
+from ._state.dcp import stored_entries as stored_entries
 from ._state.format import KEY as KEY
 from ._state.format import find_parts as find_parts
 from ._state.format import rank_of as rank_of
@@ -205,6 +206,12 @@ def parameter_names(optimizer: SparseOptimizer) -> list[str]:
 def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
     """Names this rank's replica and its part of the model in a saved state."""
     return replica_keys.this_replica(optimizer._replica)
+
+
+def saved_residual_bytes(optimizer: SparseOptimizer) -> int:
+    """Of all replicas' residuals in a consolidated state, roughly."""
+    copies = 1 if optimizer._saves_mean else replica_count(optimizer)
+    return copies * optimizer.memory()["residual"]
 
 
 def expect_saveable(optimizer: SparseOptimizer) -> None:

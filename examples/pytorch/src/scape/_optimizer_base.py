@@ -88,6 +88,7 @@ class OptimizerBase(torch.optim.Optimizer):
         tied: ByGroup | None = None,
         gradient_divide_factor: float | None = None,
         also_steps: OptimizerBase | Iterable[OptimizerBase] | None = None,
+        save_mean_residual: bool = False,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -113,11 +114,15 @@ class OptimizerBase(torch.optim.Optimizer):
         self._process_group, self._pipeline_group = process_group, pipeline_group
         self._ranks_per_node, self._overlap_masks = ranks_per_node, overlap_masks
         self._divide_factor, self._followers = gradient_divide_factor, []
-        self._stepped_by_leader = False
+        self._stepped_by_leader, self._saves_mean = False, save_mean_residual
         error = None
         try:
             check_arguments(self._options, model)
             check_divide_factor(gradient_divide_factor)
+            if not isinstance(save_mean_residual, bool):
+                raise TypeError(
+                    f"save_mean_residual is {save_mean_residual!r}, expected True or False"
+                )
             own_buffer = self._gradient_name != "grad"
             self._buckets = engine_buckets(buckets, overlap_backward, self._options, own_buffer)
             self._declared = PlainSharding(split, tied, model)
@@ -156,6 +161,7 @@ class OptimizerBase(torch.optim.Optimizer):
             facts["overlap_backward"], facts["buckets"] = self._hooks is not None, self._buckets
             facts["gradient_divide_factor"] = self._divide_factor and float(self._divide_factor)
             facts["the number of optimizers in also_steps"] = len(self._followers)
+            facts["save_mean_residual"] = self._saves_mean
             facts["broadcast_buffers"] = not self._rank_local.all_buffers
             for g, values in enumerate(self._settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})

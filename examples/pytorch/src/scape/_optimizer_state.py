@@ -26,6 +26,8 @@ from ._state.load import SavedState
 
 
 class OptimizerWithState(OptimizerBase):
+    _means: list[Any]  # see _own_parts()
+
     @on_own_device
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
@@ -33,8 +35,8 @@ class OptimizerWithState(OptimizerBase):
         self._replica.settle("consolidate_state_dict()")
         self._expect_consolidation(to)
         self._follow_changes()
-        self._consolidated = None
-        self._consolidated = gather_parts(self._own_parts(), self._replica.replicas, to)
+        self.release_consolidated_state()
+        self._consolidated = gather_parts(self._own_parts(), self._replica.replicas, to) or {}
 
     def _expect_consolidation(self, to: int) -> None:
         size = self._replica.replicas.size
@@ -55,12 +57,16 @@ class OptimizerWithState(OptimizerBase):
 
     def release_consolidated_state(self) -> None:
         """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
-        self._consolidated = None
+        if self._consolidated:
+            self._consolidated = {}
 
     @on_own_device
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
-        rank; on one that `consolidate_state_dict` chose, the whole state."""
+        rank; on one that `consolidate_state_dict` chose, the whole state.
+
+        With `save_mean_residual` every rank calls it, unless all have called it or
+        `consolidate_state_dict` since the last step."""
         self._replica.settle("state_dict()")
         self._follow_changes()
         packed = super().state_dict()
@@ -117,7 +123,7 @@ class OptimizerWithState(OptimizerBase):
         expect_agreement(everyone, facts, error)
         if isinstance(saved, SavedState):
             try:
-                saved.read()
+                saved.read(self._options["beta1"])
             except Exception as e:
                 error = e
             expect_agreement(everyone, {}, error)
@@ -163,4 +169,9 @@ class OptimizerWithState(OptimizerBase):
         return groups if len(given) == len(own) == len(self.param_groups) else given
 
     def _own_parts(self) -> dict[str, Any]:
-        return own_parts(self._replica, self.param_groups, self._placeholders)
+        """Each change of the state sets `_consolidated` to None. Until then the residuals' means are
+        kept, so that it does not matter which ranks ask for their parts again."""
+        if self._consolidated is None:
+            self._consolidated, self._means = {}, []
+        means = self._means if self._saves_mean else None
+        return own_parts(self._replica, self.param_groups, self._placeholders, means)

@@ -113,6 +113,10 @@ class SparseOptimizer(OptimizerWithState):
             `process_group`, such as experts. `step` steps them too, with this optimizer's
             `max_grad_norm` and `pipeline_group`, one norm and one decision to skip. Their own
             `step` may follow, and does nothing.
+        save_mean_residual: a saved state holds the mean of the replicas' error-feedback residuals,
+            sharded, in place of each one's own, so that it does not grow with the replicas. Saving
+            then takes a dense reduce-scatter, and every rank calls `state_dict`. The running job
+            keeps its bits; a resumed one gives each replica the mean, and is not bitwise the same.
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds

@@ -5,10 +5,11 @@ from __future__ import annotations
 
 from typing import TypeVar
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
-from .communicator import explain_errors
+from .communicator import Communicator, explain_errors
 
 T = TypeVar("T")
 
@@ -31,3 +32,15 @@ def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
     with explain_errors():
         dist.all_gather_object(every, own, group)
     return every
+
+
+def all_to_all(
+    comm: Communicator, sent: np.ndarray, send_sizes: list[int], receive_sizes: list[int]
+) -> np.ndarray:
+    """Of bytes in host memory, which for NCCL pass through the device. Returns what has arrived."""
+    message = torch.from_numpy(sent).to(comm.memory.device)
+    arrived = comm.memory.new_empty(sum(receive_sizes))
+    with explain_errors():
+        dist.all_to_all_single(arrived, message, receive_sizes, send_sizes, comm.group)
+    result: np.ndarray = arrived.cpu().numpy()
+    return result

@@ -6,7 +6,10 @@ Constants and types keep their values. Classes and functions import, and raise w
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NoReturn
+
+import numpy as np
 
 
 def _retired(name: str, instead: str) -> type:
@@ -19,3 +22,10 @@ def _retired(name: str, instead: str) -> type:
 check_options = _retired("check_options", "the optimizer checks its groups itself")
 FlatParameters = _retired("FlatParameters", "the optimizer works on the model's own tensors")
 mean_gradient_norm = _retired("mean_gradient_norm", "use the optimizer's gradient_norm()")
+
+_LOAD = "load_state_dict() converts a state"
+Conversion, Transfer = _retired("Conversion", _LOAD), _retired("Transfer", _LOAD)
+EngineState, Run = _retired("EngineState", _LOAD), _retired("Run", _LOAD)
+compose, zeros = _retired("compose", _LOAD), _retired("zeros", _LOAD)
+gather_objects = _retired("gather_objects", "use torch.distributed.all_gather_object")
+Receiver = Callable[[np.ndarray], None]

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -145,9 +145,9 @@ class Engine:
         step = self._make(host, boundaries, residual=0).read(state, 0).calls
         return step, partial(self._adopt, boundaries, state)
 
-    def read_all(self, states: list[torch.Tensor]) -> Validated:
-        """Like read_own, for the states of any number of ranks, which are resharded."""
-        loaded = self.core.read_all(states, self.stream())
+    def read_pieces(self, pieces: Iterable[object]) -> Validated:
+        """Like read_own, for a state with this engine's shards that comes as arrays of bytes."""
+        loaded = self.core.read_pieces(pieces, self.stream())
         return loaded.calls, loaded.restore
 
     def memory(self) -> dict[str, int]:

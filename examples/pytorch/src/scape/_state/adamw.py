@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
-from .._comm.communicator import Communicator, explain_errors
+from .._comm.collectives import sum_over
+from .._comm.communicator import Communicator
 from .._engine.parameter_set import ParameterSet
 from .._model.parallel import describe, is_distributed, placed_like
 from .._model.parameters import local
@@ -67,8 +67,7 @@ def _gather(
     whole = shard.new_zeros(like.numel())
     for state, own in parameter_set.pieces(i) if shard.numel() else ():
         whole[own] = shard[state]
-    with explain_errors():
-        dist.all_reduce(whole, group=replicas.group)
+    sum_over(replicas.group, whole)
     if not is_distributed(p.tensor):
         return _shaped(whole.cpu(), like)
     values = torch.empty_like(p.tensor, dtype=torch.float32)

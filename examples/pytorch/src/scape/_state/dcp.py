@@ -4,19 +4,33 @@
 It loads in place, into the tensors of `state_dict()`, and refuses other lengths and keys. Only the
 planner sees what was saved. Programs call `load` without a planner, so the default one has to fit
 scape's entries to the file.
+
+With another number of replicas a rank needs ranges of several ranks' entries, and only their
+headers tell which. So the reader leaves these entries in their files, for load_state_dict to read.
 """
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator, Mapping
-from functools import cache, wraps
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
+from functools import cache, partial, wraps
 from typing import Any
 
+import numpy as np
 import torch
-from torch.distributed.checkpoint import DefaultLoadPlanner, Metadata
+from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader, LoadPlan, Metadata
+from torch.distributed.checkpoint.metadata import MetadataIndex
 
 from .format import KEY, find_parts, rank_of
 from .replica_keys import all_replicas, ranks_to_load, replicas_in
+from .stored import Read, Stored, stored_tensor
+
+_MOST_OPEN_FILES = 256
+
+# Entries of a state_dict by their key in the checkpoint: the dict that has each, and its key there.
+Places = dict[str, tuple[dict[Any, Any], str]]
 
 
 class Template(dict[str, Any]):
@@ -30,10 +44,11 @@ class Template(dict[str, Any]):
 
 @cache
 def extend_default_planner() -> None:
-    """Wraps DefaultLoadPlanner.set_up_planner, once. Only scape's states are affected."""
-    original = DefaultLoadPlanner.set_up_planner
+    """Wraps DefaultLoadPlanner.set_up_planner and FileSystemReader.read_data, once. Only scape's
+    states are affected."""
+    set_up, read = DefaultLoadPlanner.set_up_planner, FileSystemReader.read_data
 
-    @wraps(original)
+    @wraps(set_up)
     def set_up_planner(
         self: DefaultLoadPlanner,
         state_dict: dict[str, Any],
@@ -42,23 +57,72 @@ def extend_default_planner() -> None:
         **kwargs: object,
     ) -> None:
         if metadata is not None:
-            fit_states(state_dict, metadata, all_ranks=False)
-        original(self, state_dict, metadata, *args, **kwargs)
+            all_ranks = getattr(self, "_scape_all_ranks", False)
+            self._scape_places = fit_states(state_dict, metadata, all_ranks)
+        set_up(self, state_dict, metadata, *args, **kwargs)
 
-    DefaultLoadPlanner.set_up_planner = set_up_planner
+    @wraps(read)
+    def read_data(self: FileSystemReader, plan: LoadPlan, planner: Any) -> Any:
+        if places := getattr(planner, "_scape_places", None):
+            planner._scape_places = {}
+            stored = stored_entries(self, planner.metadata, [*places])
+            for name, entry in stored.items():
+                node, key = places[name]
+                node[key] = entry
+            plan = replace(plan, items=[i for i in plan.items if i.storage_index.fqn not in stored])
+        return read(self, plan, planner)
+
+    DefaultLoadPlanner.set_up_planner, FileSystemReader.read_data = set_up_planner, read_data
 
 
-def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) -> None:
-    """Gives scape's entries the saved keys and lengths, of the ranks that they need or of all."""
-    saved = metadata.state_dict_metadata
+def stored_entries(
+    reader: FileSystemReader, metadata: Metadata, names: list[str]
+) -> dict[str, Stored]:
+    """For tensors of bytes. Leaves out those that the writer has transformed, as by compression."""
+    found = {name: (metadata.storage_data or {}).get(MetadataIndex(name, [0])) for name in names}
+    infos = {k: v for k, v in found.items() if v and not getattr(v, "transform_descriptors", None)}
+    paths = {info.relative_path for info in infos.values()}
+    files = {path: _file(reader, path, len(paths) <= _MOST_OPEN_FILES) for path in paths}
+    sizes = {name: metadata.state_dict_metadata[name].size[0] for name in infos}
+    return {
+        name: stored_tensor(files[info.relative_path], info.offset, info.length, sizes[name])
+        for name, info in infos.items()
+    }
+
+
+def _file(reader: FileSystemReader, name: str, keep_open: bool) -> Read:
+    """A local file that is kept open can still be read after a script has deleted its folder."""
+    path = reader.fs.concat_path(reader.path, name)
+    if "://" in str(path) and hasattr(getattr(reader.fs, "fs", None), "cat_file"):
+        store = reader.fs.fs  # fsspec's, whose streams would read megabytes ahead
+        return lambda begin, end: store.cat_file(path, start=begin, end=end)
+    opened = partial(reader.fs.create_stream, path, "rb")
+
+    def read(begin: int, end: int) -> bytes:
+        with opened() as stream:
+            stream.seek(begin)
+            return bytes(stream.read(end - begin))
+
+    if keep_open and "://" not in str(path):
+        stack = ExitStack()
+        opened = partial(nullcontext, stack.enter_context(opened()))
+        weakref.finalize(read, stack.close)
+    return read
+
+
+def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) -> Places:
+    """Gives scape's entries the saved keys and lengths, of the ranks that they need or of all.
+    Returns those of which this rank needs only ranges."""
+    saved, places = metadata.state_dict_metadata, {}
     for path, node in _dicts(state_dict, ""):
         if isinstance(node, Template) and not node:
             node.update(node.entries({key[len(path) :] for key in saved if key.startswith(path)}))
         if f"{path}state.ranks" in saved and isinstance(node.get("state"), dict):
-            _fit_release_0_2(node, path, saved, all_ranks)
+            places.update(_fit_release_0_2(node, path, saved, all_ranks))
         for key in [key for key in node if f".{path}{key}".endswith(f".{KEY}.ranks")]:
             # The key has a prefix where get_state_dict has flattened the state.
-            _fit_parts(node, path, key.removesuffix("ranks"), saved, all_ranks)
+            places.update(_fit_parts(node, path, key.removesuffix("ranks"), saved, all_ranks))
+    return places
 
 
 def _dicts(tree: object, path: str) -> Iterator[tuple[str, dict[Any, Any]]]:
@@ -73,7 +137,7 @@ def _dicts(tree: object, path: str) -> Iterator[tuple[str, dict[Any, Any]]]:
 
 def _fit_parts(
     node: dict[Any, Any], path: str, prefix: str, saved: Mapping[str, Any], all_ranks: bool
-) -> None:
+) -> Places:
     def parts(keys: Mapping[Any, Any], start: str) -> list[str]:
         names = (key[len(start) :] for key in keys if str(key).startswith(start))
         return [name for name in names if rank_of(name).isdigit()]
@@ -82,13 +146,17 @@ def _fit_parts(
     ranks = _saved_ranks(own, there, all_ranks)
     wanted = [name for name in there if rank_of(name) in ranks]
     if not wanted:
-        return  # torch names the missing key
+        return {}  # torch names the missing key
     for name in set(own).difference(wanted):
         del node[prefix + name]
+    counts = {replica.of for replica in replicas_in([*own, *wanted])}
+    by_range = all_ranks or len(ranks) > 1 or len(counts) > 1
     for name in wanted:
         size = saved[path + prefix + name].size
-        if name not in own or node[prefix + name].shape != size:
-            node[prefix + name] = torch.empty(size, dtype=torch.uint8, device="cpu")
+        if by_range or name not in own or node[prefix + name].shape != size:
+            # Unlike torch.empty, this never touches the pages, which may remain unused.
+            node[prefix + name] = torch.from_numpy(np.empty(size, np.uint8))
+    return {path + prefix + name: (node, prefix + name) for name in wanted if by_range}
 
 
 def _saved_ranks(own: list[str], there: list[str], all_ranks: bool) -> set[str]:
@@ -105,13 +173,13 @@ def _saved_ranks(own: list[str], there: list[str], all_ranks: bool) -> set[str]:
 
 def _fit_release_0_2(
     optimizer: dict[str, Any], path: str, saved: Mapping[str, Any], all_ranks: bool
-) -> None:
+) -> Places:
     parts = find_parts(optimizer["state"])
     if parts is None:
-        return
+        return {}
     optimizer["state"] = {**parts, "ranks": int(parts["ranks"])}
-    _fit_parts(optimizer["state"], f"{path}state.", "", saved, all_ranks)
     for g, group in enumerate(optimizer["param_groups"]):
         for option in ("betas", "eps"):
             if f"{path}param_groups.{g}.{option}" not in saved:
                 group.pop(option, None)
+    return _fit_parts(optimizer["state"], f"{path}state.", "", saved, all_ranks)

@@ -5,15 +5,16 @@ As with torch.optim, "state" has an entry per parameter. Shards do not follow te
 first parameter's entry holds everything and the others a 0:
 
     {"scape": {"ranks": number of replicas,
-               "<global rank>": the first bucket's state as bytes, in the C++ checkpoint format,
-               "<global rank>-1": the second bucket's, and so on,
+               "<global rank>": the first parameter set's record, in the C++ checkpoint format,
+               "<global rank>-1": the second set's, and so on,
+               "<a record's key>-checksums": those of its blocks; see record.py,
                "<global rank>-notes": compressed JSON; see own_parts(),
-               "<global rank>-local": its rank-local tensors, if any; see local_state,
-               "<global rank>-replica-...": one byte; see replica_keys}}
+               "<global rank>-local": its rank-local tensors, if any; see local.py,
+               "<global rank>-replica-...": one byte; see replica_keys.py}}
 
 Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. All values
 are tensors, because it misplaces others below an integer key. In 0.2, "state" itself was this dict,
-with one bucket and no notes.
+with one set and no notes. A state that is to be loaded may have a Stored in place of any bytes.
 """
 
 from __future__ import annotations
@@ -26,15 +27,19 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
+from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, explain_errors
 from .._step.replica import Replica
+from .geometry import layout_of
 from .local import LocalState, expect_packable, pack
+from .record import Record, checksums_of
 from .replica_keys import this_replica
-from .state_layout import layout_of
-from .state_transfer import gather_objects
+from .reshard import mean_shard
+from .stored import Entry, in_memory
 
 KEY = "scape"
 Parts = dict[str, Any]
@@ -59,7 +64,7 @@ def rank_of(key: str) -> str:
     return key.partition("-")[0]
 
 
-def bucket_key(rank: object, parameter_set: int) -> str:
+def record_key(rank: object, parameter_set: int) -> str:
     return f"{rank}-{parameter_set}" if parameter_set else str(rank)
 
 
@@ -82,9 +87,17 @@ def expect_describable(replica: Replica) -> None:
     expect_packable(replica.local)
 
 
-def own_parts(replica: Replica, groups: Sequence[dict[str, Any]], placeholders: bool) -> Parts:
-    """`placeholders` says whether the buckets are those of parameters.with_placeholders().
-    A bucket's notes refer to the tensors in the order of its bytes; "starts" is Layout's."""
+def own_parts(
+    replica: Replica,
+    groups: Sequence[dict[str, Any]],
+    placeholders: bool,
+    means: list[np.ndarray] | None = None,
+) -> Parts:
+    """`placeholders` says whether the sets are those of parameters.with_placeholders(). A set's
+    notes refer to the tensors in the order of its record; "starts" is Layout's.
+
+    With `means`, the records hold these shards of the residuals' means. If the list is empty, the
+    call is collective and fills it."""
     expect_describable(replica)
     notes = {
         "ranks_per_node": replica.ranks_per_node,
@@ -102,8 +115,9 @@ def own_parts(replica: Replica, groups: Sequence[dict[str, Any]], placeholders: 
     }
     rank = dist.get_rank()
     parts: Parts = {"ranks": torch.tensor(replica.replicas.size, device="cpu")}
-    for b, parameter_set in enumerate(replica.parameter_sets):
-        parts[bucket_key(rank, b)] = parameter_set.engine.core.save(parameter_set.engine.stream())
+    for b, record in enumerate(_own_records(replica, means)):
+        key, checksums = record_key(rank, b), checksums_of(record.numpy()).view(np.uint8)
+        parts[key], parts[f"{key}-checksums"] = record, torch.from_numpy(checksums)
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
     parts[this_replica(replica).key] = torch.zeros(1, dtype=torch.uint8, device="cpu")
@@ -112,10 +126,21 @@ def own_parts(replica: Replica, groups: Sequence[dict[str, Any]], placeholders: 
     return parts
 
 
+def _own_records(replica: Replica, means: list[np.ndarray] | None) -> list[torch.Tensor]:
+    sets = replica.parameter_sets
+    saved = [each.engine.core.save(each.engine.stream()) for each in sets]
+    if means is None or sets[0].comm.size == 1:
+        return saved
+    records = [*map(Record, saved)]  # all are saved by now, so no mask is in flight
+    if not means:
+        means += [mean_shard(record, each.comm) for record, each in zip(records, sets)]
+    return [record.with_mean(mean) for record, mean in zip(records, means)]
+
+
 def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
     """Collective. Returns the parts of all ranks on rank `to`."""
     keys = [key for key in own if key != "ranks"]
-    every = gather_objects(keys, comm)
+    every = objects_of(comm.group, keys)
     with explain_errors():
         if comm.rank != to:
             for key in keys:
@@ -142,11 +167,7 @@ def has_placeholders(state_dict: Any, entries: int) -> bool:
     try:
         parts = find_parts(state_dict["state"]) or {}
         notes = read_notes(next((parts[key] for key in parts if key.endswith("-notes")), None))
-        places = (
-            sum(len(parameter_set["steps"]) for parameter_set in notes["buckets"])
-            if notes
-            else entries
-        )
+        places = sum(len(each["steps"]) for each in notes["buckets"]) if notes else entries
         return bool(parts) and bool(notes.get("placeholders", places == entries))
     except (AttributeError, KeyError, TypeError, ValueError):
         return False
@@ -159,14 +180,14 @@ def restore_rank_local(model: torch.nn.Module, state_dict: dict[str, Any]) -> bo
     packed = parts.get(f"{dist.get_rank()}-local")
     if packed is None or int(parts["ranks"]) != dist.get_world_size():
         return False
-    LocalState(packed).restore_model(model)
+    LocalState(in_memory(packed)).restore_model(model)
     return True
 
 
-def read_notes(packed: torch.Tensor | None) -> dict[str, Any]:
+def read_notes(packed: Entry | None) -> dict[str, Any]:
     if packed is None:
         return {}
     try:
-        return dict(json.loads(zlib.decompress(packed.cpu().numpy().tobytes())))
+        return dict(json.loads(zlib.decompress(in_memory(packed).numpy().tobytes())))
     except zlib.error as error:
         raise ValueError(f"the state is corrupt ({error})") from error

@@ -4,30 +4,33 @@
 from __future__ import annotations
 
 import zlib
+from collections import deque
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from .._core import parse_state
+from .._comm.collectives import objects_of
 from .._engine.engine import Validated
 from .._model.storage import expect_present
 from .._step.audit import listed
 from .._step.replica import Replica
 from .adamw import gather_entry
-from .engine_state import EngineState, Header
-from .format import Parts, bucket_key, rank_of, read_notes
+from .format import Parts, rank_of, read_notes, record_key
+from .geometry import flat_starts, layout_of
 from .local import LocalState, OverwriteWarning
 from .names import ADVICE, match_sets
+from .record import Record
 from .replica_keys import all_replicas, replicas_in, this_replica
-from .state_conversion import Conversion
-from .state_layout import flat_starts, layout_of
-from .state_transfer import gather_objects
+from .reshard import Resharding, Summary
+from .stored import in_memory
 
 
 class SavedState:
-    """The constructor validates one part without the other ranks, and read() the rest with them.
-    Nothing changes until restore().
+    """The constructor validates what it can without the other ranks, and read() the rest with them.
+    Nothing changes until restore(). Saved ranks are numbered among their replicas.
 
     Attributes:
         step: how many steps the run had taken.
@@ -37,56 +40,58 @@ class SavedState:
     def __init__(self, parts: Parts, replica: Replica) -> None:
         for key in filter(lambda key: torch.is_tensor(parts[key]), parts):
             expect_present(parts[key], f"the state's entry '{key}'", ValueError)
-        self._parts, self._replica, self._parameter_sets = parts, replica, replica.parameter_sets
+        self._parts, self._replica, self._sets = {**parts}, replica, replica.parameter_sets
         self._ranks = int(parts["ranks"])
         self._same = self._ranks == replica.replicas.size
         self._keys = self._find_keys()
-        rank = (
-            replica.replicas.rank
-        )  # of another number of ranks, one with its position in the node
-        self._index = rank if self._same else rank % replica.ranks_per_node % self._ranks
-        own = self._keys[self._index]
+        self._index = replica.replicas.rank % self._ranks
+        own, sets = self._keys[self._index], range(len(self._sets))
 
         self._notes = read_notes(parts.get(f"{own}-notes"))
         self._ranks_per_node = int(self._notes.get("ranks_per_node", 1))
         self._read_local(parts, own, self._same)
         self._check_notes()
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
-        parsed = [self._parse(self._index, b) for b in range(len(self._parameter_sets))]
-        self._matches = match_sets([header["names"] for _, header in parsed], self._parameter_sets)
-        self._own = [
-            self._engine_state(self._index, b, *parsed[match.parameter_set])
-            for b, match in enumerate(self._matches)
-        ]
-        self.step: int = self._own[0].common["steps"] + self._own[0].common["skipped"]
-        self._fitting = [*map(self._fits, range(len(self._parameter_sets)))]
+        for key in (record_key(own, b) for b in sets if self._same):  # an engine may take it whole
+            self._parts[key] = in_memory(parts[key])
+        self._records: dict[tuple[int, int], Record] = {}  # by saved rank and saved set
+        saved = [self._open(self._index, b) for b in sets]
+        self._matches = match_sets([record.layout.names for record in saved], self._sets)
+        self.step: int = saved[0].common["steps"] + saved[0].common["skipped"]
+        self._fitting = [*map(self._fits, sets)]
+        self._summaries = [{r: Summary.of(self._record(b, r)) for r in self._share()} for b in sets]
         self._read: list[Validated] = []
 
-    def read(self) -> None:
-        """Collective. May raise on some ranks only, after the last collective."""
-        replicas, count = self._replica.replicas, len(self._parameter_sets)
+    def read(self, beta1: float) -> None:
+        """Collective. May raise on some ranks only, after the last collective. `beta1` is that of
+        the engines."""
+        replicas = self._replica.replicas
         run = zlib.crc32(repr((self._ranks, self._ranks_per_node, self._matches)).encode())
-        every = gather_objects((run, len(self._keys), self._fitting), replicas)
+        every = objects_of(replicas.group, (run, len(self._keys), self._fitting))
         if any(other != run for other, _, _ in every):
             raise ValueError("the ranks were given the states of different runs")
         exchange = any(held < self._ranks for _, held, _ in every)
-        fitting = [all(flags[b] for _, _, flags in every) for b in range(count)]
-        conversions = {b: self._convert(b, exchange) for b in range(count) if not fitting[b]}
-        for b, parameter_set in enumerate(self._parameter_sets):
-            if b in conversions:
-                self._read.append(parameter_set.engine.read_own(conversions.pop(b).result()))
-            elif self._same:
-                self._read.append(parameter_set.engine.read_own(self._own[b].bytes))
-            else:
-                peers = range(self._index, self._ranks, self._ranks_per_node)
-                states = [self._bytes(index, self._matches[b].parameter_set) for index in peers]
-                self._read.append(parameter_set.engine.read_all(states))
+        converted = {}
+        for b, (each, match) in enumerate(zip(self._sets, self._matches)):
+            if not all(fitting[b] for _, _, fitting in every):
+                sources = self._summaries[b], partial(self._record, b), replicas, exchange
+                converted[b] = Resharding(each, match.indices, *sources).pieces(beta1)
+        try:
+            for b, each in enumerate(self._sets):
+                if b in converted:
+                    self._read.append(each.engine.read_pieces(converted[b]))
+                else:
+                    self._read.append(each.engine.read_own(self._own_bytes(b)))
+        finally:
+            for pieces in converted.values() if exchange else ():  # the others need this rank's
+                deque(pieces, maxlen=0)
+        for b, summaries in enumerate(self._summaries):
+            for rank in summaries:
+                self._record(b, rank).verify()
 
     def restore(self) -> OverwriteWarning | None:
         """Collective."""
-        for parameter_set, match, (step, restore) in zip(
-            self._parameter_sets, self._matches, self._read
-        ):
+        for parameter_set, match, (step, restore) in zip(self._sets, self._matches, self._read):
             restore()
             engine = parameter_set.engine
             engine.has_moved = step > 0
@@ -129,63 +134,63 @@ class SavedState:
             )
         return dict(enumerate(saved))  # perhaps of a group of other ranks
 
-    def _bytes(self, index: int, saved_bucket: int) -> torch.Tensor:
-        return self._parts[bucket_key(self._keys[index], saved_bucket)].cpu()
+    def _share(self) -> list[int]:
+        """The saved ranks whose records this rank vouches for. Each has one such reader, which also
+        takes its residual, unless the nodes have another size."""
+        rank, per_node = self._replica.replicas.rank, self._replica.ranks_per_node
+        if self._same:
+            return [rank]
+        nodes = self._replica.replicas.size // per_node
+        places = enumerate(divmod(saved, self._ranks_per_node) for saved in range(self._ranks))
+        return [r for r, (node, i) in places if node % nodes * per_node + i % per_node == rank]
 
-    def _parse(self, index: int, saved_bucket: int) -> tuple[torch.Tensor, Header]:
-        state = self._bytes(index, saved_bucket)
-        header = parse_state(state)
-        found = header["rank"], header["ranks"] * self._ranks_per_node
-        if found != (index // self._ranks_per_node, self._ranks):
-            raise ValueError(
-                f"part {index} of the state's {self._ranks} was saved by another rank, or with "
-                "another number of ranks"
-            )
-        return state, header
+    def _own_bytes(self, b: int) -> torch.Tensor:
+        return self._parts[record_key(self._keys[self._index], self._matches[b].parameter_set)]
 
-    def _engine_state(self, index: int, b: int, state: torch.Tensor, header: Header) -> EngineState:
-        """Of saved rank `index`, with the parameters of bucket `b`."""
-        saved_bucket, indices = self._matches[b]
-        notes = self._notes
-        if index != self._index:
-            notes = read_notes(self._parts.get(f"{self._keys[index]}-notes"))
-        starts = notes["buckets"][saved_bucket].get("starts") if notes else None
-        if starts is None:
-            lengths = sorted(zip(indices, (p.length for p in self._parameter_sets[b].parameters)))
-            position = index % self._ranks_per_node
-            starts = flat_starts([length for _, length in lengths], position, self._ranks_per_node)
-        return EngineState(state, header, starts)
+    def _open(self, rank: int, saved_set: int) -> Record:
+        if (rank, saved_set) not in self._records:
+            key = record_key(self._keys[rank], saved_set)
+            record = Record(self._parts[key], self._parts.get(f"{key}-checksums"))
+            found = record.rank, record.layout.ranks * self._ranks_per_node
+            if found != (rank // self._ranks_per_node, self._ranks):
+                raise ValueError(
+                    f"part {rank} of the state's {self._ranks} was saved by another rank, or with "
+                    "another number of ranks"
+                )
+            self._records[rank, saved_set] = record
+        return self._records[rank, saved_set]
+
+    def _record(self, b: int, rank: int) -> Record:
+        """Of a saved rank, with the parameters of set `b` and with its whole layout."""
+        saved_set, indices = self._matches[b]
+        record = self._open(rank, saved_set)
+        if not record.layout.starts:
+            notes = read_notes(self._parts.get(f"{self._keys[rank]}-notes"))
+            starts = notes["buckets"][saved_set].get("starts") if notes else None
+            if starts is None:
+                lengths = sorted(zip(indices, (p.length for p in self._sets[b].parameters)))
+                place = rank % self._ranks_per_node, self._ranks_per_node
+                starts = flat_starts([length for _, length in lengths], *place)
+            record.layout = replace(record.layout, starts=starts)
+        return record
 
     def _fits(self, b: int) -> bool:
-        """Whether the engine reads the saved bytes as they are."""
-        parameter_set, saved = self._parameter_sets[b], self._own[b]
-        layout = layout_of(parameter_set)
-        if self._ranks_per_node != self._replica.ranks_per_node:
+        """Whether the engine reads this rank's saved bytes as they are."""
+        saved, layout = self._record(b, self._index), layout_of(self._sets[b])
+        if not self._same or self._ranks_per_node != self._replica.ranks_per_node:
             return False
-        if not saved.layout.covers_alike(layout):
+        if saved.has_mean or not saved.layout.covers_alike(layout):
             return False
-        if not self._same or saved.layout.boundaries == layout.boundaries:
+        if saved.layout.boundaries == layout.boundaries:
             return True
-        return bool(parameter_set.engine.core.other_boundaries(saved.bytes))  # which it then adopts
-
-    def _convert(self, b: int, exchange: bool) -> Conversion:
-        """Collective with `exchange`."""
-        saved_bucket, indices = self._matches[b]
-        parts = {self._index: self._own[b]}
-        for index in () if exchange else self._keys.keys() - parts.keys():
-            parts[index] = self._engine_state(index, b, *self._parse(index, saved_bucket))
-        conversion = Conversion(
-            self._parameter_sets[b], indices, parts, self._replica.replicas, exchange
-        )
-        conversion.run()
-        return conversion
+        return bool(self._sets[b].engine.core.other_boundaries(self._own_bytes(b)))  # to adopt
 
     def _read_local(self, parts: Parts, own: str, same: bool) -> None:
         self._local: LocalState | None = None
         self._local_is_lost = not same and any(key.endswith("-local") for key in parts)
         if (packed := parts.get(f"{own}-local")) is None:
             return
-        saved = LocalState(packed)
+        saved = LocalState(in_memory(packed))
         if same:
             saved.expect_fit(self._replica.local)
             self._local = saved
@@ -208,7 +213,7 @@ class SavedState:
         own = {p.name: p for p in replica.local.parameters if not moments_are_saved}
         for p in own.values():
             replica.local.load(p, {})
-        for parameter_set in self._parameter_sets:  # earlier releases synced these parameters
+        for parameter_set in self._sets:  # earlier releases synced these parameters
             for i, p in enumerate(parameter_set.parameters):
                 if p.placeholder and p.name in own:
                     step = int(parameter_set.engine.steps[i])
@@ -223,11 +228,7 @@ class SavedState:
     def _check_notes(self) -> None:
         saved = self._notes.get("buckets", [{"sharding": {}}])
         there = {name: text for notes in saved for name, text in notes["sharding"].items()}
-        here = {
-            p.name: p.describe()
-            for parameter_set in self._parameter_sets
-            for p in parameter_set.parameters
-        }
+        here = {p.name: p.describe() for each in self._sets for p in each.parameters}
         for p in self._replica.local.parameters:
             if p.name in there and p.name not in here:
                 raise ValueError(f"parameter '{p.name}' was synced and is rank-local now{ADVICE}")
@@ -238,8 +239,8 @@ class SavedState:
                 f"parameter '{first}' was saved with {there[first]} and has {here[first]}{also}"
                 f"{ADVICE}"
             )
-        if len(saved) != len(self._parameter_sets):
+        if len(saved) != len(self._sets):
             raise ValueError(
                 f"the saved parameters had {len(saved)} combinations of dtype and sharding, and "
-                f"these have {len(self._parameter_sets)}{ADVICE}"
+                f"these have {len(self._sets)}{ADVICE}"
             )

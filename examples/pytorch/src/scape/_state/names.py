@@ -17,7 +17,7 @@ _STRIDES = re.compile(r", strides \(([\d, ]+)\)$")
 
 
 class Match(NamedTuple):
-    """Which saved bucket has a bucket's parameters, and the index of each one there."""
+    """Which saved set has a set's parameters, and the index of each one there."""
 
     parameter_set: int
     indices: list[int]
@@ -36,7 +36,7 @@ def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
 def match_sets(
     saved: Sequence[Sequence[str]], parameter_sets: Sequence[ParameterSet]
 ) -> list[Match]:
-    """`saved` has the names in each saved bucket. Raises ValueError for those of another model."""
+    """`saved` has the names in each saved set. Raises ValueError for those of another model."""
     theirs = [_keys(names) for names in saved]
     ours = [
         _keys([p.saved_name for p in parameter_set.parameters]) for parameter_set in parameter_sets

@@ -22,8 +22,10 @@ import fsspec
 import torch
 import torch.distributed as dist
 
-from .._comm.communicator import expect_agreement, explain_errors
+from .._comm.collectives import objects_of
+from .._comm.communicator import expect_agreement
 from .format import KEY, Parts
+from .stored import read_saved
 
 INDEX = "scape_files"
 Location = Union[str, "os.PathLike[str]"]  # a path, or a URL of fsspec's
@@ -90,6 +92,11 @@ class Folder:
         with self.fs.open(self.path(name), "rb") as file:
             return torch.load(file, **options)
 
+    def read_lazily(self, name: str) -> Any:
+        """Like read(), but tensors of bytes stay in the file until ranges of them are asked for."""
+        path = self.path(name)
+        return read_saved(lambda a, b: self.fs.cat_file(path, start=a, end=b), self.fs.size(path))
+
 
 def file_name(stem: str, rank: int, ranks: int) -> str:
     return f"{stem}.rank-{rank}-of-{ranks}"
@@ -133,10 +140,7 @@ def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str
 
 
 def gather(own: Any) -> list[Any]:
-    every = [own] * dist.get_world_size()
-    with explain_errors():
-        dist.all_gather_object(every, own)
-    return every
+    return objects_of(None, own)
 
 
 def is_index(state_dict: object) -> bool:
@@ -165,16 +169,17 @@ def _has_files(location: str, stem: str) -> bool:
 def load(
     optimizer: torch.optim.Optimizer, index: Mapping[str, Any], group: dist.ProcessGroup | None
 ) -> None:
-    """Collective. A rank reads the others' files only if its own does not suffice."""
+    """Collective. A rank opens the others' files only if its own does not suffice, and then reads
+    only the ranges that it needs."""
     ranks, reason = index[INDEX]["ranks"], ""
     if ranks == dist.get_world_size(group):
-        own = _read(index, [dist.get_rank(group)], group)
+        own = _read(index, dist.get_rank(group), group)
         try:
             optimizer.load_state_dict(own)
             return
         except ValueError as error:  # on all ranks, and nothing has changed
             reason = f". The ranks' own files did not suffice: {error}"
-    optimizer.load_state_dict(_read(index, range(ranks), group, reason))
+    optimizer.load_state_dict(_read(index, None, group, reason))
 
 
 def with_rank_local(state_dict: Any) -> Any:
@@ -183,19 +188,20 @@ def with_rank_local(state_dict: Any) -> Any:
         return state_dict
     files = state_dict[INDEX]
     if files["rank_local"] and files["ranks"] == dist.get_world_size():
-        return _read(state_dict, [dist.get_rank()], None)
+        return _read(state_dict, dist.get_rank(), None)
     return {}
 
 
 def _read(
-    index: Mapping[str, Any], ranks: Iterable[int], group: dist.ProcessGroup | None, note: str = ""
+    index: Mapping[str, Any], own: int | None, group: dist.ProcessGroup | None, note: str = ""
 ) -> dict[str, Any]:
-    """Collective. Returns the state_dict with the parts of `ranks`, or raises ValueError on all."""
+    """Collective. Returns the state_dict with the parts of rank `own`, or else with those of all
+    ranks still in their files. Raises ValueError on all ranks."""
     parts: Parts = {}
     error = None
     try:
-        for rank in ranks:
-            parts.update(_read_parts(index[INDEX], rank))
+        for rank in range(index[INDEX]["ranks"]) if own is None else [own]:
+            parts.update(_read_parts(index[INDEX], rank, lazily=own is None))
     except Exception as e:  # the others are to hear of it, whatever it is
         error = ValueError(f"{e}{note}")
     expect_agreement([group], {"the checkpoint's id": index[INDEX]["save"]}, error)
@@ -203,7 +209,7 @@ def _read(
     return {"state": state, "param_groups": index["param_groups"]}
 
 
-def _read_parts(files: Mapping[str, Any], rank: int) -> Parts:
+def _read_parts(files: Mapping[str, Any], rank: int, lazily: bool) -> Parts:
     folder, name = Folder(files["folder"]), file_name(files["stem"], rank, files["ranks"])
     path = folder.path(name)
     if not folder.has(name):
@@ -212,7 +218,7 @@ def _read_parts(files: Mapping[str, Any], rank: int) -> Parts:
             "copy them with the checkpoint, or save with consolidate_checkpoints=True"
         )
     try:
-        content = folder.read(name)
+        content = folder.read_lazily(name) if lazily else folder.read(name)
         save, parts = content["save"], dict(content["parts"])
     except Exception as error:
         raise ValueError(f"{path} is corrupt or cannot be read ({error})") from error

@@ -15,7 +15,7 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import rank_zero_warn
 
-from ..._host import rank_files
+from ..._host import rank_files, saved_residual_bytes
 from ...optimizer import SparseOptimizer
 from .checkpoint_files import CheckpointFiles
 from .saving import _expect_saveable, state_to_save, whole_state
@@ -53,7 +53,7 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
                 "scape: with consolidate_checkpoints=False the ranks' files would bypass "
                 f"{type(self.checkpoint_io).__name__}; remove one of the two"
             )
-        gathered = self.world_size * optimizer.memory()["residual"]
+        gathered = saved_residual_bytes(optimizer)
         if self._consolidate is None and gathered > LARGE_STATE_BYTES:
             rank_zero_warn(
                 f"scape: rank 0 gathers over {gathered >> 30} GiB for each checkpoint while the "

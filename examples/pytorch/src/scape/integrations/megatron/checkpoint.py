@@ -19,13 +19,14 @@ from itertools import count
 from typing import Any
 
 import torch
-from megatron.core.dist_checkpointing import ShardedTensor, serialization
+from megatron.core.dist_checkpointing import LocalNonpersistentObject, ShardedTensor, serialization
 from megatron.core.dist_checkpointing.dict_utils import extract_matching_values
 from megatron.core.dist_checkpointing.mapping import (
     ShardedTensorFactory,
     apply_factories,
     apply_factory_merges,
 )
+from megatron.core.dist_checkpointing.strategies.torch import _get_filesystem_reader
 from megatron.core.optimizer.optimizer import MegatronOptimizer
 
 from ... import _host
@@ -86,13 +87,10 @@ class _Request:
         sizes = {k[len(prefix) :]: v.global_shape for k, v in saved.items() if k.startswith(prefix)}
         own = _host.replica_key(self._section.optimizer)
         if ranks := set(ranks_to_load(sizes, own)):
-            parts = {
-                key: torch.empty(size, dtype=torch.uint8, device="cpu")
-                for key, size in sizes.items()
-                if rank_of(key) in ranks
-            }
-            copy = 0 if replicas_in(parts)[0].of == own.of else own.number
-            return {"parts": _sharded(parts, prefix, copy)}
+            wanted = {key: size for key, size in sizes.items() if rank_of(key) in ranks}
+            if replicas_in(wanted)[0].of == own.of:
+                return {"parts": _sharded(_empty(wanted), prefix, copy=0)}
+            return _of_other_replicas(wanted, prefix, own.number)
         adam = next((entries for entries in self._adam if entries.are_in([*saved])), None)
         if adam is None:
             raise ValueError(f"scape: {_directory} {_NOT_SPLIT_ALIKE if sizes else _NO_STATE}")
@@ -118,6 +116,28 @@ _NO_STATE = (
     "that with distrib_optim_sharding_type='fully_reshardable' "
     "(--dist-ckpt-optim-fully-reshardable)"
 )
+
+
+def _empty(sizes: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    return {key: torch.empty(size, dtype=torch.uint8, device="cpu") for key, size in sizes.items()}
+
+
+def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> dict[str, Any]:
+    """The parts stay in their files, from which the optimizer reads the ranges that it needs. One
+    replica requests zero bytes of each, or a strict load would report them as left out."""
+    reader = _get_filesystem_reader(_directory)
+    stored = _host.stored_entries(reader, reader.read_metadata(), [prefix + key for key in sizes])
+    if len(stored) < len(sizes):
+        return {"parts": _sharded(_empty(sizes), prefix, replica)}
+    parts = {key: LocalNonpersistentObject(stored[prefix + key]) for key in sizes}
+    if replica > 0:
+        return {"parts": parts}
+    nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
+    requested = {
+        key: ShardedTensor(prefix + key, nothing, torch.uint8, (0,), size, size, None)
+        for key, size in sizes.items()
+    }
+    return {"parts": parts, "requested": requested}
 
 
 def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:

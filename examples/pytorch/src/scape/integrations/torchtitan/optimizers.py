@@ -59,7 +59,8 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
     def state_dict(self) -> dict[str, Any]:
         if self._loading:
             return Template(self._entries_to_load)
-        entries = {**self._group_entries(), **self._scape_entries()}
+        parts = dict(find_parts(self.sparse.state_dict()["state"]) or {})
+        entries = {**self._group_entries(), KEY: parts}
         if self._save_adamw_state:
             state = cast(SparseAdamW, self.sparse).adamw_state_dict()["state"]
             for i, name in enumerate(self._named):
@@ -89,15 +90,14 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
             if option not in _NOT_SAVED
         }
 
-    def _scape_entries(self) -> dict[str, Any]:
-        return {KEY: dict(find_parts(self.sparse.state_dict()["state"]) or {})}
-
     def _entries_to_load(self, saved: set[str]) -> dict[str, Any]:
         entries = self._group_entries()
         parts = [key.removeprefix(f"{KEY}.") for key in saved if key.startswith(f"{KEY}.")]
         has_moments = all(f"state.{name}.step" in saved for name in self._named)
-        if parts and (not has_moments or ranks_to_load(parts, _host.replica_key(self.sparse))):
-            return {**entries, **self._scape_entries()}
+        own = _host.replica_key(self.sparse)
+        if parts and (not has_moments or ranks_to_load(parts, own)):  # the planner adds the rest
+            marker = torch.zeros(1, dtype=torch.uint8, device="cpu")
+            return {**entries, KEY: {"ranks": torch.tensor(0, device="cpu"), own.key: marker}}
         if parts:
             warnings.warn(
                 "scape: the checkpoint's model was split in another way, so only AdamW's state is "

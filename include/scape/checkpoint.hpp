@@ -29,6 +29,7 @@
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
+#include <scape/detail/checkpoint/set_reader.hpp>
 #include <scape/detail/comm/gather_values.hpp>
 #include <scape/detail/optimizer/internals.hpp>
 #include <scape/detail/optimizer/serialization.hpp>

@@ -535,6 +535,7 @@ TEST_CASE_TEMPLATE("sets of files that do not belong together are refused", Back
       return raises<checkpoint_error>([&] { load_all(to, texts); }, {part});
     };
     CHECK(refused(r, {}, "no files"));
+    CHECK(rejects([&] { r.optimizer.load(r.ctx, std::vector<std::istream*>(2)); }, {"null"}));
     CHECK(refused(r, {files[0]}, "number of ranks in the file is 2, expected 1"));
     CHECK(refused(r, {files[1], files[0]}, "the rank in the file is 1, expected 0"));
     CHECK(refused(r, {files[0], rule[1]}, "rule"));

@@ -38,7 +38,8 @@ numbers elements(holding const& runs) {
 //! Deals pieces of `piece` elements to the parts and nodes in turn. `reversed` arrays begin with
 //! their last piece.
 job_geometry dealt(int nodes, int parts, std::int64_t piece, bool reversed = false) {
-  job_geometry job{std::vector<holding>(index(parts)), std::vector<holding>(index(nodes * parts))};
+  job_geometry job{std::vector<holding>(index(parts)),
+                   std::vector<holding>(index(nodes) * index(parts))};
   for (std::int64_t i = 0; i * piece < n; ++i) {
     detail::held_run const run{i * piece, std::min(n, (i + 1) * piece)};
     job.parts[index(i % parts)].push_back(run);

@@ -40,14 +40,10 @@ using views = std::vector<state_view const*>;
 //! So small that every array takes several rounds.
 constexpr std::size_t round_bytes = 1000;
 
-auto& state_of(rig& r) {
-  using part = sparse_optimizer<adamw, level_of<thread_backend>>;
-  return detail::internals::of(const_cast<part&>(r.opt.part_optimizer()));
-}
 std::vector<float> residual_of(rig& r) {
   std::vector<float> values;
-  state_of(r).arrays.residual.visit([&](auto const* first) {
-    for (auto const x : std::span(first, at(state_of(r).layout.size())))
+  r.part_state().arrays.residual.visit([&](auto const* first) {
+    for (auto const x : std::span(first, at(r.part_state().layout.size())))
       values.push_back(static_cast<float>(x));
   });
   return values;
@@ -90,7 +86,7 @@ struct job {
     run([&](rig& r) {
       train(r, 4);
       files[at(r.ranks.rank())] = r.saved();
-      auto const view = detail::view_of("test", state_of(r), r.opt.context());
+      auto const view = detail::view_of("test", r.part_state(), r.opt.context());
       states[at(r.ranks.rank())] = &view;
       static_cast<void>(r.gathered(0));
       if (r.ranks.rank() == 0) f(states, files);
@@ -121,19 +117,19 @@ void load_files(rig& r, std::vector<std::string> const& files) {
   r.opt.load(all);
 }
 detail::checkpoint_loader from_memory(rig& r, views const& states) {
-  auto loader = detail::loader_of(state_of(r), r.opt.context());
+  auto loader = detail::loader_of(r.part_state(), r.opt.context());
   detail::load_memory(loader, states);
-  detail::restore_state(state_of(r), loader);
+  detail::restore_state(r.part_state(), loader);
   return loader;
 }
 std::optional<detail::checkpoint_loader> from_peers(rig* r, thread_communicator& comm,
                                                     state_view const* own) {
   std::optional<detail::checkpoint_loader> loader;
-  if (r != nullptr) loader = detail::loader_of(state_of(*r), r->opt.context());
+  if (r != nullptr) loader = detail::loader_of(r->part_state(), r->opt.context());
   detail::communicator_source("test", host_context{}, comm, own, loader ? &*loader : nullptr,
                               round_bytes)
       .load();
-  if (r != nullptr) detail::restore_state(state_of(*r), *loader);
+  if (r != nullptr && loader) detail::restore_state(r->part_state(), *loader);
   return loader;
 }
 
@@ -149,7 +145,7 @@ TEST_CASE("files, memory and a communicator give the same bits") {
         if (r == nullptr) return;
         auto const saved = [&] {  // without the other ranks of the node
           std::ostringstream out;
-          detail::save_state(state_of(*r), r->opt.context(), out);
+          detail::save_state(r->part_state(), r->opt.context(), out);
           return out.str();
         };
         auto const received = saved();
@@ -238,8 +234,8 @@ TEST_CASE("after a save of the mean, every node has the residual that one node w
     });
     from.run([&](rig& r) {
       from.train(r, 4);
-      checkpoint_directory(mean.path).save(r.opt.context(), r.opt, r.weights,
-                                           saved_residuals::mean);
+      r.save(mean.path, saved_residuals::mean);
+      CHECK((r.mean_in_rounds() == r.saved_mean()));
       r.save(each.path);
       from.train(r, 3);
       CHECK(r.hash() == undisturbed[at(r.ranks.rank())]);
@@ -251,8 +247,8 @@ TEST_CASE("after a save of the mean, every node has the residual that one node w
     });
     to.run([&](rig& r) {
       auto const without_residual = [&] {
-        auto const residual = state_of(r).arrays.residual;
-        std::fill_n(residual.data, residual.bytes(state_of(r).layout.size()), std::byte{});
+        auto const residual = r.part_state().arrays.residual;
+        std::fill_n(residual.data, residual.bytes(r.part_state().layout.size()), std::byte{});
         return r.hash();
       };
       r.load(each.path);
@@ -303,7 +299,7 @@ TEST_CASE("every flipped bit of a checkpoint with the mean is noticed, also with
   temporary_folder const place;
   save_after_a_step({100, 3}, place.path, saved_residuals::mean);
   checkpoint_directory const folder(place.path);
-  auto const name = folder.path(*folder.newest(), 1);
+  auto const name = folder.path(folder.sets().at(0), 1);
   auto const size = static_cast<std::streamoff>(fs::file_size(name));
   thread_backend::ranks(4, [&](auto& comm) {
     flat_rig r(comm, {100, 4}, place.path);

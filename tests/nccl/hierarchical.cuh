@@ -89,6 +89,25 @@ TEST_CASE("a flat optimizer saves and loads 16-bit weights in device memory") {
   });
 }
 
+TEST_CASE("a restart from the residuals' mean has the threads' bits") {
+  if (!nccl_backend::has_ranks(4)) return;
+  auto const restart = []<class Backend>(Backend) {
+    temporary_folder const folder;
+    std::vector<std::uint64_t> hashes(4);
+    on_nodes<Backend>(2, 2, [&](auto& ranks) {
+      auto r = resumable_training<Backend>(ranks);
+      r.train_until(2);
+      r.save(folder.path, saved_residuals::mean);
+      CHECK((r.mean_in_rounds() == r.saved_mean()));
+      r.load(folder.path);
+      r.train_until(3);
+      hashes[at(ranks.rank())] = r.hash();
+    });
+    return hashes;
+  };
+  CHECK(restart(nccl_backend{}) == restart(thread_backend{}));
+}
+
 TEST_CASE("failure: a rank that is killed during a save ends the others, which resume exactly") {
   for (int const width : {2, 4}) {
     if (!nccl_backend::has_ranks(2 * width)) continue;

@@ -160,8 +160,9 @@ struct hierarchical_rig {
     while (opt.calls() < calls) step(rig_gradient(opt.parameters(), ranks.rank(), opt.calls()));
     return opt.report();
   }
-  void save(std::filesystem::path const& folder) {
-    checkpoint_directory(folder).save(opt.context(), opt, weights);
+  void save(std::filesystem::path const& folder,
+            saved_residuals residuals = saved_residuals::per_rank) {
+    checkpoint_directory(folder).save(opt.context(), opt, weights, residuals);
   }
   void load(std::filesystem::path const& folder) {
     (void)checkpoint_directory(folder).load(opt.context(), opt, weights);
@@ -183,6 +184,21 @@ struct hierarchical_rig {
     opt.save(out);
     return out.str();
   }
+  [[nodiscard]] auto& part_state() {
+    using part = sparse_optimizer<adamw, level_of<Backend>>;
+    return detail::internals::of(const_cast<part&>(opt.part_optimizer()));
+  }
+  //! The optimizer's record with the residuals' mean. Collective.
+  [[nodiscard]] std::string saved_mean(std::size_t round_bytes = detail::exchange_round_bytes) {
+    auto& state = part_state();
+    auto const view = detail::view_of("test", state, opt.context());
+    std::ostringstream out;
+    detail::mean_state("test", opt.context(), *state.comm, state.where, view, round_bytes)
+        .save("test", out);
+    return out.str();
+  }
+  //! The same as for a large model: in many rounds, which without buckets use the scratch memory.
+  [[nodiscard]] std::string mean_in_rounds() { return saved_mean(256); }
   //! Of all weights and this rank's whole state.
   [[nodiscard]] std::uint64_t hash() {
     auto const state = hash_of<char>(saved());

@@ -114,7 +114,7 @@ class basic_checkpoint_loader {
   }
   //! Whether this rank takes anything of an old one, whose part was described.
   [[nodiscard]] bool needs(int source) const {
-    auto const takes = [&](route how) { return plan_->count(how, source, rank()) > 0; };
+    auto const takes = [&](route how) { return plan().count(how, source, rank()) > 0; };
     if (has_mean()) return takes(route::gathered);
     return takes(route::sharded) || takes(route::summed) || takes(route::replicated);
   }
@@ -132,7 +132,7 @@ class basic_checkpoint_loader {
   }
   [[nodiscard]] std::vector<reshard_run> runs(stored_array const& array) const {
     std::vector<reshard_run> result;
-    plan_->for_each_run(array.how, array.source, rank(),
+    plan().for_each_run(array.how, array.source, rank(),
                         [&](reshard_run const& run) { result.push_back(run); });
     if (array.masks && !result.empty()) result = {{array.source, rank(), 0, 0, array.length}};
     return result;
@@ -141,25 +141,25 @@ class basic_checkpoint_loader {
   //! compared with those of the other ranks.
   void take(stored_array const& array, reshard_run const& piece, std::span<std::byte const> bytes) {
     if (array.masks) return take_masks(array, bytes);
-    if (array.how == route::sharded) return staged_->put(array.section, piece.to, bytes);
+    if (array.how == route::sharded) return staged_.put(array.section, piece.to, bytes);
     auto const unit = ranks_[at(array.source)].unit;
     bool const mean = array.how == route::gathered;
-    staged_->add(array.section, piece.to, bytes, array.element,
-                 mean ? unit : plan_->residual_scale(unit),
-                 mean || plan_->from().node_of(array.source) == who_.rank);
+    staged_.add(array.section, piece.to, bytes, array.element,
+                mean ? unit : plan().residual_scale(unit),
+                mean || plan().from().node_of(array.source) == who_.rank);
   }
 
   void finish() {
     std::int64_t covered = 0;
     for (auto const& part : parts_) covered += overlap_of(part.where.runs, to_->runs);
     if (!plan_ || covered != to_->size()) fail("the files do not have the whole shard");
-    for (int source = 0; source < plan_->from().ranks(); ++source) {
-      if (!plan_->is_lost(source)) expect_sections(source);
+    for (int source = 0; source < plan().from().ranks(); ++source) {
+      if (!plan().is_lost(source)) expect_sections(source);
     }
     // Not earlier, since the checksum of a corrupt file is the better explanation.
     if (other_masks_) fail("the masks are not those of the other ranks");
     if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
-    staged_->finish(*model_);
+    staged_.finish(*model_);
     if (masks().empty()) return;
     xxh64 hash;
     hash.add(std::as_bytes(masks()));
@@ -168,7 +168,7 @@ class basic_checkpoint_loader {
   //! Replaces the state and returns how far it has come.
   checkpoint_header const& commit() {
     for (std::size_t s = 0; s < sections_.size(); ++s) {
-      auto const bytes = staged_->bytes(s);
+      auto const bytes = staged_.bytes(s);
       sections_[s].copy(who_, sections_[s].bytes.data(), bytes.data(), bytes.size());
     }
     return header_;
@@ -187,7 +187,9 @@ class basic_checkpoint_loader {
 
   // After describe().
   //! It knows the old parts that were described, and the shards of this rank's part.
-  [[nodiscard]] reshard_plan const& plan() const noexcept { return *plan_; }
+  [[nodiscard]] reshard_plan const& plan() const noexcept {
+    return *plan_;  // NOLINT(bugprone-unchecked-optional-access)
+  }
   [[nodiscard]] bool has_mean() const noexcept { return version_ == mean_checkpoint_version; }
   [[nodiscard]] geometry const& old_part(int source) const { return part_of(source).where; }
   //! Also of a part that was not described.
@@ -202,13 +204,13 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<reshard_run> lost(route how) const {
     std::vector<reshard_run> result;
     for (auto const source : lost_)
-      plan_->for_each_run(how, source, rank(), [&](auto const& run) { result.push_back(run); });
+      plan().for_each_run(how, source, rank(), [&](auto const& run) { result.push_back(run); });
     return result;
   }
 
   // After finish().
   //! The masks as the optimizer has them, and their hash, which is the same on all its ranks.
-  [[nodiscard]] std::span<mask_word const> masks() const noexcept { return staged_->masks(); }
+  [[nodiscard]] std::span<mask_word const> masks() const noexcept { return staged_.masks(); }
   [[nodiscard]] std::uint64_t masks_hash() const noexcept { return masks_hash_; }
 
  private:
@@ -237,7 +239,7 @@ class basic_checkpoint_loader {
     return parts_[at(source) % parts_.size()];
   }
   [[nodiscard]] std::int64_t shard_length(int source) const {
-    auto const& owned = plan_->from().owned_by(source);
+    auto const& owned = plan().from().owned_by(source);
     return owned.empty() ? 0 : owned.back().at + owned.back().end - owned.back().begin;
   }
   [[nodiscard]] std::int64_t slots() const noexcept { return header_.lag > 1 ? header_.lag : 1; }
@@ -256,14 +258,14 @@ class basic_checkpoint_loader {
     buckets_ = static_cast<int>(there.runs.size());
     parts_.resize(at(there.part.count));
     ranks_.resize(parts_.size() * at(there.ranks));
-    staged_.emplace(*to_, sections_, !has_mean() && who_.rank + who_.size < there.ranks);
+    staged_ = {*to_, sections_, !has_mean() && who_.rank + who_.size < there.ranks};
   }
   void accept_part(geometry const& there) {
     constexpr auto differ = "the files are of runs with different shards";
     if (at(there.part.count) != parts_.size() || std::ssize(there.runs) != buckets_) fail(differ);
     auto& known = parts_[at(there.part.index)];
     if (known.where.runs.empty()) {
-      auto old_job = with_part(plan_ ? plan_->from() : job_geometry{}, there);
+      auto old_job = with_part(plan_ ? plan().from() : job_geometry{}, there);
       plan_.emplace(std::move(old_job), new_job_, lost_);
       known.words_per_rank = there.words_per_rank();
       known.where = there;
@@ -346,8 +348,8 @@ class basic_checkpoint_loader {
     for (std::size_t slot = 0; slot < at(slots()); ++slot) {
       auto const bits = masks.subspan(slot * (masks.size() / at(slots())) + first, words);
       stray_bits_ |= count_bits(bits) != count_bits(bits, {0, shard_length(owner)});
-      plan_->for_each_run(route::gathered, owner, rank(), [&](reshard_run const& run) {
-        staged_->add_mask_bits(slot, run.to, bits.data(), run.from, run.length);
+      plan().for_each_run(route::gathered, owner, rank(), [&](reshard_run const& run) {
+        staged_.add_mask_bits(slot, run.to, bits.data(), run.from, run.length);
       });
     }
   }
@@ -362,7 +364,7 @@ class basic_checkpoint_loader {
 
   // From the first header on.
   std::optional<reshard_plan> plan_;
-  std::optional<staged_state<Unused>> staged_;
+  staged_state<Unused> staged_;
   std::vector<known_part> parts_;
   std::vector<old_rank> ranks_;
   std::uint32_t version_ = 0;

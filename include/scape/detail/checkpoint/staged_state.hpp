@@ -57,8 +57,9 @@ void add_residual(std::span<std::byte const> values, std::size_t element, float 
 template <class = void>
 class staged_state {
  public:
-  //! Refers to `to`. If the residual has `several_terms`, it is staged as floats, so
-  //! that it is rounded once.
+  staged_state() = default;
+  //! Refers to `to`. If the residual has `several_terms`, it is staged as floats, so that it is
+  //! rounded once.
   staged_state(geometry const& to, std::span<checkpoint_section const> sections, bool several_terms)
       : to_(&to), sections_(sections.begin(), sections.end()) {
     for (auto const& section : sections) {
@@ -135,7 +136,7 @@ class staged_state {
     masks_.clear();
   }
 
-  geometry const* to_;
+  geometry const* to_ = nullptr;
   std::vector<checkpoint_section> sections_;
   std::vector<std::vector<std::byte>> bytes_;  // by section
   std::vector<std::vector<mask_word>> masks_;  // by slot, in the order of the optimizer's vector

@@ -179,6 +179,8 @@ void load_own_stream(Loader& loader, std::istream& in) {
 template <class Loader>
 void load_streams(Loader& loader, std::span<std::istream* const> files) {
   if (files.empty()) loader.fail("there are no files");
+  expect(std::find(files.begin(), files.end(), nullptr) == files.end(), loader.who(),
+         "one of the files is a null pointer");
   for (int number = 0; auto* const in : files) {
     stream_source file(loader, *in, number, static_cast<int>(files.size()));
     if (loader.target().part.count == 1 || file.is_format2() || loader.needs(number))

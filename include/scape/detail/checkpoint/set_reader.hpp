@@ -1,0 +1,121 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Gives a loader the files of a checkpoint folder, and reads their weights.
+
+#include <cerrno>
+#include <cstddef>
+#include <cstdint>
+#include <filesystem>
+#include <fstream>
+#include <span>
+#include <stdexcept>
+#include <string>
+#include <system_error>
+#include <utility>
+#include <vector>
+
+#include <scape/checkpoint_set.hpp>
+#include <scape/detail/checkpoint/listing.hpp>
+#include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/part_header.hpp>
+#include <scape/detail/checkpoint/rank_file.hpp>
+#include <scape/detail/checkpoint/shared_reading.hpp>
+#include <scape/detail/checkpoint/stream_source.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+//! Reads the files of one set. Throws checkpoint_error if a file is damaged or another than its
+//! name says, std::runtime_error if it cannot be read.
+struct set_reader {
+  caller who;
+  std::filesystem::path const& folder;
+  checkpoint_set const& set;
+  checkpoint_loader& state;
+  shared_reading reading{state};  //!< the set is whole only if the ranks' balances add up to 0
+
+  //! Returns the weights of this rank's part, and gives `state` what the rank needs.
+  template <class Weight>
+  [[nodiscard]] std::vector<Weight> read() {
+    auto const first = describe(who.rank % set.ranks);
+    auto const& to = state.target();
+    std::vector<Weight> weights(static_cast<std::size_t>(to.size()));
+    for (int i = 0; i < first.count; ++i) {
+      model_part const part{i, first.count};
+      if (part == first || overlap_of(state.old_runs(part), to.runs) > 0)
+        read_part_of_set(part, std::span(weights));
+    }
+    state.finish();
+    return weights;
+  }
+
+ private:
+  //! Calls f(stream after the header of its part, that part).
+  template <class F>
+  void with_file(int number, F const& f) const {
+    auto const name = (folder / checkpoint_file_name(set, number)).string();
+    errno = 0;
+    std::ifstream in(name, std::ios::binary);
+    auto const unreadable = [&](std::string const& why) {
+      return std::runtime_error(("cannot read '" + name + "': ").append(why));
+    };
+    if (!in) throw unreadable(std::generic_category().message(errno));
+    try {
+      hashing_reader from(who, in);
+      bool const in_hierarchy = from.value(magic_bytes{}) == part_magic;
+      if (!in_hierarchy) in.seekg(0);
+      f(in, in_hierarchy ? read_part(from, set.ranks) : model_part{});
+    } catch (checkpoint_error const& e) {
+      if (in.bad()) throw unreadable(e.what());  // which says nothing of the file
+      fail_checkpoint(who, "'" + name + "': " + e.what());
+    }
+    if (in.bad()) throw unreadable("its end does not come");
+  }
+
+  //! Calls f(reader after the header of the weights, their range in the part's vector).
+  template <class F>
+  void with_weights(std::istream& in, int number, model_part part, F const& f) const {
+    auto const n = node_parts{state.model().size(), part.count}[part.index].size();
+    auto const read = [&](auto from) { f(from, read_weights_header(from, set, number, n)); };
+    is_format2(set) ? read(format2::reader(who, in)) : read(hashing_reader(who, in));
+  }
+
+  //! Where the weights belong depends on the buckets, which the header after them has.
+  [[nodiscard]] model_part describe(int number) const {
+    model_part result;
+    with_file(number, [&](std::istream& in, model_part part) {
+      with_weights(in, number, part, [&](auto const&, index_range range) {
+        constexpr std::streamoff weight = sizeof(float), checksum = sizeof(std::uint64_t);
+        in.seekg(range.size() * weight + checksum, std::ios::cur);
+      });
+      stream_source const header(state, in, number, set.ranks, result = part);
+    });
+    return result;
+  }
+
+  template <class Weight>
+  void read_part_of_set(model_part part, std::span<Weight> weights) {
+    auto const runs = state.old_runs(part);
+    std::int64_t begin = 0;
+    for (int node = 0; node < set.ranks / part.count; ++node) {
+      int const p = part.file_of(node);
+      with_file(p, [&](std::istream& in, model_part found) {
+        if (found != part) fail_checkpoint(who, "the file is of another rank within the node");
+        with_weights(in, p, part, [&](auto& from, index_range range) {
+          from.expect_same("the first weight", range.begin, std::exchange(begin, range.end));
+          read_weight_values(from, runs_within(runs, range), state.target().runs, weights);
+        });
+        stream_source file(state, in, p, set.ranks, part);
+        if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())
+          fail_checkpoint(who, "the file goes on after its end");
+        auto const step = is_format2(set) ? state.steps() : state.calls();
+        if (step != set.step) fail_checkpoint(who, "its parts do not fit");
+      });
+    }
+    if (begin != length_of(runs)) fail_checkpoint(who, "weights are missing");
+  }
+};
+
+}  // namespace scape::detail

@@ -44,11 +44,11 @@ template <class Sum>
 void add_residual(std::span<std::byte const> values, std::size_t element, float scale, bool first,
                   std::byte* sums) noexcept {
   for (std::size_t i = 0; i < values.size(); i += element, sums += sizeof(Sum)) {
-    auto x =
+    auto const x =
         element == sizeof(float) ? float_at<float>(&values[i]) : float_at<bfloat16>(&values[i]);
-    x *= scale;
-    if (!first) x += float_at<Sum>(sums);
-    Sum const sum(x);
+    float const volatile rounded = x * scale;  // or some compiler flags would fuse it with the sum
+    float const term = rounded;
+    Sum const sum(first ? term : term + float_at<Sum>(sums));
     std::memcpy(sums, &sum, sizeof(Sum));
   }
 }

@@ -162,6 +162,8 @@ bench_extras() {
   bench_extras_build
   sh tests/network_cli.sh "$programs/network/network" "${open_mpi[@]}"
   sh tests/scaling_cli.sh "$programs/scaling/scaling"
+  rm -rf "$programs/checkpoint/files"
+  "$programs/checkpoint/bench_restart" "$programs/checkpoint/files" 20000
   for benchmark in "$programs"/bench_*; do time_kernels "$benchmark"; done
   time_collectives "${open_mpi[@]}" -n 3 "$programs/collectives/collectives_mpi"
 }

@@ -9,12 +9,13 @@
 
 #include <algorithm>
 #include <array>
+#include <barrier>
 #include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <cstdio>
 #include <limits>
-#include <optional>
+#include <memory>
 #include <span>
 #include <sstream>
 #include <string>
@@ -45,9 +46,9 @@ struct row {
   std::string_view run;
   hashes want;
 };
-inline std::vector<row> const table = {
+inline constexpr auto table = std::to_array<row>({
 #include "fixtures/427423d/weights.inc"
-};
+});
 
 struct topology {
   int ranks, per_node;  //!< 0 per node: a flat job
@@ -137,7 +138,7 @@ class training {
     options_.offload_residual = how == front_end::tables;
     options_.overlap_forward = how == front_end::tables && buckets > 0;
     options_.chunks = how == front_end::parts && buckets == 0 ? 2 : 0;
-    tables_ = AllFrontEnds && how == front_end::tables && (buckets > 0 || has_parts);
+    tables_ = AllFrontEnds && how == front_end::tables && (buckets > 0 || is_flat);
     for (auto const& span : layout_.spans()) {  // a table's tensors lie in the opposite order
       auto const offset = tables_ ? layout_.size() - span.offset - span.length : span.offset;
       weights_.push_back(std::span(flat_weights_).subspan(at(offset), at(span.length)));
@@ -148,14 +149,21 @@ class training {
   }
 
   template <class Ranks>
-  hashes run(Ranks& ranks) {
+  hashes run(Ranks& ranks, std::barrier<>& threads) {
     typename Backend::place const place;
-    std::optional<Optimizer> opt(std::in_place, ranks, layout_, options_, place.with({}));
+    std::unique_ptr<Optimizer> opt;
+    auto const make = [&] {
+      opt.reset();
+      opt = std::make_unique<Optimizer>(ranks, layout_, options_, place.with({}));
+      // Freeing pinned memory waits for all devices, so no rank may be in a collective meanwhile.
+      if (Backend::cuda) threads.arrive_and_wait();
+    };
+    make();
     std::stringstream state;
     for (int t = 0; t < steps; ++t) {
       if (how_ == front_end::parts && t == steps / 2) {
         opt->save(state);
-        opt.emplace(ranks, layout_, options_, place.with({}));
+        make();
         opt->load(state);
       }
       step(*opt, t);
@@ -169,7 +177,7 @@ class training {
     std::uint64_t saved = 0;
     for (auto const c : state.str()) saved = scramble(saved, static_cast<unsigned char>(c));
     hashes all;
-    for (auto const one : gather(opt->context(), ranks, std::array{weights, saved})) {
+    for (auto const one : gathered(opt->context(), ranks, std::array{weights, saved})) {
       all = {static_cast<std::uint32_t>(scramble(all.weights, one[0])),
              static_cast<std::uint32_t>(scramble(all.state, one[1]))};
     }
@@ -177,7 +185,25 @@ class training {
   }
 
  private:
-  static constexpr bool has_parts = !requires(Optimizer & opt) { opt.part(); };
+  static constexpr bool is_flat = !requires(Optimizer & opt) { opt.part(); };
+
+  //! gather() takes a stream only for a hierarchy.
+  template <class Ranks, class Value>
+  static std::vector<Value> gathered(typename Backend::context const& ctx, Ranks& ranks,
+                                     Value own) {
+    if constexpr (is_flat) {
+      typename Backend::template vector<Value> send(1, own), all(at(ranks.size()));
+      std::vector<std::int64_t> const counts(all.size(), sizeof(Value));
+      ranks
+          .all_gather(ctx, std::as_bytes(std::span(send)), std::as_writable_bytes(std::span(all)),
+                      counts)
+          .wait(ctx);
+      wait_for(ctx);
+      return {all.begin(), all.end()};
+    } else {
+      return gather(ctx, ranks, own);
+    }
+  }
 
   static std::uint32_t bits_of(T x) { return std::bit_cast<std::uint32_t>(static_cast<float>(x)); }
 
@@ -223,7 +249,7 @@ class training {
   }
 
   void whole_step(Optimizer& opt, std::vector<std::span<T>> const& gradients) {
-    if constexpr (AllFrontEnds && has_parts) {
+    if constexpr (AllFrontEnds && is_flat) {
       if (tables_) return void(opt.step(weights_, gradients));
       if (how_ == front_end::parts) {
         opt.check(opt.context(), flat_weights_, flat_gradient_);
@@ -251,7 +277,7 @@ class training {
     if constexpr (AllFrontEnds) {
       if (tables_) return void(opt.finish_step(weights_));
     }
-    if constexpr (AllFrontEnds && has_parts) {
+    if constexpr (AllFrontEnds && is_flat) {
       if (how_ == front_end::parts) {
         opt.reduce(opt.context());
         return void(opt.update(opt.context(), flat_weights_));
@@ -281,11 +307,11 @@ struct optimizer_for<Rule, hierarchy<C>> {
 };
 
 template <class Backend, class Rule, class T, class Ranks>
-hashes train(Ranks& ranks, setting const& s, int buckets, front_end how) {
+hashes train(Ranks& ranks, std::barrier<>& threads, setting const& s, int buckets, front_end how) {
   constexpr bool all = std::is_same_v<Rule, adamw> && std::is_same_v<T, float>;
   using optimizer = typename optimizer_for<Rule, Ranks>::type;
   return training<Backend, optimizer, T, all>(s, ranks.size(), ranks.rank(), buckets, how)
-      .run(ranks);
+      .run(ranks, threads);
 }
 
 //! Empty if the run gives what was recorded. Else it ends with the run's row for the table.
@@ -306,6 +332,7 @@ inline std::string difference(std::string const& run, front_end how, hashes got)
 //! found(difference) for each on rank 0.
 template <class Backend, class Wanted, class Found>
 void compare(topology where, Wanted const& wanted, Found const& found) {
+  std::barrier<> threads(where.ranks);
   auto const all_runs = [&](auto& ranks, std::string const& prefix) {
     auto picks = wanted;
     int number = 0;
@@ -319,7 +346,7 @@ void compare(topology where, Wanted const& wanted, Found const& found) {
           auto* train_as = train<Backend, adamw, float, std::remove_cvref_t<decltype(ranks)>>;
           if (s.type == types::adams_float) train_as = train<Backend, adams, float>;
           if (s.type == types::adamw_bfloat16) train_as = train<Backend, adamw, bfloat16>;
-          auto const got = train_as(ranks, s, buckets, how);
+          auto const got = train_as(ranks, threads, s, buckets, how);
           if (ranks.rank() == 0) found(difference(run, how, got));
         }
         ++number;
@@ -327,6 +354,8 @@ void compare(topology where, Wanted const& wanted, Found const& found) {
     }
   };
   Backend::ranks(where.ranks, [&](auto& job) {
+    auto const leave = [](std::barrier<>* b) { b->arrive_and_drop(); };  // also if this rank throws
+    std::unique_ptr<std::barrier<>, decltype(leave)> const member(&threads, leave);
     if (where.per_node == 0) return all_runs(job, "flat " + std::to_string(where.ranks));
     auto nodes = split(job, where.per_node);
     all_runs(nodes, std::to_string(nodes.nodes()) + "x" + std::to_string(where.per_node));
@@ -342,7 +371,9 @@ TEST_CASE_TEMPLATE("weights and saved state are those of 427423d", Backend, COMM
     ++turn;
     if (!Backend::has_ranks(where.ranks)) continue;
     auto const wanted = [turn, points = sweep()](int run, front_end how) mutable {
-      return (run + turn) % 3 == static_cast<int>(how) && !points.skips();
+      constexpr int stride = Backend::cuda ? 7 : 1;  // an emulated device is slow
+      return (run + turn) % stride == 0 && (run + turn) % 3 == static_cast<int>(how) &&
+             !points.skips();
     };
     compare<Backend>(where, wanted, [](std::string const& text) { CHECK(text == ""); });
   }

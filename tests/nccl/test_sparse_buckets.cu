@@ -15,6 +15,7 @@
 #include "cases/buckets.hpp"
 #include "cases/gradient_lists.hpp"
 #include "cases/node_buckets.hpp"
+#include "cases/recorded_weights.hpp"
 #include "cases/spikes.hpp"
 #include "support/captured_graph.cuh"
 #include "support/runtime_calls.hpp"

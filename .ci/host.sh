@@ -49,7 +49,7 @@ package() {
 }
 
 format() {
-  git ls-files --cached --others --exclude-standard '*.hpp' '*.cpp' '*.cuh' '*.cu' |
+  git ls-files --cached --others --exclude-standard '*.[ch]pp' '*.cuh' '*.cu' '*.[ch]' |
     xargs clang-format --dry-run -Werror
 }
 

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! All that the trainer sees of scape. This header is C++17, and includes none of scape's.
+//! All that a C++17 trainer sees of scape. It includes none of scape's headers.
 
 #include <cstddef>
 #include <cstdint>
@@ -10,18 +10,25 @@
 #include <string>
 #include <vector>
 
-#ifdef TRAINER_NCCL
+#if defined(TRAINER_NCCL)
 #include <cuda_runtime.h>
 #include <nccl.h>
+#elif defined(TRAINER_MPI)
+#include <mpi.h>
 #endif
 
 namespace trainer {
 
-#ifdef TRAINER_NCCL
+#if defined(TRAINER_NCCL)
 //! The trainer's communicator and stream, which must outlive the optimizer.
 struct rank_link {
   ncclComm_t comm;
   cudaStream_t stream;
+};
+#elif defined(TRAINER_MPI)
+//! The optimizer duplicates the communicator. Destroy it before MPI_Finalize.
+struct rank_link {
+  MPI_Comm comm;
 };
 #else
 //! Connects the trainer's threads. It starts none.
@@ -50,6 +57,7 @@ struct adamw_settings {
 struct step_result {
   std::int64_t skipped_steps;   //!< so far
   std::int64_t bytes_received;  //!< in the last step
+  double gradient_norm;         //!< of what the last step sent; needs max_norm
 };
 
 //! One per rank; all ranks make the same calls. Failures are std::runtime_errors. With NCCL, all

@@ -7,5 +7,5 @@ trap 'rm -r "$work"' EXIT
 cd "$work"
 ln -s "$1/examples" "$1/include" .
 awk -f "$1/tests/docs/blocks.awk" "$1/docs/cpp/trainer.md"
-sh -eux trainer_3.sh | tee output
+sh -eux trainer_4.sh | tee output
 grep -q '^scape  loss 0\.000., 1 step skipped, 3\.8 %' output

@@ -39,6 +39,20 @@ if(TARGET cpp17_trainer)
   endif()
 endif()
 
+# The C interface against the C++ optimizer. mpi/ and nccl/examples/ register the programs.
+foreach(backend mpi nccl)
+  if(TARGET sparse_adamw_${backend})
+    add_executable(c_interface_${backend} c_interface.c c_interface_main.cpp)
+    target_link_libraries(c_interface_${backend} PRIVATE
+      sparse_adamw_${backend} scape_development scape::core scape_test_flags)
+    target_include_directories(c_interface_${backend} PRIVATE .. ${PROJECT_SOURCE_DIR}/examples)
+    set_target_properties(c_interface_${backend} PROPERTIES C_STANDARD 99 C_EXTENSIONS OFF)
+    if(backend STREQUAL mpi AND NOT SCAPE_TEST_ALL)
+      set_target_properties(c_interface_mpi PROPERTIES EXCLUDE_FROM_ALL ON)
+    endif()
+  endif()
+endforeach()
+
 # Where the build is only for the tests, the matrix products are still worth optimizing.
 if(TARGET scape_gpt AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
   target_compile_options(scape_development INTERFACE ${SCAPE_LESS_GC})

@@ -111,6 +111,16 @@ if(NOT SCAPE_TEST_ALL)
   return()
 endif()
 
+if(TARGET c_trainer)
+  add_dependencies(mpi_tests c_trainer c_interface_mpi)
+  scape_add_mpi_test(mpi_c_interface 2 $<TARGET_FILE:c_interface_mpi> c_interface_checkpoints)
+  add_test(NAME mpi_c_trainer
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/c_trainer.sh $<TARGET_FILE:c_trainer>
+                   ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${mpi_flags})
+  set_tests_properties(mpi_c_trainer PROPERTIES
+    LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
+endif()
+
 # The header alone, twice in one program.
 file(CONFIGURE OUTPUT first.cpp CONTENT "#include <scape/comm/mpi.hpp>\n")
 file(CONFIGURE OUTPUT second.cpp CONTENT "#include <scape/comm/mpi.hpp>\nint main() {}\n")

@@ -17,6 +17,12 @@ foreach(program IN ITEMS compose_nccl overlap_nccl)
       LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
   endif()
 endforeach()
+if(TARGET sparse_adamw_nccl)
+  add_dependencies(cuda_tests c_interface_nccl)
+  add_test(NAME c_interface_nccl COMMAND c_interface_nccl c_interface_checkpoints)
+  set_tests_properties(c_interface_nccl PROPERTIES
+    LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
+endif()
 if(TARGET basis_rotation_nccl)
   add_dependencies(cuda_tests basis_rotation_nccl)
   add_test(NAME basis_rotation_nccl

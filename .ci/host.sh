@@ -53,6 +53,11 @@ format() {
     xargs clang-format --dry-run -Werror
 }
 
+layers() {
+  python3 tests/headers/check_layers.py include examples/pytorch/cpp
+  python3 .ci/check_package.py examples/pytorch/src/scape
+}
+
 # All headers together, without a warning from clang in either mode.
 tidy() {
   local flags=(-std=c++20 -Wall -Wextra -Wconversion -Wshadow -Werror -Iinclude

@@ -18,6 +18,7 @@ table() {
   cat <<END | sed '/^#/d'
 # stage              slice   cost  paths
 format               always     5
+layers               always     2
 docs                 always     5  README.md CHANGELOG.md CONTRIBUTING.md docs/
 tidy                 7         50  shared
 tests                0        730  $cpp_pages $host_tests tests/mpi/ bench/

@@ -293,8 +293,6 @@ class checkpoint_directory {
     detail::expect(!runtime_of<Optimizer>::is_capturing(who, ctx), who,
                    "the stream is being captured; end the capture first");
     auto& state = detail::internals::of(share_of(optimizer).optimizer);
-    detail::expect(real_range<Weights> || !detail::has_parts<Optimizer> || state.buckets, who,
-                   "without options.buckets, a hierarchical optimizer takes flat weights");
     detail::expect(Writes || !state.within_step(), who,
                    "gradients were added; finish the step first");
     state.join(ctx);
@@ -490,7 +488,7 @@ class checkpoint_directory {
     } else {
       auto free = ctx;  // between reduce() and update(), the scratch memory holds messages
       auto const& state = detail::internals::of(optimizer);
-      if (state.order.next == detail::step_part::update) free.scratch = {};
+      if (state.order.next == detail::step_phase::update) free.scratch = {};
       ranks = detail::gather_values(who, free, *state.comm, ranks);
     }
     for (auto const& rank : ranks) {

@@ -44,7 +44,7 @@ inline layout many_tensors(int ranks, int count, std::int64_t longest) {
   return {n, ranks, spans};
 }
 
-auto step_of(auto& r) { return detail::internals::in_buckets(r.optimizer, "test", r.ctx); }
+auto step_of(auto& r) { return detail::internals::step_of(r.optimizer, "test", r.ctx).tensors(); }
 
 template <class T>
 void add_list(auto& r, std::span<T const> flat, std::span<std::size_t const> tensors, bool last) {

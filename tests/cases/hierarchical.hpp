@@ -105,7 +105,8 @@ TEST_CASE_TEMPLATE("at 10 % a node's link carries at most 5 % of dense bf16", B,
 
 //! The node's mean of a gradient that starts `offset` elements after an aligned address.
 template <class B, class T>
-void check_node_mean(typename B::communicator& job, std::int64_t n, int offset) {
+void check_node_mean(hierarchy<level_of<B>>& ranks, std::int64_t n, int offset) {
+  auto const& job = ranks;
   using collectives = detail::node_collectives<level_of<B>>;
   detail::node_parts const parts{n, job.size()};
   // The order of the sum shows in its bits.
@@ -120,12 +121,15 @@ void check_node_mean(typename B::communicator& job, std::int64_t n, int offset) 
   typename B::template vector<float> room(at(own.size()) + 8);
   auto const misaligned = reinterpret_cast<std::uintptr_t>(room.data()) / sizeof(float) % 8;
   std::span<float> const mean(room.data() + 8 - misaligned, at(own.size()));
-  typename B::buffer const storage(collectives::storage_bytes(parts));
+  typename B::buffer const storage(collectives::storage_bytes(job.size(), {}, 0, 0));
   arena memory(storage.bytes(), "test");
-  counted_level comm(job);
-  collectives node(comm, n, memory);
-  B::run(collectives::scratch_bytes(parts), [&](auto const& ctx) {
-    node.reduce_scatter("test", ctx, std::span<T const>(gradient).subspan(at(offset)), mean);
+  auto& comm = ranks.within_node();
+  comm.exchanges = {};
+  comm.most_pending = 0;
+  collectives node("test", ranks, {}, 0, 0, memory);
+  B::run(collectives::inbox_bytes(parts), [&](auto const& ctx) {
+    node.reduce_scatter("test", ctx, std::as_const(gradient).data() + offset, parts, mean.data(),
+                        false);
   });
   CHECK(same_bits(mean, make_vector(own.size(), [&](std::int64_t i) {
                     float sum = 0;
@@ -142,7 +146,7 @@ void check_node_mean(typename B::communicator& job, std::int64_t n, int offset) 
 TEST_CASE_TEMPLATE("a node's mean has the bits of a serial sum, from all peers at once", B,
                    COMMUNICATORS) {
   for (int const width : {2, 3, 4, 8}) {
-    B::ranks(width, [](auto& job) {
+    on_nodes<B>(1, width, [](auto& job) {
       check_node_mean<B, float>(job, 11, 0);
       check_node_mean<B, float>(job, 3001, 0);
       check_node_mean<B, float>(job, 2309, 1);

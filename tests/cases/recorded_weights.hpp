@@ -138,7 +138,7 @@ class training {
     options_.offload_residual = how == front_end::tables;
     options_.overlap_forward = how == front_end::tables && buckets > 0;
     options_.chunks = how == front_end::parts && buckets == 0 ? 2 : 0;
-    tables_ = AllFrontEnds && how == front_end::tables && (buckets > 0 || is_flat);
+    tables_ = AllFrontEnds && how == front_end::tables;
     for (auto const& span : layout_.spans()) {  // a table's tensors lie in the opposite order
       auto const offset = tables_ ? layout_.size() - span.offset - span.length : span.offset;
       weights_.push_back(std::span(flat_weights_).subspan(at(offset), at(span.length)));
@@ -249,8 +249,10 @@ class training {
   }
 
   void whole_step(Optimizer& opt, std::vector<std::span<T>> const& gradients) {
-    if constexpr (AllFrontEnds && is_flat) {
+    if constexpr (AllFrontEnds) {
       if (tables_) return void(opt.step(weights_, gradients));
+    }
+    if constexpr (AllFrontEnds && is_flat) {
       if (how_ == front_end::parts) {
         opt.check(opt.context(), flat_weights_, flat_gradient_);
         opt.reduce(opt.context(), flat_gradient_);

@@ -30,7 +30,7 @@ using rig = optimizer_rig<Backend, adamw>;
 template <class Backend>
 step_report step(rig<Backend>& r, std::vector<float> const& gradient, int micro_batches,
                  step_arguments const& arguments) {
-  if (detail::internals::of(r.optimizer).buckets == nullptr) return r.step(gradient, arguments);
+  if (detail::internals::of(r.optimizer).intake == nullptr) return r.step(gradient, arguments);
   decltype(r.weights) const reachable(gradient.begin(), gradient.end());
   r.optimizer.set_arguments(r.ctx, arguments);
   for (int m = 0; m < micro_batches; ++m) r.optimizer.add_gradient(r.ctx, 0, reachable, false);

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: Apache-2.0
-"""Checks the #include lines of the library against its layers: check_layers.py <include folder>.
+"""Checks the #include lines of the library against its layers.
 
-docs/architecture.md states the rules.
+check_layers.py <include folder> [<folder of a binding>]. docs/architecture.md states the rules.
 """
 
 import re
@@ -27,7 +27,12 @@ LAYERS = {
     "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
     "detail/primitives/*",
     "geometry": "detail/geometry/*",
-    "optimizer": "optim/* detail/optimizer/* detail/buckets/* detail/checkpoint/* checkpoint_set",
+    "options": "optim/options optim/rule",
+    "checkpoint formats": "detail/checkpoint/* checkpoint_set",
+    "optimizer state": "detail/optimizer/*",
+    "step": "detail/step/*",
+    "optimizers": "optim/*",
+    "embedding": "detail/embedding detail/embedding/*",
     "checkpoint directory": "checkpoint",
     "umbrella": "scape",
     "compat": "compat/*",
@@ -79,10 +84,19 @@ def problems(includes):
                 yield f"{header} includes {other}, which does not exist"
             elif (layer := layer_of(other)) and order.index(layer) > order.index(own):
                 yield f"{header} ({own}) includes {other} ({layer}), which is above it"
+        if header in reachable(includes, header):
+            yield f"{header} is in a cycle"
         if own == "collectives":
             for other in sorted(reachable(includes, header)):
                 if layer_of(other) == "update" or stem(other) == "update_rule":
                     yield f"{header} reaches {other}; collectives know nothing of the update"
+
+
+def binding_problems(folder):
+    for path in sorted(folder.iterdir()):
+        for header in re.findall(r"^#include <scape/(detail/.*?)>", path.read_text(), re.M):
+            if header != "detail/embedding.hpp":
+                yield f"{path} includes {header}; a binding may include only detail/embedding.hpp"
 
 
 def main():
@@ -95,6 +109,8 @@ def main():
         if path.is_file()
     }
     found = list(problems(includes))
+    for folder in sys.argv[2:]:
+        found += binding_problems(Path(folder))
     print("\n".join([*found, f"{len(includes)} headers, {len(found)} problems"]))
     return 1 if found or not includes else 0
 

@@ -112,6 +112,5 @@ def sixteen_bits():
 
 
 @slow
-@pytest.mark.xfail(strict=True, reason="a node sums in the dtype of the weights")
 def test_a_node_sums_float32_gradients_of_bfloat16_weights_in_float32(ranks):
     ranks(4, sixteen_bits)

@@ -54,7 +54,7 @@ TEST_CASE("a step has at most 16 operations within a node, also for billions of 
   constexpr int all_gathers = 4;
   detail::node_parts const gpt{1'820'000'000, 8};
   CHECK(collectives::chunks<float>(gpt) == 7);
-  CHECK(collectives::scratch_bytes(gpt) < at(gpt.size));
+  CHECK(collectives::inbox_bytes(gpt) < at(gpt.size));
   for (int const width : {2, 4, 8}) {
     CHECK(collectives::chunks<float>({gpt.size, width}) + all_gathers <= 16);
     for (std::int64_t const billions : {7, 70}) {

@@ -8,6 +8,7 @@ import os
 import signal
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import machine
 import pytest
@@ -65,6 +66,36 @@ def test_gradients_may_be_missing_and_slices_empty(ranks: Ranks) -> None:
     ranks(4, with_one_gradient)
 
 
+def in_small_chunks() -> None:
+    lengths = [0, 1, 700, 192, 0, 1025, 5, 0]
+
+    def gradient(step, i, rank):
+        values = (torch.arange(lengths[i], device=machine.device()) * (rank + 2) + step + i) % 7
+        return None if (step, i) == (1, 2) and rank > 0 else 3.0 * values + 3
+
+    for buckets in None, 1, 3:
+        ours, theirs = (
+            [nn.Parameter(torch.ones(n, device=machine.device())) for n in lengths] for _ in "ab"
+        )
+        small = dict.fromkeys(["HOST_ROWS_BYTES", "LEAST_GPU_ROWS_BYTES"], 3072)
+        with mock.patch.multiple("scape._engine.node_part", **small):
+            optimizer = scape.SparseAdamW(
+                ours, 0.1, density=1, wire="float32", ranks_per_node=3, buckets=buckets
+            )
+        dense = torch.optim.AdamW(theirs, 0.1, (0.9, 0.95))
+        for step in range(3):
+            for i, (p, q) in enumerate(zip(ours, theirs)):
+                terms = [gradient(step, i, rank) for rank in range(3)]
+                p.grad, q.grad = terms[dist.get_rank()], sum(g for g in terms if g is not None) / 3
+            optimizer.step()
+            dense.step()
+        torch.testing.assert_close(ours, theirs, atol=1e-6, rtol=0)
+
+
+def test_tensors_of_any_length_travel_in_chunks_through_a_node_of_three(ranks: Ranks) -> None:
+    ranks(3, in_small_chunks)
+
+
 def overflow() -> None:
     expected = Run(ranks_per_node=2).train(0, 3)
     for unscale in False, True:
@@ -111,7 +142,9 @@ def traffic() -> float:
     assert memory["shard"] == pytest.approx(14 * n / 4, rel=0.1)
     staging = optimizer._replica.parameter_sets[0].comm.staging.nbytes  # for NCCL's equal blocks
     assert staging <= (n / 2 if machine.on_gpu() else 0)
-    assert memory["scratch"] - staging == pytest.approx((4 + 1) * n / 2, rel=0.1)
+    # So small a model travels in one chunk, which gloo's all-to-all needs twice.
+    chunks = 4 * n * (1 if machine.on_gpu() else 2)
+    assert memory["scratch"] - staging - chunks == pytest.approx((4 + 1) * n / 2, rel=0.1)
     return float(received / (2 * n))
 
 

@@ -13,4 +13,5 @@ void const* scape::pytorch::probe_kernel() { return reinterpret_cast<void const*
 template std::unique_ptr<scape::pytorch::optimizer>
 scape::pytorch::make_optimizer<scape::cuda_context>(std::string_view, std::vector<tensor> const&,
                                                     sparse_optimizer_options const&, process_group,
-                                                    int, layout_options const&, vectors);
+                                                    int, layout_options const&, vectors,
+                                                    node_group);

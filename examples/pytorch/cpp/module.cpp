@@ -23,7 +23,7 @@ using namespace scape::pytorch;
 
 extern template std::unique_ptr<optimizer> scape::pytorch::make_optimizer<scape::cuda_context>(
     std::string_view, std::vector<tensor> const&, scape::sparse_optimizer_options const&,
-    process_group, int, scape::layout_options const&, vectors);
+    process_group, int, scape::layout_options const&, vectors, node_group);
 #endif
 
 namespace {
@@ -40,6 +40,20 @@ scape::wire wire_of(std::string const& name) {
     if (names[i] == name) return static_cast<scape::wire>(i);
   }
   throw std::invalid_argument("wire is '" + name + "', expected " + scape::detail::wire_list());
+}
+
+using node_calls = scape::detail::node_calls;
+
+node_group make_node(counts const& lengths, int rank, int size, int batches, bool bfloat16_sums,
+                     std::size_t most_rows_bytes, decltype(node_calls::lend) lend,
+                     decltype(node_calls::all_gather) all_gather,
+                     decltype(node_calls::all_to_all) all_to_all,
+                     decltype(node_calls::reduce_scatter) reduce_scatter) {
+  return {std::make_shared<scape::detail::node_plan>(lengths, scape::detail::model_part{rank, size},
+                                                     batches),
+          {std::move(lend), std::move(all_gather), std::move(all_to_all), std::move(reduce_scatter),
+           most_rows_bytes},
+          bfloat16_sums ? scape::wire::bfloat16 : scape::wire::float32};
 }
 
 nb::tuple addresses_of(auto const*... pointers) {
@@ -121,6 +135,21 @@ NB_MODULE(_core, m) {
                     decltype(process_group::all_gather), decltype(process_group::exchange)>(),
            "rank"_a, "size"_a, "allocate"_a, "all_gather"_a, "exchange"_a);
 
+  nb::class_<node_group>(m, "NodeGroup")
+      .def(nb::new_(&make_node), "lengths"_a, "rank"_a, "size"_a, "batches"_a, "bfloat16_sums"_a,
+           "most_rows_bytes"_a, "lend"_a, "all_gather"_a, "all_to_all"_a, "reduce_scatter"_a.none())
+      .def("slice_of",
+           [](node_group const& self, std::size_t tensor) {
+             auto const own = self.plan->cut.slice_of(tensor);
+             return std::pair(own.begin, own.end);
+           })
+      .def("batches", [](node_group const& self) {
+        std::vector<std::pair<std::int64_t, std::int64_t>> all;  // first element, length of a row
+        for (auto const& batch : self.plan->cut.batches)
+          all.emplace_back(batch.model_begin, batch.parts.row());
+        return all;
+      });
+
   nb::call_guard<nb::gil_scoped_release> const without_gil;
   nb::class_<optimizer>(m, "Optimizer")
       .def("add_gradients", &optimizer::add_gradients, "tensors"_a, "addresses"_a, "type"_a,
@@ -129,6 +158,7 @@ NB_MODULE(_core, m) {
       .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)
+      .def("all_gather", &optimizer::all_gather, "stream"_a, without_gil)
       .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
       .def(
@@ -198,7 +228,8 @@ NB_MODULE(_core, m) {
          std::string const& wire, double density, std::int64_t ramp_steps, float beta1, float beta2,
          float epsilon, float max_norm, bool cuda, int threads, int block_length,
          counts const& boundaries, int lag, bool master_weights, element_type type,
-         address residual, int buckets, bool bfloat16_residual, double ramp_power) {
+         address residual, int buckets, bool bfloat16_residual, double ramp_power,
+         node_group const* in_node) {
         scape::sparse_optimizer_options const options{
             .density = density,
             .ramp_steps = ramp_steps,
@@ -217,19 +248,20 @@ NB_MODULE(_core, m) {
         scape::layout_options shards{
             .alignment = 128, .boundaries = boundaries, .block_length = block_length};
         if (boundaries.empty()) shards.balance = density;
+        auto const node = in_node != nullptr ? *in_node : node_group{};
         if (cuda) {
 #if SCAPE_CUDA
           return make_optimizer<scape::cuda_context>(rule, tensors, options, std::move(group), 1,
-                                                     shards, {type, residual});
+                                                     shards, {type, residual}, node);
 #else
           throw std::invalid_argument(without_cuda);
 #endif
         }
         return make_optimizer<scape::host_context>(rule, tensors, options, std::move(group),
-                                                   threads, shards, {type, residual});
+                                                   threads, shards, {type, residual}, node);
       },
       "rule"_a, "tensors"_a, "group"_a, "wire"_a, "density"_a, "ramp_steps"_a, "beta1"_a, "beta2"_a,
       "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a, "lag"_a,
       "master_weights"_a, "type"_a, "residual"_a, "buckets"_a = 0, "bfloat16_residual"_a = false,
-      "ramp_power"_a = 1.0);
+      "ramp_power"_a = 1.0, "node"_a.none() = nullptr);
 }

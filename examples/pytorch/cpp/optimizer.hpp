@@ -24,75 +24,15 @@
 #include <vector>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/embedding.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
-#include <scape/optim/sparse_optimizer.hpp>
 
+#include "groups.hpp"
 #include "saved_state.hpp"
 #include "tensor_state.hpp"
 
 namespace scape::pytorch {
-
-using address = std::uintptr_t;
-using addresses = std::vector<address>;
-using counts = std::vector<std::int64_t>;
-//! Completes an operation that was started. Unless it `blocks`, it may decline and return false.
-using waiter = std::function<bool(bool blocks)>;
-
-//! What the caller's process group does, and whose memory it does it with. See concepts.hpp for the
-//! two operations.
-struct process_group {
-  int rank = 0;
-  int size = 1;
-  //! `bytes` zeros, from which all messages are sent and where they arrive.
-  std::function<address(std::size_t bytes)> allocate;
-  std::function<waiter(address send, address recv, counts const&)> all_gather;
-  std::function<waiter(address send, counts const&, address recv, counts const&)> exchange;
-};
-
-//! Ignores the contexts' streams. torch runs each collective on its own stream, after the work that
-//! the step's stream has at that time, which is all that the optimizer's side streams are for.
-template <class Context>
-class group_communicator {
- public:
-  using context_type = Context;
-  class handle_type {
-   public:
-    explicit handle_type(waiter wait) noexcept : wait_(std::move(wait)) {}
-    void wait(Context const&) {
-      if (auto const wait = std::exchange(wait_, nullptr)) wait(true);
-    }
-    bool ready(Context const&) {
-      if (wait_ && wait_(false)) wait_ = nullptr;
-      return !wait_;
-    }
-
-   private:
-    waiter wait_;
-  };
-
-  explicit group_communicator(process_group const& group) noexcept : group_(&group) {}
-  [[nodiscard]] int rank() const noexcept { return group_->rank; }
-  [[nodiscard]] int size() const noexcept { return group_->size; }
-
-  handle_type all_gather(Context const&, std::span<std::byte const> send, std::span<std::byte> recv,
-                         std::span<std::int64_t const> sizes) {
-    return handle_type(group_->all_gather(at(send), at(recv), {sizes.begin(), sizes.end()}));
-  }
-  handle_type exchange(Context const&, std::span<std::byte const> send,
-                       std::span<std::int64_t const> send_sizes, std::span<std::byte> recv,
-                       std::span<std::int64_t const> recv_sizes) {
-    return handle_type(group_->exchange(at(send), {send_sizes.begin(), send_sizes.end()}, at(recv),
-                                        {recv_sizes.begin(), recv_sizes.end()}));
-  }
-
- private:
-  static address at(std::span<std::byte const> bytes) noexcept {
-    return reinterpret_cast<address>(bytes.data());
-  }
-  process_group const* group_;
-};
 
 //! A saved state that was read and checked, but is not in use yet.
 struct loaded_state {
@@ -103,7 +43,8 @@ struct loaded_state {
 //! Of the weights, and of the gradients that check() takes.
 enum class element_type : std::uint8_t { float32, bfloat16, float16 };
 
-//! One of the optimizers below. `stream` is the address of a CUDA stream, and 0 on the host.
+//! One of the optimizers below. `stream` is the address of a CUDA stream, and 0 on the host. In a
+//! node its tensors are this rank's node part, but all calls take the addresses of the whole ones.
 class optimizer {
  public:
   virtual ~optimizer() = default;
@@ -145,6 +86,8 @@ class optimizer {
   virtual void reduce(address stream) = 0;
   //! Returns the step's density, without synchronizing.
   virtual double update(address stream) = 0;
+  //! In a node, after update(): fills in the other ranks' parts of the weights.
+  virtual void all_gather(address stream) = 0;
   //! With buckets, update() leaves the top-k to this call, or to the next one that needs it.
   virtual void select(address stream) = 0;
   //! Orders `stream` after the mask's all-gather, which update() leaves running.
@@ -154,9 +97,7 @@ class optimizer {
   [[nodiscard]] virtual std::size_t state_bytes() const = 0;
   [[nodiscard]] virtual step_report report(address stream) = 0;
   [[nodiscard]] virtual std::string save(address stream) = 0;
-  //! The shard boundaries of a state that this rank has saved, or none if they are the optimizer's
-  //! or of another number of buckets. Throws checkpoint_error if its header is corrupt or of
-  //! another model.
+  //! See embedded_optimizer.
   [[nodiscard]] virtual counts other_boundaries(std::string_view state) const = 0;
   //! The state that this rank has saved.
   [[nodiscard]] virtual loaded_state read(std::string_view state, address stream) = 0;
@@ -182,54 +123,53 @@ template <class Rule, class Context>
 class optimizer_of final : public optimizer {
  public:
   optimizer_of(std::vector<tensor> const& tensors, sparse_optimizer_options const& options,
-               process_group group, int threads, layout_options const& shards, vectors given)
+               process_group group, int threads, layout_options const& shards, vectors given,
+               node_group node = {})
       : group_(std::move(group)),
         element_type_(given.type),
         pool_(new host_pool(threads)),
         layout_(layout_of(tensors, group_.size,
                           options.buckets > 0 ? without_boundaries(shards) : shards)),
-        placement_{.boundaries = options.buckets > 0 ? shards.boundaries : counts{}},
-        state_bytes_(per_tensor_bytes() +
-                     state_type::storage_bytes(layout_, config_of(options), placement_)),
-        memory_(allocate(state_bytes_ +
-                         state_type::scratch_bytes(layout_, config_of(options), placement_))),
-        optimizer_(detail::internals::make<type>(
-            comm_, layout(layout_), options,
-            memory_.first(state_bytes_).subspan(per_tensor_bytes()),
+        plan_(std::move(node.plan)),
+        bucket_boundaries_(options.buckets > 0 ? shards.boundaries : counts{}),
+        state_bytes_(own_bytes() +
+                     embedded::storage_bytes(who(), layout_, options, bucket_boundaries_)),
+        memory_(allocate(state_bytes_ + type::scratch_bytes(layout_, options))),
+        optimizer_(
+            comm_, layout_, options, bucket_boundaries_,
+            memory_.first(state_bytes_).subspan(own_bytes()),
             std::span(
                 reinterpret_cast<std::byte*>(given.residual),
-                given.residual == 0 ? 0 : type::residual_bytes(layout_, options.residual_format)),
-            placement_)) {
+                given.residual == 0 ? 0 : type::residual_bytes(layout_, options.residual_format))) {
     arena memory(memory_, who());
     settings_ = memory.take<tensor_settings>(tensor_count()).data();
     steps_ = memory.take<std::int64_t>(tensor_count()).data();
     scalars_ = memory.take<rule_scalars>(tensor_count());
-    optimizer_.use_group_scalars(scalars_);
+    optimizer_->use_group_scalars(scalars_);
+    if (plan_)
+      node_ = std::make_unique<node_type>(*plan_, std::move(node.calls), node.sums, memory);
   }
 
   [[nodiscard]] shared memory() const override {
-    return {optimizer_.sums().nonfinite,
-            optimizer_.sums().squared_norm,
-            optimizer_.arguments().data(),
+    return {optimizer_->sums().nonfinite,
+            optimizer_->sums().squared_norm,
+            optimizer_->arguments().data(),
             settings_,
             steps_,
-            optimizer_.gradient_divisor()};
+            optimizer_->gradient_divisor()};
   }
   [[nodiscard]] shard_state shard() const override {
-    auto const& state = detail::internals::of(optimizer_);
-    return {state.where.boundaries,
-            {reinterpret_cast<address>(state.arrays.residual.data), layout_.size()},
-            optimizer_.first_moment(),
-            optimizer_.second_moment(),
-            optimizer_.weight_residual(),
-            optimizer_.ages()};
+    return {optimizer_.boundaries(),
+            {reinterpret_cast<address>(optimizer_.residual()), layout_.size()},
+            optimizer_->first_moment(),
+            optimizer_->second_moment(),
+            optimizer_->weight_residual(),
+            optimizer_->ages()};
   }
-  void set_max_norm(float max_norm) override { optimizer_.set_max_norm(max_norm); }
+  void set_max_norm(float max_norm) override { optimizer_->set_max_norm(max_norm); }
   void flush_next(address stream) override {
     select(stream);
-    auto& state = detail::internals::of(optimizer_);
-    state.expect_flush_settable(who(), true);
-    state.set_flush(true);
+    optimizer_.flush_next();
   }
   void add_gradients(counts const& tensors, addresses const& gradients, element_type element,
                      address stream) override {
@@ -239,7 +179,8 @@ class optimizer_of final : public optimizer {
   }
   void complete_from(std::int64_t tensor, address stream) override {
     select(stream);
-    in_buckets(context(stream), adding).complete_from(tensor);
+    optimizer_.with_tensors(context(stream), node_.get(),
+                            [&](auto const& front) { front.complete_from(tensor); });
   }
   void check(addresses weights, addresses gradients, address stream) override {
     detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
@@ -247,8 +188,9 @@ class optimizer_of final : public optimizer {
     weights_ = std::move(weights);
     gradients_ = std::move(gradients);
     if (!has_buckets()) {
+      if (node_) average_in_node(stream);
       return with_tensors(
-          [&](auto const& w, auto const& g) { optimizer_.check(context(stream), w, g); });
+          [&](auto const& w, auto const& g) { optimizer_->check(context(stream), w, g); });
     }
     counts tensors;
     addresses given;
@@ -258,36 +200,42 @@ class optimizer_of final : public optimizer {
       given.push_back(gradients_[t]);
     }
     if (!tensors.empty()) add(tensors, given, element_type_, true, stream);
+    if (node_) complete_from(0, stream);
   }
   void reduce(address stream) override {
     select(stream);
-    if (has_buckets()) return optimizer_.reduce(context(stream));
-    with_tensors([&](auto const&, auto const& g) { optimizer_.reduce(context(stream), g); });
+    if (has_buckets()) return optimizer_->reduce(context(stream));
+    with_tensors([&](auto const&, auto const& g) { optimizer_->reduce(context(stream), g); });
   }
   double update(address stream) override {
     auto const ctx = context(stream);
     detail::runtime<Context>::for_each_index(
         who(), ctx, tensor_count(),
-        advance_tensor{settings_, optimizer_.sums().nonfinite, steps_, scalars_.data()});
-    auto& state = detail::internals::of(optimizer_);
+        advance_tensor{settings_, optimizer_->sums().nonfinite, steps_, scalars_.data()});
     with_tensors([&](auto const& w, auto const& g) {
-      if (!has_buckets()) return static_cast<void>(optimizer_.update(ctx, w, g));
-      in_buckets(ctx).update(state.tables.weights(who(), ctx, w));
+      if (!has_buckets()) return static_cast<void>(optimizer_->update(ctx, w, g));
+      optimizer_.update_weights(ctx, w);
     });
-    return state.report.density;
+    return optimizer_.density();
+  }
+  void all_gather(address stream) override {
+    if (!node_) return;
+    with_type(element_type_, [&]<class T>(T) {
+      node_->all_gather(who(), context(stream), at<T>(model(), weights_));
+    });
   }
   void select(address stream) override {
-    if (has_buckets()) in_buckets(context(stream)).select(false);
+    if (has_buckets()) optimizer_.select(context(stream));
   }
   void wait_for_masks(address stream) override {
     select(stream);
-    optimizer_.wait_for_masks(context(stream));
+    optimizer_->wait_for_masks(context(stream));
   }
 
   [[nodiscard]] std::size_t state_bytes() const override { return state_bytes_; }
   [[nodiscard]] step_report report(address stream) override {
     select(stream);
-    return optimizer_.report(context(stream));
+    return optimizer_->report(context(stream));
   }
   [[nodiscard]] std::string save(address stream) override {
     select(stream);
@@ -298,23 +246,12 @@ class optimizer_of final : public optimizer {
     state.reserve(header + state_bytes_);
     appending_buffer buffer(state);
     std::ostream out(&buffer);
-    optimizer_.save(context(stream), out);
+    optimizer_->save(context(stream), out);
     return state;
   }
   [[nodiscard]] counts other_boundaries(std::string_view state) const override {
     memory_stream in(state);
-    detail::hashing_reader from({"sparse_optimizer::load", group_.rank, group_.size}, in);
-    from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
-    auto const version = from.value(std::uint32_t{});
-    if (version != detail::checkpoint_version && version != detail::bucket_checkpoint_version)
-      return {};  // read() decides
-    auto const saved = detail::read_header(from, version, group_.size, tensor_count());
-    auto const& runs = detail::internals::of(optimizer_).where.runs;
-    detail::expect_model(from, saved, Rule::name, layout_, detail::lengths_within(layout_, runs));
-    auto const own = shard().boundaries;
-    if (saved.boundaries.size() != own.size() || std::ranges::equal(saved.boundaries, own))
-      return {};
-    return saved.boundaries;
+    return optimizer_.other_boundaries(in);
   }
   [[nodiscard]] loaded_state read(std::string_view state, address stream) override {
     memory_stream in(state);
@@ -322,16 +259,14 @@ class optimizer_of final : public optimizer {
   }
   [[nodiscard]] loaded_state read(std::istream& in, address stream) override {
     select(stream);
-    return loaded(optimizer_.read(context(stream), in));
+    return loaded(optimizer_->read(context(stream), in));
   }
 
  private:
-  using type = sparse_optimizer<pausable<Rule>, group_communicator<Context>>;
-  using state_type = detail::optimizer_state<group_communicator<Context>>;
+  using embedded = detail::embedded_optimizer<pausable<Rule>, group_communicator<Context>>;
+  using type = typename embedded::type;
+  using node_type = detail::embedded_node<Context>;
 
-  [[nodiscard]] detail::step_config config_of(sparse_optimizer_options const& options) const {
-    return detail::internals::configure<type>(who(), options);
-  }
   static layout_options without_boundaries(layout_options shards) {
     shards.boundaries.clear();
     return shards;
@@ -341,13 +276,18 @@ class optimizer_of final : public optimizer {
     return {"sparse_optimizer", group_.rank, group_.size};
   }
   [[nodiscard]] std::int64_t tensor_count() const noexcept { return layout_.parameter_groups(); }
-  [[nodiscard]] bool has_buckets() const noexcept {
-    return detail::internals::of(optimizer_).buckets != nullptr;
-  }
-  static constexpr std::string_view adding = "sparse_optimizer::add_gradient";
-  [[nodiscard]] auto in_buckets(Context const& ctx,
-                                std::string_view operation = "sparse_optimizer::update") {
-    return detail::internals::in_buckets(optimizer_, operation, ctx);
+  [[nodiscard]] bool has_buckets() const noexcept { return optimizer_.has_buckets(); }
+  //! Of the whole tensors.
+  [[nodiscard]] layout const& model() const noexcept { return plan_ ? plan_->model : layout_; }
+
+  //! Replaces the gradients by this rank's part of the node's mean.
+  void average_in_node(address stream) {
+    with_type(element_type_, [&]<class T>(T) {
+      auto const* const mean =
+          node_->reduce_scatter(who(), context(stream), at<T const>(model(), gradients_));
+      for (std::size_t t = 0; auto const& span : layout_.spans())
+        gradients_[t++] = reinterpret_cast<address>(mean + span.offset);
+    });
   }
   void add(counts const& tensors, addresses const& gradients, element_type element, bool last,
            address stream) {
@@ -355,25 +295,28 @@ class optimizer_of final : public optimizer {
     with_type(element, [&]<class T>(T) {
       std::vector<detail::tensor_gradient<T>> list(tensors.size());
       for (std::size_t i = 0; i < list.size(); ++i) {
-        auto const length = detail::expect_tensor(who(), layout_, tensors[i]).length;
+        auto const length = detail::expect_tensor(who(), model(), tensors[i]).length;
         list[i] = {tensors[i],
                    {reinterpret_cast<T const*>(gradients[i]),
                     gradients[i] == 0 ? 0 : static_cast<std::size_t>(length)}};
       }
-      in_buckets(context(stream), adding).add(std::span(std::as_const(list)), last);
+      optimizer_.with_tensors(context(stream), node_.get(), [&](auto const& front) {
+        front.add(std::span(std::as_const(list)), last);
+      });
     });
   }
-  [[nodiscard]] std::size_t per_tensor_bytes() const {
-    return workspace_size()
-        .template add<tensor_settings>(tensor_count())
-        .template add<std::int64_t>(tensor_count())
-        .template add<rule_scalars>(tensor_count())
-        .bytes();
+  //! Before the optimizer's storage.
+  [[nodiscard]] std::size_t own_bytes() const {
+    workspace_size size;
+    size.add<tensor_settings>(tensor_count()).template add<std::int64_t>(tensor_count());
+    size.add<rule_scalars>(tensor_count());
+    if (plan_) node_type::add_storage(size, *plan_);
+    return size.bytes();
   }
 
   loaded_state loaded(typename type::loaded_state&& state) {
     auto const held = std::make_shared<typename type::loaded_state>(std::move(state));
-    return {held->calls(), [this, held] { optimizer_.restore(*held); }};
+    return {held->calls(), [this, held] { optimizer_->restore(*held); }};
   }
 
   static layout layout_of(std::vector<tensor> const& tensors, int ranks,
@@ -404,16 +347,24 @@ class optimizer_of final : public optimizer {
         return f(float16{});
     }
   }
-  //! Calls f with the weights and the gradient of the step that has begun.
+  //! Calls f with this rank's part of the weights and the gradient of the step that has begun.
   template <class F>
   void with_tensors(F const& f) const {
-    with_type(element_type_, [&]<class T>(T) { f(at<T>(weights_), at<T const>(gradients_)); });
+    with_type(element_type_, [&]<class T>(T) {
+      auto weights = at<T>(model(), weights_);
+      for (std::size_t t = 0; plan_ && t < weights.size(); ++t) {
+        auto const own = plan_->cut.slice_of(t);
+        weights[t] = weights[t].subspan(static_cast<std::size_t>(own.begin),
+                                        static_cast<std::size_t>(own.size()));
+      }
+      f(weights, at<T const>(layout_, gradients_));
+    });
   }
   template <class T>
-  [[nodiscard]] std::vector<std::span<T>> at(addresses const& all) const {
+  [[nodiscard]] static std::vector<std::span<T>> at(layout const& l, addresses const& all) {
     std::vector<std::span<T>> tensors(all.size());
     for (std::size_t t = 0; t < all.size(); ++t) {
-      auto const length = all[t] == 0 ? 0 : static_cast<std::size_t>(layout_.spans()[t].length);
+      auto const length = all[t] == 0 ? 0 : static_cast<std::size_t>(l.spans()[t].length);
       tensors[t] = std::span(reinterpret_cast<T*>(all[t]), length);
     }
     return tensors;
@@ -441,10 +392,12 @@ class optimizer_of final : public optimizer {
   group_communicator<Context> comm_{group_};
   std::unique_ptr<host_pool, end_pool> pool_;
   layout layout_;
-  detail::state_placement placement_;
+  std::shared_ptr<detail::node_plan const> plan_;
+  counts bucket_boundaries_;
   std::size_t state_bytes_;
   std::span<std::byte> memory_;
-  type optimizer_;
+  embedded optimizer_;
+  std::unique_ptr<node_type> node_;
   tensor_settings* settings_ = nullptr;
   std::int64_t* steps_ = nullptr;
   std::span<rule_scalars> scalars_;
@@ -456,10 +409,11 @@ template <class Context>
 std::unique_ptr<optimizer> make_optimizer(std::string_view rule, std::vector<tensor> const& tensors,
                                           sparse_optimizer_options const& options,
                                           process_group group, int threads,
-                                          layout_options const& shards = {}, vectors given = {}) {
+                                          layout_options const& shards = {}, vectors given = {},
+                                          node_group node = {}) {
   auto const make = [&]<class Rule>(Rule) -> std::unique_ptr<optimizer> {
     return std::make_unique<optimizer_of<Rule, Context>>(tensors, options, std::move(group),
-                                                         threads, shards, given);
+                                                         threads, shards, given, std::move(node));
   };
   return rule == adamw::name ? make(adamw{}) : make(adams{});
 }

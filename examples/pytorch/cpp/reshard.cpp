@@ -15,9 +15,7 @@
 #include <string>
 #include <vector>
 
-#include <scape/detail/base/xxh64.hpp>
-#include <scape/detail/checkpoint/format.hpp>
-#include <scape/detail/geometry/reshard_plan.hpp>
+#include <scape/detail/embedding.hpp>
 
 #include "saved_state.hpp"
 

@@ -18,7 +18,7 @@
 #include <scape/compat/detail/score_choice.hpp>
 #include <scape/compat/legacy_options.hpp>
 #include <scape/detail/host/norm.hpp>
-#include <scape/detail/optimizer/rank_sum.hpp>
+#include <scape/detail/step/decide.hpp>
 
 namespace scape::detail {
 
@@ -63,6 +63,7 @@ struct add_weight_residual {
 
 template <class Rule, class Context, class Wire, class Statistic>
 struct legacy_policy {
+  using rule = rule_of<Rule>;
   using codes = std::conditional_t<has_half_range<Wire>, half_codes, wire_codes>;
 
   Statistic statistic = {};
@@ -109,9 +110,9 @@ struct legacy_policy {
     if (o.clip_norm <= 0 || o.clip != clip_scope::mean_square) return false;
     auto* const state = s.arrays.state;
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
-             bound_gradient{nullptr, own_term(s), s.own_norm_bound});
+             bound_gradient{nullptr, own_terms(s), s.own_norm_bound});
     auto const squares = gather_terms(s, ctx, &state->nonfinite);
-    clip_mean_square const clipping{state, own_term(s), s.own_norm_bound, op.size,
+    clip_mean_square const clipping{state, own_terms(s), s.own_norm_bound, op.size,
                                     o.skip_nonfinite};
     runtime<Context>::run(op, ctx, in_order(squares, clipping));
     return true;

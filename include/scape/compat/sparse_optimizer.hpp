@@ -160,7 +160,7 @@ class sparse_optimizer
   }
 
  protected:
-  void send_everything() noexcept { state_.masks.densities().send_everything(); }
+  void send_everything() noexcept { state_.buckets[0].densities.send_everything(); }
 
  private:
   friend detail::internals;

@@ -12,17 +12,15 @@
 #include <cstddef>
 #include <cstdint>
 #include <istream>
-#include <optional>
 #include <ostream>
 #include <span>
 #include <string_view>
-#include <type_traits>
-#include <vector>
+#include <utility>
 
-#include <scape/detail/buckets/node_stage.hpp>
 #include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/detail/comm/placement.hpp>
-#include <scape/detail/optimizer/node_collectives.hpp>
+#include <scape/detail/step/node_collectives.hpp>
+#include <scape/detail/step/node_topology.hpp>
 #include <scape/hierarchy.hpp>
 #include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
@@ -44,7 +42,7 @@ template <update_rule Rule, communicator C>
 class hierarchical_optimizer {
   using inner = sparse_optimizer<Rule, C>;
   using dense = detail::node_collectives<C>;
-  using stage = detail::node_stage<C>;
+  using topology = detail::node_topology<dense>;
   using state_type = detail::optimizer_state<C>;
 
  public:
@@ -56,10 +54,9 @@ class hierarchical_optimizer {
                                                  sparse_optimizer_options const& options,
                                                  int ranks_per_node) {
     auto const state = largest(part_storage_bytes, layout, options, ranks_per_node);
-    auto const n = layout.size();
-    if (options.buckets == 0) return state + dense::storage_bytes({n, ranks_per_node});
-    return state + dense::storage_bytes({0, ranks_per_node}) +
-           stage::storage_bytes(n, ranks_per_node, options);
+    auto const cut = detail::cut_by_bucket(layout, {0, ranks_per_node}, options.buckets);
+    auto const [sums, n, staging] = node_memory_of(layout, options, cut);
+    return state + dense::storage_bytes(ranks_per_node, sums, n, staging);
   }
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options,
@@ -67,9 +64,10 @@ class hierarchical_optimizer {
     auto const messages = largest(state_type::scratch_bytes, layout, options, ranks_per_node);
     if (options.buckets > 0) return messages;
     detail::node_parts const parts{layout.size(), ranks_per_node};
+    auto const least_rows = std::size_t{1024} * static_cast<std::size_t>(ranks_per_node + 1);
     return workspace_size()
-        .add<float>(parts.longest())
-        .add_bytes(std::max(messages, dense::scratch_bytes(parts)))
+        .add<float>(parts.row())
+        .add_bytes(std::max({messages, dense::inbox_bytes(parts), least_rows}))
         .bytes();
   }
   [[nodiscard]] static std::size_t residual_bytes(layout const& layout, int ranks_per_node,
@@ -89,8 +87,7 @@ class hierarchical_optimizer {
         layout_(detail::for_job(ranks, layout)),
         config_(checked(who(), layout_, options)),
         storage_(storage, who()),
-        node_(ranks.within_node(), options.buckets > 0 ? 0 : layout_.size(), storage_),
-        stage_(make_stage()),
+        topology_(make_topology()),
         part_(detail::internals::make<inner>(
             ranks.between_nodes(),
             detail::part_layout(layout_, own_part(), options.buckets, options.density), options,
@@ -98,17 +95,17 @@ class hierarchical_optimizer {
             detail::state_placement{&layout_, own_part()})) {}
 
   //! Collective. Every rank passes its whole gradient and its copy of all weights, layout.size()
-  //! elements each. On CUDA the step is enqueued on ctx.stream. Throws argument_error before
-  //! anything is changed. The report's `density` is that of this rank's part, and its `bytes` are
-  //! those received from other nodes.
+  //! elements each, flat or as a table of tensors. On CUDA the step is enqueued on ctx.stream.
+  //! Throws argument_error before anything is changed. The report's `density` is that of this
+  //! rank's part, and its `bytes` are those received from other nodes.
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient,
                           step_arguments const& arguments) {
-    return run(ctx, detail::written_reals<C>(weights), detail::read_reals<C>(gradient), &arguments);
+    return run(ctx, weights, gradient, &arguments);
   }
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
-    return run(ctx, detail::written_reals<C>(weights), detail::read_reals<C>(gradient), nullptr);
+    return run(ctx, weights, gradient, nullptr);
   }
   //! A rank's gradients add up in gradient_buffer(), from which a complete bucket is
   //! reduce-scattered; on CUDA, on a stream of the optimizer's own. What is checked and clipped is
@@ -116,8 +113,8 @@ class hierarchical_optimizer {
   template <class Gradient>
   void add_gradient(context_type const& ctx, std::int64_t tensor, Gradient const& gradient,
                     bool last = true) {
-    auto const step = in_buckets("hierarchical_optimizer::add_gradient", ctx);
-    between_nodes([&] { step.add(tensor, detail::read_reals<C>(gradient), last); });
+    auto const front = on(who("hierarchical_optimizer::add_gradient"), ctx).tensors();
+    between_nodes([&] { front.add(tensor, detail::read_reals<C>(gradient), last); });
   }
   //! With buckets, in the context's memory. A backward pass may write or accumulate a tensor's
   //! gradient here and hand this span to add_gradient(), which then copies nothing; it must stay as
@@ -126,8 +123,8 @@ class hierarchical_optimizer {
   template <class T = float>
   [[nodiscard]] std::span<T> gradient_buffer(std::int64_t tensor) {
     auto const op = who("hierarchical_optimizer::gradient_buffer");
-    if (!stage_) op.fail("this needs options.buckets");
-    auto const all = stage_->gradient();
+    detail::expect(config_.options.buckets > 0, op, "this needs options.buckets");
+    auto const all = topology_.node().sums();
     detail::expect(all.template holds<T>(), op,
                    "the buffer has the type of options.residual_format");
     auto const& span = detail::expect_tensor(op, layout_, tensor);
@@ -136,13 +133,13 @@ class hierarchical_optimizer {
   }
   template <class Weights>
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {
-    constexpr auto operation = "hierarchical_optimizer::finish_step";
-    auto const step = in_buckets(operation, ctx);
-    auto const all = detail::internals::of(part_).bucket_weights(who(operation), ctx, weights);
-    return report_ = between_nodes([&] { return step.finish(all); });
+    auto const op = who("hierarchical_optimizer::finish_step");
+    auto const all = state().bucket_weights(op, ctx, weights);
+    between_nodes([&] { on(op, ctx).finish(all); });
+    return state().report;
   }
   void wait_for_weights(context_type const& ctx, std::int64_t tensor) {
-    part_.wait_for_weights(ctx, tensor);
+    on(who("hierarchical_optimizer::wait_for_weights"), ctx).wait_for_weights(tensor);
   }
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     part_.set_arguments(ctx, arguments);
@@ -160,7 +157,6 @@ class hierarchical_optimizer {
   [[nodiscard]] step_report report(context_type const& ctx) {
     auto result = between_nodes([&] { return part_.report(ctx); });
     synchronize_node(ctx);
-    result.milliseconds = report_.milliseconds;
     return result;
   }
 
@@ -182,20 +178,16 @@ class hierarchical_optimizer {
 
   void save(context_type const& ctx, std::ostream& out) {
     synchronize(ctx);
-    detail::internals::of(part_).expect_ready(who("hierarchical_optimizer::save"), ctx);
+    state().expect_ready(who("hierarchical_optimizer::save"), ctx);
     detail::write_part(who("hierarchical_optimizer::save"), out, own_part());
     part_.save(ctx, out);
   }
   //! This rank's own file. Nodes, buckets, densities and policies must be unchanged, since they
   //! place the shards.
-  void load(context_type const& ctx, std::istream& in) {
-    part_.load(ctx, in);
-    started_ = false;
-  }
+  void load(context_type const& ctx, std::istream& in) { part_.load(ctx, in); }
   //! The files of all ranks, node by node, of a flat job or of one with any nodes.
   void load(context_type const& ctx, std::span<std::istream* const> files) {
     part_.load(ctx, files);
-    started_ = false;
   }
 
  private:
@@ -244,104 +236,60 @@ class hierarchical_optimizer {
   [[nodiscard]] detail::model_part own_part() const noexcept {
     return {ranks_->local_rank(), ranks_->ranks_per_node()};
   }
-  [[nodiscard]] std::optional<stage> make_stage() {
-    if (config_.options.buckets == 0) return std::nullopt;
-    return stage(who(), *ranks_, layout_.size(), config_.options, storage_);
+  //! Without buckets the node's collectives need none: they take the caller's gradient and scratch.
+  struct node_memory {
+    detail::residual_pointer sums;
+    std::int64_t length = 0;
+    std::size_t staging = 0;
+  };
+  static node_memory node_memory_of(layout const& whole, sparse_optimizer_options const& options,
+                                    detail::node_cut const& cut) {
+    if (options.buckets == 0) return {};
+    return {detail::residual_of(options.residual_format), whole.size(),
+            topology::staging_bytes(cut)};
   }
-  [[nodiscard]] auto in_buckets(std::string_view operation, context_type const& ctx) {
-    return detail::internals::in_buckets(part_, operation, ctx, stage_ ? &*stage_ : nullptr);
+  [[nodiscard]] topology make_topology() {
+    auto cut = detail::cut_by_bucket(layout_, own_part(), config_.options.buckets);
+    auto const [sums, n, staging] = node_memory_of(layout_, config_.options, cut);
+    return {dense(who(), *ranks_, sums, n, staging, storage_), layout_, std::move(cut)};
+  }
+  [[nodiscard]] state_type& state() noexcept { return detail::internals::of(part_); }
+  [[nodiscard]] auto on(detail::caller op, context_type const& ctx) {
+    return detail::internals::step_of(part_, op, ctx, topology_);
   }
 
-  template <class F>
-  void within_node(F const& f) {
-    detail::on_level(*ranks_, detail::level::within_node, f);
-  }
   template <class F>
   auto between_nodes(F const& f) {
     return detail::on_level(*ranks_, detail::level::between_nodes, f);
   }
   void synchronize_node(context_type const& ctx) {
-    within_node([&] { runtime::synchronize(who(), ctx, ranks_->within_node()); });
+    detail::on_level(*ranks_, detail::level::within_node,
+                     [&] { runtime::synchronize(who(), ctx, ranks_->within_node()); });
   }
 
-  //! No collective starts on one communicator before those on the other are complete. The mask's
-  //! all-gather comes last, so that it overlaps with the next forward and backward pass.
-  template <class Weight, class Gradient>
-  step_report const& run(context_type const& ctx, std::span<Weight> weights,
-                         std::span<Gradient const> gradient, step_arguments const* arguments) {
+  template <class Weights, class Gradient>
+  step_report const& run(context_type const& ctx, Weights& weights, Gradient const& gradient,
+                         step_arguments const* arguments) {
     auto const op = who("hierarchical_optimizer::step");
-    expect_ready(op, ctx, weights, gradient);
-    if (arguments != nullptr) set_arguments(ctx, *arguments);
-    if (!started_) expect_same_start<Gradient>(op, ctx, std::as_bytes(weights));
-    auto const own = node_.own_part(weights);
-    arena scratch(ctx.scratch, op);
-    auto const sums = scratch.take<float>(std::ssize(own));
-    std::span<float const> const mean = sums;
-    auto const rest = detail::with_scratch(ctx, scratch);
-
-    detail::stopwatch watch;
-    wait_for_masks(rest);
-    auto const mask_time = watch.lap();
-    within_node([&] { node_.reduce_scatter(op, rest, gradient, sums); });
-    auto const dense_time = watch.lap();
-    auto const share = [&](auto const& what) {
-      within_node([&] { node_.all_reduce(op, rest, what); });
-    };
-    auto* const state = detail::internals::of(part_).arrays.state;
-    report_ = between_nodes([&] {
-      part_.check(rest, own, mean);
-      if (config_.options.skip_nonfinite || most_node_norm_ > 0)
-        share(detail::share_check{state, most_node_norm_});
-      part_.reduce(rest, mean);
-      if (config_.options.max_norm > 0) share(detail::share_norm{state});
-      return part_.update(rest, own, mean,
-                          [&] { within_node([&] { node_.all_gather(op, rest, weights); }); });
-    });
-    report_.milliseconds.mask_wait = report_.milliseconds.mask += mask_time;
-    report_.milliseconds.reduce_scatter += dense_time;
-    started_ = true;
-    return report_;
-  }
-
-  template <class Weight, class Gradient>
-  void expect_ready(detail::caller op, context_type const& ctx, std::span<Weight> weights,
-                    std::span<Gradient> gradient) const {
-    detail::expect(!stage_, op, "with options.buckets, a step is add_gradient() and finish_step()");
-    detail::expect_equal(op, "the length of weights", std::ssize(weights), layout_.size());
-    detail::expect_equal(op, "the length of gradient", std::ssize(gradient), layout_.size());
+    auto const w = state().tables.weights(op, ctx, weights);
+    auto const g = state().tables.gradient(op, ctx, gradient);
+    state().expect_lengths(op, w.size(), g.size());
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
-    detail::internals::of(part_).expect_ready(op, ctx);
-    detail::named_buffer const w("weights", weights), g("gradient", gradient);
+    state().expect_ready(op, ctx);
     runtime::expect_usable(op, ctx, ranks_->within_node());
-    runtime::expect_reachable(op, ctx, {w, g});
-  }
-
-  //! Compares all ranks of the job; the optimizer of a part sees only one of each node.
-  template <class Gradient>
-  void expect_same_start(detail::caller op, context_type const& ctx,
-                         std::span<std::byte const> weights) {
-    synchronize(ctx);
-    std::vector<group_arguments> groups(arguments().size());
-    runtime::copy(op, groups.data(), arguments().data(), arguments().size_bytes());
-    auto const own = detail::start_record_of(op, layout_, config_, groups, calls(), 0,
-                                             detail::hash_of<context_type>(op, weights));
-    detail::expect_same_records(op, own, gather(ctx, *ranks_, own));
-    auto const type = sizeof(Gradient) + (detail::has_half_range<Gradient> ? 1 : 0);
-    detail::expect(std::ranges::count(gather(ctx, *ranks_, type), type) == op.size, op,
-                   "the ranks' gradients have different element types");
+    if constexpr (real_range<Weights>) runtime::expect_reachable(op, ctx, {{"weights", w}});
+    if constexpr (real_range<Gradient>) runtime::expect_reachable(op, ctx, {{"gradient", g}});
+    if (arguments != nullptr) set_arguments(ctx, *arguments);
+    between_nodes([&] { on(op, ctx).run(w, g); });
+    return state().report;
   }
 
   //! For checkpoint_directory, once every rank has loaded its part. `weights` is a std::span or a
   //! tensor_list.
   template <class Weights>
   void finish_load(context_type const& ctx, Weights const& weights) {
-    started_ = false;
-    if (stage_) {
-      for (std::size_t b = 0; b < stage_->buckets(); ++b)
-        stage_->all_gather(who(), ctx, b, weights.data());
-    } else if constexpr (std::is_pointer_v<decltype(weights.data())>) {
-      within_node([&] { node_.all_gather(who(), ctx, weights); });
-    }
+    for (std::size_t b = 0; b < topology_.batches(); ++b)
+      topology_.all_gather(who(), ctx, b, weights.data());
     synchronize_node(ctx);
   }
 
@@ -349,13 +297,9 @@ class hierarchical_optimizer {
   layout layout_;
   detail::step_config config_;
   arena storage_;
-  dense node_;
-  std::optional<stage> stage_;  // with buckets, in place of node_
+  topology topology_;
   inner part_;
-  double most_node_norm_ = config_.own_norm_bound(layout_) / ranks_->ranks_per_node();
   std::size_t scratch_bytes_ = scratch_bytes(layout_, config_.options, ranks_->ranks_per_node());
-  bool started_ = false;  // a step was taken since construction or the last load
-  step_report report_;
 };
 
 //! What make_optimizer() returns for a hierarchy.

@@ -25,7 +25,8 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! Share of the parameters sent per step, of spans that have none of their own.
   double density = 0.1;
   //! Steps of the sparsity warm-up from density 1: see ramp_power. To be set where less than
-  //! everything is sent: a quarter of the run, half of it for 1 %; 0 costs quality.
+  //! everything is sent: a quarter of the run, half of it for 1 % or a large batch; 0 costs
+  //! quality.
   std::int64_t ramp_steps = -1;
   float beta1 = 0.9F;
   float beta2 = 0.95F;

@@ -3,7 +3,7 @@
 
 //! @file
 //! One whole step of sparse optimizer-state sync. Include the .cuh beside it for streams.
-//! detail/optimizer/step.hpp has the step itself.
+//! detail/step/step.hpp has the step itself.
 
 #include <concepts>
 #include <cstddef>
@@ -16,12 +16,11 @@
 #include <utility>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/buckets/step.hpp>
 #include <scape/detail/optimizer/internals.hpp>
 #include <scape/detail/optimizer/policy.hpp>
 #include <scape/detail/optimizer/serialization.hpp>
 #include <scape/detail/optimizer/state.hpp>
-#include <scape/detail/optimizer/step.hpp>
+#include <scape/detail/step/step.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/span.hpp>
@@ -105,14 +104,14 @@ class sparse_optimizer {
     state_.expect_lengths(op, w.size(), g.size());
     state_.expect_ready(op, ctx);
     set_arguments(ctx, arguments);
-    return on(ctx).run(w, g);
+    return on(op, ctx).run(w, g);
   }
   //! One step with the arguments that were set last, at first step_arguments{}.
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
     auto const op = state_.who("sparse_optimizer::step");
     auto const w = state_.tables.weights(op, ctx, weights);
-    return on(ctx).run(w, state_.tables.gradient(op, ctx, gradient));
+    return on(op, ctx).run(w, state_.tables.gradient(op, ctx, gradient));
   }
 
   //! The three parts of a step, for a trainer whose model is split over further groups of ranks. It
@@ -124,12 +123,15 @@ class sparse_optimizer {
     auto const op = state_.who("sparse_optimizer::check");
     auto const w = state_.tables.template weights<false>(op, ctx, weights);
     auto const g = state_.tables.gradient(op, ctx, gradient);
-    detail::add_now(state_, ctx, on(ctx).check_gradient(w, g));
+    on(op, ctx).begin(w, g);
+    detail::add_now(state_, ctx, on(op, ctx).check(g));
   }
   template <class Gradient>
   void reduce(context_type const& ctx, Gradient const& gradient) {
-    auto const g = state_.tables.gradient(state_.who("sparse_optimizer::reduce"), ctx, gradient);
-    detail::add_now(state_, ctx, on(ctx).reduce_gradient(g, {}));
+    auto const op = state_.who("sparse_optimizer::reduce");
+    auto const g = state_.tables.gradient(op, ctx, gradient);
+    state_.expect_lengths(op, static_cast<std::size_t>(state_.model().size()), g.size());
+    detail::add_now(state_, ctx, on(op, ctx).exchange(g, {}));
   }
   template <class Weights, class Gradient>
   step_report const& update(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
@@ -143,7 +145,9 @@ class sparse_optimizer {
                             Then const& after_weights) {
     auto const op = state_.who("sparse_optimizer::update");
     auto const w = state_.tables.weights(op, ctx, weights);
-    return on(ctx).update_weights(w, state_.tables.gradient(op, ctx, gradient), {}, after_weights);
+    auto const g = state_.tables.gradient(op, ctx, gradient);
+    state_.expect_lengths(op, w.size(), g.size());
+    return on(op, ctx).finish(w, g, {}, after_weights);
   }
 
   //! With options.buckets, in place of step(): hands over the gradient of the layout's span number
@@ -159,7 +163,8 @@ class sparse_optimizer {
   template <class Gradient>
   void add_gradient(context_type const& ctx, std::int64_t tensor, Gradient const& gradient,
                     bool last = true) {
-    in_buckets("sparse_optimizer::add_gradient", ctx)
+    on(state_.who("sparse_optimizer::add_gradient"), ctx)
+        .tensors()
         .add(tensor, detail::read_reals<C>(gradient), last);
   }
   //! Sends the buckets that are left, and updates the weights, which are flat or a table as in
@@ -167,25 +172,25 @@ class sparse_optimizer {
   //! of the optimizer's own. Every step that has begun must be finished, or replaced by load().
   template <class Weights>
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {
-    constexpr auto name = "sparse_optimizer::finish_step";
-    return in_buckets(name, ctx).finish(state_.bucket_weights(state_.who(name), ctx, weights));
+    auto const op = state_.who("sparse_optimizer::finish_step");
+    return on(op, ctx).finish(state_.bucket_weights(op, ctx, weights));
   }
   //! The two parts of finish_step(), between which a trainer may add up both of sums() over further
   //! groups of ranks.
-  void reduce(context_type const& ctx) { in_buckets("sparse_optimizer::reduce", ctx).reduce(); }
+  void reduce(context_type const& ctx) {
+    on(state_.who("sparse_optimizer::reduce"), ctx).exchange();
+  }
   template <class Weights>
   step_report const& update(context_type const& ctx, Weights&& weights) {
-    constexpr auto name = "sparse_optimizer::update";
-    auto const step = in_buckets(name, ctx);
-    step.update(state_.bucket_weights(state_.who(name), ctx, weights));
-    step.select(true);
-    return state_.report;
+    auto const op = state_.who("sparse_optimizer::update");
+    on(op, ctx).update(state_.bucket_weights(op, ctx, weights));
+    return on(op, ctx).select(true);
   }
   //! With options.overlap_forward: orders ctx.stream, which may be any, after the update of a
   //! tensor and of those before it. Does not block the host. On the host a step's weights are
   //! complete.
   void wait_for_weights(context_type const& ctx, std::int64_t tensor) {
-    in_buckets("sparse_optimizer::wait_for_weights", ctx).wait_for_weights(tensor);
+    on(state_.who("sparse_optimizer::wait_for_weights"), ctx).wait_for_weights(tensor);
   }
 
   //! Learning rate and weight decay of the steps to come, in the order of the context's work. With
@@ -226,7 +231,9 @@ class sparse_optimizer {
   //! constructor refuses.
   void set_max_norm(float max_norm) {
     auto const op = state_.who("sparse_optimizer::set_max_norm");
-    state_.order.expect_next(op, detail::step_part::check);
+    using enum detail::step_phase;
+    if (state_.order.next != accumulate && state_.order.next != select)
+      state_.order.expect_next(op, idle);
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
     state_.config = state_type::checked(*state_.comm, state_.layout, configure(op, changed));
@@ -374,6 +381,7 @@ class sparse_optimizer {
 
   state_type state_;
   policy policy_;
+  detail::flat_topology flat_;
 
  private:
   friend class scape::checkpoint_directory;
@@ -384,15 +392,13 @@ class sparse_optimizer {
     policy::expect_valid(op, config.options);
     return config;
   }
-  [[nodiscard]] detail::optimizer_step<C, policy> on(context_type const& ctx) {
-    return {state_, policy_, ctx};
+  template <class Topology>
+  [[nodiscard]] detail::optimizer_step<C, policy, Topology> on(detail::caller op,
+                                                               context_type const& ctx,
+                                                               Topology& topology) {
+    return {op, ctx, state_, policy_, topology};
   }
-  template <class Node = detail::no_node>
-  [[nodiscard]] auto in_buckets(std::string_view operation, context_type const& ctx,
-                                Node* node = nullptr) {
-    return detail::bucket_step<C, detail::rule_of<Rule>, policy, Node>(state_.who(operation),
-                                                                       state_, ctx, node);
-  }
+  [[nodiscard]] auto on(detail::caller op, context_type const& ctx) { return on(op, ctx, flat_); }
   [[nodiscard]] loaded_state start_load(context_type const& ctx) {
     return loaded_state(detail::loader_of(state_, ctx));
   }

@@ -193,7 +193,7 @@ class checked_transfer {
   scratch_lease lease_;  // held until the transfer is complete
   verdict* outcome_;
   masked_shards shards_;
-  transfer<C, wire_codes, signature> transfer_;
+  transfer<C, signature> transfer_;
   float* residual_ = nullptr;
 };
 

@@ -50,9 +50,8 @@ struct no_signature {};
 //! Checks no argument; checked_transfer adds that. The communicator may overwrite the scratch
 //! memory of every context passed in, so the buffers must lie outside it.
 //!
-//! @tparam Codes      the wire formats to compile: see wire_codes
 //! @tparam Signature  `signature` appends a trailer to each message, and allows one round only
-template <communicator C, class Codes = wire_codes, class Signature = no_signature>
+template <communicator C, class Signature = no_signature>
 class transfer {
  public:
   using context_type = typename C::context_type;
@@ -69,8 +68,9 @@ class transfer {
   [[nodiscard]] transfer_sizes const& sizes() const noexcept { return sizes_; }
 
   //! Packs every shard of `source`, a from_dense, an error_feedback or a residual_pointer, and
-  //! starts the all-to-all. The message to this rank itself does not travel.
-  template <class Source>
+  //! starts the all-to-all. The message to this rank itself does not travel. `Codes` are the wire
+  //! formats to compile for an error_feedback: see wire_codes.
+  template <class Codes = wire_codes, class Source>
   void start_exchange(context_type const& ctx, transfer_buffers const& buffers,
                       Source const& source, exchange_overlap<context_type> overlap = {}) {
     received_ = {buffers.own.data(), buffers.received.data(), who_.rank, who_.size, sizes_.own};
@@ -83,7 +83,7 @@ class transfer {
       auto const recv = keep_only(round.from, buffers.received, counts.recv);
       message_set const messages{format_, send.data(), trailer, last ? who_.rank - to.first : -1,
                                  buffers.own.data()};
-      pack_shards(ctx, shards_.only(to.first, to.last - to.first), messages, source);
+      pack_shards<Codes>(ctx, shards_.only(to.first, to.last - to.first), messages, source);
       if (last) sent_ = {format_, buffers.others.data(), trailer, who_.rank, buffers.own.data()};
       wait(ctx);  // for the round before
       if constexpr (is_signed) {
@@ -146,18 +146,19 @@ class transfer {
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  template <class T>
+  template <class, class T>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    from_dense<T> const& source) const {
     pack(who_, ctx, some, messages, from_dense<T>{source.dense + shards_.begin(some.first)});
   }
-  template <class Gradient, class Visitor>
+  template <class Codes, class Gradient, class Visitor>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    error_feedback<Gradient, Visitor> source) const {
     source.gradient = source.gradient + shards_.begin(some.first);
     source.residual += shards_.begin(some.first);
     pack_with_feedback<Codes>(who_, ctx, some, messages, source);
   }
+  template <class>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    residual_pointer source) const {
     (source + shards_.begin(some.first)).visit([&](auto* residual) {

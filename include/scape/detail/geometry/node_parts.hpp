@@ -12,17 +12,32 @@
 
 namespace scape::detail {
 
-//! Equal aligned blocks, which an all-gather moves in place. The last part also has the tail.
+//! Equal aligned blocks, which an all-gather moves in place. By default the last part also has the
+//! tail that they leave.
 struct node_parts {
   static constexpr std::int64_t alignment = 64;
   std::int64_t size;
   int count;
+  std::int64_t block = size / count / alignment * alignment;
 
-  [[nodiscard]] std::int64_t block() const noexcept { return size / count / alignment * alignment; }
-  [[nodiscard]] std::int64_t tail() const noexcept { return size - count * block(); }
-  [[nodiscard]] std::int64_t longest() const noexcept { return block() + tail(); }
+  //! With blocks that leave no tail, so the last parts may be short or empty.
+  [[nodiscard]] static node_parts covering(std::int64_t size, int count,
+                                           std::int64_t multiple) noexcept {
+    auto const unit = multiple * count;
+    return {size, count, (size + unit - 1) / unit * multiple};
+  }
+
+  [[nodiscard]] std::int64_t tail() const noexcept {
+    return std::max<std::int64_t>(size - count * block, 0);
+  }
+  [[nodiscard]] std::int64_t longest() const noexcept { return std::min(block + tail(), size); }
+  //! The longest part, padded to the alignment.
+  [[nodiscard]] std::int64_t row() const noexcept {
+    return (longest() + alignment - 1) / alignment * alignment;
+  }
   [[nodiscard]] index_range operator[](int part) const noexcept {
-    return {part * block(), part + 1 == count ? size : (part + 1) * block()};
+    return {std::min(part * block, size),
+            part + 1 == count ? size : std::min((part + 1) * block, size)};
   }
 };
 

@@ -10,7 +10,6 @@
 #include <vector>
 
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/optimizer/scaled_groups.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
@@ -22,12 +21,10 @@ template <class Context>
 class stored_arguments {
  public:
   static void add_storage(workspace_size& size, layout const& l) {
-    scaled_groups<Context>::add_storage(size, l);
     size.add<group_arguments>(l.parameter_groups());
   }
   stored_arguments(caller op, layout const& l, float weight_decay, arena& memory)
-      : scaled(op, l, op.rank, memory),
-        stored_(memory.take<group_arguments>(l.parameter_groups())),
+      : stored_(memory.take<group_arguments>(l.parameter_groups())),
         staged_(stored_.size(), group_arguments{.weight_decay = weight_decay}) {
     runtime<Context>::copy(op, stored_.data(), staged_.data(), stored_.size_bytes());
   }
@@ -50,7 +47,6 @@ class stored_arguments {
   [[nodiscard]] std::span<group_arguments const> staged() const noexcept { return staged_; }
   [[nodiscard]] float divisor() const noexcept { return divisor_; }
 
-  scaled_groups<Context> scaled;
   rule_scalars const* group_scalars = nullptr;  //!< see use_group_scalars()
 
  private:

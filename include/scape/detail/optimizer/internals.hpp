@@ -20,9 +20,10 @@ struct internals {
   static Optimizer make(Arguments&&... arguments) {
     return Optimizer(typename Optimizer::policy{}, std::forward<Arguments>(arguments)...);
   }
+  //! An optimizer_step of it.
   template <class Optimizer, class... Arguments>
-  static auto in_buckets(Optimizer& optimizer, Arguments const&... arguments) {
-    return optimizer.in_buckets(arguments...);
+  static auto step_of(Optimizer& optimizer, Arguments&&... arguments) {
+    return optimizer.on(arguments...);
   }
   template <class Optimizer, class Options>
   static auto configure(caller op, Options const& options) {

@@ -41,6 +41,7 @@ inline void expect_no_deprecated(caller op, sparse_optimizer_options const& o) {
 
 template <class Rule>
 struct current_policy {
+  using rule = rule_of<Rule>;
   using codes = wire_codes;
 
   //! Checks only what memory sizes depend on; expect_valid() checks the rest.

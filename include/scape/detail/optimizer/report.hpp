@@ -12,13 +12,24 @@
 
 namespace scape::detail {
 
-//! What the host knows once a step is enqueued: first this for each transfer, then the next.
-inline void report_traffic(step_report& report, transfer_sizes const& sizes) noexcept {
-  report.bytes.values += sizes.received();
-  report.bytes.parameters = report.bytes.weights += sizes.returned();
-}
-inline void report_density(step_report& report, std::int64_t sent, std::int64_t n) noexcept {
+//! Ends the buckets' transfers, and makes the running step's report the last one, with what the
+//! host knows once its update is enqueued. `joint_block`: a rank's bytes, if all shared one
+//! all-gather.
+template <communicator C>
+void publish_report(optimizer_state<C>& s, std::int64_t joint_block = 0) noexcept {
+  auto& report = s.report = s.running;
+  report.step = s.slots.calls();
+  std::int64_t sent = 0;
+  for (auto& b : s.buckets) {
+    sent += b.plan.total();
+    report.bytes.values += b.exchange().sizes().received();
+    report.bytes.weights += b.exchange().sizes().returned();
+    b.sent.reset();
+  }
+  if (joint_block > 0) report.bytes.weights = joint_block * (s.ranks() - 1);
+  auto const n = s.layout.size();
   report.density = n == 0 ? 0 : static_cast<double>(sent) / static_cast<double>(n);
+  report.bytes.parameters = report.bytes.weights;
   report.milliseconds.guard = report.milliseconds.check;
   report.milliseconds.mask_wait = report.milliseconds.mask;
 }

@@ -79,11 +79,7 @@ template <communicator C>
                                           typename C::context_type const& ctx) {
   auto const op = s.who("sparse_optimizer::load");
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
-  if (s.buckets) s.buckets->drain(op, ctx, *s.comm);
-  // Within a step the masks take the memory of its messages.
-  if (!s.masks.ring().drain(s.for_masks(ctx), *s.comm) || s.order.next == step_part::update ||
-      s.within_step())
-    s.order.next = step_part::none;
+  s.drain(op, ctx);
   auto const& o = s.config.options;
   return {
       op, {std::string(s.config.rule), o.lag, 0, 0, o.beta1}, s.model(), s.where, sections_of(s)};
@@ -92,14 +88,12 @@ template <communicator C>
 template <communicator C>
 void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const op = s.who("sparse_optimizer::load");
-  s.order.next = step_part::none;  // until all of it is here
+  s.order.next = step_phase::failed;  // until all of it is here
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
-  s.masks.adopt(op, s.slots.calls(), loader.masks(), [&](std::span<mask_word const> mask) {
-    if (s.buckets) s.buckets->adopt(mask);
-  });
+  s.adopt_masks(op, loader.masks());
   s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights};
-  s.order.next = step_part::check;
+  s.order.next = step_phase::idle;
 }
 
 }  // namespace scape::detail

@@ -9,6 +9,7 @@
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
+#include <exception>
 #include <memory>
 #include <optional>
 #include <span>
@@ -20,18 +21,20 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/warning.hpp>
-#include <scape/detail/buckets/bucket_set.hpp>
 #include <scape/detail/checkpoint/run.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/comm/registration.hpp>
+#include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/optimizer/arguments.hpp>
+#include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/graph_slots.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
-#include <scape/detail/optimizer/mask_schedule.hpp>
+#include <scape/detail/optimizer/mask_ring.hpp>
 #include <scape/detail/optimizer/memory.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
+#include <scape/detail/optimizer/tensor_intake.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
 #include <scape/detail/update/norm.hpp>
 
@@ -56,23 +59,27 @@ struct optimizer_state {
     auto const& sharded = owners ? *owners : l;
     workspace_size size;
     state_arrays::add_storage(size, sharded, config);
-    mask_schedule<C>::add_storage(size, sharded, config);
+    mask_ring<C>::add_storage(size, sharded, config.options.lag);
     stored_arguments<context_type>::add_storage(size, l);
     mask_history<context_type>::add_storage(size, sharded, config);
     tensor_tables<context_type>::add_storage(size, model_of(l, within));
-    if (owners) bucket_set<C>::add_storage(size, l, cut, config);
+    for (auto const& b : buckets_of(l, cut)) bucket<C>::add_storage(size, b);
+    if (owners) tensor_intake<C>::add_storage(size, l, cut, *owners, config);
     return size.bytes();
   }
   [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
-    if (config.options.buckets > 0) return bucket_set<C>::scratch_bytes(model_of(l, within));
-    workspace_size passes, messages, norm;
+    if (config.options.buckets > 0) return tensor_intake<C>::scratch_bytes(model_of(l, within));
+    workspace_size passes, messages, norm, selection;
     passes.add_bytes(mask_index<context_type>::bytes(l, l.shards()));
     passes.add<double>(window_count(l.max_shard_size()));
     messages.add_bytes(transfer_buffers::most_shared_bytes(l, config.options.format));
     messages.add_bytes(passes.bytes());
     norm.add<double>(most_windows(l));
-    return std::max({messages.bytes(), norm.bytes(), mask_schedule<C>::scratch_bytes(l)});
+    selection.add<mask_word>(l.words_per_shard());
+    selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
+    return std::max({messages.bytes(), norm.bytes(), selection.bytes(),
+                     lagged_mask_allgather<C>::scratch_bytes(l)});
   }
   //! Returns `config` if it fits the communicator and the layout.
   static step_config checked(C const& comm, scape::layout const& l, step_config const& config) {
@@ -94,13 +101,15 @@ struct optimizer_state {
         placed(within),
         config(checked(*comm, layout, given)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
-        masks(*comm, sharded(), config, storage),
+        masks(*comm, sharded(), config.options.lag, storage),
         arguments(who(), layout, config.options.weight_decay, storage),
         history(sharded(), config, storage),
         tables(model(), storage),
-        buckets(owners ? std::make_unique<bucket_set<C>>(who(), model(), where, bucket_layouts,
-                                                         config, arrays.residual, storage)
-                       : nullptr),
+        buckets(make_buckets(storage)),
+        intake(owners
+                   ? std::make_unique<tensor_intake<C>>(who(), layout, bucket_layouts, *owners,
+                                                        buckets, config, arrays.residual, storage)
+                   : nullptr),
         spare(storage) {
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
@@ -115,50 +124,61 @@ struct optimizer_state {
   [[nodiscard]] caller who(std::string_view operation = "sparse_optimizer") const noexcept {
     return {operation, comm->rank(), comm->size()};
   }
+  [[nodiscard]] int rank() const noexcept { return comm->rank(); }
+  [[nodiscard]] int ranks() const noexcept { return comm->size(); }
+  //! For rounding_noise.
+  [[nodiscard]] int noise_rank() const noexcept { return where.part.file_of(rank()); }
+  [[nodiscard]] sparse_optimizer_options const& options() const noexcept { return config.options; }
   //! The layout of the weights and gradients of the whole job.
   [[nodiscard]] scape::layout const& model() const noexcept { return model_of(layout, placed); }
   //! The layout of the sharded state and of the masks.
   [[nodiscard]] scape::layout const& sharded() const noexcept { return owners ? *owners : layout; }
-  [[nodiscard]] bool within_step() const noexcept { return buckets && buckets->open; }
+  //! Of an element of the optimizer's vector.
+  [[nodiscard]] std::size_t bucket_of(std::int64_t element) const noexcept {
+    auto const found = std::ranges::upper_bound(buckets, element, {}, &bucket<C>::end);
+    return static_cast<std::size_t>(found - buckets.begin());
+  }
+  //! From the first add_gradient() until the update.
+  [[nodiscard]] bool within_step() const noexcept {
+    return intake && (order.next == step_phase::accumulate || order.next == step_phase::update);
+  }
+  //! Whether a step is counted after its top-k. Counting it before the update saves a launch.
+  [[nodiscard]] bool counts_last() const noexcept {
+    return !intake && (on_host || config.counts_step_last);
+  }
   [[nodiscard]] double norm_bound() const {
-    return owners ? config.own_norm_bound(model()) / placed.part.count
-                  : config.own_norm_bound(layout);
+    return config.own_norm_bound(model()) / placed.part.count;
   }
   [[nodiscard]] bool settled() const noexcept {
-    return slots.started() && masks.densities().settled(slots.calls());
+    return slots.started() && buckets[0].densities.settled(slots.calls());
   }
   //! Whether a step may be captured or replayed.
   [[nodiscard]] bool fits_graph() const noexcept { return settled() && !masks.ring().in_flight(); }
 
   void expect_lengths(caller op, std::size_t weights, std::size_t gradient) const {
-    expect(!buckets, op, "with options.buckets, a step is add_gradient() and finish_step()");
-    expect_equal(op, "the length of weights", static_cast<std::int64_t>(weights), layout.size());
-    expect_equal(op, "the length of gradient", static_cast<std::int64_t>(gradient), layout.size());
+    expect(!intake, op, "with options.buckets, a step is add_gradient() and finish_step()");
+    expect_equal(op, "the length of weights", static_cast<std::int64_t>(weights), model().size());
+    expect_equal(op, "the length of gradient", static_cast<std::int64_t>(gradient), model().size());
   }
-  [[nodiscard]] bucket_set<C>& expect_buckets(caller op) const {
-    expect(buckets != nullptr, op, "this needs options.buckets; without them, call step()");
-    return *buckets;
+  [[nodiscard]] tensor_intake<C>& expect_intake(caller op) const {
+    expect(intake != nullptr, op, "this needs options.buckets; without them, call step()");
+    return *intake;
   }
   void expect_ready(caller op, context_type const& ctx) const {
     expect_scratch(op, ctx.scratch.size(), needed_scratch);
     scratch_lease::expect_free(op, ctx.scratch);
-    order.expect_next(op, step_part::check);
-    expect(!within_step(), op,
-           "gradients were added and may be sent already; finish the step first");
+    order.expect_next(op, step_phase::idle);
     expect(!runtime::is_capturing(op, ctx) || fits_graph(), op,
            "a captured step needs steps before it until settled() is true, and then synchronize()");
   }
 
   //! Throws argument_error unless the next step can still become a flush, or cease to be one.
   void expect_flush_settable(caller op, bool wanted) const {
-    expect(wanted == masks.densities().flushes(slots.calls()) ||
-               (order.next == step_part::check && !within_step()),
+    expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.next == step_phase::idle,
            op, "flush has changed within a step; set it before the step's first gradient");
   }
   void set_flush(bool wanted) noexcept {
-    masks.densities().set_flush(slots.calls(), wanted);
-    if (!buckets) return;
-    for (auto& b : buckets->buckets) b.densities.set_flush(slots.calls(), wanted);
+    for (auto& b : buckets) b.densities.set_flush(slots.calls(), wanted);
   }
 
   //! Sets the counters of a run that has come so far.
@@ -173,9 +193,32 @@ struct optimizer_state {
     fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     slots.resume(steps + skipped);
-    masks.resume(op, slots.calls());
+    for (auto& b : buckets) b.resume(op, slots.calls());
     history.clear(op);
-    if (buckets) buckets->resume(op, slots.calls(), fresh.scalars);
+    if (intake) intake->resume(op, fresh.scalars);
+  }
+  //! After resume(): `under_way` has the global masks, by slot, on the host.
+  void adopt_masks(caller op, std::span<mask_word const> under_way) {
+    masks.adopt(op, slots.calls(), under_way, [&](std::span<mask_word const> mask) {
+      for (auto& b : buckets) b.adopt(mask);
+    });
+  }
+  //! Before a load: completes what is in flight, or gives it up. Unless that leaves a whole state,
+  //! only the load goes on.
+  void drain(caller op, context_type const& ctx) {
+    join(ctx);
+    if (intake) runtime::drain(op, ctx, *comm);
+    for (auto& b : buckets) {
+      try {
+        if (b.sent) b.sent->wait(b.beside_messages(ctx));
+      } catch (std::exception const&) {  // NOLINT(bugprone-empty-catch): the next operation tells
+      }
+      b.sent.reset();
+    }
+    // Within a step the masks take the memory of its messages.
+    if (!masks.ring().drain(for_masks(ctx), *comm) || order.next == step_phase::update ||
+        within_step())
+      order.next = step_phase::failed;
   }
   //! On CUDA it tells of the steps that the device has finished so far.
   void warn_of_skips() {
@@ -189,12 +232,15 @@ struct optimizer_state {
   }
   //! The context with the scratch memory in which masks are decoded.
   [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {
-    if (buckets) ctx.scratch = buckets->pool;
+    if (intake) ctx.scratch = intake->pool;
     return ctx;
   }
-  //! Orders the context's work after what the buckets run beside it.
+  //! Orders the context's work after what add_gradient() and finish_step() run beside it.
   void join(context_type const& ctx) {
-    if (buckets) buckets->join(who(), ctx);
+    if (!intake) return;
+    intake->residual.join(who(), ctx);
+    comm_stream.join(who(), ctx);
+    intake->side_stream.join(who(), ctx);
   }
   //! tables.weights() for a step with buckets, whose last update may still be reading the table.
   template <class Weights>
@@ -204,7 +250,7 @@ struct optimizer_state {
   }
   void synchronize(context_type const& ctx) {
     join(ctx);
-    bool const has_messages = order.next == step_part::update || (buckets && buckets->has_sent());
+    bool const has_messages = order.next == step_phase::update || (intake && intake->has_sent());
     if (!has_messages && masks.ring().in_flight()) {  // which lie where masks are decoded
       expect_scratch(who(), ctx.scratch.size(), needed_scratch);
       order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
@@ -230,31 +276,30 @@ struct optimizer_state {
   step_config config;
   std::vector<scape::layout> bucket_layouts = layouts_of(layout, config, placed);
   std::optional<scape::layout> owners = owners_of(bucket_layouts);
-  geometry where = geometry_of(
-      model(), placed.part, owners ? bucket_layouts : std::span<scape::layout const>(&layout, 1));
+  geometry where = geometry_of(model(), placed.part, buckets_of(layout, bucket_layouts));
   std::size_t needed_scratch = scratch_bytes(layout, config, placed);
   double own_norm_bound = norm_bound();
   bool lossy = config.is_lossy(model());
 
   // In the caller's storage.
   state_arrays arrays;
-  mask_schedule<C> masks;
+  mask_ring<C> masks;
   stored_arguments<context_type> arguments;
   mask_history<context_type> history;
   tensor_tables<context_type> tables;
-  std::unique_ptr<bucket_set<C>> buckets;  //!< null without options.buckets
+  std::vector<bucket<C>> buckets;
+  std::unique_ptr<tensor_intake<C>> intake;  //!< null without options.buckets
   arena spare;
 
   // Where the training stands.
   graph_slots slots{lagged_mask_allgather<C>::slots(config.options.lag)};
   step_order order;
-  step_in_flight in_flight;
-  step_report report;
+  step_report running, report;  //!< of the step that has begun, and of the last one
   loaded_facts loaded;
   checkpoint_runs runs;
   typename runtime::notice skips;  //!< see step_state::notice
 
-  typename runtime::beside beside;  //!< for the rounds of the all-to-all
+  typename runtime::beside comm_stream;  //!< for collectives beside the step's kernels
 
  private:
   static scape::layout const& model_of(scape::layout const& l, state_placement const& within) {
@@ -266,6 +311,19 @@ struct optimizer_state {
     auto const& o = config.options;
     if (o.buckets == 0) return {};
     return detail::bucket_layouts(model_of(l, within), within, o.buckets, o.density);
+  }
+  static std::span<scape::layout const> buckets_of(scape::layout const& l,
+                                                   std::span<scape::layout const> cut) noexcept {
+    return cut.empty() ? std::span(&l, 1) : cut;
+  }
+  SCAPE_COLD std::vector<bucket<C>> make_buckets(arena& storage) const {
+    std::vector<bucket<C>> result;
+    result.reserve(where.runs.size());
+    for (auto const& l : buckets_of(layout, bucket_layouts)) {
+      result.emplace_back(who(), l, config, result.empty() ? nullptr : &result.back(),
+                          where.runs[result.size()].begin, storage);
+    }
+    return result;
   }
   static std::optional<scape::layout> owners_of(std::span<scape::layout const> layouts) {
     return layouts.empty() ? std::nullopt : std::optional(owners_layout(layouts));

@@ -2,51 +2,46 @@
 #pragma once
 
 //! @file
-//! Which part of a step may come next, and what it gets from the one before.
+//! Which phase of a step may come next.
 
-#include <cstddef>
 #include <cstdint>
-#include <span>
-#include <utility>
 
-#include <scape/detail/mask/masked_shards.hpp>
-#include <scape/detail/message/message_set.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
 
-//! `none` while a part runs, and after it has failed.
-enum class step_part : std::uint8_t { check, reduce, update, none };
+enum class step_phase : std::uint8_t {
+  idle,        //!< between two steps
+  accumulate,  //!< add_gradient() has begun a step
+  exchange,    //!< check() has begun one
+  update,
+  select,
+  failed,  //!< also while a phase runs; only load() goes on
+};
 
 struct step_order {
-  step_part next = step_part::check;
+  step_phase next = step_phase::idle;
 
-  void expect_next(caller op, step_part part) const {
-    expect(next != step_part::none, op,
+  void expect_next(caller op, step_phase phase) const {
+    expect(next != step_phase::failed, op,
            "an earlier step failed half-way; go on from a saved state");
-    expect(next == part, op, "a step is check(), reduce() and update(), in this order");
+    expect(next != step_phase::accumulate || phase != step_phase::idle, op,
+           "gradients were added and may be sent already; finish the step first");
+    expect(next == phase, op, "a step is check(), reduce() and update(), in this order");
   }
-  //! The part sets `next` when it is done.
-  void begin(caller op, step_part part) {
-    expect_next(op, part);
-    next = step_part::none;
+  //! Begins a phase, which sets `next` when it is done.
+  void begin(caller op, step_phase phase) {
+    expect_next(op, phase);
+    next = step_phase::failed;
   }
-  //! Calls f. If it throws, only load() goes on.
+  //! Calls f. If it throws, the step has failed.
   template <class F>
   void guarded(F const& f) {
-    auto const before = std::exchange(next, step_part::none);
+    auto const before = next;
+    next = step_phase::failed;
     f();
     next = before;
   }
-};
-
-//! What the reduce-scatter leaves for the update, in the memory of the messages.
-struct step_in_flight {
-  masked_shards shards = {};  //!< indexed
-  received_messages received = {};
-  float const* sums = nullptr;    //!< see encoded_values
-  std::span<std::byte> gathered;  //!< for the all-gather of the weights' changes
-  std::span<std::byte> scratch;   //!< what these leave
 };
 
 }  // namespace scape::detail

@@ -51,16 +51,23 @@ struct step_state {
   }
 };
 
-//! sum = values[0] + values[1] + ..., unless `sum` is null.
-struct add_values {
-  double const* values;
-  int count;
-  double* sum;
+//! Adds up the ranks' terms in rank order, unless `total` is null. Each rank has one, or with
+//! `second_total` two.
+struct add_terms {
+  double const* terms = nullptr;
+  int ranks = 0;
+  double* total = nullptr;
+  double* second_total = nullptr;
   SCAPE_HOST_DEVICE void operator()() const {
-    if (sum == nullptr) return;
-    double total = 0;
-    for (int i = 0; i < count; ++i) total += values[i];
-    *sum = total;
+    if (total == nullptr) return;
+    double first = 0, second = 0;
+    auto const* next = terms;
+    for (int r = 0; r < ranks; ++r) {
+      first += *next++;
+      if (second_total != nullptr) second += *next++;
+    }
+    *total = first;
+    if (second_total != nullptr) *second_total = second;
   }
 };
 

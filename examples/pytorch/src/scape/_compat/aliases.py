@@ -26,7 +26,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
         {name: f"_compat.retired:{name}" for name in ("EngineState", "compose", "zeros")},
     ),
     "scape.feed": ("_step.gradient_queue", {"Feed": "GradientQueue"}),
-    "scape.flat_gradient": ("_engine.flat_gradient", {}),
+    "scape.flat_gradient": ("_compat.retired", {}),
     "scape.gradient_watch": ("_step.gradient_watch", {}),
     "scape.groups": ("_model.groups", {}),
     "scape.heap": ("_comm.heap", {}),
@@ -53,7 +53,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.local_optimizer": ("_step.local_optimizer", {}),
     "scape.local_state": ("_state.local", {}),
     "scape.loss_scale": ("_step.loss_scale", {}),
-    "scape.node": ("_engine.node", {}),
+    "scape.node": ("_compat.retired", {"ALIGNMENT": "NODE_ALIGNMENT"}),
     "scape.optimizer_base": ("_optimizer_base", {}),
     "scape.optimizer_state": ("_optimizer_state", {}),
     "scape.parallel": (
@@ -75,7 +75,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.saved_state": ("_state.load", {}),
     "scape.second_optimizer": ("_step.second_optimizer", {}),
     "scape.selection": ("_model.selection", {}),
-    "scape.sliced_node": ("_engine.sliced_node", {}),
+    "scape.sliced_node": ("_compat.retired", {"ALIGNMENT": "SLICE_ALIGNMENT"}),
     "scape.state": (
         "_state.format",
         {"SavedState": "_state.load:SavedState", "bucket_key": "record_key"},

@@ -19,6 +19,12 @@ def _retired(name: str, instead: str) -> type:
     return type(name, (), {"__new__": refuse})
 
 
+NODE_ALIGNMENT, SLICE_ALIGNMENT = 128, 64
+FlatGradient = _retired("FlatGradient", "the optimizer reads the model's own gradients")
+Node = _retired("Node", "pass ranks_per_node to the optimizer")
+SlicedNode = _retired("SlicedNode", "pass ranks_per_node to the optimizer")
+Slices = _retired("Slices", "pass ranks_per_node to the optimizer")
+
 check_options = _retired("check_options", "the optimizer checks its groups itself")
 FlatParameters = _retired("FlatParameters", "the optimizer works on the model's own tensors")
 mean_gradient_norm = _retired("mean_gradient_norm", "use the optimizer's gradient_norm()")

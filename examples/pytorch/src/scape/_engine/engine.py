@@ -14,6 +14,7 @@ import torch
 from .._comm.communicator import Communicator
 from .._core import (
     ElementType,
+    NodeGroup,
     Optimizer,
     ProcessGroup,
     Tensor,
@@ -65,9 +66,16 @@ class Engine:
     """
 
     def __init__(
-        self, comm: Communicator, spans: list[Span], dtype: torch.dtype, options: dict[str, Any]
+        self,
+        comm: Communicator,
+        spans: list[Span],
+        dtype: torch.dtype,
+        options: dict[str, Any],
+        node: NodeGroup | None = None,
     ) -> None:
-        """`options` are make_optimizer's, and "offload_residual" and "residual_dtype"."""
+        """`options` are make_optimizer's, and "offload_residual" and "residual_dtype". In a `node`,
+        `spans` are this rank's node part, and gradients and weights are the whole tensors."""
+        self._node = node
         self._comm, self.spans, self._dtype, self._options = comm, spans, dtype, dict(options)
         self._length = sum(span.length for span in spans)
         self.buckets: int = self._options.pop("buckets")
@@ -173,6 +181,7 @@ class Engine:
             master_weights=self.weight_residual_kept,
             type=_ELEMENT_TYPES[self._dtype],
             residual=residual,
+            node=self._node if comm is self._comm else None,
             buckets=self.buckets,
             bfloat16_residual=self._residual_dtype == torch.bfloat16,
             **self._options,

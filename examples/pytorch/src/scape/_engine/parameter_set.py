@@ -16,13 +16,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .._comm.communicator import Communicator, explain_errors
+from .._comm.collectives import sum_over
+from .._comm.communicator import Communicator
+from .._comm.topology import Ranks
 from .._model.groups import Settings
 from .._model.parameters import Parameter
 from .._model.tensor_table import TensorTable, elements
 from .engine import Engine, Span
-from .node import Node, Slices
-from .sliced_node import SlicedNode
+from .node_part import NodePart
 
 # By default an engine has so many buckets, unless they would have fewer elements than that.
 DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH = 8, 1 << 19
@@ -72,10 +73,11 @@ class ParameterSet:
         within: dist.ProcessGroup | None,
         engine_buckets: int | None,
         divisor: float,
+        meshes: Iterable[Ranks] = (),
     ) -> None:
         """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync.
         `engine_buckets` is 0 for none, and None for the default. The step takes the ranks' mean
-        gradient, divided by `divisor`."""
+        gradient, divided by `divisor`. `meshes` are those of ModelParts."""
         self.parameters, self._divisor = parameters, divisor
         self.split, self.tied = parameters[0].split_ranks(), parameters[0].tied
         self.table = TensorTable(parameters)
@@ -83,24 +85,24 @@ class ParameterSet:
             length = sum(p.length for p in parameters)
             engine_buckets = min(max(length // LEAST_BUCKET_LENGTH, 1), DEFAULT_BUCKETS)
         self._engine_buckets = engine_buckets
-        self.node: Slices | None = None
-        if within is not None and engine_buckets:
-            self.node = SlicedNode(within, self.table, engine_buckets)
-        elif within is not None:
-            self.node = Node(within, self.table)
+        self.node: NodePart | None = None
+        if within is not None:
+            has_copies = self.tied is not None or any(ranks not in self.split for ranks in meshes)
+            self.node = NodePart(within, self.table, engine_buckets, has_copies)
         self.comm = Communicator(between, self.table.device)
         self.withheld: set[int] = set()
         self.gradients: list[torch.Tensor] = []
         self._whole: list[torch.Tensor] = []  # the weights, during a step
-        self._synced: list[torch.Tensor] = []  # of these, what this rank syncs sparsely
-        self._lengths = self.node.lengths if self.node else [p.length for p in parameters]
+        self._synced = self.node.slices if self.node else [slice(0, p.length) for p in parameters]
+        self._lengths = [own.stop - own.start for own in self._synced]
         self._offsets = [0, *accumulate(self._lengths)]
         self._negated: list[torch.Tensor] = []
         self._received = 0  # bytes, in the last step that select() has ended
 
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
         options = {**options, "buckets": self._engine_buckets}
-        self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options)
+        node = self.node.core if self.node else None
+        self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options, node)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def broadcast_weights(self, replicas: Communicator) -> None:
@@ -112,11 +114,7 @@ class ParameterSet:
 
     def replace(self, i: int, tensor: torch.Tensor) -> None:
         """Puts another tensor of the same kind in a parameter's place."""
-        if isinstance(self.node, Node):
-            self.node.flat.release(i)
         self.parameters[i].tensor = tensor
-        if isinstance(self.node, Node):
-            self.node.flat.watch(i)
 
     def spans(self, groups: Sequence[Settings]) -> list[Span]:
         return [
@@ -135,22 +133,15 @@ class ParameterSet:
 
     def firsts(self) -> set[int]:
         """The parameters that start a collective once they and all later ones are complete."""
-        if isinstance(self.node, SlicedNode):
-            return self.node.firsts()
-        begins = self.engine.boundaries[: -1 : self.comm.size]
-        return {0, *(bisect_right(self._offsets, b, hi=len(self._lengths)) - 1 for b in begins)}
+        begins = self.node.begins if self.node else self.engine.boundaries[: -1 : self.comm.size]
+        offsets = [0, *accumulate(p.length for p in self.parameters[:-1])]
+        return {0, *(bisect_right(offsets, begin) - 1 for begin in begins)}
 
     def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
-        if isinstance(self.node, SlicedNode):
-            for i, gradient in gradients.items():
-                self.node.add(i, gradient)
-        else:
-            self.engine.add_gradients(gradients)
+        self.engine.add_gradients(gradients)
 
     def complete_from(self, first: int) -> None:
         """Collective. Call it for each of firsts(), from the last to the first."""
-        if isinstance(self.node, SlicedNode):
-            self.engine.add_gradients(self.node.close(first))
         self.engine.core.complete_from(first, self.engine.stream())
 
     def select(self) -> None:
@@ -161,10 +152,7 @@ class ParameterSet:
     def collect(self) -> list[bool]:
         """Begins a step of an engine without buckets. Returns which parameters have a gradient."""
         self.comm.received = 0
-        gradients, used = self.table.gradients()
-        self.gradients = gradients
-        if isinstance(self.node, Node):
-            self.gradients = self.node.flat.collect(gradients)
+        self.gradients, used = self.table.gradients()
         return used
 
     def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
@@ -188,15 +176,10 @@ class ParameterSet:
 
     def check(self) -> None:
         self._whole = self.table.weights()
-        self._synced = self.node.own_parts(self._whole) if self.node else self._whole
         for gradient in self._negated:
             gradient.neg_()
-        gradients = self.gradients
-        if isinstance(self.node, Node):
-            self.node.reduce_scatter()
-            gradients = self.node.means
-        weights = [tensor.data_ptr() for tensor in self._synced]
-        addresses = [gradient.data_ptr() for gradient in gradients] or [0] * len(weights)
+        weights = [tensor.data_ptr() for tensor in self._whole]
+        addresses = [gradient.data_ptr() for gradient in self.gradients] or [0] * len(weights)
         self.engine.core.check(weights, addresses, self.engine.stream())
 
     def reduce(self) -> None:
@@ -235,11 +218,12 @@ class ParameterSet:
         if wait_for_masks and not engine.buckets:
             engine.core.wait_for_masks(engine.stream())
         if self.node:
-            self.node.all_gather(self._whole, density)
+            engine.core.all_gather(engine.stream())
+            self.node.end_step(density)
         for gradient in self._negated:
             gradient.neg_()
         self.table.write_back(self._whole, after_step=True)
-        self.gradients, self._negated, self._whole, self._synced = [], [], [], []  # frees them
+        self.gradients, self._negated, self._whole = [], [], []  # frees them
 
     def forget(self, i: int) -> None:
         """Gives a parameter the state of a new optimizer."""
@@ -252,8 +236,7 @@ class ParameterSet:
 
     def synced(self, i: int) -> slice:
         """The elements of a parameter, in the order of its memory, that this rank's engine has."""
-        first = min(self.node.skipped[i], self.parameters[i].length) if self.node else 0
-        return slice(first, first + self._lengths[i])
+        return self._synced[i]
 
     def pieces(self, i: int) -> list[tuple[slice, slice]]:
         """The runs of a parameter that this rank owns: in the engine's moments and ages, and in
@@ -265,13 +248,13 @@ class ParameterSet:
     def report(self) -> dict[str, float]:
         received = self._received if self.engine.buckets else self.comm.received
         report = {**self.engine.core.report(self.engine.stream()), "bytes": received}
-        return {**report, **self.node.report()} if self.node else report
+        return self.node.report(report, self.engine.buckets > 0) if self.node else report
 
     def memory(self) -> dict[str, int]:
         parts = self.engine.memory()
         parts["scratch"] += self.table.copied_bytes()
         if self.node:
-            parts["scratch"] += self.node.scratch_bytes()
+            parts["scratch"] += self.node.scratch_bytes
         return parts
 
     def _set_divisor(self, scale: torch.Tensor | None) -> None:
@@ -283,7 +266,7 @@ class ParameterSet:
 
     def _weights(self, i: int) -> torch.Tensor:
         """The elements of a parameter that this rank syncs sparsely."""
-        return elements(self._synced[i])
+        return elements(self._whole[i])[self._synced[i]]
 
     def _catch_up(self, i: int) -> None:
         """Collective. Sets a parameter to its master weights with one dense all-reduce."""
@@ -292,8 +275,7 @@ class ParameterSet:
         for state, own in runs:
             master[own] = weights[own] + self.engine.weight_residual[state]
         self.comm.received += 2 * master.nbytes
-        with explain_errors():
-            dist.all_reduce(master, group=self.comm.group)
+        sum_over(self.comm.group, master)
         weights.copy_(master)
         for state, own in runs:
             self.engine.weight_residual[state] = master[own] - weights[own]

@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 
 from .._comm import topology
-from .._comm.communicator import Communicator, expect_agreement, explain_errors
+from .._comm.collectives import maximum_over, sum_over
+from .._comm.communicator import Communicator, expect_agreement
 from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet, sort_into_buckets
 from .._model.groups import Settings
@@ -82,7 +83,7 @@ class Replica:
         model = local.rank_local.model
         order = None if engine_buckets == 0 else in_forward_order(parameters, model)
         self.parameter_sets = [
-            ParameterSet(members, between, self._within, engine_buckets, divisor)
+            ParameterSet(members, between, self._within, engine_buckets, divisor, parts.meshes)
             for members in sort_into_buckets(parameters, order)
         ]
         self.feed = None if order is None else GradientQueue(self.parameter_sets, order, private)
@@ -92,7 +93,9 @@ class Replica:
         """Makes the engines, and gives all ranks rank 0's weights."""
         self.comm.connect(pairwise=True)
         if self._within is not None:
-            Communicator(self._within, self.comm.memory.device).connect(pairwise=False)
+            pairwise = {s.node.in_rank_order for s in self.parameter_sets if s.node}
+            for kind in sorted(pairwise):
+                Communicator(self._within, self.comm.memory.device).connect(pairwise=kind)
         if self.comm.group is not self.replicas.group:
             self.replicas.connect(pairwise=False)
         error = None
@@ -183,9 +186,8 @@ class Replica:
         self.comm.any_rank(values)
         if self._within is not None:
             self.comm.wait()  # two groups must not run at once
-            self.reduce_within_node(values, dist.ReduceOp.MAX)
+            maximum_over(self._within, values)
 
-    def reduce_within_node(self, values: torch.Tensor, operation: Any) -> None:
+    def sum_within_node(self, values: torch.Tensor) -> None:
         if self._within is not None:
-            with explain_errors():
-                dist.all_reduce(values, operation, group=self._within)
+            sum_over(self._within, values)

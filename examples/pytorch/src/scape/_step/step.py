@@ -9,7 +9,6 @@ from itertools import accumulate
 from typing import NamedTuple
 
 import torch
-import torch.distributed as dist
 
 from .._comm.topology import Ranks
 from .._model.groups import Settings
@@ -148,7 +147,7 @@ class _Step:
         total = first.clone()
         for other in [*flags, *(~square.isfinite() for _, square in self._squares)]:
             total += other
-        self._replica.reduce_within_node(total, dist.ReduceOp.SUM)
+        self._replica.sum_within_node(total)
         self._replica.parts.add_within_stage(total)
         return total
 
@@ -170,7 +169,7 @@ class _Step:
         own: Squares = []
         for parameter_set in self._replica.parameter_sets:
             square = parameter_set.engine.squared_norm
-            self._replica.reduce_within_node(square, dist.ReduceOp.SUM)
+            self._replica.sum_within_node(square)
             own.append(
                 (
                     parameter_set.split,

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! What a step with buckets keeps in the context's memory besides step_state, and the small
-//! functions that run there.
+//! What add_gradient() keeps in the context's memory besides step_state, and the small functions
+//! that a step runs there.
 
 #include <cstdint>
 
@@ -15,73 +15,60 @@
 
 namespace scape::detail {
 
-struct bucket_facts {
+struct bucket_scalars {
   tensor_norm norms[batch_tensors] = {};  //!< this and the next: of the gradients being added
   gradient_verdict verdicts[batch_tensors] = {};
   bool nonfinite = false;  //!< this rank has dropped a gradient in this step
   bool taken = true;       //!< the step is not skipped
-  step_state for_sums =
-      {};  //!< of a step that is taken and not clipped: sums come before both are known
+  //! Of a step that is taken and not clipped: the sums come before both are known.
+  step_state for_sums = {};
 };
 
 //! Decides whether gradient i is dropped or clipped, once its norm is known. Several run at once.
-struct judge_gradient {
+struct clip_or_drop {
   step_state const* state;
-  bucket_facts* facts;
+  bucket_scalars* scalars;
   gradient_verdict* verdicts;
   double most;
   bool skips;
   SCAPE_HOST_DEVICE void operator()(int i) const {
-    auto const square = facts->norms[i].square;
+    auto const square = scalars->norms[i].square;
     bool const dropped = skips && !state->is_finite_gradient(square);
     auto const clip = clip_to(most, state->gradient_norm(square));
     verdicts[i] = {state->gradient_coefficient(clip), dropped};
-    if (dropped) facts->nonfinite = true;
+    if (dropped) scalars->nonfinite = true;
   }
 };
 
-//! What a rank tells the others in the step's one small all-gather.
-struct step_terms {
-  double squared_norm;
-  double nonfinite;
-};
-
-struct write_terms {
+//! Writes this rank's two terms: of the squared norm, and of the count of non-finite gradients.
+struct write_norm_and_skip {
   double const* squares;  //!< of the buckets
   int count;
-  bucket_facts* facts;
-  step_terms* own;
+  bucket_scalars* scalars;
+  double* own;
   SCAPE_HOST_DEVICE void operator()() const {
-    add_values{squares, count, &own->squared_norm}();
-    own->nonfinite = facts->nonfinite ? 1 : 0;
-    facts->nonfinite = false;
+    own[0] = 0;
+    for (int b = 0; b < count; ++b) own[0] += squares[b];
+    own[1] = scalars->nonfinite ? 1 : 0;
+    scalars->nonfinite = false;
   }
 };
 
-struct add_terms {
-  step_terms const* all;
-  int ranks;
-  step_state* state;
-  SCAPE_HOST_DEVICE void operator()() const {
-    state->squared_norm = state->nonfinite = 0;
-    for (int r = 0; r < ranks; ++r) {
-      state->squared_norm += all[r].squared_norm;
-      state->nonfinite += all[r].nonfinite;
-    }
-  }
-};
-
+//! Skips or clips the step, once the sums over the ranks are in the state.
 struct decide_step {
   step_state* state;
-  bucket_facts* facts;
+  bucket_scalars* scalars;  //!< null for step(), which has decided on skipping before it sent
   int ranks;
   double max_norm;
+  bool counts;
   SCAPE_HOST_DEVICE void operator()() const {
-    begin_step{state, ranks}();
-    facts->taken = !state->skipped;
-    if (state->skipped) state->squared_norm = 0;
+    if (scalars != nullptr) {
+      begin_step{state, ranks}();
+      scalars->taken = !state->skipped;
+      if (state->skipped) state->squared_norm = 0;
+    }
     clip{state, max_norm}();
-    end_step{state}();
+    if (counts) end_step{state}();
   }
 };
 
@@ -94,9 +81,9 @@ struct change_age {
   }
 };
 
-//! Copies a bucket's words out of every rank's block of the mask that travels.
+//! Copies a bucket's words out of every rank's block of a global mask.
 struct bucket_mask_word {
-  mask_word const* travelling;
+  mask_word const* global;
   std::int64_t stride;
   std::int64_t const* first;  //!< by rank: the bucket's first word in a block
   std::int64_t const* last;
@@ -104,7 +91,7 @@ struct bucket_mask_word {
   std::int64_t words;  //!< of each shard of `mask`
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
     auto const rank = i / words, w = first[rank] + i % words;
-    mask[i] = w < last[rank] ? travelling[rank * stride + w] : 0;
+    mask[i] = w < last[rank] ? global[rank * stride + w] : 0;
   }
 };
 

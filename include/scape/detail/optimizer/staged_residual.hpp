@@ -7,7 +7,7 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <utility>
+#include <span>
 #include <vector>
 
 #include <scape/detail/base/backend.hpp>
@@ -23,10 +23,15 @@ namespace scape::detail {
 template <class Context>
 class staged_residual {
  public:
-  //! `ranges`: of the buckets in `residual`. `slot_bytes`: of the longest one, or 0.
-  staged_residual(residual_pointer residual, std::vector<index_range> ranges,
+  //! `slot_bytes`: of the longest bucket, or 0.
+  staged_residual(residual_pointer residual, std::span<layout const> buckets,
                   std::size_t slot_bytes, arena& memory)
-      : residual_(residual), ranges_(std::move(ranges)), slots_(slot_bytes == 0 ? 0 : 2) {
+      : residual_(residual), ranges_(buckets.size()), slots_(slot_bytes == 0 ? 0 : 2) {
+    std::int64_t end = 0;
+    for (std::size_t b = 0; b < buckets.size(); ++b) {
+      ranges_[b] = {end, end + buckets[b].size()};
+      end = ranges_[b].end;
+    }
     for (auto& slot : slots_)
       slot.data = memory.take<std::byte>(static_cast<std::int64_t>(slot_bytes)).data();
   }

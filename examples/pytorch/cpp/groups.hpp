@@ -1,0 +1,86 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! torch's process groups, as callbacks: the one that syncs sparsely, and a node's.
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/embedding.hpp>
+
+namespace scape::pytorch {
+
+using address = std::uintptr_t;
+using addresses = std::vector<address>;
+using counts = std::vector<std::int64_t>;
+//! Completes an operation that was started. Unless it `blocks`, it may decline and return false.
+using waiter = std::function<bool(bool blocks)>;
+
+//! What the caller's process group does, and whose memory it does it with. See concepts.hpp for the
+//! two operations.
+struct process_group {
+  int rank = 0;
+  int size = 1;
+  //! `bytes` zeros, from which all messages are sent and where they arrive.
+  std::function<address(std::size_t bytes)> allocate;
+  std::function<waiter(address send, address recv, counts const&)> all_gather;
+  std::function<waiter(address send, counts const&, address recv, counts const&)> exchange;
+};
+
+//! Ignores the contexts' streams. torch runs each collective on its own stream, after the work that
+//! the step's stream has at that time, which is all that the optimizer's side streams are for.
+template <class Context>
+class group_communicator {
+ public:
+  using context_type = Context;
+  class handle_type {
+   public:
+    explicit handle_type(waiter wait) noexcept : wait_(std::move(wait)) {}
+    void wait(Context const&) {
+      if (auto const wait = std::exchange(wait_, nullptr)) wait(true);
+    }
+    bool ready(Context const&) {
+      if (wait_ && wait_(false)) wait_ = nullptr;
+      return !wait_;
+    }
+
+   private:
+    waiter wait_;
+  };
+
+  explicit group_communicator(process_group const& group) noexcept : group_(&group) {}
+  [[nodiscard]] int rank() const noexcept { return group_->rank; }
+  [[nodiscard]] int size() const noexcept { return group_->size; }
+
+  handle_type all_gather(Context const&, std::span<std::byte const> send, std::span<std::byte> recv,
+                         std::span<std::int64_t const> sizes) {
+    return handle_type(group_->all_gather(at(send), at(recv), {sizes.begin(), sizes.end()}));
+  }
+  handle_type exchange(Context const&, std::span<std::byte const> send,
+                       std::span<std::int64_t const> send_sizes, std::span<std::byte> recv,
+                       std::span<std::int64_t const> recv_sizes) {
+    return handle_type(group_->exchange(at(send), {send_sizes.begin(), send_sizes.end()}, at(recv),
+                                        {recv_sizes.begin(), recv_sizes.end()}));
+  }
+
+ private:
+  static address at(std::span<std::byte const> bytes) noexcept {
+    return reinterpret_cast<address>(bytes.data());
+  }
+  process_group const* group_;
+};
+
+//! The ranks that average their gradients densely, for hierarchical sync.
+struct node_group {
+  std::shared_ptr<detail::node_plan const> plan;  //!< null for flat sync
+  detail::node_calls calls;
+  wire sums = wire::float32;  //!< with buckets, the type in which a rank's gradients add up
+};
+
+}  // namespace scape::pytorch

@@ -1,0 +1,65 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The dense collectives within a node and their memory, for the C++ hierarchy."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+
+from .communicator import Communicator, explain_errors
+
+
+class NodeCommunicator(Communicator):
+    """Its methods are the node_calls of detail/embedding/framework_node.hpp.
+
+    Attributes:
+        seconds: on the host, by "reduce_scatter" and "all_gather".
+    """
+
+    def __init__(self, group: dist.ProcessGroup, device: torch.device, sums: torch.dtype) -> None:
+        super().__init__(group, device)
+        self._sums = sums
+        self._lent: dict[int, torch.Tensor] = {}
+        self.seconds: dict[str, float] = defaultdict(float)
+
+    def lend(self, slot: int, size: int) -> int:
+        self._lent.pop(slot, None)
+        if size == 0:
+            return 0
+        self._lent[slot] = memory = self.memory.new_empty(size)
+        return int(memory.data_ptr())
+
+    def at(self, address: int, size: int) -> torch.Tensor:
+        for memory in self._lent.values():
+            if 0 <= (offset := address - memory.data_ptr()) < memory.nbytes:
+                return memory.narrow(0, offset, size)
+        raise RuntimeError("scape: a node's collective is outside the memory that was lent")
+
+    def gather_rows(self, rows: int, row_bytes: int) -> None:
+        with self._timed("all_gather"):
+            self.all_gather(rows + self.rank * row_bytes, rows, [row_bytes] * self.size)(True)
+
+    def exchange_rows(self, rows: int, inbox: int, row_bytes: int) -> None:
+        counts = [row_bytes] * self.size
+        with self._timed("reduce_scatter"):
+            self.exchange(rows, counts, inbox, counts)(True)
+
+    def average_rows(self, rows: int, mean: int, row_bytes: int) -> None:
+        result = self.at(mean, row_bytes).view(self._sums)
+        terms = self.at(rows, self.size * row_bytes).view(self._sums)
+        self.received += (self.size - 1) * row_bytes
+        with self._timed("reduce_scatter"):
+            dist.reduce_scatter_tensor(result, terms, group=self.group)
+        result.div_(self.size)
+
+    @contextmanager
+    def _timed(self, kind: str) -> Iterator[None]:
+        start = time.perf_counter()
+        with explain_errors():
+            yield
+        self.seconds[kind] += time.perf_counter() - start

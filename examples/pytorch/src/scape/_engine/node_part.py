@@ -1,0 +1,83 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Hierarchical sync of a parameter set: sets up the C++ hierarchy, and reports on it."""
+
+from __future__ import annotations
+
+import torch
+import torch.distributed as dist
+
+from .._comm.collectives import sum_over
+from .._comm.node import NodeCommunicator
+from .._core import NodeGroup
+from .._model.tensor_table import TensorTable
+
+# Tensors travel through a buffer of so many bytes. On the host it fits a cache. On a GPU it grows
+# with the node part, which bounds the number of collectives.
+HOST_ROWS_BYTES, LEAST_GPU_ROWS_BYTES, GPU_ROWS_FRACTION = 1 << 22, 1 << 25, 1 / 4
+
+
+class NodePart:
+    """What this rank of a node syncs with the other nodes.
+
+    Attributes:
+        core: for the engine.
+        slices: of each parameter, in the order of its memory.
+        begins: of the ranges of the set's elements that the node averages one by one.
+        in_rank_order: whether scape sums what an all-to-all delivers, or else NCCL does.
+    """
+
+    def __init__(
+        self, group: dist.ProcessGroup, table: TensorTable, batches: int, has_copies: bool
+    ) -> None:
+        """`batches` is the number of the engine's buckets. With `has_copies`, other groups average
+        the same gradients and must get the same bits, which NCCL's order of a sum does not give."""
+        # A trainer's own buffer may be wider than the weights.
+        has_buffers = any(p.gradient_name != "grad" for p in table.parameters)
+        narrow = batches == 0 or (table.dtype == torch.bfloat16 and not has_buffers)
+        sums = table.dtype if narrow else torch.float32
+        self._comm = comm = NodeCommunicator(group, table.device, sums)
+        self.in_rank_order = has_copies or not comm.nccl  # gloo's reduce-scatter is slower
+        lengths = [p.length for p in table.parameters]
+        part_bytes = sum(lengths) * sums.itemsize // comm.size
+        on_gpu = max(LEAST_GPU_ROWS_BYTES, int(part_bytes * GPU_ROWS_FRACTION))
+        rows_bytes = on_gpu if comm.nccl else HOST_ROWS_BYTES
+        self.core = NodeGroup(
+            lengths,
+            comm.rank,
+            comm.size,
+            batches,
+            bfloat16_sums=sums == torch.bfloat16,
+            most_rows_bytes=rows_bytes,
+            lend=comm.lend,
+            all_gather=comm.gather_rows,
+            all_to_all=comm.exchange_rows,
+            reduce_scatter=None if self.in_rank_order else comm.average_rows,
+        )
+        self.slices = [slice(*self.core.slice_of(i)) for i in range(len(lengths))]
+        self.begins, rows = zip(*self.core.batches())
+
+        mean = max(rows) * sums.itemsize
+        terms = comm.size * mean if batches else min(comm.size * mean, rows_bytes)
+        self.scratch_bytes: int = mean + terms * (2 if self.in_rank_order else 1)
+        self._fraction = sum(own.stop - own.start for own in self.slices) / max(sum(lengths), 1)
+        self._density = torch.zeros(1, dtype=torch.float64, device=table.device)
+        self._received, self._seconds = 0, dict[str, float]()
+
+    def end_step(self, density: float) -> None:
+        """Collective. Averages the parts' densities, so that report() is local."""
+        comm = self._comm
+        sum_over(comm.group, self._density.fill_(density * self._fraction))
+        self._received, comm.received = comm.received, 0
+        self._seconds = dict(comm.seconds)
+        comm.seconds.clear()
+
+    def report(self, engine: dict[str, float], has_buckets: bool) -> dict[str, float]:
+        """Completes the report of the `engine`."""
+        within_engine = 1e3 * self._seconds.get("reduce_scatter", 0) if has_buckets else 0
+        return {
+            **engine,
+            "density": round(self._density.item(), 14),  # the fractions add up to 1 only roughly
+            "reduce_scatter_ms": max(engine["reduce_scatter_ms"] - within_engine, 0.0),
+            "node_bytes": self._received,
+            "node_ms": 1e3 * sum(self._seconds.values()),
+        }

@@ -1,0 +1,109 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! All that a framework's binding needs beyond the public headers: a step in more phases, shards
+//! from a checkpoint, the hierarchy over its own collectives, and the parts of a resharding.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <istream>
+#include <span>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/embedding/embedded_node.hpp>
+#include <scape/detail/geometry/reshard_plan.hpp>
+#include <scape/optim/sparse_optimizer.hpp>
+
+namespace scape::detail {
+
+//! A sparse_optimizer, which -> leads to, and further ways into its step.
+template <class Rule, communicator C>
+class embedded_optimizer {
+  using state_type = optimizer_state<C>;
+  using context_type = typename C::context_type;
+
+ public:
+  using type = scape::sparse_optimizer<Rule, C>;
+  using boundary_list = std::vector<std::int64_t>;
+
+  //! With buckets, `boundaries` are those of their shards; none has them balanced.
+  [[nodiscard]] static std::size_t storage_bytes(caller op, layout const& l,
+                                                 sparse_optimizer_options const& options,
+                                                 boundary_list const& boundaries) {
+    return state_type::storage_bytes(l, internals::configure<type>(op, options),
+                                     {.boundaries = boundaries});
+  }
+  embedded_optimizer(C& comm, layout const& l, sparse_optimizer_options const& options,
+                     boundary_list const& boundaries, std::span<std::byte> storage,
+                     std::span<std::byte> residual)
+      : optimizer_(internals::make<type>(comm, layout(l), options, storage, residual,
+                                         state_placement{.boundaries = boundaries})) {}
+
+  type* operator->() noexcept { return &optimizer_; }
+  type const* operator->() const noexcept { return &optimizer_; }
+
+  [[nodiscard]] bool has_buckets() const noexcept { return state().intake != nullptr; }
+  //! Of every bucket's shards.
+  [[nodiscard]] std::span<std::int64_t const> boundaries() const noexcept {
+    return state().where.boundaries;
+  }
+  //! Of options.residual_format.
+  [[nodiscard]] std::byte* residual() const noexcept { return state().arrays.residual.data; }
+  //! Of the last update, without synchronizing.
+  [[nodiscard]] double density() const noexcept { return state().report.density; }
+
+  //! step_arguments::flush, for a caller that writes the other arguments itself.
+  void flush_next() {
+    state().expect_flush_settable(state().who(), true);
+    state().set_flush(true);
+  }
+
+  //! With buckets: calls f(a by_tensor), which takes whole gradients also if there is a `node`.
+  template <class F>
+  void with_tensors(context_type const& ctx, embedded_node<context_type>* node, F const& f) {
+    auto const op = state().who("sparse_optimizer::add_gradient");
+    if (node == nullptr) return f(internals::step_of(optimizer_, op, ctx).tensors());
+    f(by_tensor(op, ctx, state(), node->topology()));
+  }
+  //! With buckets, the two parts of update(). select() does nothing unless it is due.
+  template <class Weights>
+  void update_weights(context_type const& ctx, Weights const& weights) {
+    auto const op = state().who("sparse_optimizer::update");
+    internals::step_of(optimizer_, op, ctx).update(state().tables.weights(op, ctx, weights));
+  }
+  void select(context_type const& ctx) {
+    internals::step_of(optimizer_, state().who("sparse_optimizer::update"), ctx).select(false);
+  }
+
+  //! The boundaries() of a state that this rank has saved, or none if they are the optimizer's or
+  //! of another number of buckets. Throws checkpoint_error if its header is corrupt or of another
+  //! model.
+  [[nodiscard]] boundary_list other_boundaries(std::istream& in) const {
+    auto const& s = state();
+    hashing_reader from(s.who("sparse_optimizer::load"), in);
+    from.expect_magic(checkpoint_magic, "a saved optimizer state");
+    auto const version = from.value(std::uint32_t{});
+    if (version != checkpoint_version && version != bucket_checkpoint_version)
+      return {};  // read() decides
+    auto const saved = read_header(from, version, s.ranks(), std::ssize(s.layout.spans()));
+    expect_model(from, saved, rule_of<Rule>::name, s.layout,
+                 lengths_within(s.layout, s.where.runs));
+    bool const fits = saved.boundaries.size() == boundaries().size();
+    return fits && !std::ranges::equal(saved.boundaries, boundaries()) ? saved.boundaries
+                                                                       : boundary_list{};
+  }
+
+ private:
+  [[nodiscard]] state_type& state() noexcept { return internals::of(optimizer_); }
+  [[nodiscard]] state_type const& state() const noexcept { return internals::of(optimizer_); }
+
+  type optimizer_;
+};
+
+}  // namespace scape::detail

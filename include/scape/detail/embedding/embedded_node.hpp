@@ -1,0 +1,144 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The hierarchy for a framework. Its optimizer has the layout of this rank's node part, and it
+//! calls the all-gather itself, once it has done what it wants to the new weights.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/embedding/framework_node.hpp>
+#include <scape/detail/optimizer/tensor_tables.hpp>
+#include <scape/detail/step/node_topology.hpp>
+
+namespace scape::detail {
+
+//! A model of tensors with these `lengths`, cut for one rank of a node.
+class node_plan {
+ public:
+  //! `batches` is 0 for an optimizer without buckets.
+  node_plan(std::span<std::int64_t const> lengths, model_part part, int batches)
+      : model(layout_of(whole(lengths))),
+        cut(batches == 0 ? cut_evenly(model, part) : cut_by_tensor(model, part, batches)),
+        pieces(pieces_of(cut)),
+        in_cut_order(layout_of(pieces)) {}
+
+  //! Adjacent in a tensor and in the cut's order, or else padding.
+  struct piece {
+    std::int64_t length;
+    bool is_padding = false;
+    std::size_t tensor = 0;
+    std::int64_t offset = 0;
+  };
+
+  layout model;
+  node_cut cut;
+  std::vector<piece> pieces;
+  layout in_cut_order;  //!< has a span for each piece
+
+ private:
+  static std::vector<piece> whole(std::span<std::int64_t const> lengths) {
+    std::vector<piece> all;
+    for (auto const length : lengths) all.push_back({length});
+    return all;
+  }
+  static layout layout_of(std::vector<piece> const& all) {
+    std::vector<parameter_span> spans;
+    std::int64_t n = 0;
+    for (auto const& p : all) {
+      spans.push_back({.name = std::to_string(spans.size()),
+                       .offset = std::exchange(n, n + p.length),
+                       .length = p.length,
+                       .policy = p.is_padding ? span_policy::frozen : span_policy::always});
+    }
+    return {n, 1, std::move(spans)};
+  }
+  static std::vector<piece> pieces_of(node_cut const& cut) {
+    std::vector<std::pair<std::int64_t, piece>> placed;
+    for (std::size_t t = 0; t < cut.runs.size(); ++t) {
+      for (auto const& run : cut.runs[t])
+        placed.push_back({run.position, {run.length, false, t, run.offset}});
+    }
+    std::ranges::sort(placed, {}, &std::pair<std::int64_t, piece>::first);
+    std::vector<piece> all;
+    std::int64_t end = 0;
+    for (auto const& [position, next] : placed) {
+      if (position > end) all.push_back({position - end, true});
+      all.push_back(next);
+      end = position + next.length;
+    }
+    all.push_back({cut.batches.back().begin + cut.batches.back().parts.size - end, true});
+    return all;
+  }
+};
+
+//! Tensors are the whole ones, in the order of the plan; an empty gradient stands for zeros.
+template <class Context>
+class embedded_node {
+ public:
+  using topology_type = node_topology<framework_node<Context>>;
+
+  static void add_storage(workspace_size& size, node_plan const& plan) {
+    tensor_tables<Context>::add_storage(size, plan.in_cut_order);
+  }
+  //! Refers to `plan`. `sums`: the type in which add_gradient() adds up, float32 or bfloat16.
+  embedded_node(node_plan const& plan, node_calls calls, wire sums, arena& storage)
+      : plan_(&plan),
+        topology_({std::move(calls), plan.cut, sums}, plan.model, plan.cut),
+        tables_(plan.in_cut_order, storage) {}
+
+  //! For embedded_optimizer::tensors().
+  [[nodiscard]] topology_type& topology() noexcept { return topology_; }
+
+  //! Collective, without buckets. Returns this rank's part of the node's mean gradient, which stays
+  //! until all_gather().
+  template <class T>
+  [[nodiscard]] T const* reduce_scatter(caller op, Context ctx,
+                                        std::vector<std::span<T const>> const& gradients) {
+    auto const all = tables_.gradient(op, ctx, pieces_of(gradients));
+    auto& node = topology_.node();
+    ctx.scratch =
+        node.staging(ctx, workspace_size().add<T>(topology_.batch(0).parts.row()).bytes());
+    auto const mean = topology_.mean_of(op, ctx, all);
+    node.release_rows();
+    return mean.data();
+  }
+  //! Collective. Fills in the other ranks' parts.
+  template <class T>
+  void all_gather(caller op, Context const& ctx, std::vector<std::span<T>> const& weights) {
+    topology_.node().release_staging();
+    auto const pieces = pieces_of(weights);
+    auto const all = tables_.weights(op, ctx, pieces);
+    for (std::size_t b = 0; b < topology_.batches(); ++b)
+      topology_.all_gather(op, ctx, b, all.data());
+    topology_.node().release_rows();
+  }
+
+ private:
+  template <class T>
+  [[nodiscard]] std::vector<std::span<T>> pieces_of(
+      std::vector<std::span<T>> const& tensors) const {
+    std::vector<std::span<T>> all;
+    all.reserve(plan_->pieces.size());
+    for (auto const& p : plan_->pieces) {
+      if (p.is_padding || tensors[p.tensor].empty()) {
+        all.emplace_back();
+      } else {
+        all.emplace_back(tensors[p.tensor].data() + p.offset, static_cast<std::size_t>(p.length));
+      }
+    }
+    return all;
+  }
+
+  node_plan const* plan_;
+  topology_type topology_;
+  tensor_tables<Context> tables_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,122 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! A node whose memory and collectives are a framework's, for node_topology. It does what
+//! node_collectives does, but holds memory only while it is needed, so the model can use it too.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/geometry/node_cut.hpp>
+#include <scape/detail/host/runtime.hpp>
+#include <scape/detail/message/residual.hpp>
+#include <scape/detail/optimizer/same_start.hpp>
+#include <scape/detail/step/node_mean.hpp>
+#include <scape/wire.hpp>
+
+namespace scape::detail {
+
+//! Each call is complete, or ordered on the context's stream, when it returns. All buffers lie in
+//! lent memory, and `rows` has one row for each rank.
+struct node_calls {
+  using address = std::uintptr_t;
+  //! Frees what `slot` had, and gives it so many bytes, aligned to 16.
+  std::function<address(int slot, std::size_t bytes)> lend;
+  std::function<void(address rows, std::size_t row_bytes)> all_gather;
+  std::function<void(address rows, address inbox, std::size_t row_bytes)> all_to_all;
+  //! Averages in an order of its own. If it is empty, all_to_all and a sum in rank order do it.
+  std::function<void(address rows, address mean, std::size_t row_bytes)> reduce_scatter;
+  //! Of the buffer through which a table of tensors travels.
+  std::size_t most_rows_bytes = 0;
+};
+
+template <class Context>
+class framework_node {
+ public:
+  using context_type = Context;
+
+  template <class T>
+  using mean_type = T;
+  static constexpr bool takes_turns = false;  //!< the framework orders its collectives itself
+
+  [[nodiscard]] static std::size_t inbox_bytes(node_parts const&, bool) noexcept { return 0; }
+
+  framework_node(node_calls calls, node_cut const& cut, wire sums)
+      : calls_(std::move(calls)),
+        rank_(cut.part.index),
+        sums_(cut.batches.size(), residual_of(sums)) {}
+
+  [[nodiscard]] int rank() const noexcept { return rank_; }
+
+  [[nodiscard]] residual_pointer sums(std::size_t b, node_batch const& batch) {
+    auto& sums = sums_[b];
+    if (sums.data == nullptr) sums.data = lend(slot_of(b), sums.bytes(batch.parts.size)).data();
+    return sums;
+  }
+  void release(std::size_t b) {
+    sums_[b].data = nullptr;
+    lend(slot_of(b), 0);
+    release_staging();
+  }
+  [[nodiscard]] std::span<std::byte> staging(Context const&, std::size_t bytes) {
+    return lend(for_staging, bytes);
+  }
+  void release_staging() { lend(for_staging, 0); }
+  [[nodiscard]] std::span<std::byte> rows(Context const&, std::size_t bytes) {
+    return lend(for_rows, std::min(bytes, calls_.most_rows_bytes));
+  }
+  void release_rows() { lend(for_rows, 0); }
+
+  //! The parts are equal and aligned.
+  template <class T>
+  void reduce_scatter(caller op, Context const& ctx, T const* rows, node_parts const& parts,
+                      T* mean, bool) {
+    if (parts.size == 0) return;
+    if (calls_.reduce_scatter)
+      return calls_.reduce_scatter(address_of(rows), address_of(mean), bytes<T>(parts.block));
+    auto const* const inbox =
+        reinterpret_cast<T const*>(lend(for_inbox, bytes<T>(parts.size)).data());
+    calls_.all_to_all(address_of(rows), address_of(inbox), bytes<T>(parts.block));
+    constexpr int width = 16 / sizeof(T);
+    runtime<Context>::for_each_index(
+        op, ctx, parts.block / width,
+        mean_of_ranks<T, width, T>{nullptr, inbox, parts.block, parts.count, parts.count,
+                                   1 / static_cast<float>(parts.count), mean});
+    lend(for_inbox, 0);
+  }
+  template <class T>
+  void all_gather(caller, Context const&, T* rows, node_parts const& parts) {
+    calls_.all_gather(address_of(rows), bytes<T>(parts.block));
+  }
+
+  //! The framework compares its ranks itself.
+  static void expect_alike(caller, Context const&, start_record const&, int) noexcept {}
+
+ private:
+  static constexpr int for_staging = 0, for_rows = 1, for_inbox = 2;
+
+  static int slot_of(std::size_t batch) noexcept { return for_inbox + 1 + static_cast<int>(batch); }
+  template <class T>
+  static std::size_t bytes(std::int64_t count) noexcept {
+    return static_cast<std::size_t>(count) * sizeof(T);
+  }
+  static node_calls::address address_of(void const* memory) noexcept {
+    return reinterpret_cast<node_calls::address>(memory);
+  }
+  std::span<std::byte> lend(int slot, std::size_t size) {
+    // NOLINTNEXTLINE(performance-no-int-to-ptr)
+    return {reinterpret_cast<std::byte*>(calls_.lend(slot, size)), size};
+  }
+
+  node_calls calls_;
+  int rank_;
+  std::vector<residual_pointer> sums_;  // by batch; null until its first gradient
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,306 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The front end of add_gradient(), which gets one tensor at a time. It clips each on its own, adds
+//! it to the residual, and sends the buckets from the last to the first, as they become complete.
+//!
+//! In a hierarchy a gradient goes into the node's sums instead. The node averages a batch of them
+//! once it is complete, and this rank's part of that mean takes the gradient's place.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <string>
+#include <utility>
+
+#include <scape/detail/base/phase.hpp>
+#include <scape/detail/host/reduce.hpp>
+#include <scape/detail/step/adder.hpp>
+#include <scape/detail/step/agreement.hpp>
+#include <scape/detail/step/decide.hpp>
+#include <scape/detail/step/exchange.hpp>
+#include <scape/detail/step/select.hpp>
+
+namespace scape::detail {
+
+//! The gradient of the layout's span number `tensor`; empty for zeros.
+template <class T>
+struct tensor_gradient {
+  std::int64_t tensor;
+  std::span<T const> values;
+};
+
+inline parameter_span const& expect_tensor(caller op, layout const& model, std::int64_t tensor) {
+  expect(tensor >= 0 && tensor < std::ssize(model.spans()), op, [&] {
+    return "tensor " + std::to_string(tensor) + " is not one of the layout's " +
+           std::to_string(model.spans().size());
+  });
+  return model.spans()[static_cast<std::size_t>(tensor)];
+}
+
+template <communicator C, class Topology>
+class by_tensor {
+  using context_type = typename C::context_type;
+  using runtime = detail::runtime<context_type>;
+  using timed = phase<context_type>;
+
+ public:
+  //! Throws argument_error without options.buckets.
+  by_tensor(caller op, context_type const& ctx, optimizer_state<C>& s, Topology& topology)
+      : op_(op), ctx_(ctx), s_(s), in_(s.expect_intake(op)), topology_(topology) {}
+
+  template <class T>
+  void add(std::int64_t tensor, std::span<T const> gradient, bool last) const {
+    tensor_gradient<T> const one{tensor, gradient};
+    add(std::span(&one, 1), last);
+  }
+  //! For distinct tensors, in any order.
+  template <class T>
+  void add(std::span<tensor_gradient<T> const> gradients, bool last) const {
+    expect_open();
+    ++in_.lists;
+    for (auto const& g : gradients) expect_gradient(g.tensor, std::ssize(g.values));
+    within_step([&] {
+      gradient_adder<C, T> adder(op_, ctx_, s_, s_.running.milliseconds.check);
+      for (auto const& g : gradients) {
+        add_tensor(adder, at(g.tensor), g.values);
+        if (!last) continue;
+        complete(at(g.tensor));
+        if (!can_send()) continue;
+        adder.flush();
+        send_what_is_complete();
+      }
+      adder.flush();
+      if (last) make_progress();
+    });
+  }
+  //! The tensors from this one on have had their last gradient. It may be their number.
+  void complete_from(std::int64_t tensor, bool polls = true) const {
+    if (tensor != std::ssize(in_.added)) expect_tensor(op_, model(), tensor);
+    expect_open();
+    within_step([&] {
+      for (auto t = at(tensor); t < in_.added.size(); ++t) {
+        if (in_.added[t] != in_.complete) complete(t);
+      }
+      send_what_is_complete();
+      if (polls) make_progress();
+    });
+  }
+
+  //! Once all is sent. Returns the sums that give the squared norm of the mean gradient and count
+  //! the ranks that have dropped a gradient.
+  [[nodiscard]] add_terms finish_exchanges() const {
+    if (Topology::takes_turns) in_.side_stream.join(op_, ctx_);
+    while (in_.unsummed > 0) sum(--in_.unsummed);
+    auto const measured = s_.options().max_norm > 0 ? static_cast<int>(in_.squares.size()) : 0;
+    runtime::run(op_, ctx_,
+                 write_norm_and_skip{in_.squares.data(), measured, in_.scalars, own_terms(s_, 2)});
+    auto* const state = s_.arrays.state;
+    return gather_terms(s_, ctx_, &state->squared_norm, &state->nonfinite);
+  }
+
+  //! A skipped step does not count in the ages, and the owner keeps the sums that it has received
+  //! in its residual. Where every step sends everything they are dropped, as in dense training.
+  void take_back_if_skipped(context_type const& work) const {
+    in_.residual.join(op_, work);
+    auto const* const taken = &in_.scalars->taken;
+    for (auto const& b : s_.buckets) {
+      change_ages(work, b, -1, taken);
+      if (!s_.lossy) continue;
+      auto const shard = b.flight.shards.only(s_.rank()).unless(taken);
+      auto* const sums = arena(work.scratch, op_).take<float>(shard.count(0)).data();
+      reduce_messages(op_, work, shard, s_.options().format, b.flight.received, sums);
+      auto const first = b.layout->begin(s_.rank());
+      rounding_noise const noise{s_.arrays.state, s_.noise_rank(), draw_of_skip,
+                                 b.model_begin + first};
+      (s_.arrays.residual + (b.begin + first)).visit([&]<class T>(T* own) {
+        for_each_selected(op_, work, shard, add_selected<T>{sums, own, noise});
+      });
+    }
+  }
+  //! For select.hpp.
+  template <class Rule>
+  [[nodiscard]] auto scores() const {
+    return [&s = s_](bucket<C> const& b, std::int64_t, auto const& f) {
+      auto const own = s.arrays.owned(b.owned_begin);
+      (s.arrays.residual + (b.begin + b.layout->begin(s.rank()))).visit([&]<class T>(T* unsent) {
+        f(coordinate_score<Rule, kept<T>>{&s.arrays.state->scalars, own.m, own.age, {unsent}});
+      });
+    };
+  }
+
+ private:
+  static constexpr int draw_of_skip =
+      -2;  //!< see rounding_noise; a tensor's gradients count from 0
+
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+  //! Has the tensors whose gradients the caller hands over.
+  [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_.model()); }
+
+  void expect_gradient(std::int64_t tensor, std::int64_t length) const {
+    auto const& span = expect_tensor(op_, model(), tensor);
+    expect(length == span.length || length == 0, op_, [&] {
+      return "the gradient of '" + span.name + "' has " + std::to_string(length) +
+             " elements, expected " + std::to_string(span.length) + " or none";
+    });
+    expect(!s_.within_step() || in_.added[at(tensor)] != in_.complete, op_, [&] {
+      return "tensor '" + span.name + "' has had its last gradient in this step, and may be sent " +
+             "already; pass last = false for earlier ones, and finish every step";
+    });
+    expect(std::exchange(in_.listed_in[at(tensor)], in_.lists) != in_.lists, op_,
+           [&] { return "tensor '" + span.name + "' is listed twice; add one gradient per call"; });
+  }
+  void expect_open() const {
+    if (s_.order.next != step_phase::accumulate) return s_.expect_ready(op_, ctx_);
+    expect_scratch(op_, ctx_.scratch.size(), s_.needed_scratch);
+  }
+  //! Begins the step unless it has begun, and calls f.
+  template <class F>
+  void within_step(F const& f) const {
+    if (std::exchange(s_.order.next, step_phase::failed) == step_phase::idle) {
+      s_.join(ctx_);  // the top-k reads the residual
+      std::ranges::fill(in_.added, 0);
+      in_.awaited = in_.added.size();
+      in_.unsummed = s_.buckets.size();
+      in_.unreduced = topology_.batches();
+      s_.running = {};
+      in_.residual.begin_step(op_, ctx_);
+    }
+    f();
+    s_.order.next = step_phase::accumulate;
+  }
+
+  template <class T>
+  void add_tensor(gradient_adder<C, T>& adder, std::size_t tensor,
+                  std::span<T const> gradient) const {
+    auto const& span = model().spans()[tensor];
+    if (gradient.empty() || span.policy == span_policy::frozen) return;
+    auto const draw = in_.added[tensor]++;
+    if constexpr (Topology::is_flat) {
+      adder.add_to_residual(gradient, span.offset, draw);
+    } else {
+      topology_.add(adder, tensor, gradient, draw);
+    }
+  }
+  void complete(std::size_t tensor) const {
+    if (std::exchange(in_.added[tensor], in_.complete) == 0) topology_.add_zeros(op_, ctx_, tensor);
+  }
+
+  //! The first element of the model from which on no gradient is awaited.
+  [[nodiscard]] std::int64_t complete_begin() const {
+    auto const spans = model().spans();
+    auto const is_done = [&](std::size_t t) {
+      return in_.added[t] == in_.complete || spans[t].length == 0 ||
+             spans[t].policy == span_policy::frozen;
+    };
+    while (in_.awaited > 0 && is_done(in_.awaited - 1)) --in_.awaited;
+    return in_.awaited == 0 ? 0 : spans[in_.awaited - 1].offset + spans[in_.awaited - 1].length;
+  }
+  [[nodiscard]] bool can_send() const {
+    if constexpr (Topology::is_flat) {
+      return can_send_from(complete_begin());
+    } else {
+      return in_.unreduced > 0 &&
+             topology_.batch(in_.unreduced - 1).model_begin >= complete_begin();
+    }
+  }
+  [[nodiscard]] bool can_send_from(std::int64_t element) const {
+    return in_.unsent > 0 && s_.buckets[in_.unsent - 1].begin >= element;
+  }
+  void send_what_is_complete() const {
+    while (can_send()) {
+      if (!in_.has_sent() && in_.unreduced == topology_.batches()) wait_for_mask();
+      timed const sending("scape::reduce_scatter", s_.running.milliseconds.reduce_scatter);
+      if constexpr (Topology::is_flat) {
+        send(ctx_, --in_.unsent);
+      } else {
+        send_batch(--in_.unreduced);
+      }
+    }
+  }
+  //! Where the levels take turns, one's collective ends before the other's starts.
+  void send_batch(std::size_t number) const {
+    auto const work = Topology::takes_turns ? in_.side_stream.after(op_, ctx_) : ctx_;
+    if (Topology::takes_turns && in_.has_sent()) {
+      auto& last = s_.buckets[in_.unsent];
+      last.exchange().wait(last.beside_messages(work));
+    }
+    auto const& batch = topology_.batch(number);
+    topology_.with_mean(op_, work, number, [&]<class T>(auto const& staged, T const* mean) {
+      double within_sending = 0;
+      gradient_adder<C, T> adder(op_, staged, s_, within_sending);
+      for (auto first = batch.part_begin; auto const& piece : batch.pieces) {
+        adder.add_to_residual({mean + piece.begin, at(piece.size())}, first, topology_.draw());
+        first += piece.size();
+      }
+      adder.flush();
+    });
+    while (can_send_from(batch.part_begin)) send(work, --in_.unsent);
+  }
+
+  void wait_for_mask() const {
+    timed const waiting("scape::mask", s_.running.milliseconds.mask);
+    // The sizes of all messages depend on it.
+    if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
+    complete_mask(op_, ctx_, s_);
+    if (Topology::takes_turns) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
+  }
+  void send(context_type const& work, std::size_t number) const {
+    auto& b = s_.buckets[number];
+    auto const& own = in_.memory[number];
+    auto const call = s_.slots.calls();
+    b.densities.plan(call, b.plan);
+    runtime::for_each_index(
+        op_, work, std::ssize(own.mask),
+        b.mask_copy(s_.masks.ring().global(call), own.words.data(), own.mask.data()));
+    arena memory(own.incoming, op_);
+    auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
+      return {memory.take<std::byte>(sizes.own), own.outgoing.first(at(sizes.total - sizes.own)),
+              memory.take<std::byte>(sizes.received()), own.gathered.first(at(sizes.gathered()))};
+    };
+    start_exchange<wire_codes>(op_, work, s_, b,
+                               {&b.scaled.parameters(), 0, b.plan.counts, own.mask.data()}, memory,
+                               buffers, in_.residual.of(op_, work, number),
+                               {.beside = &s_.comm_stream, .all_beside = !Topology::takes_turns});
+    in_.residual.retire(op_, work, number);
+    change_ages(work, b, 1, nullptr);
+  }
+  void change_ages(context_type const& work, bucket<C> const& b, int by, bool const* skip) const {
+    auto* const ages = s_.arrays.age.data() + b.owned_begin;
+    auto const ranges = b.layout->group_ranges(s_.rank());
+    for (std::size_t i = 0; i < ranges.size(); ++i) {
+      if (ranges[i].frozen) continue;
+      auto const begin = ranges[i].range.begin;
+      while (i + 1 < ranges.size() && !ranges[i + 1].frozen) ++i;
+      runtime::for_each_index(op_, work, ranges[i].range.end - begin, change_age{ages + begin, by},
+                              skip);
+    }
+  }
+
+  //! On the host, sums what has arrived. Threads and MPI also move data only within calls.
+  void make_progress() const {
+    if constexpr (optimizer_state<C>::on_host &&
+                  requires(typename C::handle_type & handle) { handle.ready(ctx_); }) {
+      for (auto number = in_.unsummed; number > in_.unsent; --number) {
+        auto& b = s_.buckets[number - 1];
+        if (!b.exchange().ready(b.beside_messages(ctx_))) return;
+        // Without max_norm the sum waits, since that may be set later.
+        if (s_.options().max_norm > 0 && number == in_.unsummed) sum(--in_.unsummed);
+      }
+    }
+  }
+  void sum(std::size_t number) const {
+    finish_exchange<wire_codes>(op_, ctx_, s_, s_.buckets[number], &in_.scalars->for_sums,
+                                &in_.squares[number]);
+  }
+
+  caller op_;
+  context_type ctx_;
+  optimizer_state<C>& s_;
+  tensor_intake<C>& in_;
+  Topology& topology_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,36 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The topology of a job whose ranks all sync sparsely. node_topology.hpp has the other, and
+//! documents the members.
+
+#include <cstddef>
+#include <cstdint>
+
+#include <scape/detail/update/step_state.hpp>
+#include <scape/layout.hpp>
+
+namespace scape::detail {
+
+struct flat_topology {
+  static constexpr bool is_flat = true, takes_turns = false;
+
+  [[nodiscard]] static layout const& model(layout const& own) noexcept { return own; }
+  [[nodiscard]] static std::size_t batches() noexcept { return 0; }
+  [[nodiscard]] static std::size_t bucket_of(auto const& s, std::int64_t element) noexcept {
+    return s.bucket_of(element);
+  }
+
+  static void add_zeros(caller, auto const&, std::size_t) noexcept {}
+  [[nodiscard]] static add_terms sum_checks(caller, auto const&, auto&, add_terms sum) noexcept {
+    return sum;
+  }
+  [[nodiscard]] static add_terms sum_norms(caller, auto const&, auto&, add_terms sum) noexcept {
+    return sum;
+  }
+  static void all_gather(caller, auto const&, std::size_t, auto const&) noexcept {}
+  static void expect_alike(caller, auto const&, auto const&, int) noexcept {}
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,233 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The dense collectives within a node of a hierarchy, and their memory, for node_topology. They
+//! allocate nothing, and each is complete, or ordered on the context's stream, when it returns.
+
+#include <algorithm>
+#include <concepts>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/comm/scattered_exchange.hpp>
+#include <scape/detail/geometry/node_cut.hpp>
+#include <scape/detail/host/runtime.hpp>
+#include <scape/detail/message/residual.hpp>
+#include <scape/detail/optimizer/same_start.hpp>
+#include <scape/detail/step/node_mean.hpp>
+#include <scape/hierarchy.hpp>
+#include <scape/workspace.hpp>
+
+namespace scape::detail {
+
+template <communicator C>
+class node_collectives {
+ public:
+  using context_type = typename C::context_type;
+
+  template <class>
+  using mean_type = float;
+  static constexpr bool takes_turns = true;
+
+  //! `sums`: the type in which n elements of gradients add up, for add_gradient().
+  [[nodiscard]] static std::size_t storage_bytes(int ranks, residual_pointer sums, std::int64_t n,
+                                                 std::size_t staging) noexcept {
+    workspace_size size;
+    size.add<part_norm>(ranks).add<float>(tails_length(ranks));
+    return size.add_bytes(sums.bytes(n)).add_bytes(staging).bytes();
+  }
+  //! The scratch memory of reduce_scatter().
+  [[nodiscard]] static std::size_t inbox_bytes(node_parts const& parts,
+                                               bool at_once = false) noexcept {
+    auto const each = at_once ? 4 * parts.row() : chunk_bytes(parts);
+    return workspace_size().add<std::byte>((parts.count - 1) * each).bytes();
+  }
+
+  node_collectives(caller op, hierarchy<C>& ranks, residual_pointer sums, std::int64_t n,
+                   std::size_t staging, arena& storage)
+      : ranks_(&ranks),
+        comm_(&ranks.within_node()),
+        norms_(storage.take<part_norm>(size())),
+        tails_(storage.take<float>(tails_length(size()))),
+        sums_{storage.take<std::byte>(static_cast<std::int64_t>(sums.bytes(n))).data(),
+              sums.is_float},
+        staging_(storage.take<std::byte>(static_cast<std::int64_t>(staging))),
+        send_(at(size())),
+        recv_(send_),
+        send_blocks_(send_.size()),
+        recv_blocks_(send_.size()) {
+    backend::clear(op, {sums_.data, sums_.bytes(n)});  // frozen spans stay zero
+  }
+
+  [[nodiscard]] int rank() const noexcept { return comm_->rank(); }
+  [[nodiscard]] int size() const noexcept { return comm_->size(); }
+
+  //! Where this rank's gradients add up: one vector, which takes the place of the trainer's.
+  [[nodiscard]] residual_pointer sums() const noexcept { return sums_; }
+  [[nodiscard]] residual_pointer sums(std::size_t, node_batch const& batch) const noexcept {
+    return sums_ + batch.begin;
+  }
+  static void release(std::size_t) noexcept {}
+  //! For a batch's mean, and for rows of a table: its own memory, or else the scratch memory.
+  [[nodiscard]] std::span<std::byte> staging(context_type const& ctx, std::size_t) const noexcept {
+    return staging_.empty() ? ctx.scratch : staging_;
+  }
+  [[nodiscard]] std::span<std::byte> rows(context_type const& ctx,
+                                          std::size_t bytes) const noexcept {
+    return staging(ctx, bytes);
+  }
+
+  //! The number of chunks in which reduce_scatter() moves a gradient of T.
+  template <class T>
+  [[nodiscard]] static std::int64_t chunks(node_parts const& parts) noexcept {
+    auto const length = chunk_bytes(parts) / std::int64_t{sizeof(T)};
+    return (parts.longest() + length - 1) / length;
+  }
+
+  //! Writes the node's mean of this rank's part, a chunk of every part at a time, or all of it
+  //! `at_once`. Each chunk travels to and from all peers at once, straight from the gradient.
+  template <class T>
+  void reduce_scatter(caller who, context_type const& ctx, T const* gradient,
+                      node_parts const& parts, float* mean, bool at_once) {
+    auto const length = at_once ? parts.row() : chunk_bytes(parts) / std::int64_t{sizeof(T)};
+    auto const inbox = arena(ctx.scratch, who).take<T>((size() - 1) * length);
+    for (std::int64_t first = 0; first < parts.longest(); first += length) {
+      auto const chunk_of = [&](int part) {
+        auto const [begin, end] = parts[part];
+        return std::span(gradient + std::min(begin + first, end),
+                         gradient + std::min(begin + first + length, end));
+      };
+      auto const own = chunk_of(rank());
+      for (int peer = 0; peer < size(); ++peer) {
+        if (peer == rank()) continue;
+        auto const slot = inbox.subspan(at((peer < rank() ? peer : peer - 1) * length), own.size());
+        send_blocks_[at(peer)] = std::as_bytes(chunk_of(peer));
+        recv_blocks_[at(peer)] = std::as_writable_bytes(slot);
+      }
+      on_level(*ranks_, level::within_node, [&] { exchange_blocks(ctx); });
+      if (!own.empty()) average(who, ctx, own, inbox.data(), length, mean + first);
+    }
+  }
+
+  //! Fills in the other ranks' parts.
+  template <class T>
+  void all_gather(caller who, context_type const& ctx, T* values, node_parts const& parts) {
+    auto const whole = std::as_writable_bytes(std::span(values, at(parts.size)));
+    auto const tail = whole.last(at(parts.tail()) * sizeof(T));
+    gather_blocks(ctx, whole.first(whole.size() - tail.size()));
+    if (tail.empty()) return;
+    auto const tails = tails_.first(at(size() * padded(parts.tail())));
+    auto* const last = tails.last(at(padded(parts.tail()))).data();
+    bool const owner = rank() + 1 == size();
+    if (owner) backend::enqueue_copy(who, ctx, last, tail.data(), tail.size());
+    gather_blocks(ctx, std::as_writable_bytes(tails));
+    if (!owner) backend::enqueue_copy(who, ctx, tail.data(), last, tail.size());
+  }
+
+  //! Hands the sum of the ranks' share.own() to share.take().
+  template <class Share>
+  void all_reduce(caller who, context_type const& ctx, Share const& share) {
+    backend::run(who, ctx, write_part_norm<Share>{share, norms_.data() + rank()});
+    gather_blocks(ctx, std::as_writable_bytes(norms_));
+    backend::run(who, ctx, add_part_norms<Share>{share, norms_.data(), size()});
+  }
+
+  //! Collective over the whole job. Throws argument_error on every rank if two differ.
+  SCAPE_COLD void expect_alike(caller who, context_type const& ctx, start_record const& own,
+                               int gradient_type) {
+    expect_same_records(who, own, gather(ctx, *ranks_, own));
+    if (gradient_type == 0) return;
+    auto const types = gather(ctx, *ranks_, std::int64_t{gradient_type});
+    expect(std::ranges::count(types, gradient_type) == std::ssize(types), who,
+           "the ranks' gradients have different element types");
+  }
+
+ private:
+  using backend = runtime<context_type>;
+  static constexpr bool on_stream = !std::same_as<context_type, host_context>;
+
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+  static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
+  //! For a node_parts::tail() of each rank.
+  static std::int64_t tails_length(int ranks) noexcept {
+    return node_parts::alignment * ranks * ranks;
+  }
+
+  //! From each peer. Together they take at most a byte per parameter, and on the host fit a cache.
+  //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 4 all-gathers, that is as
+  //! many operations as nccl_communicator lets the host run ahead.
+  static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
+    auto const wanted =
+        on_stream ? std::max<std::int64_t>((1 << 30) / parts.count, parts.longest() / 6 + 1)
+                  : (1 << 23) / parts.count;
+    auto const bytes = std::max<std::int64_t>(std::min(parts.longest(), wanted), 1024);
+    return padded((bytes + 3) / 4) * 4;  // holds a padded() number of floats
+  }
+
+  //! Sends send_blocks_ and receives recv_blocks_, with all peers at once.
+  void exchange_blocks(context_type ctx) {
+    ctx.scratch = {};
+    if constexpr (has_scattered_exchange<C>) {
+      if (size() == 1) return;
+      scattered_exchange<C>::start(*comm_, ctx, send_blocks_, recv_blocks_).wait(ctx);
+    } else {
+      exchange_pairwise(ctx, 1);
+    }
+  }
+  //! An exchange takes adjacent blocks. So this starts one for each peer from the `shift`-th on,
+  //! and only then waits. The recursion holds the handles.
+  void exchange_pairwise(context_type const& ctx, int shift) {
+    int const rank = comm_->rank(), ranks = size();
+    if (shift == ranks) return;
+    auto const to = at((rank + shift) % ranks), from = at((rank + ranks - shift) % ranks);
+    std::ranges::fill(send_, 0);
+    std::ranges::fill(recv_, 0);
+    send_[to] = std::ssize(send_blocks_[to]);
+    recv_[from] = std::ssize(recv_blocks_[from]);
+    auto started = comm_->exchange(ctx, send_blocks_[to], send_, recv_blocks_[from], recv_);
+    exchange_pairwise(ctx, shift + 1);
+    started.wait(ctx);
+  }
+  void gather_blocks(context_type ctx, std::span<std::byte> all) {
+    if (all.empty() || size() == 1) return;
+    ctx.scratch = {};
+    auto const block = all.size() / at(size());
+    std::ranges::fill(recv_, static_cast<std::int64_t>(block));
+    auto const own = std::as_bytes(all.subspan(at(comm_->rank()) * block, block));
+    on_level(*ranks_, level::within_node,
+             [&] { comm_->all_gather(ctx, own, all, recv_).wait(ctx); });
+  }
+
+  //! With 16-byte loads where the gradient is aligned for them.
+  template <class T>
+  void average(caller who, context_type const& ctx, std::span<T const> own, T const* inbox,
+               std::int64_t stride, float* mean) const {
+    constexpr int width = 16 / sizeof(T);
+    bool const aligned = reinterpret_cast<std::uintptr_t>(own.data()) % 16 == 0;
+    auto const packs = aligned ? std::ssize(own) / width : 0, done = packs * width;
+    int const rank = comm_->rank(), ranks = size();
+    auto const inverse = 1 / static_cast<float>(ranks);
+    backend::for_each_index(
+        who, ctx, packs,
+        mean_of_ranks<T, width>{own.data(), inbox, stride, rank, ranks, inverse, mean});
+    backend::for_each_index(who, ctx, std::ssize(own) - done,
+                            mean_of_ranks<T, 1>{own.data() + done, ranks > 1 ? inbox + done : inbox,
+                                                stride, rank, ranks, inverse, mean + done});
+  }
+
+  hierarchy<C>* ranks_;
+  C* comm_;
+  std::span<part_norm> norms_;
+  std::span<float> tails_;
+  residual_pointer sums_;
+  std::span<std::byte> staging_;
+  std::vector<std::int64_t> send_, recv_;
+  std::vector<std::span<std::byte const>> send_blocks_;
+  std::vector<std::span<std::byte>> recv_blocks_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,133 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The passes within a node. Sums are in rank order, so that all backends agree bitwise.
+
+#include <algorithm>
+#include <cmath>
+#include <cstdint>
+#include <type_traits>
+
+#include <scape/config.hpp>
+#include <scape/detail/base/element_pack.hpp>
+#include <scape/detail/base/tensor_view.hpp>
+#include <scape/detail/update/step_state.hpp>
+
+namespace scape::detail {
+
+//! Averages `Width` elements per index in float. All pointers are aligned to that many.
+template <class T, int Width, class Mean = float>
+struct mean_of_ranks {
+  T const* own;
+  T const* inbox;  //!< the other ranks' elements, `stride` apart
+  std::int64_t stride;
+  int rank, ranks;
+  float inverse_ranks;
+  Mean* mean;
+
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE void operator()(std::int64_t i) const noexcept {
+    element_pack<float, Width> sum = {};
+    for (int r = 0; r < ranks; ++r) {
+      auto const* const from = r == rank ? own : inbox + (r < rank ? r : r - 1) * stride;
+      auto const next = reinterpret_cast<element_pack<T, Width> const*>(from)[i];
+      for (int j = 0; j < Width; ++j) sum.values[j] += static_cast<float>(next.values[j]);
+    }
+    element_pack<Mean, Width> result;
+    for (int j = 0; j < Width; ++j) result.values[j] = Mean(sum.values[j] * inverse_ranks);
+    reinterpret_cast<element_pack<Mean, Width>*>(mean)[i] = result;
+  }
+};
+
+//! Copies a table of tensors into an array if T is const, and else back, a window of 8 elements per
+//! index. An absent tensor reads as zeros, and is not written.
+template <class T>
+struct copy_staged {
+  static constexpr std::int64_t width = 8;
+  tensor_view<T> tensors;
+  std::remove_const_t<T>* staged;
+  std::int64_t length;
+
+  SCAPE_HOST_DEVICE void operator()(std::int64_t window) const noexcept {
+    auto const first = window * width, n = length - first < width ? length - first : width;
+    auto* const direct = tensors.find(first, n);
+    for (std::int64_t j = 0; j < n; ++j) {
+      auto* const element = direct != nullptr ? direct + j : tensors.find(first + j, 1);
+      if constexpr (std::is_const_v<T>) {
+        staged[first + j] = element == nullptr ? T(0.0F) : *element;
+      } else if (element != nullptr) {
+        *element = staged[first + j];
+      }
+    }
+  }
+  //! On the host.
+  void run_range(std::int64_t first_window, std::int64_t last_window) const noexcept {
+    auto const first = first_window * width, n = std::min(last_window * width, length) - first;
+    auto* const array = staged + first;
+    if constexpr (std::is_const_v<T>) {
+      copy_window(tensors + first, n, array);
+    } else {
+      for_each_run(tensors + first, n, [=](std::int64_t offset, T* run, std::int64_t count) {
+        if (run != nullptr) std::copy_n(array + offset, count, run);
+      });
+    }
+  }
+};
+
+//! What a rank knows of its part and tells its node.
+struct part_norm {
+  double squared;
+  double nonfinite;
+};
+
+//! After check(): gives all parts the same skip decision, and the same clip factor for a spike in
+//! the node's gradient.
+struct share_check {
+  step_state* state;
+  double most;  //!< the largest norm of a node's gradient; 0: any
+
+  [[nodiscard]] SCAPE_HOST_DEVICE part_norm own() const {
+    return {state->own_norm * state->own_norm, state->nonfinite};
+  }
+  SCAPE_HOST_DEVICE void take(part_norm const& sum) const {
+    state->nonfinite = sum.nonfinite;
+    state->own_clip = clip_to(most, std::sqrt(sum.squared));
+  }
+};
+
+//! After the exchange: gives all parts the norm of the whole mean gradient, and one skip decision.
+struct share_norm {
+  step_state* state;
+
+  [[nodiscard]] SCAPE_HOST_DEVICE part_norm own() const {
+    return {state->squared_norm, state->nonfinite};
+  }
+  SCAPE_HOST_DEVICE void take(part_norm const& sum) const {
+    state->squared_norm = sum.squared;
+    state->nonfinite = sum.nonfinite;
+  }
+};
+
+template <class Share>
+struct write_part_norm {
+  Share share;
+  part_norm* own;
+  SCAPE_HOST_DEVICE void operator()() const { *own = share.own(); }
+};
+
+template <class Share>
+struct add_part_norms {
+  Share share;
+  part_norm const* all;
+  int ranks;
+  SCAPE_HOST_DEVICE void operator()() const {
+    part_norm sum = {};
+    for (int r = 0; r < ranks; ++r) {
+      sum.squared += all[r].squared;
+      sum.nonfinite += all[r].nonfinite;
+    }
+    share.take(sum);
+  }
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,217 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The hierarchy: what a step does within a node. Its ranks average their gradients densely, each
+//! syncs one node part sparsely with the other nodes, and they all-gather the new weights.
+//!
+//! A node_cut says which elements are whose. `Node` moves them between the node's ranks:
+//! node_collectives over a communicator, or framework_node over a framework's own collectives.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <type_traits>
+#include <utility>
+
+#include <scape/detail/geometry/node_cut.hpp>
+#include <scape/detail/optimizer/same_start.hpp>
+#include <scape/detail/optimizer/tensor_tables.hpp>
+#include <scape/detail/step/node_mean.hpp>
+#include <scape/detail/update/norm.hpp>
+
+namespace scape::detail {
+
+template <class Node>
+class node_topology {
+  using context_type = typename Node::context_type;
+  using runtime = detail::runtime<context_type>;
+  template <class T>
+  using mean_type = typename Node::template mean_type<T>;
+
+ public:
+  static constexpr bool is_flat = false;
+  //! Whether a collective must end before one on the other level starts. The node's then run on a
+  //! stream of their own while gradients arrive.
+  static constexpr bool takes_turns = Node::takes_turns;
+
+  //! What Node::staging() and Node::rows() are asked for, at most. The latter may give less.
+  [[nodiscard]] static std::size_t staging_bytes(node_cut const& cut) {
+    std::size_t most = 0;
+    for (auto const& batch : cut.batches)
+      most = std::max({most, mean_bytes<float>(batch.parts), rows_bytes<float>(batch.parts)});
+    return most;
+  }
+
+  //! Refers to `model`, which has the whole tensors.
+  node_topology(Node node, layout const& model, node_cut cut)
+      : node_(std::move(node)), model_(&model), cut_(std::move(cut)) {}
+
+  [[nodiscard]] Node& node() noexcept { return node_; }
+  [[nodiscard]] node_cut const& cut() const noexcept { return cut_; }
+  [[nodiscard]] layout const& model(layout const&) const noexcept { return *model_; }
+  [[nodiscard]] std::size_t batches() const noexcept { return cut_.batches.size(); }
+  [[nodiscard]] node_batch const& batch(std::size_t b) const noexcept { return cut_.batches[b]; }
+  [[nodiscard]] int draw() const noexcept { return cut_.draw; }
+  //! Of an element of the model, where each bucket is a batch.
+  [[nodiscard]] std::size_t bucket_of(auto const&, std::int64_t element) const noexcept {
+    auto const after = std::ranges::upper_bound(cut_.batches, element, {}, &node_batch::begin);
+    return at(after - cut_.batches.begin() - 1);
+  }
+
+  // Before the exchange.
+
+  //! Reduce-scatters a whole gradient, for a cut with one batch. Returns this rank's part of the
+  //! node's mean, which it takes from the scratch memory of `ctx`.
+  template <class Gradient>
+  [[nodiscard]] auto mean_of(caller op, context_type& ctx, Gradient const& gradient) {
+    using T = typename Gradient::value_type;
+    auto const parts = batch(0).parts;
+    arena scratch(ctx.scratch, op);
+    auto* const mean = scratch.take<mean_type<T>>(parts.row()).data();
+    ctx.scratch = scratch.rest();
+    if constexpr (std::is_pointer_v<decltype(gradient.data())>) {
+      node_.reduce_scatter(op, ctx, gradient.data(), parts, mean, false);
+    } else {
+      auto const copies = Node::inbox_bytes(parts, true) == 0 ? 1 : 2;
+      in_rows<T>(op, ctx, parts, copies, [&](auto const& rest, T* rows, auto chunk, auto first) {
+        for (int p = 0; p < parts.count; ++p)
+          copy(op, ctx, gradient.data(), columns(parts[p], first, chunk), rows + chunk[p].begin);
+        node_.reduce_scatter(op, rest, static_cast<T const*>(rows), chunk, mean + first, true);
+      });
+    }
+    return std::span<mean_type<T> const>(mean, at(parts[node_.rank()].size()));
+  }
+
+  //! Adds gradient number `draw` of a tensor to the node's sums, unless it lies there already.
+  template <class Adder, class T>
+  void add(Adder& adder, std::size_t tensor, std::span<T const> gradient, int draw) {
+    for (auto const& run : cut_.runs[tensor]) {
+      auto const terms = gradient.subspan(at(run.offset), at(run.length));
+      auto const sums = sums_of(run);
+      if (static_cast<void const*>(terms.data()) == sums.data) continue;
+      adder.add(terms, sums, draw, model_->spans()[tensor].offset + run.offset, draw == 0);
+    }
+  }
+  //! For a tensor without a gradient in this step.
+  void add_zeros(caller op, context_type const& ctx, std::size_t tensor) {
+    if (model_->spans()[tensor].policy == span_policy::frozen) return;
+    for (auto const& run : cut_.runs[tensor]) {
+      auto const sums = sums_of(run);
+      runtime::enqueue_clear(op, ctx, {sums.data, sums.bytes(run.length)});
+    }
+  }
+  //! Reduce-scatters a batch's sums, and calls f(a context with scratch memory for norms, this
+  //! rank's part of the mean).
+  template <class F>
+  void with_mean(caller op, context_type ctx, std::size_t b, F const& f) {
+    auto const parts = batch(b).parts;
+    node_.sums(b, batch(b)).visit([&]<class T>(T* sums) {
+      arena staging(node_.staging(ctx, mean_bytes<mean_type<T>>(parts)), op);
+      auto* const mean = staging.take<mean_type<T>>(parts.row()).data();
+      ctx.scratch = staging.rest();
+      node_.reduce_scatter(op, ctx, static_cast<T const*>(sums), parts, mean, true);
+      f(ctx, static_cast<mean_type<T> const*>(mean));
+    });
+    node_.release(b);
+  }
+
+  // In the decision. These run `sum`, which is over the nodes, and add up the node's parts.
+
+  //! Gives all parts one skip decision, and one clip factor for a spike in the node's gradient.
+  [[nodiscard]] add_terms sum_checks(caller op, context_type const& ctx, auto& s, add_terms sum) {
+    return add_up(op, ctx, sum, share_check{s.arrays.state, s.own_norm_bound});
+  }
+  //! Gives all parts the norm of the whole mean gradient, and one skip decision.
+  [[nodiscard]] add_terms sum_norms(caller op, context_type const& ctx, auto& s, add_terms sum) {
+    return add_up(op, ctx, sum, share_norm{s.arrays.state});
+  }
+
+  // After the update.
+
+  //! Fills in the other ranks' parts of a batch. `weights` is in the order of the cut.
+  template <class T>
+  void all_gather(caller op, context_type const& ctx, std::size_t b, T* weights) {
+    node_.all_gather(op, ctx, weights + batch(b).begin, batch(b).parts);
+  }
+  template <class T>
+  void all_gather(caller op, context_type const& ctx, std::size_t b, tensor_view<T> weights) {
+    auto const parts = batch(b).parts;
+    if (parts.count == 1) return;
+    weights = weights + batch(b).begin;
+    int const own = node_.rank();
+    in_rows<T>(op, ctx, parts, 1, [&](auto const& rest, T* rows, auto chunk, auto first) {
+      copy(op, ctx, read_only(weights), columns(parts[own], first, chunk), rows + chunk[own].begin);
+      node_.all_gather(op, rest, rows, chunk);
+      for (int p = 0; p < parts.count; ++p) {
+        if (p != own)
+          copy(op, ctx, weights, columns(parts[p], first, chunk), rows + chunk[p].begin);
+      }
+    });
+  }
+
+  //! Compares all ranks of the job; those of one part are only one of each node.
+  void expect_alike(caller op, context_type const& ctx, start_record own, int gradient_type) {
+    own.hashes[start_record::masks] = 0;  // each part has its own
+    node_.expect_alike(op, ctx, own, gradient_type);
+  }
+
+ private:
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+
+  template <class Mean>
+  static std::size_t mean_bytes(node_parts const& parts) {
+    workspace_size size;
+    size.add<Mean>(parts.row());
+    size.add<double>(window_count(parts.row()) + batch_tensors);
+    return size.add_bytes(Node::inbox_bytes(parts, true)).bytes();
+  }
+  template <class T>
+  static std::size_t rows_bytes(node_parts const& parts) {
+    return workspace_size().add<T>(parts.count * parts.row()).bytes() + 2 * workspace_alignment;
+  }
+
+  residual_pointer sums_of(node_run const& run) {
+    return node_.sums(run.batch, batch(run.batch)) + (run.position - batch(run.batch).begin);
+  }
+  template <class Share>
+  add_terms add_up(caller op, context_type const& ctx, add_terms const& sum, Share const& share) {
+    if (sum.total != nullptr) runtime::run(op, ctx, sum);
+    node_.all_reduce(op, ctx, share);
+    return {};
+  }
+
+  //! A table of tensors travels through Node::rows(), as many columns of every part at a time as
+  //! fit `copies` times. Calls f(the context with the rest, rows, their parts, the first column).
+  template <class T, class F>
+  void in_rows(caller op, context_type ctx, node_parts const& parts, int copies, F const& f) {
+    ctx.scratch = node_.rows(ctx, rows_bytes<T>(parts));
+    auto const room = std::ssize(ctx.scratch) - 3 * std::int64_t{workspace_alignment};
+    auto const units = room / (std::int64_t{sizeof(T)} * copies * parts.count * parts.alignment);
+    auto const most = std::max<std::int64_t>(units, 1) * parts.alignment;
+    for (std::int64_t first = 0; first < parts.row(); first += most) {
+      auto const length = std::min(most, parts.row() - first);
+      arena scratch(ctx.scratch, op);
+      auto* const rows = scratch.take<T>(parts.count * length).data();
+      f(with_scratch(ctx, scratch), rows, node_parts{parts.count * length, parts.count}, first);
+    }
+  }
+  static index_range columns(index_range part, std::int64_t first, node_parts const& chunk) {
+    auto const begin = std::min(part.begin + first, part.end);
+    return {begin, std::min(begin + chunk.block, part.end)};
+  }
+  //! Out of a table of const elements, and into any other.
+  template <class T>
+  static void copy(caller op, context_type const& ctx, tensor_view<T> const& tensors,
+                   index_range range, std::remove_const_t<T>* row) {
+    copy_staged<T> const f{tensors + range.begin, row, range.size()};
+    runtime::for_each_index(op, ctx, (range.size() + f.width - 1) / f.width, f);
+  }
+
+  Node node_;
+  layout const* model_;
+  node_cut cut_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,238 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The optimizer's step, for flat and hierarchical jobs, on the host and on CUDA:
+//!
+//!     accumulate   the gradient's norm; residual += gradient    whole_gradient.hpp, by_tensor.hpp
+//!     exchange     per bucket: pack, all-to-all, norm of the sums                     exchange.hpp
+//!     decide       all-gather of norm and skip flag; the clip factor                    decide.hpp
+//!     update       per bucket: the rule on the shard                                    update.hpp
+//!     gather       all-gather of the weights' changes                                   update.hpp
+//!     apply        every rank adds them to its weights                                  update.hpp
+//!     select       top-k per bucket; one all-gather of a later step's mask              select.hpp
+//!
+//! It has two front ends, which differ in how they accumulate: run() takes the whole gradient, and
+//! tensors().add() one tensor at a time. A topology adds the dense collectives within a node:
+//! before accumulate, in decide and after apply. That of a flat job does nothing.
+//!
+//! It is examples/compose with fused passes: the messages stay encoded between the collectives and
+//! the rule. On CUDA every line enqueues work, and none waits for it in a steady step. Weights and
+//! gradient arrive as a std::span or a tensor_list, and the passes take their data().
+
+#include <cstddef>
+#include <cstdint>
+
+#include <scape/detail/base/phase.hpp>
+#include <scape/detail/optimizer/report.hpp>
+#include <scape/detail/optimizer/state.hpp>
+#include <scape/detail/step/agreement.hpp>
+#include <scape/detail/step/by_tensor.hpp>
+#include <scape/detail/step/decide.hpp>
+#include <scape/detail/step/flat_topology.hpp>
+#include <scape/detail/step/select.hpp>
+#include <scape/detail/step/update.hpp>
+#include <scape/detail/step/whole_gradient.hpp>
+
+namespace scape::detail {
+
+struct do_nothing {
+  void operator()() const noexcept {}
+};
+
+template <communicator C, class Policy, class Topology>
+struct optimizer_step {
+  using context_type = typename C::context_type;
+  using runtime = detail::runtime<context_type>;
+
+  caller op;
+  context_type ctx;
+  optimizer_state<C>& s;
+  Policy& policy;
+  Topology& topology;
+
+  // The first front end: step(), and its three parts.
+
+  template <class Weights, class Gradient>
+  step_report const& run(Weights const& weights, Gradient const& gradient) const {
+    begin(weights, gradient);
+    auto step = *this;  // the node's mean takes some of its scratch memory
+    auto const mean = step.mean_in_node(gradient);
+    auto const nonfinite = step.check(mean);
+    auto const norm = step.exchange(mean, nonfinite);
+    return step.finish(weights, mean, norm, do_nothing{});
+  }
+
+  template <class Weights, class Gradient>
+  void begin(Weights const& weights, Gradient const& gradient) const {
+    s.expect_lengths(op, weights.size(), gradient.size());
+    s.expect_ready(op, ctx);
+    expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
+    s.order.begin(op, step_phase::idle);
+    s.running = {};
+    subtract_loaded_weights(op, s, weights);
+  }
+  //! Returns the sum that counts the ranks with a non-finite gradient: see gather_terms().
+  template <class Gradient>
+  [[nodiscard]] add_terms check(Gradient const& gradient) const {
+    auto const front = whole(gradient);
+    auto nonfinite = front.check();
+    if (front.needs_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
+    s.order.next = step_phase::exchange;
+    return nonfinite;
+  }
+  //! Returns the sum that gives the squared norm of the mean gradient.
+  template <class Gradient>
+  [[nodiscard]] add_terms exchange(Gradient const& gradient, add_terms const& nonfinite) const {
+    s.order.begin(op, step_phase::exchange);
+    abandon_on_failure const guard{s};
+    auto norm = whole(gradient).exchange(nonfinite);
+    if (s.options().max_norm > 0) norm = topology.sum_norms(op, ctx, s, norm);
+    s.order.next = step_phase::update;
+    return norm;
+  }
+  template <class Weights, class Gradient, class Then>
+  step_report const& finish(Weights const& weights, Gradient const& gradient, add_terms const& norm,
+                            Then const& after_weights) const {
+    s.order.begin(op, step_phase::update);
+    abandon_on_failure const guard{s};
+    decide(op, ctx, s, norm);
+    update_of(ctx, weights.data(), gradient.data(), s.arguments.stored().data()).in_turn(topology);
+    after_weights();
+    publish_report(s);
+    auto const front = whole(gradient);
+    return select(
+        ctx, [&](context_type const& work) { send_next_mask(op, work, s, front.scores(false)); });
+  }
+
+  // The second front end: add_gradient(), then finish_step() or its three parts.
+
+  //! Throws argument_error without options.buckets.
+  [[nodiscard]] by_tensor<C, Topology> tensors() const { return {op, ctx, s, topology}; }
+
+  template <class Weights>
+  step_report const& finish(Weights const& weights) const {
+    expect_weights(weights);
+    exchange();
+    update(weights);
+    return select(true);
+  }
+
+  //! Leaves the squared norm and the count of ranks with a non-finite gradient in the state.
+  void exchange() const {
+    auto const front = tensors();
+    front.complete_from(0, false);
+    s.order.begin(op, step_phase::accumulate);
+    add_now(s, ctx, topology.sum_norms(op, ctx, s, front.finish_exchanges()));
+    s.order.next = step_phase::update;
+  }
+  template <class Weights>
+  void update(Weights const& weights) const {
+    expect_weights(weights);
+    auto& in = *s.intake;
+    s.order.begin(op, step_phase::update);
+    if (!s.slots.started()) {
+      expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
+                             hash_of_weights(op, ctx, s, weights));
+    }
+    subtract_loaded_weights(op, s, weights);
+    decide(op, ctx, s, {});
+
+    in.marked = s.options().overlap_forward && !runtime::is_capturing(op, ctx);
+    auto const* groups = s.arguments.stored().data();
+    if (in.marked) {  // set_arguments() may come before the update has run
+      runtime::enqueue_copy(op, ctx, in.arguments.data(), groups, in.arguments.size_bytes());
+      groups = in.arguments.data();
+    }
+    auto const changes = update_of(in.marked ? in.side_stream.after(op, ctx) : ctx, weights.data(),
+                                   read_only(weights.data()), groups);
+    auto const block = Topology::is_flat ? changes.joint_block() : 0;
+    block > 0 ? changes.together(block) : changes.in_turn(topology);
+    in.unsent = s.buckets.size();
+    publish_report(s, block);
+    s.order.next = step_phase::select;
+  }
+  //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `beside`.
+  step_report const& select(bool beside) const {
+    if (s.order.next != step_phase::select) return s.report;
+    auto const front = tensors();
+    s.order.begin(op, step_phase::select);
+    beside = beside && !runtime::is_capturing(op, ctx);
+    return select(beside ? s.intake->side_stream.after(op, ctx) : ctx, [&](auto const& work) {
+      front.take_back_if_skipped(work);
+      send_next_mask(op, work, s, front.template scores<typename Policy::rule>());
+    });
+  }
+
+  void wait_for_weights(std::int64_t tensor) const {
+    auto const& in = s.expect_intake(op);
+    auto const& span = expect_tensor(op, s.model(), tensor);
+    // A capture follows a synchronize(), and cannot wait for an event from outside.
+    if (!in.marked || span.length == 0 || runtime::is_capturing(op, ctx)) return;
+    in.memory[topology.bucket_of(s, span.offset + span.length - 1)].weights_ready.wait(op, ctx);
+  }
+
+ private:
+  //! The messages of step() lie in scratch memory, which the caller may free after an exception.
+  struct abandon_on_failure {
+    optimizer_state<C>& s;
+    ~abandon_on_failure() {
+      if (s.order.next == step_phase::failed) s.buckets[0].sent.reset();
+    }
+  };
+
+  template <class Gradient>
+  [[nodiscard]] auto mean_in_node(Gradient const& gradient) {
+    if constexpr (Topology::is_flat) {
+      return gradient;
+    } else {
+      using timed = phase<context_type>;
+      if constexpr (Topology::takes_turns) {
+        timed const waiting("scape::mask", s.running.milliseconds.mask);
+        s.masks.ring().wait_for_transfers(ctx);
+      }
+      timed const reducing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      return topology.mean_of(op, ctx, gradient);
+    }
+  }
+  template <class Gradient>
+  [[nodiscard]] auto whole(Gradient const& gradient) const {
+    return whole_gradient<C, Policy, decltype(gradient.data())>{op, ctx, s, policy,
+                                                                gradient.data()};
+  }
+  template <class Weights, class Gradient>
+  [[nodiscard]] weight_update<C, Policy, Weights, Gradient> update_of(
+      context_type const& work, Weights weights, Gradient gradient,
+      group_arguments const* groups) const {
+    return {op, work, s, policy, weights, gradient, groups};
+  }
+  template <class Weights>
+  void expect_weights(Weights const& weights) const {
+    static_cast<void>(s.expect_intake(op));
+    expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
+  }
+
+  //! Calls send_mask(context), and counts the step.
+  template <class F>
+  step_report const& select(context_type const& stream, F const& send_mask) const {
+    bool const capturing = runtime::is_capturing(op, ctx);
+    {
+      phase<context_type> const selecting("scape::select", s.report.milliseconds.select);
+      auto const work = s.for_masks(stream);
+      send_mask(work);
+      if (capturing) {  // a capture must join every stream that it forks
+        s.masks.ring().wait_all(work);
+        s.join(ctx);
+      }
+      if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
+    }
+    s.report.bytes.mask += s.masks.ring().received_bytes();
+    if constexpr (optimizer_state<C>::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
+    s.slots.count_step(capturing);
+    s.order.next = step_phase::idle;
+    s.warn_of_skips();
+    return s.report;
+  }
+};
+
+}  // namespace scape::detail

@@ -178,9 +178,10 @@ TEST_CASE("a profiler sees the phases of a step") {
   mirrored_steps<cuda_backend, float>({128, 2}, clipped);
   hooks.nvtxRangePushA_impl_fnptr = push;
   hooks.nvtxRangePop_impl_fnptr = pop;
+  // A collective's start and the wait for it are two ranges, as are the sum and its all-gather.
   std::string const step =
-      "scape::check scape::mask scape::reduce_scatter scape::sum scape::rebuild scape::all_gather "
-      "scape::select ";
+      "scape::check scape::mask scape::reduce_scatter scape::reduce_scatter scape::sum scape::sum "
+      "scape::rebuild scape::all_gather scape::all_gather scape::select ";
   CHECK(seen == step + step + step);
 }
 #endif

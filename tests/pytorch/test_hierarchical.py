@@ -79,9 +79,8 @@ def in_small_chunks() -> None:
         )
         small = dict.fromkeys(["HOST_ROWS_BYTES", "LEAST_GPU_ROWS_BYTES"], 3072)
         with mock.patch.multiple("scape._engine.node_part", **small):
-            optimizer = scape.SparseAdamW(
-                ours, 0.1, density=1, wire="float32", ranks_per_node=3, buckets=buckets
-            )
+            options = {"ranks_per_node": 3, "buckets": buckets, "overlap_backward": bool(buckets)}
+            optimizer = scape.SparseAdamW(ours, 0.1, density=1, wire="float32", **options)
         dense = torch.optim.AdamW(theirs, 0.1, (0.9, 0.95))
         for step in range(3):
             for i, (p, q) in enumerate(zip(ours, theirs)):

@@ -16,6 +16,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -27,7 +28,7 @@ from lint_units import INCLUDE_FOLDERS, Unit, nearest_includer, outermost, plan_
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
 WORK = Path("build/lint")
-PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0")
+PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0", "nanobind>=2.0")  # for the binding's headers
 CLANG_FOR_CUDA_13 = 22
 NOT_PARSED = {
     "tests/compat/c2d1980/*": "a frozen copy of a released program",
@@ -104,6 +105,10 @@ class ClangTidy:
         language = ["-xc++"]
         if self.cuda:
             system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]
+        if file.startswith("examples/pytorch/cpp/"):
+            system += [*map(str, WORK.glob("env/lib/*/site-packages/nanobind/include"))]
+            system.append(sysconfig.get_path("include"))
+            macros.append("SCAPE_NO_DEPRECATED")
         if file.endswith((".cu", ".cuh")):
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
         if backend := re.match(r"tests/(?:compat/)?(mpi|nccl)/(?!examples/)", file):
@@ -170,6 +175,8 @@ def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool
     # Some tests include the documentation's code blocks.
     pages = [str(page) for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md"))]
     subprocess.run(["awk", "-f", f"{ROOT}/tests/docs/blocks.awk", *pages], cwd=WORK, check=True)
+    if any(file.startswith("examples/pytorch/cpp/") for file in files):
+        install_python_tools()
     tidy = ClangTidy(sources + headers)
     print(f"clang-tidy {tidy.version}: {len(sources)} sources, {len(headers)} headers")
     print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
@@ -236,7 +243,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="*", type=relative)
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
-    parser.add_argument("--install-only", action="store_true", help="only install ruff and mypy")
+    parser.add_argument("--install-only", action="store_true", help="only install the tools")
     parser.add_argument("--changed", action="store_true", help="read the changed paths")
     arguments = parser.parse_args()
     os.chdir(ROOT)

@@ -50,6 +50,7 @@ class node_plan {
   }
   static layout layout_of(std::vector<piece> const& all) {
     std::vector<parameter_span> spans;
+    spans.reserve(all.size());
     std::int64_t n = 0;
     for (auto const& p : all) {
       spans.push_back({.name = std::to_string(spans.size()),

@@ -37,8 +37,9 @@ class gradient_adder {
     bool const needs_norm = s_->options().skip_nonfinite || s_->own_norm_bound != 0;
     gradients_[verdict_count_++] = needs_norm ? gradient : gradient.first(0);
     auto const last = first + std::ssize(gradient);
-    for (auto b = s_->bucket_of(last - 1) + 1; b-- > 0 && s_->buckets[b].end() > first;) {
+    for (auto b = s_->bucket_of(last - 1) + 1; b-- > 0;) {
       auto const& into = s_->buckets[b];
+      if (into.end() <= first) break;
       auto const begin = std::max(into.begin, first), skipped = begin - into.begin;
       add(gradient.subspan(at(begin - first), at(std::min(into.end(), last) - begin)),
           s_->intake->residual.of(op_, ctx_, b) + skipped, draw, into.model_begin + skipped);

@@ -137,7 +137,7 @@ class by_tensor {
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   //! Has the tensors whose gradients the caller hands over.
-  [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_.model()); }
+  [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_); }
 
   void expect_gradient(std::int64_t tensor, std::int64_t length) const {
     auto const& span = expect_tensor(op_, model(), tensor);

@@ -16,7 +16,7 @@ namespace scape::detail {
 struct flat_topology {
   static constexpr bool is_flat = true, takes_turns = false;
 
-  [[nodiscard]] static layout const& model(layout const& own) noexcept { return own; }
+  [[nodiscard]] static layout const& model(auto const& s) noexcept { return s.model(); }
   [[nodiscard]] static std::size_t batches() noexcept { return 0; }
   [[nodiscard]] static std::size_t bucket_of(auto const& s, std::int64_t element) noexcept {
     return s.bucket_of(element);

@@ -50,7 +50,7 @@ class node_topology {
 
   [[nodiscard]] Node& node() noexcept { return node_; }
   [[nodiscard]] node_cut const& cut() const noexcept { return cut_; }
-  [[nodiscard]] layout const& model(layout const&) const noexcept { return *model_; }
+  [[nodiscard]] layout const& model(auto const&) const noexcept { return *model_; }
   [[nodiscard]] std::size_t batches() const noexcept { return cut_.batches.size(); }
   [[nodiscard]] node_batch const& batch(std::size_t b) const noexcept { return cut_.batches[b]; }
   [[nodiscard]] int draw() const noexcept { return cut_.draw; }

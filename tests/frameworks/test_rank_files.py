@@ -20,6 +20,7 @@ from small_runs import RUNS, SAVED, Module, Regression, fit, own_row
 
 WHOLE = {"consolidate_checkpoints": True}
 APART = {"consolidate_checkpoints": False}
+MEAN = {"save_mean_residual": True}
 
 
 def files_of(file):
@@ -74,9 +75,9 @@ def test_saving_resuming_rotation_and_bad_files(launch, framework):
     launch(saves_and_resumes, framework)
 
 
-def save_both(folder, framework):
+def save_both(folder, framework, **more):
     for name, options in (("apart", APART), ("whole", WHOLE)):
-        RUNS[framework][0](folder / name, options)
+        RUNS[framework][0](folder / name, {**options, **more})
 
 
 def resume_both(folder, framework, options):
@@ -105,6 +106,20 @@ def test_other_ranks_load_the_same_as_from_one_file(launch, framework):
 def test_another_sharding_loads_the_same_as_from_one_file(launch, options):
     launch(save_both, "Accelerate")
     launch(resume_both, "Accelerate", options)
+
+
+def save_the_mean(folder, framework):
+    save_both(folder, framework, **MEAN)
+    for file in files_of(folder / "apart" / RUNS[framework][1]):
+        assert b"mean residual" in file.read_bytes()
+    resume_both(folder, framework, MEAN)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", RUNS)
+def test_the_residuals_mean_loads_the_same_as_from_one_file(launch, framework):
+    launch(save_the_mean, framework)
+    launch(resume_both, framework, MEAN, count=3)
 
 
 def prepared(**options):

@@ -8,6 +8,7 @@ from megatron.core.dist_checkpointing.strategies.fully_parallel import (
     FullyParallelLoadStrategyWrapper,
 )
 from megatron.core.dist_checkpointing.strategies.torch import TorchDistLoadShardedStrategy
+from saved_jobs import by_tensor, expect_equal, expect_one_residual
 from small_gpt import EXACT, EXPERTS, SPARSE, Run, start
 
 pytestmark = pytest.mark.slow
@@ -81,9 +82,12 @@ def test_all_saves_have_one_structure(ranks):
     assert [*map(len, ranks(2, lengths))] == [1, 1]
 
 
+def optimizers_of(run):
+    return [o for o in (run.optimizer.optimizer, run.optimizer.experts) if o is not None]
+
+
 def moments(run):
-    optimizers = [o for o in (run.optimizer.optimizer, run.optimizer.experts) if o is not None]
-    return [optimizer.adamw_state_dict()["state"] for optimizer in optimizers]
+    return [optimizer.adamw_state_dict()["state"] for optimizer in optimizers_of(run)]
 
 
 def before_restart(folder, layout, options, scape):
@@ -116,6 +120,39 @@ def test_a_restart_with_other_replicas(ranks, tmp_path, layout, options, before,
     saved = ranks(before, before_restart, tmp_path / "saved", layout, options, SPARSE)
     loaded = ranks(after, after_restart, tmp_path / "saved", layout, options)
     torch.testing.assert_close(loaded, [saved[rank] for rank in old_rank], rtol=0, atol=0)
+
+
+def load_the_mean(folder, options, scape, expected):
+    run = Run({**SPARSE, **scape}, seed=1, **options).load(folder, strict="raise_all")
+    for optimizer, state in zip(optimizers_of(run), expected):
+        expect_equal(by_tensor(optimizer), state)
+        expect_one_residual(optimizer)
+    assert run.train(2).copies_are_equal()
+
+
+def save_the_mean(folder, layout, options, scape):
+    start(**layout)
+    run = Run({**SPARSE, **scape, "save_mean_residual": True}, **options)
+    run.train(4).save(folder / "earlier").train(2).save(folder / "mean")
+    expected = [*map(by_tensor, optimizers_of(run))]
+    load_the_mean(folder / "mean", options, scape, expected)
+    return expected
+
+
+def restart_from_the_mean(folder, layout, options, saved):
+    start(**layout)
+    load_the_mean(folder / "mean", options, {}, saved[torch.distributed.get_rank() % 2])
+
+
+@long
+@pytest.mark.parametrize(
+    ("layout", "options", "scape", "after"),
+    [({}, {}, {"ranks_per_node": 2}, 3), ({"ep": 2}, EXPERTS, {}, 6)],
+    ids=["nodes", "experts"],
+)
+def test_the_residuals_mean(ranks, tmp_path, layout, options, scape, after):
+    saved = ranks(4, save_the_mean, tmp_path, layout, options, scape)
+    ranks(after, restart_from_the_mean, tmp_path, layout, options, saved)
 
 
 def split_otherwise(folder):

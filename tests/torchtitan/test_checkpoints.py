@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 import torch.distributed as dist
+from saved_jobs import by_tensor, expect_equal, expect_one_residual
 from scape.integrations.torchtitan import Trainer
 from titan_runs import EXACT, SPARSE, Layout, checkpointer, distance, small_config, train, whole
 from torch.distributed.checkpoint import FileSystemReader
@@ -83,6 +84,30 @@ def test_another_number_of_replicas(launch, layout, replicas):
         loaded, after = launch(count * layout.ranks, continue_runs, layout, 2 * (i + 1))[0]
         torch.testing.assert_close(loaded, saved, rtol=0, atol=0)
         saved = after
+
+
+def with_the_mean(folder, layout, expected):
+    """The first job saves twice, and every job loads the second checkpoint."""
+    config = small_config(folder, layout, dist.get_world_size())
+    config.checkpointer = checkpointer("run", 2, exclude_from_loading=["dataloader"])
+    options = {**SPARSE, "save_mean_residual": True}
+    if expected is None:
+        own = by_tensor(train(config, options, until=4).optimizer)
+    else:
+        own = expected[dist.get_rank() % layout.ranks]
+    loaded = train(config, options, until=4).optimizer
+    expect_equal(by_tensor(loaded), own)
+    expect_one_residual(loaded)
+    return own
+
+
+@long
+@pytest.mark.parametrize(
+    ("layout", "after"), [(Layout(), 3), (Layout(shard=2), 1)], ids=["dp", "fsdp"]
+)
+def test_the_residuals_mean(launch, layout, after):
+    saved = launch(2 * layout.ranks, with_the_mean, layout, None)
+    launch(after * layout.ranks, with_the_mean, layout, saved)
 
 
 def split_anew(folder):

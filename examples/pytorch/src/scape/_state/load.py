@@ -150,7 +150,7 @@ class SavedState:
     def _open(self, rank: int, saved_set: int) -> Record:
         if (rank, saved_set) not in self._records:
             key = record_key(self._keys[rank], saved_set)
-            record = Record(self._parts[key], self._parts.get(f"{key}-checksums"))
+            record = Record(self._parts[key], self._parts.get(f"{key}-checksums"), key)
             found = record.rank, record.layout.ranks * self._ranks_per_node
             if found != (rank // self._ranks_per_node, self._ranks):
                 raise ValueError(

@@ -48,9 +48,9 @@ def checksums_of(data: Any) -> np.ndarray:
 
 
 class Record:
-    """The constructor and all methods raise ValueError for corrupt bytes. A record in memory is
-    verified at once. In a file, each read is verified by the `checksums` of the blocks; states
-    before release 0.5 have none, and only verify() tells.
+    """The constructor and all methods raise ValueError for corrupt bytes, and name the entry's
+    `key`. A record in memory is verified at once. In a file, each read is verified by the
+    `checksums` of the blocks; states before release 0.5 have none, and only verify() tells.
 
     Attributes:
         common: the fields of the header that all ranks of a run share.
@@ -58,7 +58,8 @@ class Record:
         dtypes: of the sections but the masks, by name.
     """
 
-    def __init__(self, entry: Entry, checksums: Entry | None = None) -> None:
+    def __init__(self, entry: Entry, checksums: Entry | None = None, key: str = "") -> None:
+        self._key = key
         self._bytes = entry if isinstance(entry, Stored) else in_memory(entry).numpy()
         self._checksums = None
         if isinstance(entry, Stored) and checksums is not None:
@@ -105,7 +106,7 @@ class Record:
         while self._hashed < self._end:
             self._read(self._hashed, min(self._hashed + _VERIFY_BYTES, self._end))
         if self._number(self._end) != self._hash.value():
-            raise ValueError("the state is corrupt: its checksum does not match")
+            raise self._corrupt("its checksum does not match")
 
     def with_mean(self, mean: np.ndarray) -> torch.Tensor:
         """The record with this rank's shard of the residuals' mean, and only its own mask bits."""
@@ -120,16 +121,25 @@ class Record:
 
     def _read(self, begin: int, end: int) -> np.ndarray:
         if self._checksums is None:
-            data = self._bytes[begin:end]
+            data = self._unverified(begin, end)
             if begin <= self._hashed < min(end, self._end):
                 self._hash.add(data[self._hashed - begin : self._end - begin])
                 self._hashed = min(end, self._end)
             return data
         first, last = begin // BLOCK_BYTES, -(-end // BLOCK_BYTES)
-        data = self._bytes[first * BLOCK_BYTES : last * BLOCK_BYTES]
+        data = self._unverified(first * BLOCK_BYTES, last * BLOCK_BYTES)
         if not np.array_equal(checksums_of(data), self._checksums[first:last]):
-            raise ValueError("the state is corrupt: a block's checksum does not match")
+            raise self._corrupt(f"the checksum of bytes {begin} to {end} does not match")
         return data[begin % BLOCK_BYTES :][: end - begin]
+
+    def _unverified(self, begin: int, end: int) -> np.ndarray:
+        try:
+            return self._bytes[begin:end]
+        except ValueError as error:
+            raise ValueError(f"{error}, in the entry '{self._key}'") from error
+
+    def _corrupt(self, reason: str) -> ValueError:
+        return ValueError(f"the state is corrupt in the entry '{self._key}': {reason}")
 
     def _number(self, at: int) -> int:
         return int.from_bytes(self._read(at, at + 8).tobytes(), "little")
@@ -148,7 +158,7 @@ class Record:
             self._sections[name] = at + 16 + length, size
             at += 16 + length + size
             if length > _LONGEST_NAME or at + 8 > len(self._bytes):
-                raise ValueError("the state is corrupt: it was cut short, or a size is wrong")
+                raise self._corrupt("it was cut short, or a size is wrong")
         self._end = at
         self._read(0, min(self._sections.values(), default=(0, 0))[0])  # begins the hash
 
@@ -157,9 +167,9 @@ class Record:
         ordered = boundaries == sorted(boundaries) and (boundaries[0], boundaries[-1]) == (0, n)
         aligned = all(boundary % 64 == 0 or boundary == n for boundary in boundaries)
         if not (ordered and aligned and 0 <= self.rank < layout.ranks) or min(layout.lengths) < 0:
-            raise ValueError("the state is corrupt: its shards do not cover its tensors")
+            raise self._corrupt("its shards do not cover its tensors")
         if not 0 <= self.common["beta1"] < 1:
-            raise ValueError("the state is corrupt: its beta1 is outside [0, 1)")
+            raise self._corrupt("its beta1 is outside [0, 1)")
         owned = layout.owned_length(self.rank)
         dtypes = {name: dtype for name, dtype in SHARDED.items() if name in self._sections}
         if self.has_mean:
@@ -171,7 +181,7 @@ class Record:
         sizes = {k: (n if k == RESIDUAL else owned) * t(0).itemsize for k, t in dtypes.items()}
         for name, size in {**sizes, MASKS: self.slots * mask}.items():
             if self._sections.get(name, (0, -1))[1] != size:
-                raise ValueError(f"the state is corrupt: it has no '{name}' of {size} bytes")
+                raise self._corrupt(f"it has no '{name}' of {size} bytes")
         return dtypes
 
     def _whole_mask(self, slot: int) -> np.ndarray:

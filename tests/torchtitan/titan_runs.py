@@ -46,9 +46,9 @@ class Layout:
         return self.shard * self.tp * self.pp * self.cp
 
 
-def small_model(kind, parallelism):
+def small_model(kind, parallelism, width=128):
     # GPUs may be emulated, and slow.
-    width, vocabulary = (32, 256) if machine.on_gpu() else (128, 512)
+    width, vocabulary = (32, 256) if machine.on_gpu() else (width, 512)
     shared = {"n_layers": 2, "dim": width, "n_heads": 4, "attn_backend": "varlen"}
     shared["enable_sp"] = parallelism.enable_sequence_parallel
     family = llama3 if kind == "llama" else qwen3

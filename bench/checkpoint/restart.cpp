@@ -16,7 +16,6 @@
 #include <filesystem>
 #include <fstream>
 #include <new>
-#include <span>
 #include <stdexcept>
 #include <string>
 #include <vector>
@@ -81,7 +80,6 @@ struct job {
       auto const added = static_cast<double>(peak - held_before);
       auto const read = read_by_thread() - read_before;
       auto const state = static_cast<double>(
-          std::span(weights).size_bytes() +
           optimizer.residual_bytes(optimizer.parameters(), residual) +
           optimizer.first_moment().size_bytes() + optimizer.second_moment().size_bytes() +
           optimizer.weight_residual().size_bytes() + optimizer.ages().size_bytes());
@@ -98,7 +96,7 @@ struct job {
 };
 
 void measure(fs::path const& folder, std::int64_t n) {
-  std::puts("Bytes per parameter. A rank's state is what load() restores, weights included.");
+  std::puts("Bytes per parameter. A rank's state is its optimizer's, without the weights.");
   for (auto const residual : {scape::wire::float32, scape::wire::bfloat16}) {
     for (auto const residuals : {scape::saved_residuals::per_rank, scape::saved_residuals::mean}) {
       job const j{folder, n, residual};

@@ -30,6 +30,7 @@
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/checkpoint/set_reader.hpp>
+#include <scape/detail/checkpoint/staged_weights.hpp>
 #include <scape/detail/comm/gather_values.hpp>
 #include <scape/detail/optimizer/internals.hpp>
 #include <scape/detail/optimizer/serialization.hpp>
@@ -147,8 +148,8 @@ class checkpoint_directory {
   //! take the same set, or all throw checkpoint_error, and weights, optimizer and this object are
   //! as they were: if the folder or a file cannot be read, or if no set can be used. Deletes
   //! nothing but what killed processes had half written. Needs host memory for a second copy of
-  //! this rank's weights and state. With `last`, for a training that goes back: only sets up to
-  //! this step count, and once one is loaded, later ones are deleted.
+  //! this rank's state and shard of the weights. With `last`, for a training that goes back: only
+  //! sets up to this step count, and once one is loaded, later ones are deleted.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
@@ -164,13 +165,12 @@ class checkpoint_directory {
     loaded_checkpoint result;
     while (ranks[0].next.ranks > 0) {  // rank 0 chooses
       result.set = ranks[0].next;
-      using weight = typename decltype(all)::value_type;
-      std::vector<weight> staged;
+      detail::staged_weights staged;
       std::optional<typename decltype(local)::loaded_state> state;
       auto own = attempt(outcome::damaged, [&](report& r) {
         state.emplace(local.optimizer.start_load(ctx));
         detail::set_reader reader{who, folder_, result.set, state->loader_};
-        staged = reader.read<weight>();
+        staged = reader.read();
         r.balance = reader.reading.balance();
       });
       std::erase_if(untried, [&](checkpoint_set const& set) { return !(set < result.set); });
@@ -179,8 +179,9 @@ class checkpoint_directory {
       auto const why = why_unusable(result.set, ranks);
       if (why.empty()) {
         local.optimizer.restore(*state);
-        detail::place_weights<typename Optimizer::context_type>(
-            who, staged.data(), state->loader_.target().runs, detail::runs_of(all));
+        auto& replicas = *detail::internals::of(local.optimizer).comm;
+        between_replicas(optimizer,
+                         [&] { staged.all_gather(who, ctx, replicas, detail::runs_of(all)); });
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
@@ -373,14 +374,18 @@ class checkpoint_directory {
                      "only some ranks save the residuals' mean; pass the same value on all");
     }
     if (!mean) return std::nullopt;
-    auto const average = [&] {
+    return between_replicas(optimizer, [&] {
       return detail::mean_state(who, ctx, *state.comm, state.where,
                                 detail::view_of(who, state, ctx));
-    };
+    });
+  }
+  //! Returns f(), which communicates between the ranks that have the same part of the model.
+  template <class Optimizer, class F>
+  static auto between_replicas([[maybe_unused]] Optimizer& optimizer, F const& f) {
     if constexpr (detail::has_parts<Optimizer>) {
-      return detail::on_level(*optimizer.ranks_, detail::level::between_nodes, average);
+      return detail::on_level(*optimizer.ranks_, detail::level::between_nodes, f);
     } else {
-      return average();
+      return f();
     }
   }
   //! Writes this rank's file of `now`. Returns what the folder had before, and whether it has the

@@ -9,12 +9,10 @@
 #include <cstdint>
 #include <filesystem>
 #include <fstream>
-#include <span>
 #include <stdexcept>
 #include <string>
 #include <system_error>
 #include <utility>
-#include <vector>
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/listing.hpp>
@@ -22,6 +20,7 @@
 #include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/shared_reading.hpp>
+#include <scape/detail/checkpoint/staged_weights.hpp>
 #include <scape/detail/checkpoint/stream_source.hpp>
 #include <scape/error.hpp>
 
@@ -36,16 +35,15 @@ struct set_reader {
   checkpoint_loader& state;
   shared_reading reading{state};  //!< the set is whole only if the ranks' balances add up to 0
 
-  //! Returns the weights of this rank's part, and gives `state` what the rank needs.
-  template <class Weight>
-  [[nodiscard]] std::vector<Weight> read() {
+  //! Returns this rank's slice of the weights, and gives `state` what the rank needs.
+  [[nodiscard]] staged_weights read() {
     auto const first = describe(who.rank % set.ranks);
     auto const& to = state.target();
-    std::vector<Weight> weights(static_cast<std::size_t>(to.size()));
+    staged_weights weights(to, state.who().rank);
     for (int i = 0; i < first.count; ++i) {
       model_part const part{i, first.count};
       if (part == first || overlap_of(state.old_runs(part), to.runs) > 0)
-        read_part_of_set(part, std::span(weights));
+        read_part_of_set(part, weights);
     }
     state.finish();
     return weights;
@@ -82,21 +80,23 @@ struct set_reader {
     is_format2(set) ? read(format2::reader(who, in)) : read(hashing_reader(who, in));
   }
 
+  static void skip_weights(std::istream& in, index_range range) {
+    constexpr std::streamoff weight = sizeof(float), checksum = sizeof(std::uint64_t);
+    in.seekg(range.size() * weight + checksum, std::ios::cur);
+  }
+
   //! Where the weights belong depends on the buckets, which the header after them has.
   [[nodiscard]] model_part describe(int number) const {
     model_part result;
     with_file(number, [&](std::istream& in, model_part part) {
-      with_weights(in, number, part, [&](auto const&, index_range range) {
-        constexpr std::streamoff weight = sizeof(float), checksum = sizeof(std::uint64_t);
-        in.seekg(range.size() * weight + checksum, std::ios::cur);
-      });
+      with_weights(in, number, part,
+                   [&](auto const&, index_range range) { skip_weights(in, range); });
       stream_source const header(state, in, number, set.ranks, result = part);
     });
     return result;
   }
 
-  template <class Weight>
-  void read_part_of_set(model_part part, std::span<Weight> weights) {
+  void read_part_of_set(model_part part, staged_weights& weights) {
     auto const runs = state.old_runs(part);
     std::int64_t begin = 0;
     for (int node = 0; node < set.ranks / part.count; ++node) {
@@ -105,7 +105,12 @@ struct set_reader {
         if (found != part) fail_checkpoint(who, "the file is of another rank within the node");
         with_weights(in, p, part, [&](auto& from, index_range range) {
           from.expect_same("the first weight", range.begin, std::exchange(begin, range.end));
-          read_weight_values(from, runs_within(runs, range), state.target().runs, weights);
+          auto const stored = runs_within(runs, range);
+          if (stored.empty() || overlap_of(stored, weights.runs()) > 0) {
+            read_weight_values(from, stored, weights.runs(), weights.values());
+          } else {
+            skip_weights(in, range);  // the ranks that take them check them
+          }
         });
         stream_source file(state, in, p, set.ranks, part);
         if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())

@@ -1,0 +1,71 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The weights in host memory while a checkpoint is loaded. Each replica keeps one slice, and they
+//! all-gather the slices once every file has proved intact.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/base/tensor_view.hpp>
+#include <scape/detail/checkpoint/rank_file.hpp>
+#include <scape/detail/comm/gather_values.hpp>
+#include <scape/detail/geometry/buckets.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+//! Slices are equally long, whatever the shards; the last ones are padded.
+class staged_weights {
+ public:
+  staged_weights() = default;
+  staged_weights(geometry const& to, int replica)
+      : all_(to.runs),
+        slice_((to.size() + to.ranks - 1) / to.ranks),
+        own_(runs_within(all_, {replica * slice_, (replica + 1) * slice_})),
+        values_(static_cast<std::size_t>(slice_)) {}
+
+  //! The model's elements in this replica's slice, and the room for them.
+  [[nodiscard]] run_list const& runs() const noexcept { return own_; }
+  [[nodiscard]] std::span<float> values() noexcept { return values_; }
+
+  //! Collective over the replicas, and blocks. `weights` is an argument of for_each_run().
+  template <communicator C, class Weights>
+  void all_gather(caller who, typename C::context_type const& ctx, C& comm,
+                  Weights const& weights) const {
+    using weight = pointee<Weights>;
+    auto const most = piece_for(comm.size());
+    for (std::int64_t first = 0; first < slice_; first += most) {
+      auto const n = std::min(most, slice_ - first);
+      auto const own = values_.begin() + first;
+      auto const all = gather_values(who, ctx, comm, std::vector<float>(own, own + n));
+      std::vector<weight> piece(static_cast<std::size_t>(n));
+      for (int p = 0; p < comm.size(); ++p) {
+        std::transform(all.begin() + p * n, all.begin() + (p + 1) * n, piece.begin(),
+                       [](float x) { return static_cast<weight>(x); });
+        auto const begin = p * slice_ + first;
+        place_weights<typename C::context_type>(who, piece.data(),
+                                                runs_within(all_, {begin, begin + n}), weights);
+      }
+    }
+  }
+
+ private:
+  //! Of each slice in one round, which gathers a small part of the weights and up to 16 MiB.
+  [[nodiscard]] std::int64_t piece_for(int replicas) const noexcept {
+    constexpr std::int64_t rounds = 32, shortest = 256, longest_round = 1 << 22;
+    return std::max(std::min(slice_ / rounds, longest_round / replicas), shortest);
+  }
+
+  run_list all_;
+  std::int64_t slice_ = 0;
+  run_list own_;
+  std::vector<float> values_;
+};
+
+}  // namespace scape::detail

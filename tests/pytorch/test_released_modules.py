@@ -46,8 +46,8 @@ def test_unknown_and_retired_names_are_errors():
     assert not hasattr(scape, "buckets") and not hasattr(scape.bucket, "Buckets")
     with pytest.raises(ModuleNotFoundError):
         import scape.buckets as _  # noqa: F401
-    with pytest.raises(NotImplementedError, match="FlatParameters was internal"):
-        scape.parameters.FlatParameters([])
+    with pytest.raises(NotImplementedError, match="EngineState was internal"):
+        scape.engine_state.EngineState(torch.empty(0), {}, [])
 
 
 def consolidated():

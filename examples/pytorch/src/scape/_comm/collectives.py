@@ -26,6 +26,18 @@ def maximum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
         dist.all_reduce(values, dist.ReduceOp.MAX, group)
 
 
+def reduce_scatter(group: dist.ProcessGroup | None, own: torch.Tensor, whole: torch.Tensor) -> None:
+    """Fills `own` with this rank's block of the sum of `whole`."""
+    with explain_errors():
+        dist.reduce_scatter_tensor(own, whole, group=group)
+
+
+def all_gather(group: dist.ProcessGroup | None, whole: torch.Tensor, own: torch.Tensor) -> None:
+    """Fills `whole` with every rank's `own`, in the group's order."""
+    with explain_errors():
+        dist.all_gather_into_tensor(whole, own, group=group)
+
+
 def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
     """Every rank's `own`, in the group's order."""
     every = [own] * dist.get_world_size(group)

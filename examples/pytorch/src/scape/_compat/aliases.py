@@ -26,7 +26,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
         {name: f"_compat.retired:{name}" for name in ("EngineState", "compose", "zeros")},
     ),
     "scape.feed": ("_step.gradient_queue", {"Feed": "GradientQueue"}),
-    "scape.flat_gradient": ("_compat.retired", {}),
+    "scape.flat_gradient": ("_compat.flat_gradient", {}),
     "scape.gradient_watch": ("_step.gradient_watch", {}),
     "scape.groups": ("_model.groups", {}),
     "scape.heap": ("_comm.heap", {}),
@@ -45,7 +45,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.integrations.saving": ("integrations._shared.saving", {}),
     "scape.integrations.sketch": (
         "_step.sketch",
-        {"mean_gradient_norm": "_compat.retired:mean_gradient_norm"},
+        {"mean_gradient_norm": "_compat.sketch:mean_gradient_norm"},
     ),
     "scape.integrations.untrained_models": ("integrations._shared.untrained_models", {}),
     "scape.joint": ("_step.joint", {}),
@@ -53,7 +53,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.local_optimizer": ("_step.local_optimizer", {}),
     "scape.local_state": ("_state.local", {}),
     "scape.loss_scale": ("_step.loss_scale", {}),
-    "scape.node": ("_compat.retired", {"ALIGNMENT": "NODE_ALIGNMENT"}),
+    "scape.node": ("_compat.node", {}),
     "scape.optimizer_base": ("_optimizer_base", {}),
     "scape.optimizer_state": ("_optimizer_state", {}),
     "scape.parallel": (
@@ -63,8 +63,8 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.parameters": (
         "_model.parameters",
         {
-            "check_options": "_compat.retired:check_options",
-            "FlatParameters": "_compat.retired:FlatParameters",
+            "check_options": "_compat.parameters:check_options",
+            "FlatParameters": "_compat.parameters:FlatParameters",
         },
     ),
     "scape.planner": ("_state.dcp", {}),
@@ -75,7 +75,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.saved_state": ("_state.load", {}),
     "scape.second_optimizer": ("_step.second_optimizer", {}),
     "scape.selection": ("_model.selection", {}),
-    "scape.sliced_node": ("_compat.retired", {"ALIGNMENT": "SLICE_ALIGNMENT"}),
+    "scape.sliced_node": ("_compat.sliced_node", {}),
     "scape.state": (
         "_state.format",
         {"SavedState": "_state.load:SavedState", "bucket_key": "record_key"},
@@ -83,7 +83,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.state_conversion": ("_state.transfer", {"Conversion": "_compat.retired:Conversion"}),
     "scape.state_layout": ("_state.geometry", {"Run": "_compat.retired:Run"}),
     "scape.state_names": ("_state.names", {"match_buckets": "match_sets"}),
-    "scape.state_transfer": ("_compat.retired", {"T": "_comm.collectives:T"}),
+    "scape.state_transfer": ("_compat.state_transfer", {}),
     "scape.step": ("_step.step", {}),
     "scape.survey": ("_model.inventory", {"Survey": "ModelInventory"}),
     "scape.sync": ("_step.replica", {"Squares": "_step.step:Squares", "Sync": "Replica"}),

@@ -14,6 +14,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstdio>
+#include <cstdlib>
 #include <limits>
 #include <memory>
 #include <span>
@@ -369,10 +370,12 @@ TEST_CASE_TEMPLATE("weights and saved state are those of 427423d", Backend, COMM
     MESSAGE("skipped: results are reproducible only with FMA");
     return;
   }
+  bool const all = std::getenv("SCAPE_TEST_ALL_RECORDED") != nullptr;
   for (int turn = 0; auto const where : topologies) {
     ++turn;
     if (!Backend::has_ranks(where.ranks)) continue;
-    auto const wanted = [turn, points = sweep()](int run, front_end how) mutable {
+    auto const wanted = [all, turn, points = sweep()](int run, front_end how) mutable {
+      if (all) return true;
       constexpr int stride = Backend::cuda ? 7 : 1;  // an emulated device is slow
       return (run + turn) % stride == 0 && (run + turn) % 3 == static_cast<int>(how) &&
              !points.skips();

@@ -34,6 +34,8 @@ function(scape_add_mpi_folder program folder mode)
     if(name STREQUAL mpi_hierarchical)
       set(sizes 4)
       set(long_sizes 8)
+    elseif(name STREQUAL mpi_sparse_optimizer)
+      list(PREPEND long_sizes 6)  # the recorded weights of 2 nodes of 3
     endif()
     if(SCAPE_TEST_ALL)
       list(APPEND sizes ${long_sizes})

@@ -51,7 +51,9 @@ struct agreement_record {
   std::array<std::uint64_t, 7> numbers = {};
 
   static constexpr std::size_t words = 13;
-  static constexpr std::array<char const*, 7> names = {"n",
+  static constexpr std::array<char const*, 9> names = {"the operation",
+                                                       "the element type",
+                                                       "n",
                                                        "the number of shards",
                                                        "k",
                                                        "the step",
@@ -73,20 +75,40 @@ struct agreement_record {
 
   bool operator==(agreement_record const&) const = default;
 
-  //! The fields as texts "name is value".
-  [[nodiscard]] std::array<std::string, 9> fields() const {
-    auto const text = [](auto const& chars) {
-      return std::string(chars.begin(), std::ranges::find(chars, '\0'));
-    };
-    std::array<std::string, 9> result = {"the operation is " + text(operation),
-                                         "the element type is " + text(element)};
-    for (std::size_t i = 0; i < numbers.size(); ++i) {
-      result[i + 2] = std::string(names[i]) + " is " + std::to_string(numbers[i]);
-    }
-    return result;
+  //! The value of names[f] as text.
+  [[nodiscard]] std::string field(std::size_t f) const {
+    if (f >= 2) return concat({numbers[f - 2]});
+    auto const text = f == 0 ? std::string_view(operation.data(), operation.size())
+                             : std::string_view(element.data(), element.size());
+    return std::string(text.substr(0, text.find('\0')));
   }
 };
 static_assert(sizeof(agreement_record) == agreement_record::words * sizeof(std::uint64_t));
+
+//! Throws peer_error for the first field that differs, and blames a rank with its rarest value.
+SCAPE_COLD inline void expect_same_fields(caller who, std::span<agreement_record const> all) {
+  std::vector<std::string> values(all.size());
+  auto const votes = [&](std::size_t r) {
+    return std::count(values.begin(), values.end(), values[r]);
+  };
+  for (std::size_t f = 0; f < agreement_record::names.size(); ++f) {
+    for (std::size_t r = 0; r < all.size(); ++r) values[r] = all[r].field(f);
+    std::size_t most = 0;
+    for (std::size_t r = 0; r < all.size(); ++r) {
+      if (votes(r) > votes(most)) most = r;
+    }
+    auto least = most;
+    for (std::size_t r = 0; r < all.size(); ++r) {
+      if (values[r] != values[most] && (least == most || votes(r) <= votes(least))) least = r;
+    }
+    if (least == most) continue;
+    throw peer_error(std::string(who.operation),
+                     concat({"the ranks disagree: ", agreement_record::names[f], " is ",
+                             values[least], " on rank ", least, " and ", values[most], " on rank ",
+                             most, "; give all ranks the same"}),
+                     static_cast<int>(least), who.rank, who.size);
+  }
+}
 
 }  // namespace detail
 
@@ -96,33 +118,10 @@ static_assert(sizeof(agreement_record) == agreement_record::words * sizeof(std::
 template <communicator C>
 void expect_agreement(host_context const& ctx, C& comm, agreement const& own) {
   using record = detail::agreement_record;
-  auto const ranks = static_cast<std::size_t>(comm.size());
   auto const all = gather(ctx, comm, record(own));
-  if (std::ranges::count(all, all.front()) == comm.size()) return;
-
-  std::vector<std::array<std::string, 9>> fields(ranks);
-  std::ranges::transform(all, fields.begin(), &record::fields);
-  for (std::size_t f = 0; f < 9; ++f) {
-    auto const votes = [&](std::size_t r) {
-      return std::ranges::count(fields, fields[r][f], [f](auto const& x) { return x[f]; });
-    };
-    std::size_t most = 0;
-    for (std::size_t r = 0; r < ranks; ++r) {
-      if (votes(r) > votes(most)) most = r;
-    }
-    auto least = most;
-    for (std::size_t r = 0; r < ranks; ++r) {
-      bool const differs = fields[r][f] != fields[most][f];
-      if (differs && (least == most || votes(r) <= votes(least))) least = r;
-    }
-    if (least == most) continue;
-    auto const value = fields[most][f].substr(fields[most][f].find(" is ") + 4);
-    throw peer_error(std::string(own.operation),
-                     "the ranks disagree: " + fields[least][f] + " on rank " +
-                         std::to_string(least) + " and " + value + " on rank " +
-                         std::to_string(most) + "; give all ranks the same",
-                     static_cast<int>(least), comm.rank(), comm.size());
-  }
+  if (std::count(all.begin(), all.end(), all.front()) == comm.size()) return;
+  detail::caller const who{own.operation, comm.rank(), comm.size()};
+  detail::expect_same_fields(who, all);
 }
 
 }  // namespace scape

@@ -26,14 +26,18 @@
 //! For error paths and first steps: compiled once and for size, which is quicker. Never for a
 //! function that is called unconditionally, as all code after that call would count as cold too.
 #define SCAPE_COLD __attribute__((cold, noinline))
+//! For a function with many callers, none in an inner loop: its copies would compile slowly.
+#define SCAPE_NOINLINE __attribute__((noinline))
 #elif defined(_MSC_VER)
 #define SCAPE_RESTRICT __restrict
 #define SCAPE_ALWAYS_INLINE __forceinline
 #define SCAPE_COLD __declspec(noinline)
+#define SCAPE_NOINLINE __declspec(noinline)
 #else
 #define SCAPE_RESTRICT
 #define SCAPE_ALWAYS_INLINE inline
 #define SCAPE_COLD
+#define SCAPE_NOINLINE
 #endif
 
 //! Marks a name that stays for programs written against an earlier release (docs/upgrading.md).

@@ -15,6 +15,8 @@
 #include <string_view>
 #include <utility>
 
+#include <scape/detail/base/concat.hpp>
+
 namespace scape {
 
 //! Where an error was raised.
@@ -30,8 +32,8 @@ struct source_location {
 //! Base of everything scape throws. `rank()` and `size()` are -1 outside a communicator.
 class error : public std::runtime_error {
  public:
-  error(std::string operation, std::string const& what, int rank = -1, int size = -1,
-        source_location where = source_location::current())
+  SCAPE_NOINLINE error(std::string operation, std::string const& what, int rank = -1, int size = -1,
+                       source_location where = source_location::current())
       : std::runtime_error(compose(operation, what, rank, size)),
         operation_(std::move(operation)),
         rank_(rank),
@@ -48,7 +50,7 @@ class error : public std::runtime_error {
                                         int size) {
     std::string text = "scape::";
     text += operation;
-    if (rank >= 0) text += " [rank " + std::to_string(rank) + " of " + std::to_string(size) + "]";
+    if (rank >= 0) text += detail::concat({" [rank ", rank, " of ", size, "]"});
     text += ": ";
     text += what;
     return text;
@@ -139,24 +141,21 @@ void expect(bool ok, caller who, Text const& what,
 }
 
 //! Throws argument_error "<name> is <got>, expected <want>; <advice>" unless got == want.
-inline void expect_equal(caller who, std::string_view name, std::int64_t got, std::int64_t want,
-                         std::string_view advice = {},
-                         source_location where = source_location::current()) {
+SCAPE_NOINLINE inline void expect_equal(caller who, std::string_view name, std::int64_t got,
+                                        std::int64_t want, std::string_view advice = {},
+                                        source_location where = source_location::current()) {
   auto const what = [=] {
-    std::string text(name);
-    text += " is " + std::to_string(got) + ", expected " + std::to_string(want);
-    if (!advice.empty()) (text += "; ") += advice;
-    return text;
+    return concat({name, " is ", got, ", expected ", want, advice.empty() ? "" : "; ", advice});
   };
   expect(got == want, who, what, where);
 }
 
 //! Throws argument_error with both numbers when the scratch memory is too short.
-inline void expect_scratch(caller who, std::size_t got, std::size_t want,
-                           source_location where = source_location::current()) {
+SCAPE_NOINLINE inline void expect_scratch(caller who, std::size_t got, std::size_t want,
+                                          source_location where = source_location::current()) {
   auto const what = [=] {
-    return "the scratch memory has " + std::to_string(got) + " bytes, " + std::to_string(want) +
-           " are needed; see the *_bytes() function";
+    return concat({"the scratch memory has ", got, " bytes, ", want,
+                   " are needed; see the *_bytes() function"});
   };
   expect(got >= want, who, what, where);
 }

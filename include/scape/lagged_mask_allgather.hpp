@@ -70,19 +70,19 @@ class lagged_mask_allgather {
       : layout_(&layout), rank_(rank), lag_(lag), storage_(storage) {
     constexpr auto who = "lagged_mask_allgather";
     detail::expect(lag >= 0, who, "the lag is negative");
-    detail::expect(rank >= 0 && rank < layout.shards(), who,
-                   "rank " + std::to_string(rank) + " is not one of the layout's " +
-                       std::to_string(layout.shards()));
+    detail::expect(
+        rank >= 0 && rank < layout.shards(), who,
+        detail::concat({"rank ", rank, " is not one of the layout's ", layout.shards()}));
     auto const compact = compact_storage_words(layout, lag);
     if (std::ssize(storage) != compact) {
       detail::expect_equal(who, "the length of the storage", std::ssize(storage),
                            storage_words(layout, lag), "see storage_words()");
     }
     inbox_ = storage.subspan(at(compact));
-    in_flight_.resize(at(slots(lag)));
+    in_flight_ = std::vector<flight>(at(slots(lag)));
     counts_.resize(at(layout.shards()));
     for (auto& f : in_flight_) f.bits.reserve(counts_.size());
-    codes_.resize(counts_.size());
+    codes_ = std::vector<detail::mask_code>(counts_.size());
     if (layout.masks_are_blocks()) blocks_ = detail::layout_of_blocks(layout);
   }
 
@@ -98,7 +98,7 @@ class lagged_mask_allgather {
   void assume_exact_counts() noexcept { checked_ = false; }
 
   //! The global mask of `step`, layout.mask_words() words; of no use while it is in flight.
-  [[nodiscard]] std::span<mask_word> global(std::int64_t step) const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> global(std::int64_t step) const noexcept {
     auto const words = at(layout_->mask_words());
     return storage_.subspan(slot(step) * words, words);
   }
@@ -108,7 +108,7 @@ class lagged_mask_allgather {
   }
   //! This rank's block of the mask of `step`, words_per_shard() words; not a part of global(), and
   //! to be left alone from start() to wait().
-  [[nodiscard]] std::span<mask_word> local(std::int64_t step) const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> local(std::int64_t step) const noexcept {
     auto const words = at(layout_->words_per_shard());
     return storage_.subspan(masks().size() + slot(step) * words, words);
   }
@@ -204,7 +204,8 @@ class lagged_mask_allgather {
     for (std::int64_t s = 0; s < slots(lag_); ++s) wait(ctx, s);
   }
   [[nodiscard]] bool in_flight() const noexcept {
-    return std::ranges::any_of(in_flight_, [](auto const& f) { return f.handle.has_value(); });
+    return std::any_of(in_flight_.begin(), in_flight_.end(),
+                       [](auto const& f) { return f.handle.has_value(); });
   }
   //! Drops the handles of what is in flight, which leaves these masks undefined.
   void forget() noexcept {
@@ -244,7 +245,7 @@ class lagged_mask_allgather {
     return at(step) % at(slots(lag_));
   }
   //! Where the mask of `step` arrives.
-  [[nodiscard]] std::span<mask_word> inbox(std::int64_t step) const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> inbox(std::int64_t step) const noexcept {
     auto const words = at(layout_->mask_words());
     return inbox_.empty() ? global(step) : inbox_.subspan(slot(step) * words, words);
   }
@@ -254,7 +255,7 @@ class lagged_mask_allgather {
     runtime::enqueue_copy(who, ctx, to.data(), from.data(), from.size_bytes());
   }
 
-  void expect_apart(detail::caller who, std::span<std::byte> scratch) const {
+  SCAPE_NOINLINE void expect_apart(detail::caller who, std::span<std::byte> scratch) const {
     using detail::named_buffer;
     detail::scratch_lease::expect_free(who, scratch);
     detail::expect_disjoint(
@@ -288,7 +289,7 @@ class lagged_mask_allgather {
   }
   //! Fills codes_ and returns the words that each rank sends: an even number where there is room,
   //! because NCCL copies blocks byte by byte unless they are aligned to 16 bytes.
-  std::int64_t plan_codes(std::span<std::int64_t const> bits, bool in_blocks) {
+  SCAPE_NOINLINE std::int64_t plan_codes(std::span<std::int64_t const> bits, bool in_blocks) {
     auto const unit = in_blocks ? layout_->block_length() : 1;
     std::int64_t longest = 0;
     for (int p = 0; p < layout_->shards(); ++p) {

@@ -121,7 +121,7 @@ class layout {
   };
 
   //! One sparse span of n elements.
-  layout(std::int64_t n, int shards, layout_options const& options = {})
+  SCAPE_NOINLINE layout(std::int64_t n, int shards, layout_options const& options = {})
       : layout(n, shards, {{.name = "parameters", .offset = 0, .length = n}}, options) {}
 
   //! Spans in ascending order, covering [0, n) without gaps or overlaps. Takes time linear in
@@ -134,28 +134,34 @@ class layout {
         block_length_(options.block_length),
         spans_(std::move(spans)) {
     detail::expect(shards >= 1, "layout",
-                   "the number of shards is " + std::to_string(shards) + ", expected at least 1");
+                   detail::concat({"the number of shards is ", shards, ", expected at least 1"}));
     detail::expect_at_most("layout", "the number of shards", shards, max_shards);
     auto const most = largest / (shards + std::int64_t{1});
-    detail::expect(
-        n >= 0 && n <= most, "layout",
-        "the length n is " + std::to_string(n) + ", expected 0 to " + std::to_string(most));
+    detail::expect(n >= 0 && n <= most, "layout",
+                   detail::concat({"the length n is ", n, ", expected 0 to ", most}));
     detail::expect(block_length_ == 1 || block_length_ == 8 || block_length_ == 16, "layout",
-                   "block_length is " + std::to_string(block_length_) + ", expected 1, 8 or 16");
+                   detail::concat({"block_length is ", block_length_, ", expected 1, 8 or 16"}));
     place_shards(options);
     check_spans();
     if (options.balance) balance_shards(options);
-    masks_are_blocks_ =
-        block_length_ > 1 && std::ranges::all_of(begins_, [&](auto b) { return ends_block(b); });
+    masks_are_blocks_ = block_length_ > 1 && std::all_of(begins_.begin(), begins_.end(),
+                                                         [&](auto b) { return ends_block(b); });
     for (auto const& span : spans_) {
       parameter_groups_ = std::max(parameter_groups_, span.group + 1);
       has_scales_ = has_scales_ || span.lr_scale != 1 || span.decay_scale != 1;
     }
     std::size_t next_span = 0;
     for (int p = 0; p < shards_; ++p) add_shard(p, options.scope, next_span);
-    has_frozen_ = std::ranges::any_of(ranges_, &group_range::frozen);
-    mask_counts_.assign(at(shards_), words_per_shard());
+    has_frozen_ =
+        std::any_of(ranges_.begin(), ranges_.end(), [](auto const& r) { return r.frozen; });
+    assign(mask_counts_, at(shards_), words_per_shard());
   }
+
+  SCAPE_NOINLINE layout(layout const&) = default;
+  SCAPE_NOINLINE layout(layout&&) noexcept = default;
+  SCAPE_NOINLINE layout& operator=(layout const&) = default;
+  SCAPE_NOINLINE layout& operator=(layout&&) noexcept = default;
+  SCAPE_NOINLINE ~layout() = default;
 
   [[nodiscard]] std::int64_t size() const noexcept { return size_; }
   [[nodiscard]] int shards() const noexcept { return shards_; }
@@ -218,15 +224,15 @@ class layout {
 
   //! Counts of a step at `density`, every density (own ones too) raised to `exponent`: 1 is the
   //! density itself and 0 is dense, with a geometric ramp between. Allocates only if `plan` is new.
-  void plan(double density, double exponent, send_plan& plan) const {
+  SCAPE_NOINLINE void plan(double density, double exponent, send_plan& plan) const {
     detail::expect(density >= 0 && density <= 1, "layout::plan", "density is outside [0, 1]");
     detail::expect(exponent >= 0 && exponent <= 1, "layout::plan", "exponent is outside [0, 1]");
     auto const effective = [exponent](double d) {
       return exponent == 1 ? d : std::pow(d, exponent);
     };
-    plan.counts.assign(static_cast<std::size_t>(shards_), 0);
-    plan.offsets.assign(at(shards_) + 1, 0);
-    plan.group_k.assign(groups_.size(), 0);
+    assign(plan.counts, at(shards_), 0);
+    assign(plan.offsets, at(shards_) + 1, 0);
+    assign(plan.group_k, groups_.size(), 0);
     plan.whole_blocks = masks_are_blocks_;
     for (int p = 0; p < shards_; ++p) {
       for (auto g = first_group_[at(p)]; g != first_group_[at(p) + 1]; ++g) {
@@ -301,13 +307,18 @@ class layout {
   static constexpr auto longest_shard = (std::int64_t{1} << 33) - 1;  // for top-k
 
   static std::size_t at(int shard) noexcept { return static_cast<std::size_t>(shard); }
+  SCAPE_NOINLINE static void assign(std::vector<std::int64_t>& to, std::size_t n,
+                                    std::int64_t value) {
+    to.resize(n);
+    std::ranges::fill(to, value);
+  }
 
   void place_shards(layout_options const& options) {
     if (options.boundaries.empty()) {
       detail::expect(options.alignment >= 1 && options.alignment <= largest / (shards_ + 1),
                      "layout",
-                     "alignment is " + std::to_string(options.alignment) +
-                         ", expected at least 1 and not more than a shard can hold");
+                     detail::concat({"alignment is ", options.alignment,
+                                     ", expected at least 1 and not more than a shard can hold"}));
       auto const share = size_ / shards_ + (size_ % shards_ != 0 ? 1 : 0);
       auto const length = (share + options.alignment - 1) / options.alignment * options.alignment;
       for (int p = 0; p <= shards_; ++p) begins_.push_back(std::min(p * length, size_));
@@ -317,27 +328,28 @@ class layout {
                            "give P + 1 values from 0 to n");
       detail::expect_equal("layout", "the first boundary", options.boundaries.front(), 0);
       detail::expect_equal("layout", "the last boundary", options.boundaries.back(), size_);
-      detail::expect(std::ranges::is_sorted(options.boundaries), "layout",
+      detail::expect(std::is_sorted(options.boundaries.begin(), options.boundaries.end()), "layout",
                      "the boundaries are not ascending");
       begins_ = options.boundaries;
     }
     for (int p = 0; p < shards_; ++p) max_shard_size_ = std::max(max_shard_size_, shard_size(p));
     detail::expect(max_shard_size_ <= longest_shard, "layout",
-                   "the longest shard has " + std::to_string(max_shard_size_) +
-                       " elements, at most " + std::to_string(longest_shard) + " are possible");
+                   detail::concat({"the longest shard has ", max_shard_size_, " elements, at most ",
+                                   longest_shard, " are possible"}));
   }
 
   //! Replaces equal shards.
-  void balance_shards(layout_options const& options) {
+  SCAPE_COLD void balance_shards(layout_options const& options) {
     auto const density = options.balance.value_or(1);
     detail::expect(detail::is_finite(density) && density >= 0 && density <= 1, "layout",
-                   "balance is " + std::to_string(density) + ", expected a density from 0 to 1");
+                   detail::concat({"balance is ", std::to_string(density),
+                                   ", expected a density from 0 to 1"}));
     detail::expect(options.boundaries.empty(), "layout", "give balance or boundaries, not both");
-    std::vector<detail::cost_run> runs;
-    for (auto const& s : spans_) {
+    std::vector<detail::cost_run> runs(spans_.size());
+    for (std::size_t i = 0; auto const& s : spans_) {
       auto const fixed = s.policy == span_policy::always ? 1.0 : 0.0;
       auto const sent = s.policy == span_policy::sparse ? s.density.value_or(density) : fixed;
-      runs.push_back({s.offset + s.length, detail::element_cost(sent)});
+      runs[i++] = {s.offset + s.length, detail::element_cost(sent)};
     }
     if (runs.empty()) return;
     auto const longest = std::min(max_shard_size_ + max_shard_size_ / 8, longest_shard);
@@ -353,18 +365,17 @@ class layout {
   void check_spans() const {
     std::int64_t next = 0;
     for (auto const& s : spans_) {
-      auto const name = "span '" + s.name + "'";
-      detail::expect_equal("layout", "the offset of " + name, s.offset, next,
+      auto const name = detail::concat({"span '", s.name, "'"});
+      detail::expect_equal("layout", detail::concat({"the offset of ", name}), s.offset, next,
                            "spans are ascending and cover [0, n) without gaps or overlaps");
       detail::expect(s.length >= 0 && s.length <= size_ - next, "layout",
-                     name + " has length " + std::to_string(s.length) + ", " +
-                         std::to_string(size_ - next) +
-                         " elements are left of n = " + std::to_string(size_));
-      detail::expect(s.group >= 0 && s.group < most_groups, "layout",
-                     name + " has group " + std::to_string(s.group) + ", expected 0 to " +
-                         std::to_string(most_groups - 1));
+                     detail::concat({name, " has length ", s.length, ", ", size_ - next,
+                                     " elements are left of n = ", size_}));
+      detail::expect(
+          s.group >= 0 && s.group < most_groups, "layout",
+          detail::concat({name, " has group ", s.group, ", expected 0 to ", most_groups - 1}));
       detail::expect(!s.density || (*s.density >= 0 && *s.density <= 1), "layout",
-                     name + " has a density outside [0, 1]");
+                     [&] { return name + " has a density outside [0, 1]"; });
       detail::expect(detail::is_finite(s.lr_scale) && detail::is_finite(s.decay_scale), "layout",
                      [&] { return name + " has a scale that is not finite"; });
       next += s.length;
@@ -420,8 +431,8 @@ class layout {
   }
 
   //! The whole blocks of a sparse span's range compete, and its ragged ends are always sent.
-  void add_blocks(std::optional<std::size_t>& shared, std::optional<std::size_t>& always,
-                  parameter_span const& s, index_range range) {
+  SCAPE_COLD void add_blocks(std::optional<std::size_t>& shared, std::optional<std::size_t>& always,
+                             parameter_span const& s, index_range range) {
     index_range const blocks{(range.begin + block_length_ - 1) / block_length_,
                              range.end / block_length_};
     auto const add_always = [&](index_range part) {
@@ -434,7 +445,7 @@ class layout {
     add_always({whole.end, range.end});
   }
 
-  static void append(std::vector<index_range>& ranges, index_range next) {
+  SCAPE_NOINLINE static void append(std::vector<index_range>& ranges, index_range next) {
     if (!ranges.empty() && ranges.back().end == next.begin) {
       ranges.back().end = next.end;
     } else {
@@ -443,8 +454,9 @@ class layout {
   }
 
   //! `shared` is the index of this shard's shared group of the span's policy, once there is one.
-  selection_group& add_range(std::optional<std::size_t>& shared, parameter_span const& s,
-                             topk_scope scope, index_range range) {
+  SCAPE_NOINLINE selection_group& add_range(std::optional<std::size_t>& shared,
+                                            parameter_span const& s, topk_scope scope,
+                                            index_range range) {
     bool const alone =
         s.policy == span_policy::sparse && (s.density || scope == topk_scope::tensor);
     if (alone || !shared) {

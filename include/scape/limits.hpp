@@ -25,11 +25,10 @@ inline constexpr int max_in_flight = 4096;     //!< thread_options::in_flight
 namespace detail {
 
 //! Throws argument_error with both numbers if `value` exceeds `limit`.
-inline void expect_at_most(caller who, std::string_view name, std::int64_t value,
-                           std::int64_t limit) {
+SCAPE_NOINLINE inline void expect_at_most(caller who, std::string_view name, std::int64_t value,
+                                          std::int64_t limit) {
   expect(value <= limit, who, [&] {
-    return std::string(name) + " is " + std::to_string(value) + ", the limit is " +
-           std::to_string(limit);
+    return concat({name, " is ", value, ", the limit is ", limit});
   });
 }
 
@@ -39,9 +38,8 @@ inline void expect_at_most(caller who, std::string_view name, std::int64_t value
                                                    std::string_view what) {
   auto const refusal = [&](char const* cause) {
     return resource_error(std::string(who.operation),
-                          "the system cannot provide " + std::to_string(count) + " " +
-                              std::string(what) + " (" + cause +
-                              "); ask for fewer, or raise the process's limits",
+                          concat({"the system cannot provide ", count, " ", what, " (", cause,
+                                  "); ask for fewer, or raise the process's limits"}),
                           who.rank, who.size);
   };
   try {

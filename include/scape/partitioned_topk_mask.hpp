@@ -42,8 +42,9 @@ struct topk_options {
 namespace detail {
 
 //! The arguments of a selection, but for its scratch memory.
-inline void expect_selection(caller who, layout const& layout, send_plan const& plan, int shard,
-                             std::span<mask_word const> mask, topk_options const& options) {
+SCAPE_NOINLINE inline void expect_selection(caller who, layout const& layout, send_plan const& plan,
+                                            int shard, std::span<mask_word const> mask,
+                                            topk_options const& options) {
   expect_shard(who, layout, shard);
   auto const groups = layout.groups(shard);
   expect_equal(who, "the number of words of the mask", std::ssize(mask), layout.words_per_shard());
@@ -57,26 +58,27 @@ inline void expect_selection(caller who, layout const& layout, send_plan const& 
   }
   auto const first = layout.first_group(shard);
   expect(plan.group_k.size() >= first + groups.size(), who, [&] {
-    return "the plan has " + std::to_string(plan.group_k.size()) + " groups, at least " +
-           std::to_string(first + groups.size()) + " are needed; use layout.plan()";
+    return concat({"the plan has ", plan.group_k.size(), " groups, at least ",
+                   first + groups.size(), " are needed; use layout.plan()"});
   });
   for (std::size_t g = 0; g < groups.size(); ++g) {
     auto const k = plan.group_k[first + g];
     expect(k >= 0 && k <= groups[g].length, who, [&] {
-      return "k of group " + std::to_string(g) + " is " + std::to_string(k) + ", the group has " +
-             std::to_string(groups[g].length) + " elements";
+      return concat(
+          {"k of group ", g, " is ", k, ", the group has ", groups[g].length, " elements"});
     });
     bool const whole = !groups[g].blocks.empty() && k % layout.block_length() == 0;
     expect(layout.block_length() == 1 || whole || k == 0 || k == groups[g].length, who, [&] {
-      return "k of group " + std::to_string(g) + " is " + std::to_string(k) +
-             ", which is no number of whole blocks; use layout.plan()";
+      return concat(
+          {"k of group ", g, " is ", k, ", which is no number of whole blocks; use layout.plan()"});
     });
   }
 }
 
 //! Checks that the scratch memory has `needed` bytes, and that no buffers of a selection overlap.
-inline void expect_selection_memory(caller who, std::span<std::byte> scratch, std::size_t needed,
-                                    std::span<mask_word> mask, topk_options const& options) {
+SCAPE_NOINLINE inline void expect_selection_memory(caller who, std::span<std::byte> scratch,
+                                                   std::size_t needed, std::span<mask_word> mask,
+                                                   topk_options const& options) {
   expect_scratch(who, scratch.size(), needed);
   scratch_lease::expect_free(who, scratch);
   expect_disjoint(who,
@@ -177,7 +179,7 @@ void select_groups(caller who, Context const& ctx, layout const& layout, send_pl
 //! element of the longest shard and about 130 kB, or less if that has fewer than 2^13 elements. The
 //! .cuh has the one for a cuda_context. Block top-k adds about 4 bytes per block.
 template <execution_context Context = host_context>
-std::size_t partitioned_topk_mask_bytes(layout const& layout) {
+SCAPE_NOINLINE std::size_t partitioned_topk_mask_bytes(layout const& layout) {
   static_assert(std::same_as<Context, host_context>, "include <scape/partitioned_topk_mask.cuh>");
   return detail::topk::scratch_bytes(layout.max_shard_size()) +
          detail::block_scratch::bytes(layout);
@@ -213,7 +215,8 @@ void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_p
   detail::select_groups(
       op, ctx, layout, plan, shard, detail::checked_score(statistic), mask, options, blocks,
       [&](auto const& ranking, detail::topk_task const& t) {
-        detail::topk::selection(inner, t.ranges, t.length, t.exclude, ranking, t.k, t.mask,
+        auto const& ranked = detail::topk::shared_if<detail::topk::shares_selection<F>>(ranking);
+        detail::topk::selection(inner, t.ranges, t.length, t.exclude, ranked, t.k, t.mask,
                                 options.nan == nan_policy::last)
             .run(t.hint);
       },

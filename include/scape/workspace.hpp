@@ -56,7 +56,7 @@ class workspace_size {
   constexpr workspace_size& add(std::int64_t count) noexcept {
     return add_bytes(detail::saturated_bytes(count, sizeof(T)));
   }
-  constexpr workspace_size& add_bytes(std::size_t bytes) noexcept {
+  SCAPE_NOINLINE constexpr workspace_size& add_bytes(std::size_t bytes) noexcept {
     bytes_ = detail::saturated_sum(bytes_, detail::align_up(bytes));
     return *this;
   }
@@ -84,10 +84,7 @@ class arena {
   [[nodiscard]] std::span<T> take(std::int64_t count) {
     auto const bytes = detail::saturated_bytes(count, sizeof(T));
     if (bytes == 0) return {};
-    if (used_ > size_ || bytes > size_ - used_) refuse(bytes);
-    auto* piece = begin_ + used_;
-    used_ += detail::align_up(bytes);
-    return {reinterpret_cast<T*>(piece), static_cast<std::size_t>(count)};
+    return {reinterpret_cast<T*>(take_bytes(bytes)), static_cast<std::size_t>(count)};
   }
 
   [[nodiscard]] std::span<std::byte> rest() const noexcept {
@@ -96,10 +93,16 @@ class arena {
   }
 
  private:
+  SCAPE_NOINLINE std::byte* take_bytes(std::size_t bytes) {
+    if (used_ > size_ || bytes > size_ - used_) refuse(bytes);
+    auto* piece = begin_ + used_;
+    used_ += detail::align_up(bytes);
+    return piece;
+  }
   [[noreturn]] SCAPE_COLD void refuse(std::size_t bytes) const {
-    who_.fail("the workspace has " + std::to_string(size_) + " bytes, at least " +
-              std::to_string(detail::saturated_sum(used_, bytes)) +
-              " are needed; ask the matching *_bytes() function for the size");
+    who_.fail(detail::concat({"the workspace has ", size_, " bytes, at least ",
+                              detail::saturated_sum(used_, bytes),
+                              " are needed; ask the matching *_bytes() function for the size"}));
   }
 
   detail::caller who_;

@@ -179,11 +179,10 @@ class thread_group {
 
   //! The communicator of one rank, at most one at a time (argument_error).
   [[nodiscard]] thread_communicator communicator(int rank) {
-    detail::expect(
-        rank >= 0 && rank < size(), "thread_group",
-        "rank " + std::to_string(rank) + " is not in a group of " + std::to_string(size()));
+    detail::expect(rank >= 0 && rank < size(), "thread_group",
+                   detail::concat({"rank ", rank, " is not in a group of ", size()}));
     detail::expect(engine_.join(rank), "thread_group",
-                   "rank " + std::to_string(rank) + " already has a communicator");
+                   detail::concat({"rank ", rank, " already has a communicator"}));
     return {engine_, rank};
   }
 
@@ -196,9 +195,9 @@ class thread_group {
 
   static int expect_valid(int size, thread_options const& options) {
     detail::expect(size >= 1, "thread_group",
-                   "the size is " + std::to_string(size) + ", expected 1 or more");
+                   detail::concat({"the size is ", size, ", expected 1 or more"}));
     detail::expect(options.in_flight >= 1, "thread_group",
-                   "in_flight is " + std::to_string(options.in_flight) + ", expected 1 or more");
+                   detail::concat({"in_flight is ", options.in_flight, ", expected 1 or more"}));
     detail::expect_at_most("thread_group", "the size", size, max_thread_ranks);
     detail::expect_at_most("thread_group", "in_flight", options.in_flight, max_in_flight);
     detail::expect(options.deadline.count() >= 0, "thread_group", "the deadline is negative");

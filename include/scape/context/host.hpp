@@ -120,22 +120,32 @@ struct host_context {
   //! Calls f(part, parts) on no more threads than so many elements are worth, 128 at most.
   template <class F>
   void parallel(std::int64_t elements, F&& f) const {
+    auto call = [&f](int part, int parts) { f(part, parts); };
+    run_parts(elements, &call, [](void* self, int part, int parts) {
+      (*static_cast<decltype(call)*>(self))(part, parts);
+    });
+  }
+  static constexpr int most_parts = 128;
+
+ private:
+  //! Through a pointer, so that a loop is compiled once for one thread and for several.
+  SCAPE_NOINLINE void run_parts(std::int64_t elements, void* self,
+                                void (*f)(void*, int, int)) const {
     auto const parts = static_cast<int>(
         std::clamp<std::int64_t>(elements >> 15, 1, std::min(threads(), most_parts)));
-    if (parts == 1) return f(0, 1);
+    if (parts == 1) return f(self, 0, 1);
     auto call = [&](int part) {
-      if (part < parts) f(part, parts);
+      if (part < parts) f(self, part, parts);
     };
     pool->run(call);
   }
-  static constexpr int most_parts = 128;
 };
 
 namespace detail {
 
 //! Part `part` of [0, n) cut into `parts` nearly equal ranges.
-constexpr std::pair<std::int64_t, std::int64_t> part_of(std::int64_t n, int part,
-                                                        int parts) noexcept {
+SCAPE_NOINLINE constexpr std::pair<std::int64_t, std::int64_t> part_of(std::int64_t n, int part,
+                                                                       int parts) noexcept {
   auto const at = [&](int i) { return n / parts * i + (n % parts) * i / parts; };
   return {at(part), at(part + 1)};
 }

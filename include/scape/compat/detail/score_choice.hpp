@@ -60,6 +60,7 @@ template <class Rule, class Statistic>
 
 template <class Statistic, class Gradient>
 struct statistic_score {
+  static constexpr bool shares_selection = true;  //!< see host/topk.hpp
   Statistic statistic;
   shard_view<Gradient> s;
   SCAPE_HOST_DEVICE float operator()(std::int64_t i) const {

@@ -37,7 +37,8 @@ inline std::vector<std::int64_t> fill_shards(std::span<cost_run const> runs, int
   for (int p = 0; p < shards; ++p) {
     auto end = boundaries.back(), left = budget;
     auto const limit = std::min(end + longest, n);
-    for (auto run = std::ranges::upper_bound(runs, end, {}, &cost_run::end); end < limit; ++run) {
+    auto const is_past = [&](cost_run const& r) { return r.end <= end; };
+    for (auto run = std::partition_point(runs.begin(), runs.end(), is_past); end < limit; ++run) {
       auto const taken = std::min(std::min(run->end, limit) - end, left / run->cost);
       left -= taken * run->cost;
       end += taken;

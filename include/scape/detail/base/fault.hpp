@@ -31,16 +31,15 @@ struct fault {
 };
 
 //! Throws argument_error for a fault of this rank's mask, and peer_error for one of a peer.
-[[noreturn]] inline void throw_fault(caller who, fault const& f) {
+[[noreturn]] SCAPE_COLD inline void throw_fault(caller who, fault const& f) {
   auto const where = std::to_string(f.where);
   if (f.kind == fault_kind::bit_count) {
-    who.fail("the mask has " + std::to_string(f.got) + " bits in shard " + where + ", expected " +
-             std::to_string(f.want) +
-             " from the plan or the sums; plan_from_mask counts the bits of any mask");
+    who.fail(concat({"the mask has ", f.got, " bits in shard ", where, ", expected ", f.want,
+                     " from the plan or the sums; plan_from_mask counts the bits of any mask"}));
   }
   if (f.kind == fault_kind::stray_bit) {
-    who.fail("the mask has bit " + std::to_string(f.got) + " of shard " + where +
-             " set, which is frozen or beyond the shard's " + std::to_string(f.want) + " elements");
+    who.fail(concat({"the mask has bit ", f.got, " of shard ", where,
+                     " set, which is frozen or beyond the shard's ", f.want, " elements"}));
   }
   auto const* what = " did not deliver its message";
   if (f.kind == fault_kind::peer_refused) {
@@ -50,7 +49,8 @@ struct fault {
   } else if (f.kind == fault_kind::peer_out_of_order) {
     what = " waited for another all-reduce; all ranks must wait for them in the same order";
   }
-  throw peer_error(std::string(who.operation), "rank " + where + what, f.where, who.rank, who.size);
+  throw peer_error(std::string(who.operation), concat({"rank ", where, what}), f.where, who.rank,
+                   who.size);
 }
 
 //! A fault with its caller, in memory that both a device and the host can reach.

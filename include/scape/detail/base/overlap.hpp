@@ -39,13 +39,12 @@ struct named_buffer {
 };
 
 //! Throws argument_error if a buffer that is written overlaps any other buffer.
-inline void expect_disjoint(caller who, std::initializer_list<named_buffer> written,
-                            std::initializer_list<named_buffer> read = {}) {
+SCAPE_NOINLINE inline void expect_disjoint(caller who, std::initializer_list<named_buffer> written,
+                                           std::initializer_list<named_buffer> read = {}) {
   for (auto const& buffer : written) {
     auto const check = [&](named_buffer const& other) {
       expect(&other == &buffer || !buffer.overlaps(other), who, [&] {
-        return std::string(buffer.name) + " overlaps " + std::string(other.name) +
-               "; pass separate memory";
+        return concat({buffer.name, " overlaps ", other.name, "; pass separate memory"});
       });
     };
     for (auto const& other : written) check(other);

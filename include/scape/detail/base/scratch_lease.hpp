@@ -21,11 +21,12 @@ namespace scape::detail {
 class scratch_lease {
  public:
   //! Throws argument_error if some of the memory is leased.
-  static void expect_free(caller who, std::span<std::byte> scratch) {
+  SCAPE_NOINLINE static void expect_free(caller who, std::span<std::byte> scratch) {
     auto& all = leases();
     std::lock_guard const lock(all.mutex);
     named_buffer const wanted("", scratch);
-    expect(std::ranges::none_of(all.buffers, [&](auto const& b) { return b.overlaps(wanted); }),
+    expect(std::none_of(all.buffers.begin(), all.buffers.end(),
+                        [&](auto const& b) { return b.overlaps(wanted); }),
            who,
            "the scratch memory is in use by a collective that has not been waited for; give each "
            "collective in flight scratch memory of its own");

@@ -25,7 +25,7 @@ struct collective_name {
 
 inline std::string describe(collective_name const& name) {
   std::string text(name.operation);
-  if (name.bytes >= 0) text += " of " + std::to_string(name.bytes) + " bytes";
+  if (name.bytes >= 0) text += concat({" of ", name.bytes, " bytes"});
   return text;
 }
 
@@ -37,19 +37,17 @@ inline void copy_bytes(std::byte* to, std::byte const* from, std::int64_t bytes)
 //! Checks a buffer with one block per rank.
 inline void expect_blocks(caller who, std::string_view name, std::span<std::byte const> buffer,
                           std::string_view counts_name, std::span<std::int64_t const> counts) {
-  auto const named = [&](int r) {
-    return std::string(counts_name) + "[" + std::to_string(r) + "]";
-  };
+  auto const named = [&](int r) { return concat({counts_name, "[", r, "]"}); };
   if (std::ssize(counts) != who.size) {
-    expect_equal(who, "the length of " + std::string(counts_name), std::ssize(counts), who.size,
+    expect_equal(who, concat({"the length of ", counts_name}), std::ssize(counts), who.size,
                  "one per rank");
   }
   std::int64_t total = 0;
   for (int r = 0; r < who.size; ++r) {
     auto const count = counts[static_cast<std::size_t>(r)];
     expect(count >= 0 && count <= std::numeric_limits<std::int64_t>::max() - total, who, [&] {
-      return named(r) + " is " + std::to_string(count) +
-             (count < 0 ? ", expected 0 or more" : ", which overflows the sum");
+      return concat({named(r), " is ", count,
+                     count < 0 ? ", expected 0 or more" : ", which overflows the sum"});
     });
     total += count;
   }
@@ -74,7 +72,7 @@ inline void expect_all_gather(caller who, std::span<std::byte const> send,
   auto const own = counts[static_cast<std::size_t>(who.rank)];
   if (std::ssize(send) != own) {
     expect_equal(who, "the number of bytes of send", std::ssize(send), own,
-                 "counts[" + std::to_string(who.rank) + "]");
+                 concat({"counts[", who.rank, "]"}));
   }
   if (send.empty()) return;
   auto const begin = reinterpret_cast<std::uintptr_t>(send.data());
@@ -92,8 +90,8 @@ inline void expect_exchange(caller who, std::span<std::byte const> send,
   expect_blocks(who, "recv", recv, "recv_counts", recv_counts);
   auto const own = static_cast<std::size_t>(who.rank);
   if (recv_counts[own] != send_counts[own]) {
-    expect_equal(who, "recv_counts[" + std::to_string(who.rank) + "]", recv_counts[own],
-                 send_counts[own], "what this rank sends to itself");
+    expect_equal(who, concat({"recv_counts[", who.rank, "]"}), recv_counts[own], send_counts[own],
+                 "what this rank sends to itself");
   }
 }
 

@@ -24,7 +24,7 @@ class [[nodiscard]] basic_handle {
   basic_handle() noexcept = default;
   basic_handle(Engine& engine, Operation const& operation) noexcept
       : engine_(&engine), operation_(operation) {}
-  basic_handle(basic_handle&& other) noexcept { swap(other); }
+  SCAPE_NOINLINE basic_handle(basic_handle&& other) noexcept { swap(other); }
   basic_handle& operator=(basic_handle&& other) noexcept {
     basic_handle(std::move(other)).swap(*this);
     return *this;
@@ -40,7 +40,7 @@ class [[nodiscard]] basic_handle {
   }
   //! Waits on the host, and on streams leaves the operation to itself. If an exception destroys it
   //! before `wait`, it ends the communicator.
-  ~basic_handle() {
+  SCAPE_NOINLINE ~basic_handle() {
     if (engine_ == nullptr) return;
     if (std::uncaught_exceptions() > exceptions_) {
       engine_->abandon(operation_);

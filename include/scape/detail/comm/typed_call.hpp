@@ -49,10 +49,10 @@ struct typed_call : call_signature {
 };
 
 //! For example "send of 12 float to rank 1".
-inline std::string describe(call_signature const& call) {
+SCAPE_COLD inline std::string describe(call_signature const& call) {
   std::string text(name_of(call.kind));
   if (!call.element.empty()) {
-    text += " of " + std::to_string(call.total) + " " + std::string(call.element);
+    text += concat({" of ", call.total, " ", call.element});
   }
   if (call.root >= 0) {
     text += (call.is_send() ? " to rank " : " from rank ") + std::to_string(call.root);

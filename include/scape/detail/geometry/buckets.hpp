@@ -115,7 +115,8 @@ struct geometry {
   //! Whether the boundaries, as of a file, cut each run into a shard per rank.
   [[nodiscard]] bool is_consistent() const noexcept {
     auto const shards = static_cast<std::size_t>(ranks);
-    if (boundaries.size() != runs.size() * shards + 1 || !std::ranges::is_sorted(boundaries))
+    if (boundaries.size() != runs.size() * shards + 1 ||
+        !std::is_sorted(boundaries.begin(), boundaries.end()))
       return false;
     for (std::size_t b = 0; b <= runs.size(); ++b) {
       if (boundaries[b * shards] != length_of(std::span(runs).first(b))) return false;
@@ -173,8 +174,8 @@ struct state_placement {
       auto const ends_word = [&](std::int64_t b) {
         return b % mask_word_bits == 0 || b == run.size();
       };
-      expect(std::ranges::all_of(options.boundaries, ends_word), "sparse_optimizer",
-             "a bucket's shards must begin at multiples of 64");
+      expect(std::all_of(options.boundaries.begin(), options.boundaries.end(), ends_word),
+             "sparse_optimizer", "a bucket's shards must begin at multiples of 64");
     }
     layouts.emplace_back(run.size(), ranks, std::move(spans), options);
   }

@@ -75,8 +75,8 @@ inline void decode_mask(caller who, host_context const&, std::span<mask_word con
   auto const stray = count_bits(mask, {code.elements, std::ssize(mask) * mask_word_bits});
   if (count_set(mask) == code.bits && stray == 0) return;
   throw peer_error(std::string(who.operation),
-                   "the mask that rank " + std::to_string(from) + " sent is damaged", from,
-                   who.rank, who.size);
+                   concat({"the mask that rank ", from, " sent is damaged"}), from, who.rank,
+                   who.size);
 }
 //! The blocks of a global mask, but for this rank's, from as many codes in blocks of one length.
 inline void decode_masks(caller who, host_context const& ctx, std::span<mask_word const> in,

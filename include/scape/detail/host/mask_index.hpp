@@ -31,8 +31,8 @@ struct mask_index<host_context> {
 
   //! Throws argument_error unless each shard has its count of bits, all on trained elements.
   //! Initializes `outcome` if that is given.
-  static void check(caller who, host_context const&, masked_shards& shards, arena&,
-                    verdict* outcome = nullptr) {
+  SCAPE_NOINLINE static void check(caller who, host_context const&, masked_shards& shards, arena&,
+                                   verdict* outcome = nullptr) {
     std::uint64_t fingerprint = 0;
     auto const words = shards.words();
     for (int s = 0; s < shards.size(); ++s) {

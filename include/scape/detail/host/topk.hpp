@@ -12,6 +12,7 @@
 #include <atomic>
 #include <bit>
 #include <cmath>
+#include <concepts>
 #include <cstddef>
 #include <cstdint>
 #include <cstdlib>
@@ -75,14 +76,80 @@ inline std::size_t scratch_bytes(std::int64_t n) {
   return workspace_size().add<composite>(capacity(n)).bytes();
 }
 
+template <class F>
+SCAPE_ALWAYS_INLINE void read_word(F const& f, std::int64_t w, mask_word lanes, std::int64_t end,
+                                   magnitude_block& x) {
+  auto const first = w * mask_word_bits;
+  prefetch_inputs(f, first, end);
+  if (lanes == ~mask_word{0}) {
+    auto const& word = for_word(f, first);
+    for (int l = 0; l < mask_word_bits; ++l) x.at[l] = magnitude_of(word(first + l));
+  } else {
+    x = {};
+    for (auto rest = lanes; rest != 0; rest &= rest - 1) {
+      auto const l = std::countr_zero(rest);
+      x.at[l] = magnitude_of(f(first + l));
+    }
+  }
+}
+
+//! Refers to a statistic of any type, so that only its reading is compiled for each.
+class statistic_ref {
+ public:
+  template <score F>
+  explicit statistic_ref(F const* statistic) noexcept
+      : statistic_(statistic), at_(&at_as<F>), read_(&read_as<F>) {}
+
+  float operator()(std::int64_t i) const { return at_(statistic_, i); }
+  //! The magnitudes of `words` mask words from `first` on; 0 for elements outside `r`.
+  void read(index_range r, std::int64_t first, std::int64_t words, magnitude_block* x) const {
+    read_(statistic_, r, first, words, x);
+  }
+
+ private:
+  template <class F>
+  static float at_as(void const* statistic, std::int64_t i) {
+    return (*static_cast<F const*>(statistic))(i);
+  }
+  template <class F>
+  static void read_as(void const* statistic, index_range r, std::int64_t first, std::int64_t words,
+                      magnitude_block* SCAPE_RESTRICT x) {
+    auto const& f = *static_cast<F const*>(statistic);
+    for (std::int64_t j = 0, w = first; j < words; ++j, ++w) {
+      bool const whole = r.begin <= w * mask_word_bits && (w + 1) * mask_word_bits <= r.end;
+      read_word(f, w, whole ? ~mask_word{0} : lanes_of(w, r.begin, r.end), r.end, x[j]);
+    }
+  }
+
+  void const* statistic_;
+  float (*at_)(void const*, std::int64_t);
+  void (*read_)(void const*, index_range, std::int64_t, std::int64_t, magnitude_block*);
+};
+
+//! The optimizer's statistics share one selection, which saves compile time. They have enough
+//! arithmetic to hide the indirect calls; that of a plain array would be a tenth slower.
+template <class F>
+concept shares_selection = requires {
+  requires F::shares_selection;
+};
+
+template <bool Shared, class F>
+[[nodiscard]] decltype(auto) shared_if(F const& statistic) noexcept {
+  if constexpr (Shared) {
+    return statistic_ref(&statistic);
+  } else {
+    return statistic;
+  }
+}
+
 //! One selection: k of the `length` elements of ascending ranges, 0 < k < length.
 template <score F>
 class selection {
  public:
   //! Elements under `exclude`, which may be null, come last.
-  selection(host_context const& ctx, std::span<index_range const> ranges, std::int64_t length,
-            mask_word const* exclude, F const& statistic, std::int64_t k, mask_word* out,
-            bool nan_last)
+  SCAPE_NOINLINE selection(host_context const& ctx, std::span<index_range const> ranges,
+                           std::int64_t length, mask_word const* exclude, F const& statistic,
+                           std::int64_t k, mask_word* out, bool nan_last)
       : ctx_(ctx),
         candidates_(arena(ctx.scratch, "partitioned_topk_mask").take<composite>(capacity(length))),
         ranges_(ranges),
@@ -94,7 +161,7 @@ class selection {
         nan_last_(nan_last) {}
 
   //! Sets the bits. `hint` may be null.
-  void run(topk_hint* hint) {
+  SCAPE_NOINLINE void run(topk_hint* hint) {
     auto const known = hint == nullptr ? bracket{1, 0} : bracket_of(*hint);
     bool const hit = !known.empty() && hint->width != unsteady &&
                      attempt({order.of(known.lo - 1, 0), order.of(known.hi, 0)});
@@ -106,7 +173,7 @@ class selection {
     auto const list = candidates_.first(static_cast<std::size_t>(listed_));
     auto threshold = order.key_of(range_.hi);  // any between the k-th and the next will do
     if (rank > 0) {
-      std::ranges::nth_element(list, list.begin() + rank - 1, std::greater<>());
+      std::nth_element(list.begin(), list.begin() + rank - 1, list.end(), std::greater<>());
       threshold = order.key_of(list[static_cast<std::size_t>(rank) - 1]);
     }
     for (auto const c : list.first(static_cast<std::size_t>(rank))) {
@@ -175,7 +242,7 @@ class selection {
     auto end = list.end();
     auto const of_rank = [&](double rank) {
       auto const nth = list.begin() + static_cast<std::ptrdiff_t>(rank);
-      std::ranges::nth_element(list.begin(), nth, end, std::greater<>());
+      std::nth_element(list.begin(), nth, end, std::greater<>());
       return *(end = nth);
     };
     auto const lo = within >= m ? 0 : of_rank(within);
@@ -192,26 +259,6 @@ class selection {
         simd::bits_above(x.at, magnitude_below(i >= (w + 1) * mask_word_bits ? t : t + 1));
     if (i / mask_word_bits != w) return bits & ~excluded(w);
     return (bits | (simd::bits_above(x.at, magnitude_below(t)) & lanes_of(w, 0, i))) & ~excluded(w);
-  }
-
-  SCAPE_ALWAYS_INLINE void read(std::int64_t w, mask_word lanes, std::int64_t end,
-                                magnitude_block& x) const {
-    auto const& f = statistic_;
-    auto const first = w * mask_word_bits;
-    prefetch_inputs(f, first, end);
-    if (lanes == ~mask_word{0}) {
-      auto const& word = for_word(f, first);
-      for (int l = 0; l < mask_word_bits; ++l) x.at[l] = magnitude_of(word(first + l));
-    } else {
-      x = {};
-      for (auto rest = lanes; rest != 0; rest &= rest - 1) {
-        auto const l = std::countr_zero(rest);
-        x.at[l] = magnitude_of(f(first + l));
-      }
-    }
-    if (nan_last_) [[unlikely]] {
-      for (auto& magnitude : x.at) magnitude = with_nan_last(magnitude);
-    }
   }
 
   //! What one thread has found, and its unused room among the candidates.
@@ -236,10 +283,15 @@ class selection {
     bool const plain =
         r.begin <= begin && end <= r.end && is_uniform(range_.lo) && is_uniform(range_.hi);
     auto const lo = bound(range_.lo), hi = bound(range_.hi);
+    constexpr bool by_window = std::same_as<F, statistic_ref>;
+    if constexpr (by_window) statistic_.read(r, first, words, x);
     std::int64_t count = 0;
     for (std::int64_t j = 0, w = first; j < words; ++j, ++w) {
       auto const lanes = plain ? ~mask_word{0} : lanes_of(w, r.begin, r.end);
-      read(w, lanes, r.end, x[j]);
+      if constexpr (!by_window) read_word(statistic_, w, lanes, r.end, x[j]);
+      if (nan_last_) [[unlikely]] {
+        for (auto& magnitude : x[j].at) magnitude = with_nan_last(magnitude);
+      }
       mask_word taken = 0;
       if (plain) [[likely]] {
         taken = simd::bits_above(x[j].at, hi) & ~excluded(w);

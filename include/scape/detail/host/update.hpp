@@ -30,8 +30,8 @@ inline float* copied(window const& w, float* in, float* room) noexcept {
 //! Calls f(group, first, last) for the runs of the window's values that are of one group.
 template <class F>
 void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
-  auto range =
-      std::ranges::upper_bound(ranges, w.begin, {}, [](auto const& r) { return r.range.end; });
+  auto range = std::partition_point(ranges.begin(), ranges.end(),
+                                    [&](auto const& r) { return r.range.end <= w.begin; });
   for (std::int64_t first = 0; first < w.count; ++range) {
     auto const end = std::min(range->range.end - w.begin, w.length);
     auto const last = end == w.length ? w.count : w.rank(end);
@@ -114,8 +114,8 @@ struct window_io<encoded_values, Codes> {
     return sum_messages<Codes>(w, shape, values.received, room);
   }
   template <class Weight, class Weights>
-  void write(window const& w, float const* now, Weight const* replica, Weights const& weights,
-             float* rest) const noexcept {
+  SCAPE_NOINLINE void write(window const& w, float const* now, Weight const* replica,
+                            Weights const& weights, float* rest) const noexcept {
     alignas(64) window_values<> delta, sent;
     bool const whole = shape.format == wire::float32;
     for (std::int64_t i = 0; !whole && i < w.lanes(); ++i)

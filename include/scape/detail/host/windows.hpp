@@ -213,7 +213,8 @@ struct window {
 class windows {
  public:
   //! `paired`: odd counts become even, as in messages.
-  windows(host_context const& ctx, mask_word const* mask, std::int64_t n, bool paired = true)
+  SCAPE_NOINLINE windows(host_context const& ctx, mask_word const* mask, std::int64_t n,
+                         bool paired = true)
       : ctx_(ctx), mask_(mask), n_(n), paired_(paired) {
     for_each_part([&](std::size_t part, std::int64_t first, std::int64_t last) {
       if (last == window_count(n_)) return;
@@ -277,7 +278,7 @@ class windows {
     for (std::int64_t w = 0; w < mask_words(length); ++w) count += std::popcount(words[w]);
     return {i, begin, length, words, count, place, nullptr};
   }
-  static void list(window& w, std::uint16_t* set) noexcept {
+  SCAPE_NOINLINE static void list(window& w, std::uint16_t* set) noexcept {
     w.at = set;
     if (w.count == 0 || w.dense()) return;
     std::span const words(w.words, static_cast<std::size_t>(mask_words(w.length)));

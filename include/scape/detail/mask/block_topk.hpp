@@ -35,12 +35,12 @@ struct block_scratch {
   std::span<float> scores;
   std::span<mask_word> mask, exclude;
 
-  block_scratch(layout const& l, arena& memory)
+  SCAPE_NOINLINE block_scratch(layout const& l, arena& memory)
       : scores(memory.take<float>(blocks(l))),
         mask(memory.take<mask_word>(mask_words(blocks(l)))),
         exclude(memory.take<mask_word>(mask_words(blocks(l)))) {}
 
-  [[nodiscard]] static std::size_t bytes(layout const& l) {
+  [[nodiscard]] SCAPE_NOINLINE static std::size_t bytes(layout const& l) {
     if (l.block_length() == 1) return 0;
     auto const words = mask_words(blocks(l));
     return workspace_size()

@@ -25,7 +25,7 @@ SCAPE_HOST_DEVICE constexpr mask_word lanes_of(std::int64_t w, std::int64_t begi
 }
 
 //! Sets the bits of elements [range.begin, range.end).
-inline void set_range(std::span<mask_word> mask, index_range range) noexcept {
+SCAPE_NOINLINE inline void set_range(std::span<mask_word> mask, index_range range) noexcept {
   for (auto w = range.begin / mask_word_bits; w < scape::mask_words(range.end); ++w) {
     mask[static_cast<std::size_t>(w)] |= lanes_of(w, range.begin, range.end);
   }

@@ -113,8 +113,7 @@ inline void expect_no_scales(caller who, layout const& layout) {
 //! Returns `shard` if the layout has it.
 inline int expect_shard(caller who, layout const& layout, int shard) {
   expect(shard >= 0 && shard < layout.shards(), who, [&] {
-    return "shard " + std::to_string(shard) + " is not one of the layout's " +
-           std::to_string(layout.shards());
+    return concat({"shard ", shard, " is not one of the layout's ", layout.shards()});
   });
   return shard;
 }
@@ -122,21 +121,20 @@ inline int expect_shard(caller who, layout const& layout, int shard) {
 //! Returns `format` if it is one of the enumerators.
 inline wire expect_wire(caller who, wire format) {
   expect(static_cast<std::size_t>(format) < wire_names.size(), who, [&] {
-    return "the wire format is " + std::to_string(static_cast<int>(format)) + ", expected " +
-           wire_list();
+    return concat({"the wire format is ", static_cast<int>(format), ", expected ", wire_list()});
   });
   return format;
 }
 
 //! Checks that the plan has a possible count for every shard.
-inline void expect_plan(caller who, layout const& layout, send_plan const& plan) {
+SCAPE_NOINLINE inline void expect_plan(caller who, layout const& layout, send_plan const& plan) {
   expect_equal(who, "the plan's number of counts", std::ssize(plan.counts), layout.shards(),
                "make the plan with layout::plan or plan_from_mask");
   for (int p = 0; p < layout.shards(); ++p) {
     auto const count = plan.counts[static_cast<std::size_t>(p)];
     expect(count >= 0 && count <= layout.shard_size(p), who, [&] {
-      return "shard " + std::to_string(p) + " has " + std::to_string(layout.shard_size(p)) +
-             " elements; the plan has a count of " + std::to_string(count);
+      return concat({"shard ", p, " has ", layout.shard_size(p),
+                     " elements; the plan has a count of ", count});
     });
   }
 }

@@ -22,6 +22,7 @@ concept stages_words = requires(F const& f, std::int64_t first) {
 //! A coordinate's score, for the selection of a mask. E gives what its owner has not sent.
 template <class Rule, class E>
 struct coordinate_score {
+  static constexpr bool shares_selection = true;  //!< see host/topk.hpp
   static_assert(!(bounded_rule<Rule> && Rule::scores_before_send),
                 "bounds_staleness needs the ages after sending: set scores_before_send to false");
 

@@ -32,11 +32,11 @@ inline std::string disagreement(typed_call const& send, typed_call const& recv) 
   std::string more_send, more_recv;
   if (send.element == recv.element && send.total == recv.total) {
     if (send.element_size == recv.element_size) return {};
-    more_send = " of " + std::to_string(send.element_size) + " bytes each";
-    more_recv = " of " + std::to_string(recv.element_size) + " bytes each";
+    more_send = concat({" of ", send.element_size, " bytes each"});
+    more_recv = concat({" of ", recv.element_size, " bytes each"});
   }
-  return "rank " + std::to_string(send.root) + " started " + describe(recv) + more_recv +
-         ", rank " + std::to_string(recv.root) + " " + describe(send) + more_send;
+  return concat({"rank ", send.root, " started ", describe(recv), more_recv, ", rank ", recv.root,
+                 " ", describe(send), more_send});
 }
 
 class thread_mail {

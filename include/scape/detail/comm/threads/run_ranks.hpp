@@ -43,11 +43,13 @@ void run_ranks(thread_engine& engine, std::vector<Communicator> ranks,
   };
   std::vector<std::thread> threads;
   try {
-    threads.reserve(ranks.size());
-    for (std::size_t r = 0; r < ranks.size(); ++r) threads.emplace_back(run, r);
+    threads = std::vector<std::thread>(ranks.size());
+    for (std::size_t r = 0; r < ranks.size(); ++r) threads[r] = std::thread([&run, r] { run(r); });
   } catch (...) {
     starting.unlock();
-    for (auto& thread : threads) thread.join();
+    for (auto& thread : threads) {
+      if (thread.joinable()) thread.join();
+    }
     rethrow_as_resource_error("run_threads", engine.size(), "threads");
   }
   all_started = true;

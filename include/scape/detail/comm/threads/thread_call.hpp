@@ -30,21 +30,22 @@ struct thread_call {
   std::optional<call_signature> typed = {};  //!< of a typed operation, whose counts are elements
 };
 
-inline std::string describe(thread_call const& call) {
+SCAPE_COLD inline std::string describe(thread_call const& call) {
   if (call.typed) return describe(*call.typed);
   auto const bytes = call.recv_counts.empty() ? call.bytes : -1;
   return describe(collective_name{call.operation, bytes});
 }
 
-//! "" if the calls agree, otherwise "rank <b> started <call>, rank <a> <call>".
-inline std::string disagreement(int a, thread_call const& first, int b, thread_call const& second) {
+//! "rank <b> started <call>, rank <a> <call>", for calls that disagree.
+SCAPE_COLD inline std::string describe_both(int a, thread_call const& first, int b,
+                                            thread_call const& second) {
   std::string more_first, more_second;
   if (first.typed != second.typed) {
     if (first.typed && second.typed && describe(first) == describe(second)) {
       auto const more = [&](call_signature const& call) {
         return first.typed->op != second.typed->op
-                   ? " with " + std::string(call.op)
-                   : " of " + std::to_string(call.element_size) + " bytes each";
+                   ? concat({" with ", call.op})
+                   : concat({" of ", call.element_size, " bytes each"});
       };
       more_first = more(*first.typed);
       more_second = more(*second.typed);
@@ -52,18 +53,31 @@ inline std::string disagreement(int a, thread_call const& first, int b, thread_c
   } else if (first.operation == second.operation && !first.recv_counts.empty()) {
     auto const sent = first.counts[static_cast<std::size_t>(b)];
     auto const expected = second.recv_counts[static_cast<std::size_t>(a)];
-    if (sent == expected) return {};
-    more_first = " with " + std::to_string(sent) + " bytes for it";
-    more_second = " for " + std::to_string(expected) + " bytes from rank " + std::to_string(a);
+    more_first = concat({" with ", sent, " bytes for it"});
+    more_second = concat({" for ", expected, " bytes from rank ", a});
   } else if (first.operation == second.operation) {
-    auto const [x, y] = std::ranges::mismatch(first.counts, second.counts);
-    if (x == first.counts.end()) return {};
-    auto const where = " with counts[" + std::to_string(x - first.counts.begin()) + "] = ";
-    more_first = where + std::to_string(*x);
-    more_second = where + std::to_string(*y);
+    auto const [x, y] = std::mismatch(first.counts.begin(), first.counts.end(),
+                                      second.counts.begin(), second.counts.end());
+    auto const where = concat({" with counts[", x - first.counts.begin(), "] = "});
+    more_first = concat({where, *x});
+    more_second = concat({where, *y});
   }
-  return "rank " + std::to_string(b) + " started " + describe(second) + more_second + ", rank " +
-         std::to_string(a) + " " + describe(first) + more_first;
+  return concat({"rank ", b, " started ", describe(second), more_second, ", rank ", a, " ",
+                 describe(first), more_first});
+}
+
+//! "" if the calls agree, otherwise "rank <b> started <call>, rank <a> <call>".
+inline std::string disagreement(int a, thread_call const& first, int b, thread_call const& second) {
+  auto const same_counts = [&] {
+    if (first.recv_counts.empty())
+      return std::equal(first.counts.begin(), first.counts.end(), second.counts.begin(),
+                        second.counts.end());
+    return first.counts[static_cast<std::size_t>(b)] ==
+           second.recv_counts[static_cast<std::size_t>(a)];
+  };
+  if (first.typed == second.typed && first.operation == second.operation && same_counts())
+    return {};
+  return describe_both(a, first, b, second);
 }
 
 inline void produce_all_gather(std::span<thread_call const> calls, int rank) noexcept {

@@ -70,10 +70,10 @@ class thread_engine {
     for (std::size_t i = 0; i < slots_.size(); ++i) {
       auto& s = slots_[i];
       s.sequence = static_cast<std::int64_t>(i) - slots;
-      s.calls.resize(ranks_.size());
+      s.calls = decltype(s.calls)(ranks_.size());
       s.counts = counts_.get() + 2 * ranks_.size() * ranks_.size() * i;
-      s.started.assign(ranks_.size(), 0);
-      s.claimed.assign(ranks_.size(), 0);
+      s.started = decltype(s.started)(ranks_.size());
+      s.claimed = decltype(s.claimed)(ranks_.size());
     }
   }
 
@@ -100,7 +100,7 @@ class thread_engine {
   //! Ends the group: `rank` failed because of `what`.
   SCAPE_COLD void fail(int rank, std::string const& what) {
     std::lock_guard const lock(mutex_);
-    blame(rank, -1, "rank " + std::to_string(rank) + " failed: " + what);
+    blame(rank, -1, concat({"rank ", rank, " failed: ", what}));
   }
 
   //! Ends the group for an exception out of the rank's function, unless the group's failure was
@@ -119,7 +119,7 @@ class thread_engine {
       unexplained_ = false;
       notify_all();
     } else {
-      blame(rank, -1, "rank " + std::to_string(rank) + " failed: " + what);
+      blame(rank, -1, concat({"rank ", rank, " failed: ", what}));
     }
   }
 
@@ -179,9 +179,10 @@ class thread_engine {
     auto const& send = call.is_send() ? call : other->call;
     auto const& recv = call.is_send() ? other->call : call;
     if (auto const text = disagreement(send, recv); !text.empty()) {
-      blame(send.root, recv.root,
-            text + " as message " + std::to_string(other->number) +
-                "; messages from one rank to another are received in the order they are sent");
+      blame(
+          send.root, recv.root,
+          concat({text, " as message ", other->number,
+                  "; messages from one rank to another are received in the order they are sent"}));
       throw_failure(lock, rank, name_of(call.kind));
     }
     other->matched = true;
@@ -228,9 +229,9 @@ class thread_engine {
     if (!failure_) unexplained_ = true;
     auto* const message = ticket.message;
     blame(ticket.rank, -1,
-          "rank " + std::to_string(ticket.rank) + " abandoned " + std::string(ticket.operation) +
-              (message != nullptr ? numbered(*message) : numbered(ticket.sequence)) +
-              " because of an exception");
+          concat({"rank ", ticket.rank, " abandoned ", ticket.operation,
+                  message != nullptr ? numbered(*message) : numbered(ticket.sequence),
+                  " because of an exception"}));
     if (message != nullptr) {
       while (message->matched && !message->done) pause(lock, state_of(ticket), std::nullopt);
       return mail_.release(*message);
@@ -287,10 +288,10 @@ class thread_engine {
   }
 
   static std::string numbered(std::int64_t sequence) {
-    return " (operation " + std::to_string(sequence) + ")";
+    return concat({" (operation ", sequence, ")"});
   }
   static std::string numbered(thread_message const& message) {
-    return " (message " + std::to_string(message.number) + ")";
+    return concat({" (message ", message.number, ")"});
   }
 
   //! One part per rank, but a small operation is done whole: waking a thread would take longer.
@@ -326,7 +327,7 @@ class thread_engine {
     }
   }
 
-  void acquire(std::unique_lock<std::mutex>& lock) const {
+  SCAPE_NOINLINE void acquire(std::unique_lock<std::mutex>& lock) const {
     for (int i = 0; i < spins_; ++i) {
       if (lock.try_lock()) return;
       relax();
@@ -425,8 +426,8 @@ class thread_engine {
         if (text.empty() && s.calls[static_cast<std::size_t>(r)].recv_counts.empty()) break;
         if (text.empty()) continue;
         blame(r, other,
-              text + " as operation " + std::to_string(s.sequence) +
-                  "; every rank must start the same operations in the same order");
+              concat({text, " as operation ", s.sequence,
+                      "; every rank must start the same operations in the same order"}));
         return true;
       }
     }
@@ -450,7 +451,7 @@ class thread_engine {
     auto text = (absent == 1 ? "rank" : "ranks") + names +
                 (any_left ? " left without starting " : " did not start ") +
                 describe(s.calls[static_cast<std::size_t>(rank)]) + numbered(s.sequence);
-    if (!any_left) text += " within " + std::to_string(deadline_.count()) + " ms";
+    if (!any_left) text += concat({" within ", deadline_.count(), " ms"});
     auto const* const waits = state(first).waits;
     if (waits != nullptr && waits->message != nullptr) return blame_cause(first, rank, text);
     blame(first, rank, std::move(text));
@@ -468,7 +469,7 @@ class thread_engine {
     } else if (peer == message.rank) {
       text += " waits without having started " + what;
     } else {
-      text += " did not start " + what + " within " + std::to_string(deadline_.count()) + " ms";
+      text += concat({" did not start ", what, " within ", deadline_.count(), " ms"});
     }
     blame_cause(peer, message.rank, text);
   }
@@ -482,7 +483,7 @@ class thread_engine {
   SCAPE_COLD void blame_cause(int absent, int rank, std::string text) {
     int const cause = cause_of(absent, rank);
     if (cause != absent) {
-      text += "; rank " + std::to_string(absent) + " waits for rank " + std::to_string(cause);
+      text += concat({"; rank ", absent, " waits for rank ", cause});
     }
     blame(cause, rank, std::move(text));
   }
@@ -497,8 +498,9 @@ class thread_engine {
       if (ticket->message != nullptr) {
         cause = ticket->message->call.root;
       } else {
-        auto const late = std::ranges::find_if(
-            ranks_, [&](rank_state const& r) { return r.started <= ticket->sequence; });
+        auto const late = std::find_if(ranks_.begin(), ranks_.end(), [&](rank_state const& r) {
+          return r.started <= ticket->sequence;
+        });
         if (late == ranks_.end()) return cause;
         cause = static_cast<int>(late - ranks_.begin());
       }

@@ -69,9 +69,10 @@ SCAPE_COLD inline std::string describe_both(int a, thread_call const& first, int
 //! "" if the calls agree, otherwise "rank <b> started <call>, rank <a> <call>".
 inline std::string disagreement(int a, thread_call const& first, int b, thread_call const& second) {
   auto const same_counts = [&] {
-    if (first.recv_counts.empty())
+    if (first.recv_counts.empty()) {
       return std::equal(first.counts.begin(), first.counts.end(), second.counts.begin(),
                         second.counts.end());
+    }
     return first.counts[static_cast<std::size_t>(b)] ==
            second.recv_counts[static_cast<std::size_t>(a)];
   };

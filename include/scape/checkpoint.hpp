@@ -149,7 +149,8 @@ class checkpoint_directory {
   //! as they were: if the folder or a file cannot be read, or if no set can be used. Deletes
   //! nothing but what killed processes had half written. Needs host memory for a second copy of
   //! this rank's state and shard of the weights. With `last`, for a training that goes back: only
-  //! sets up to this step count, and once one is loaded, later ones are deleted.
+  //! sets up to this step count, and once one is loaded, later ones are deleted. Changes in flight
+  //! are applied here unless the next step is delayed.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
@@ -183,6 +184,7 @@ class checkpoint_directory {
         between_replicas(optimizer,
                          [&] { staged.all_gather(who, ctx, replicas, detail::runs_of(all)); });
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
+        if (!detail::internals::of(local.optimizer).delays()) optimizer.deliver(ctx, weights);
         begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
           if (set.step > last && run_.may_delete(set, files))

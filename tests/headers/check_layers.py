@@ -14,7 +14,8 @@ from pathlib import Path
 LAYERS = {
     "base": "config version error limits float16 span wire workspace compat/fields detail/base/*",
     "layout and contexts": "layout tensor_boundaries concepts context/* bitmask/view update_rule "
-    "pipeline/* detail/*/runtime detail/cuda/fault_flags detail/cuda/float16 detail/cuda/launch "
+    "pipeline/* detail/host/background "
+    "detail/*/runtime detail/cuda/fault_flags detail/cuda/float16 detail/cuda/launch "
     "detail/cuda/nvtx synchronize",
     "communicators": "comm/mpi comm/nccl comm/self comm/threads comm/typed_operations "
     "detail/comm/* gather agreement network_cost hierarchy hierarchy/*",

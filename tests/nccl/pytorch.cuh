@@ -101,7 +101,7 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
     auto const exact = normal_gradient(1, comm.rank(), t, n);
     std::vector<Element> const g(exact.begin(), exact.end());
     copy_memory(gradient.bytes().data(), g.data(), n * sizeof(Element));
-    opt->check(at_device(weights), at_device(gradient), stream);
+    opt->check(at_device(weights), at_device(gradient), stream, false);
     scape::detail::runtime<context>::finish("pytorch_cases", ctx);
     double const skip = t == 7 ? 1 : 0;
     copy_memory(opt->memory().nonfinite, &skip, sizeof(skip));

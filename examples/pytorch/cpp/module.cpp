@@ -155,7 +155,8 @@ NB_MODULE(_core, m) {
       .def("add_gradients", &optimizer::add_gradients, "tensors"_a, "addresses"_a, "type"_a,
            "stream"_a, without_gil)
       .def("complete_from", &optimizer::complete_from, "tensor"_a, "stream"_a, without_gil)
-      .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, without_gil)
+      .def("check", &optimizer::check, "weights"_a, "gradients"_a, "stream"_a, "may_send"_a = false,
+           without_gil)
       .def("reduce", &optimizer::reduce, "stream"_a, without_gil)
       .def("update", &optimizer::update, "stream"_a, without_gil)
       .def("all_gather", &optimizer::all_gather, "stream"_a, without_gil)
@@ -183,6 +184,13 @@ NB_MODULE(_core, m) {
                                    sized(s.first_moment), sized(s.second_moment),
                                    sized(s.weight_residual), sized(s.ages));
            })
+      .def("delays", &optimizer::delays)
+      .def("deliver", &optimizer::deliver, "weights"_a, "stream"_a, without_gil)
+      .def("hand_over", &optimizer::hand_over, "stream"_a, without_gil)
+      .def("send_delayed", &optimizer::send_delayed, "stream"_a, without_gil)
+      .def("reduce_delayed", &optimizer::reduce_delayed, "stream"_a, without_gil)
+      .def("update_delayed", &optimizer::update_delayed, "stream"_a, without_gil)
+      .def("density", &optimizer::density)
       .def("set_max_norm", &optimizer::set_max_norm, "max_norm"_a)
       .def("flush_next", &optimizer::flush_next, "stream"_a, without_gil)
       .def_prop_ro("state_bytes", &optimizer::state_bytes)
@@ -229,7 +237,7 @@ NB_MODULE(_core, m) {
          float epsilon, float max_norm, bool cuda, int threads, int block_length,
          counts const& boundaries, int lag, bool master_weights, element_type type,
          address residual, int buckets, bool bfloat16_residual, double ramp_power,
-         node_group const* in_node) {
+         node_group const* in_node, int delay, std::int64_t delay_start) {
         scape::sparse_optimizer_options const options{
             .density = density,
             .ramp_steps = ramp_steps,
@@ -243,7 +251,9 @@ NB_MODULE(_core, m) {
             .offload_residual = residual != 0,
             .buckets = buckets,
             .residual_format = bfloat16_residual ? scape::wire::bfloat16 : scape::wire::float32,
-            .ramp_power = ramp_power};
+            .ramp_power = ramp_power,
+            .delay = delay,
+            .delay_start = delay_start};
         // 128 elements are 16 bytes of an uncompressed mask, which NCCL copies fastest.
         scape::layout_options shards{
             .alignment = 128, .boundaries = boundaries, .block_length = block_length};
@@ -263,5 +273,5 @@ NB_MODULE(_core, m) {
       "rule"_a, "tensors"_a, "group"_a, "wire"_a, "density"_a, "ramp_steps"_a, "beta1"_a, "beta2"_a,
       "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a, "lag"_a,
       "master_weights"_a, "type"_a, "residual"_a, "buckets"_a = 0, "bfloat16_residual"_a = false,
-      "ramp_power"_a = 1.0, "node"_a.none() = nullptr);
+      "ramp_power"_a = 1.0, "node"_a.none() = nullptr, "delay"_a = 0, "delay_start"_a = -1);
 }

@@ -81,8 +81,9 @@ class optimizer {
   virtual void complete_from(std::int64_t tensor, address stream) = 0;
   //! A step is all three, in this order. The tensors stay where they are until it is done, and
   //! a gradient at address 0 is zero. Further groups of ranks may add up what memory() has; with
-  //! buckets, both sums after reduce().
-  virtual void check(addresses weights, addresses gradients, address stream) = 0;
+  //! buckets, both sums after reduce(). `may_send` promises that nothing uses the process group
+  //! between check() and reduce(), so that the values may travel beside the flags.
+  virtual void check(addresses weights, addresses gradients, address stream, bool may_send) = 0;
   virtual void reduce(address stream) = 0;
   //! Returns the step's density, without synchronizing.
   virtual double update(address stream) = 0;
@@ -92,6 +93,25 @@ class optimizer {
   virtual void select(address stream) = 0;
   //! Orders `stream` after the mask's all-gather, which update() leaves running.
   virtual void wait_for_masks(address stream) = 0;
+
+  //! Whether the step that has begun, or else the next one, is delayed. It is then deliver(),
+  //! check() and hand_over(), and the three calls after these on any thread or stream.
+  [[nodiscard]] virtual bool delays() const = 0;
+  //! Once update_delayed() is done: applies its changes, or collectively those of a loaded state.
+  //! Returns whether there were any. In a node, all_gather() follows.
+  virtual bool deliver(addresses weights, address stream) = 0;
+  //! Reads `arguments`, and ends the step for the trainer: its weights and gradients are free. If
+  //! it returns false, the weights and add_gradients() have to wait for update_delayed().
+  virtual bool hand_over(address stream) = 0;
+  //! With buckets, packs them. From its end to that of update_delayed(), another thread may write
+  //! `divisor` and call add_gradients(), complete_from(), delays() and report(), and nothing else.
+  virtual void send_delayed(address stream) = 0;
+  //! Afterwards further groups of ranks may add up both sums.
+  virtual void reduce_delayed(address stream) = 0;
+  //! Reads `settings`. Updates the shard, and gathers the changes and the next mask.
+  virtual void update_delayed(address stream) = 0;
+  //! Of the last step whose changes are in the weights, without synchronizing.
+  [[nodiscard]] virtual double density() const = 0;
 
   //! Of the memory that was allocated; the rest is scratch.
   [[nodiscard]] virtual std::size_t state_bytes() const = 0;
@@ -145,7 +165,7 @@ class optimizer_of final : public optimizer {
     settings_ = memory.take<tensor_settings>(tensor_count()).data();
     steps_ = memory.take<std::int64_t>(tensor_count()).data();
     scalars_ = memory.take<rule_scalars>(tensor_count());
-    optimizer_->use_group_scalars(scalars_);
+    optimizer_.use_group_scalars(scalars_);
     if (plan_)
       node_ = std::make_unique<node_type>(*plan_, std::move(node.calls), node.sums, memory);
   }
@@ -182,7 +202,7 @@ class optimizer_of final : public optimizer {
     optimizer_.with_tensors(context(stream), node_.get(),
                             [&](auto const& front) { front.complete_from(tensor); });
   }
-  void check(addresses weights, addresses gradients, address stream) override {
+  void check(addresses weights, addresses gradients, address stream, bool may_send) override {
     detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
     detail::expect_equal(who(), "the number of gradients", std::ssize(gradients), tensor_count());
     weights_ = std::move(weights);
@@ -190,7 +210,7 @@ class optimizer_of final : public optimizer {
     if (!has_buckets()) {
       if (node_) average_in_node(stream);
       return with_tensors(
-          [&](auto const& w, auto const& g) { optimizer_->check(context(stream), w, g); });
+          [&](auto const& w, auto const& g) { optimizer_.check(context(stream), w, g, may_send); });
     }
     counts tensors;
     addresses given;
@@ -204,14 +224,12 @@ class optimizer_of final : public optimizer {
   }
   void reduce(address stream) override {
     select(stream);
-    if (has_buckets()) return optimizer_->reduce(context(stream));
+    if (has_buckets()) return optimizer_.reduce(context(stream));
     with_tensors([&](auto const&, auto const& g) { optimizer_->reduce(context(stream), g); });
   }
   double update(address stream) override {
     auto const ctx = context(stream);
-    detail::runtime<Context>::for_each_index(
-        who(), ctx, tensor_count(),
-        advance_tensor{settings_, optimizer_->sums().nonfinite, steps_, scalars_.data()});
+    count_step(ctx);
     with_tensors([&](auto const& w, auto const& g) {
       if (!has_buckets()) return static_cast<void>(optimizer_->update(ctx, w, g));
       optimizer_.update_weights(ctx, w);
@@ -232,6 +250,34 @@ class optimizer_of final : public optimizer {
     optimizer_->wait_for_masks(context(stream));
   }
 
+  [[nodiscard]] bool delays() const override { return optimizer_.delays(); }
+  bool deliver(addresses weights, address stream) override {
+    detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
+    select(stream);
+    weights_ = std::move(weights);
+    bool any = false;
+    with_tensors([&](auto const& w, auto const&) { any = optimizer_.deliver(context(stream), w); });
+    return any;
+  }
+  bool hand_over(address stream) override {
+    bool has_copies = false;
+    with_tensors([&](auto const& w, auto const& g) {
+      has_copies = optimizer_.hand_over(context(stream), w, g);
+    });
+    return has_copies;
+  }
+  void send_delayed(address stream) override {
+    optimizer_.run_delayed(context(stream), detail::delayed_phase::send);
+  }
+  void reduce_delayed(address stream) override {
+    optimizer_.run_delayed(context_beside(stream), detail::delayed_phase::sum);
+  }
+  void update_delayed(address stream) override {
+    count_step(context_beside(stream));
+    optimizer_.run_delayed(context_beside(stream), detail::delayed_phase::update);
+  }
+  [[nodiscard]] double density() const override { return optimizer_.density(); }
+
   [[nodiscard]] std::size_t state_bytes() const override { return state_bytes_; }
   [[nodiscard]] step_report report(address stream) override {
     select(stream);
@@ -243,7 +289,7 @@ class optimizer_of final : public optimizer {
     auto header = 1024 + shard().boundaries.size_bytes();
     for (auto const& span : layout_.spans()) header += span.name.size() + 2 * sizeof(span.length);
     std::string state;
-    state.reserve(header + state_bytes_);
+    state.reserve(header + state_bytes_ + (delays() ? shard().first_moment.size_bytes() : 0));
     appending_buffer buffer(state);
     std::ostream out(&buffer);
     optimizer_->save(context(stream), out);
@@ -280,6 +326,11 @@ class optimizer_of final : public optimizer {
   //! Of the whole tensors.
   [[nodiscard]] layout const& model() const noexcept { return plan_ ? plan_->model : layout_; }
 
+  void count_step(Context const& ctx) {
+    detail::runtime<Context>::for_each_index(
+        who(), ctx, tensor_count(),
+        advance_tensor{settings_, optimizer_->sums().nonfinite, steps_, scalars_.data()});
+  }
   //! Replaces the gradients by this rank's part of the node's mean.
   void average_in_node(address stream) {
     with_type(element_type_, [&]<class T>(T) {
@@ -377,6 +428,12 @@ class optimizer_of final : public optimizer {
     } else {
       return {reinterpret_cast<decltype(Context::stream)>(stream), scratch};
     }
+  }
+  //! The pool is busy with the next gradients.
+  Context context_beside(address stream) {
+    auto ctx = context(stream);
+    if constexpr (std::same_as<Context, host_context>) ctx.pool = nullptr;
+    return ctx;
   }
 
   //! A forked process, as a DataLoader's, has none of the threads that the destructor would end.

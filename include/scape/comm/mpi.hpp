@@ -132,6 +132,7 @@ class mpi_operations
 
  private:
   friend typed_operations;
+  friend detail::loan;
 
   mpi_handle start_transfer(host_context const&, detail::typed_call const& call,
                             detail::fold_function fold = nullptr) const {
@@ -156,6 +157,9 @@ class mpi_operations
   [[nodiscard]] detail::mpi_engine& engine(std::string_view operation) const {
     detail::expect(engine_ != nullptr, caller(operation), "the communicator has been moved from");
     return *engine_;
+  }
+  [[nodiscard]] detail::loan& lender(detail::caller op) const {
+    return engine(op.operation).lender(op);
   }
 
   std::unique_ptr<detail::mpi_engine, closer> engine_;

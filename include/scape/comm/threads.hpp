@@ -31,6 +31,7 @@
 #include <scape/comm/typed_operations.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/base/loan.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/handle.hpp>
 #include <scape/detail/comm/threads/run_ranks.hpp>
@@ -120,6 +121,7 @@ class thread_communicator : public typed_operations<thread_communicator, host_co
   friend class thread_group;
   friend class self_communicator;
   friend typed_operations;
+  friend detail::loan;
   thread_communicator(detail::thread_engine& engine, int rank) noexcept
       : engine_(&engine), rank_(rank), size_(engine.size()) {}
 
@@ -155,9 +157,12 @@ class thread_communicator : public typed_operations<thread_communicator, host_co
   }
   [[nodiscard]] detail::thread_engine& engine(std::string_view operation) const {
     detail::expect(engine_ != nullptr, caller(operation), "the communicator has been moved from");
+    loan_.await();
     return *engine_;
   }
+  [[nodiscard]] detail::loan& lender(detail::caller) const noexcept { return loan_; }
 
+  mutable detail::loan loan_;
   detail::thread_engine* engine_;
   int rank_;
   int size_;

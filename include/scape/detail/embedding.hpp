@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <istream>
 #include <span>
 #include <string_view>
@@ -21,6 +22,8 @@
 #include <scape/optim/sparse_optimizer.hpp>
 
 namespace scape::detail {
+
+enum class delayed_phase : std::uint8_t { send, sum, update };
 
 //! A sparse_optimizer, which -> leads to, and further ways into its step.
 template <class Rule, communicator C>
@@ -71,15 +74,55 @@ class embedded_optimizer {
     if (node == nullptr) return f(internals::step_of(optimizer_, op, ctx).tensors());
     f(by_tensor(op, ctx, state(), node->topology()));
   }
+  //! sparse_optimizer's members of these names, also with options.delay. For `may_send` see
+  //! whole_gradient::check().
+  void use_group_scalars(std::span<rule_scalars const> scalars) {
+    state().arguments.group_scalars = scalars.data();
+  }
+  template <class Weights, class Gradient>
+  void check(context_type const& ctx, Weights const& weights, Gradient const& gradient,
+             bool may_send) {
+    auto const step = on("sparse_optimizer::check", ctx);
+    auto const w = state().tables.weights(step.op, ctx, weights);
+    auto const g = state().tables.gradient(step.op, ctx, gradient);
+    step.begin(w, g);
+    step.template deliver<true>(w);
+    add_now(state(), ctx, step.check(g, may_send));
+  }
+  void reduce(context_type const& ctx) { on("sparse_optimizer::reduce", ctx).exchange(); }
+
+  // A delayed step, for a caller with a thread or stream of its own: see optimizer_step.
+
+  [[nodiscard]] bool delays() const noexcept { return state().delays(); }
+  template <class Weights>
+  bool deliver(context_type const& ctx, Weights const& weights) {
+    auto const step = on("sparse_optimizer::deliver", ctx);
+    return step.template deliver<true>(state().tables.weights(step.op, ctx, weights));
+  }
+  //! Returns delay_state::has_copies.
+  template <class Weights, class Gradient>
+  bool hand_over(context_type const& ctx, Weights const& weights, Gradient const& gradient) {
+    auto const step = on("sparse_optimizer::step", ctx);
+    auto const w = state().tables.weights(step.op, ctx, weights);
+    if (has_buckets()) {
+      step.hand_over(w);
+      keep_for_later(step.buckets(ctx), w.data(), read_only(w.data()));
+    } else {
+      auto const g = state().tables.gradient(step.op, ctx, gradient);
+      step.hand_over(w, g, {});
+      keep_for_later(step.whole(g), w.data(), g.data());
+    }
+    return state().delay->has_copies;
+  }
+  void run_delayed(context_type const& ctx, delayed_phase phase) { delayed_(ctx, phase); }
+
   //! With buckets, the two parts of update(). select() does nothing unless it is due.
   template <class Weights>
   void update_weights(context_type const& ctx, Weights const& weights) {
-    auto const op = state().who("sparse_optimizer::update");
-    internals::step_of(optimizer_, op, ctx).update(state().tables.weights(op, ctx, weights));
+    auto const step = on("sparse_optimizer::update", ctx);
+    step.update(state().tables.weights(step.op, ctx, weights));
   }
-  void select(context_type const& ctx) {
-    internals::step_of(optimizer_, state().who("sparse_optimizer::update"), ctx).select(false);
-  }
+  void select(context_type const& ctx) { on("sparse_optimizer::update", ctx).select(false); }
 
   //! The boundaries() of a state that this rank has saved, or none if they are the optimizer's or
   //! of another number of buckets. Throws checkpoint_error if its header is corrupt or of another
@@ -102,8 +145,27 @@ class embedded_optimizer {
  private:
   [[nodiscard]] state_type& state() noexcept { return internals::of(optimizer_); }
   [[nodiscard]] state_type const& state() const noexcept { return internals::of(optimizer_); }
+  [[nodiscard]] auto on(std::string_view operation, context_type const& ctx) {
+    return internals::step_of(optimizer_, state().who(operation), ctx);
+  }
+  template <class Sender, class Weights, class Gradient>
+  void keep_for_later(Sender sender, Weights weights, Gradient gradient) {
+    delayed_ = [=, this](context_type const& work, delayed_phase phase) mutable {
+      auto const step = internals::step_of(optimizer_, sender.op, work).beside(work);
+      sender.ctx = step.ctx;
+      switch (phase) {
+        case delayed_phase::send:
+          return step.send_delayed(sender);
+        case delayed_phase::sum:
+          return state_type::runtime::run(step.op, work, step.sum_delayed(sender));
+        case delayed_phase::update:
+          return step.update_delayed(sender, weights, gradient, {});
+      }
+    };
+  }
 
   type optimizer_;
+  std::function<void(context_type const&, delayed_phase)> delayed_;
 };
 
 }  // namespace scape::detail

@@ -134,15 +134,22 @@ class hierarchical_optimizer {
   template <class Weights>
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {
     auto const op = who("hierarchical_optimizer::finish_step");
-    auto const all = state().bucket_weights(op, ctx, weights);
+    auto const all = step_weights(op, ctx, weights);
     between_nodes([&] { on(op, ctx).finish(all); });
+    return state().report;
+  }
+  template <class Weights>
+  step_report const& deliver(context_type const& ctx, Weights&& weights) {
+    auto const op = who("hierarchical_optimizer::deliver");
+    auto const all = step_weights(op, ctx, weights);
+    between_nodes([&] { on(op, ctx).deliver_now(all); });
     return state().report;
   }
   void wait_for_weights(context_type const& ctx, std::int64_t tensor) {
     on(who("hierarchical_optimizer::wait_for_weights"), ctx).wait_for_weights(tensor);
   }
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
-    part_.set_arguments(ctx, arguments);
+    between_nodes([&] { part_.set_arguments(ctx, arguments); });
   }
 
   //! A step leaves the all-gather of the next mask running. With NCCL, call this before a
@@ -211,7 +218,7 @@ class hierarchical_optimizer {
   static std::size_t largest(Bytes const& bytes_of, layout const& whole,
                              sparse_optimizer_options options, int parts) {
     detail::expect_equal_nodes(name, whole.shards(), parts);
-    options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);  // no size depends on it
+    options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);  // sizes allow it unset
     auto const config = checked(name, whole, options);
     std::size_t most = 0;
     for (int p = 0; p < parts; ++p) {
@@ -262,6 +269,11 @@ class hierarchical_optimizer {
   auto between_nodes(F const& f) {
     return detail::on_level(*ranks_, detail::level::between_nodes, f);
   }
+  //! Throws what a delayed step has thrown.
+  template <class Weights>
+  auto step_weights(detail::caller op, context_type const& ctx, Weights& weights) {
+    return between_nodes([&] { return state().step_weights(op, ctx, weights); });
+  }
   void synchronize_node(context_type const& ctx) {
     detail::on_level(*ranks_, detail::level::within_node,
                      [&] { runtime::synchronize(who(), ctx, ranks_->within_node()); });
@@ -271,7 +283,7 @@ class hierarchical_optimizer {
   step_report const& run(context_type const& ctx, Weights& weights, Gradient const& gradient,
                          step_arguments const* arguments) {
     auto const op = who("hierarchical_optimizer::step");
-    auto const w = state().tables.weights(op, ctx, weights);
+    auto const w = step_weights(op, ctx, weights);
     auto const g = state().tables.gradient(op, ctx, gradient);
     state().expect_lengths(op, w.size(), g.size());
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);

@@ -114,6 +114,7 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   [[nodiscard]] context_type const& context() const noexcept { return context_; }
 
   using base::add_gradient;
+  using base::deliver;
   using base::finish_step;
   using base::load;
   using base::report;
@@ -140,6 +141,10 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   template <class Weights>
   step_report const& finish_step(Weights&& weights) {
     return base::finish_step(context_, weights);
+  }
+  template <class Weights>
+  step_report const& deliver(Weights&& weights) {
+    return base::deliver(context_, weights);
   }
   void wait_for_weights(std::int64_t tensor) { base::wait_for_weights(context_, tensor); }
   void set_arguments(step_arguments const& arguments) { base::set_arguments(context_, arguments); }

@@ -93,6 +93,14 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! 1 %, use 0.65 over half of the run.
   double ramp_power = 1;
 
+  //! 1: a step returns without waiting for the network. Its exchange, update and top-k run beside
+  //! the next forward and backward pass, and the next step applies its changes, so gradients are
+  //! taken at weights that are one step old. Needs a lag of 1. See docs/delay.md.
+  int delay = 0;
+  //! The first step that is delayed; -1: the first after the sparsity warm-up. Early in a run a
+  //! delay costs loss.
+  std::int64_t delay_start = -1;
+
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {
     auto const steps = std::max(ramp_steps, density_ramp_steps);
@@ -152,7 +160,7 @@ struct step_milliseconds {
 };
 
 struct step_report {
-  std::int64_t step = 0;  //!< calls before this one
+  std::int64_t step = 0;  //!< calls before the one that this describes: see options.delay
   double density = 0;     //!< values sent / n
   bool skipped = false;   //!< some rank's gradient had an Inf or a NaN; nothing was changed
   std::int64_t skipped_steps = 0;  //!< so far
@@ -178,7 +186,10 @@ inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect(o.buckets > 0 || o.residual_format == wire::float32, op,
          "a bfloat16 residual needs buckets; set them to 1 or more");
   expect(o.buckets > 0 || !o.overlap_forward, op, "overlap_forward needs buckets");
-  expect(o.buckets == 0 || (o.density >= 0 && o.density <= 1), op,
+  expect(o.delay == 0 || o.delay == 1, op, "delay is neither 0 nor 1");
+  expect(o.delay_start >= -1, op, "delay_start is negative; -1 means the end of the warm-up");
+  expect(o.delay == 1 || o.delay_start == -1, op, "delay_start needs delay = 1");
+  expect(o.buckets + o.delay == 0 || (o.density >= 0 && o.density <= 1), op,
          [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
 }
 

@@ -95,11 +95,15 @@ class sparse_optimizer {
   //! real_range per span of the layout. The results are bitwise the same. Tensors may move between
   //! steps, and trained weights must not overlap. An empty gradient tensor stands for zeros; a
   //! frozen span's weights may be empty too. The table itself is read only during the call.
+  //!
+  //! With options.delay it applies the changes of the step before, and returns that one's report,
+  //! whose `step` is -1 if there was none. It also throws that step's peer_error. Weights, gradient
+  //! and scratch memory are free when it returns (on CUDA, in the order of ctx.stream).
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient,
                           step_arguments const& arguments) {
     auto const op = state_.who("sparse_optimizer::step");
-    auto const w = state_.tables.weights(op, ctx, weights);
+    auto const w = state_.step_weights(op, ctx, weights);
     auto const g = state_.tables.gradient(op, ctx, gradient);
     state_.expect_lengths(op, w.size(), g.size());
     state_.expect_ready(op, ctx);
@@ -110,21 +114,34 @@ class sparse_optimizer {
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
     auto const op = state_.who("sparse_optimizer::step");
-    auto const w = state_.tables.weights(op, ctx, weights);
+    auto const w = state_.step_weights(op, ctx, weights);
     return on(op, ctx).run(w, state_.tables.gradient(op, ctx, gradient));
+  }
+
+  //! Between steps, for a last evaluation: waits for the step that options.delay has left in
+  //! flight, or that a loaded state had, applies its changes, and returns its report. Does nothing
+  //! if there is none. `weights` and exceptions are those of step(). On CUDA it blocks the host
+  //! only after a load.
+  template <class Weights>
+  step_report const& deliver(context_type const& ctx, Weights&& weights) {
+    auto const op = state_.who("sparse_optimizer::deliver");
+    return on(op, ctx).deliver_now(state_.step_weights(op, ctx, weights));
   }
 
   //! The three parts of a step, for a trainer whose model is split over further groups of ranks. It
   //! may add up over these groups, behind check(), sums().nonfinite, and behind reduce(),
   //! sums().squared_norm. All parts get the same gradient, which stays as it is until update() is
-  //! done.
+  //! done. They throw argument_error with options.delay.
   template <class Weights, class Gradient>
   void check(context_type const& ctx, Weights const& weights, Gradient const& gradient) {
     auto const op = state_.who("sparse_optimizer::check");
+    state_.expect_no_delay(op);
+    detail::expect(state_.loaded.flight.kind == detail::stored_flight::none, op,
+                   "the loaded state has changes in flight; call deliver() first");
     auto const w = state_.tables.template weights<false>(op, ctx, weights);
     auto const g = state_.tables.gradient(op, ctx, gradient);
     on(op, ctx).begin(w, g);
-    detail::add_now(state_, ctx, on(op, ctx).check(g));
+    detail::add_now(state_, ctx, on(op, ctx).check(g, false));
   }
   template <class Gradient>
   void reduce(context_type const& ctx, Gradient const& gradient) {
@@ -173,17 +190,19 @@ class sparse_optimizer {
   template <class Weights>
   step_report const& finish_step(context_type const& ctx, Weights&& weights) {
     auto const op = state_.who("sparse_optimizer::finish_step");
-    return on(op, ctx).finish(state_.bucket_weights(op, ctx, weights));
+    return on(op, ctx).finish(state_.step_weights(op, ctx, weights));
   }
   //! The two parts of finish_step(), between which a trainer may add up both of sums() over further
   //! groups of ranks.
   void reduce(context_type const& ctx) {
-    on(state_.who("sparse_optimizer::reduce"), ctx).exchange();
+    auto const op = state_.who("sparse_optimizer::reduce");
+    state_.expect_no_delay(op);
+    on(op, ctx).exchange();
   }
   template <class Weights>
   step_report const& update(context_type const& ctx, Weights&& weights) {
     auto const op = state_.who("sparse_optimizer::update");
-    on(op, ctx).update(state_.bucket_weights(op, ctx, weights));
+    on(op, ctx).update(state_.step_weights(op, ctx, weights));
     return on(op, ctx).select(true);
   }
   //! With options.overlap_forward: orders ctx.stream, which may be any, after the update of a
@@ -206,7 +225,7 @@ class sparse_optimizer {
     state_.expect_flush_settable(op, arguments.flush);
     auto resolved = arguments;
     resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
-    state_.arguments.set(op, ctx, resolved, state_.arrays.state);
+    state_.arguments.set(op, ctx, resolved, state_.front());
     state_.set_flush(arguments.flush);
   }
 
@@ -224,16 +243,18 @@ class sparse_optimizer {
   }
   //! step_arguments::gradient_divisor in the context's memory, for a caller that writes arguments()
   //! there itself, such as one whose loss scale is on the device. Write it before each step.
-  [[nodiscard]] float* gradient_divisor() const noexcept { return &state_.arrays.state->divisor; }
+  [[nodiscard]] float* gradient_divisor() const noexcept { return &state_.front()->divisor; }
 
   //! Replaces options.max_norm from the next step on; alike on all ranks. Captured graphs keep the
   //! old value. Throws argument_error between the parts of a step, or for a value that the
-  //! constructor refuses.
+  //! constructor refuses. On the host, a new value waits for a delayed step in flight.
   void set_max_norm(float max_norm) {
     auto const op = state_.who("sparse_optimizer::set_max_norm");
     using enum detail::step_phase;
     if (state_.order.next != accumulate && state_.order.next != select)
       state_.order.expect_next(op, idle);
+    if (max_norm == state_.options().max_norm) return;
+    state_.await_thread();
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
     state_.config = state_type::checked(*state_.comm, state_.layout, configure(op, changed));
@@ -243,9 +264,10 @@ class sparse_optimizer {
   //! gets scalars[g] for group g, with u scaled to that beta1. They are in the context's memory,
   //! must outlive the steps, and are yours to correct() before each update and to save. Scores and
   //! `observe` keep the options' scalars. Throws argument_error unless there is one per group, or
-  //! if spans have scales.
+  //! if spans have scales, or with options.delay.
   void use_group_scalars(std::span<rule_scalars const> scalars) {
     auto const op = state_.who("sparse_optimizer::use_group_scalars");
+    state_.expect_no_delay(op);
     detail::expect_equal(op, "the number of scalars", std::ssize(scalars),
                          state_.layout.parameter_groups(),
                          "give one per parameter group of the layout");
@@ -281,6 +303,7 @@ class sparse_optimizer {
   //! using another communicator, so that all ranks run their collectives in one order. On CUDA it
   //! orders ctx.stream, which must be the stream of the steps, after them and does not block the
   //! host. Takes no scratch memory and changes no result. Throws peer_error as step() does.
+  //! It waits for a delayed step too, which the observers of residual, moments and ages need.
   void wait_for_masks(context_type const& ctx) {
     state_.join(ctx);
     state_.order.guarded([&] { state_.masks.ring().wait_for_transfers(ctx); });
@@ -289,10 +312,10 @@ class sparse_optimizer {
   //! Takes the scratch memory of a step.
   void synchronize(context_type const& ctx) { state_.synchronize(ctx); }
   //! The last step's report, with what only the context's memory knows. On a stream it
-  //! synchronizes.
+  //! synchronizes. It neither describes nor waits for a delayed step in flight.
   [[nodiscard]] step_report report(context_type const& ctx) {
     auto result = state_.report;
-    detail::report_state<policy>(result, state_, state_.observe(ctx));
+    detail::report_state<policy>(result, state_, state_.observe_delivered(ctx));
     return result;
   }
   //! This rank's unsent part of every parameter, n elements in the context's memory. Throws
@@ -316,8 +339,8 @@ class sparse_optimizer {
   //! of 32 or more grows only in steps where this rank's gradient is not zero.
   [[nodiscard]] std::span<std::uint16_t const> ages() const noexcept { return state_.arrays.age; }
 
-  //! Writes this rank's whole state, masks in flight included (it waits for them). Call it on
-  //! every rank after the same step. Throws checkpoint_error when `out` fails.
+  //! Writes this rank's whole state, masks and changes in flight included (it waits for them). Call
+  //! it on every rank after the same step. Throws checkpoint_error when `out` fails.
   void save(context_type const& ctx, std::ostream& out) { detail::save_state(state_, ctx, out); }
 
   //! Restores it bit for bit, or throws checkpoint_error and leaves the state as it is. The file
@@ -373,15 +396,15 @@ class sparse_optimizer {
   sparse_optimizer(policy&& hooks, C& comm, layout&& layout,
                    sparse_optimizer_options const& options, std::span<std::byte> storage,
                    std::span<std::byte> residual, detail::state_placement const& within)
-      : state_(comm, std::move(layout),
+      : policy_(std::move(hooks)),
+        state_(comm, std::move(layout),
                configure({"sparse_optimizer", comm.rank(), comm.size()}, options), within,
                arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
-               arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})),
-        policy_(std::move(hooks)) {}
+               arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
 
-  state_type state_;
   policy policy_;
   detail::flat_topology flat_;
+  state_type state_;  // last: it waits for a delayed step, which uses the others
 
  private:
   friend class scape::checkpoint_directory;

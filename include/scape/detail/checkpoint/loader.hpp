@@ -27,6 +27,7 @@
 #include <scape/config.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/checkpoint/staged_state.hpp>
 #include <scape/detail/geometry/reshard_buckets.hpp>
 #include <scape/error.hpp>
@@ -37,7 +38,7 @@ namespace scape::detail {
 //! A section of an old rank.
 struct stored_array {
   int source = 0;
-  std::size_t section = 0;  //!< the optimizer's, which it goes to
+  std::size_t section = 0;  //!< the optimizer's, which it goes to; their number for a stored_flight
   route how = route::sharded;
   bool masks = false;       //!< they are taken whole or not at all
   std::size_t element = 0;  //!< bytes
@@ -141,6 +142,7 @@ class basic_checkpoint_loader {
   //! compared with those of the other ranks.
   void take(stored_array const& array, reshard_run const& piece, std::span<std::byte const> bytes) {
     if (array.masks) return take_masks(array, bytes);
+    if (array.section == sections_.size()) return put_flight(array, piece, bytes);
     if (array.how == route::sharded) return staged_.put(array.section, piece.to, bytes);
     auto const unit = ranks_[at(array.source)].unit;
     bool const mean = array.how == route::gathered;
@@ -212,6 +214,7 @@ class basic_checkpoint_loader {
   //! The masks as the optimizer has them, and their hash, which is the same on all its ranks.
   [[nodiscard]] std::span<mask_word const> masks() const noexcept { return staged_.masks(); }
   [[nodiscard]] std::uint64_t masks_hash() const noexcept { return masks_hash_; }
+  [[nodiscard]] stored_flight take_flight() noexcept { return std::exchange(flight_, {}); }
 
  private:
   struct old_rank {
@@ -225,6 +228,8 @@ class basic_checkpoint_loader {
     std::int64_t words_per_rank = 0;
     std::optional<std::uint64_t> masks_hash = {};
   };
+
+  static constexpr auto other_flights = "the files do not have the same step in flight";
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
@@ -278,6 +283,12 @@ class basic_checkpoint_loader {
                                                      std::uint64_t size) {
     auto const shard = shard_length(source);
     if (name == master_section || name == rest_section) return owned_weights(source, name, size);
+    if (auto const kind = stored_flight::kind_of(name); kind != stored_flight::none) {
+      if (flight_.kind != stored_flight::none && flight_.kind != kind) fail(other_flights);
+      flight_.kind = kind;
+      flight_.words.resize(at(length_of(to_->owned(who_.rank))));
+      return {{source, sections_.size(), route::sharded, false, sizeof(std::uint32_t), shard}};
+    }
     bool const mean = has_mean();
     auto const s = index_of(mean && name == mean_section ? residual_section : name);
     if (s == sections_.size()) return {};
@@ -320,6 +331,17 @@ class basic_checkpoint_loader {
       bool const expected = section.required ? !dense_ : found_rest_ && shard_length(source) > 0;
       if (expected && (opened >> s & 1U) == 0) fail("a file has no " + std::string(section.name));
     }
+    if (flight_.kind != stored_flight::none && opened >> sections_.size() == 0) fail(other_flights);
+  }
+
+  void put_flight(stored_array const& array, reshard_run const& piece,
+                  std::span<std::byte const> bytes) {
+    auto const words = std::span(flight_.words).subspan(at(piece.to), bytes.size() / array.element);
+    std::ranges::copy(bytes, std::as_writable_bytes(words).begin());
+    if (flight_.kind != stored_flight::sums) return;
+    auto const scale = plan().residual_scale(ranks_[at(array.source)].unit);
+    for (auto& word : words)
+      word = word == 0 ? 0 : stored_flight::word_of(scale * stored_flight::value_of(word));
   }
 
   void take_masks(stored_array const& array, std::span<std::byte const> bytes) {
@@ -365,6 +387,7 @@ class basic_checkpoint_loader {
   // From the first header on.
   std::optional<reshard_plan> plan_;
   staged_state<Unused> staged_;
+  stored_flight flight_;
   std::vector<known_part> parts_;
   std::vector<old_rank> ranks_;
   std::uint32_t version_ = 0;

@@ -13,6 +13,7 @@
 #include <cstdint>
 #include <optional>
 #include <span>
+#include <utility>
 
 #include <scape/concepts.hpp>
 #include <scape/detail/collective/chunked_exchange.hpp>
@@ -85,7 +86,8 @@ class transfer {
                                  buffers.own.data()};
       pack_shards<Codes>(ctx, shards_.only(to.first, to.last - to.first), messages, source);
       if (last) sent_ = {format_, buffers.others.data(), trailer, who_.rank, buffers.own.data()};
-      wait(ctx);  // for the round before
+      wait_for(earlier_, ctx);  // two rounds travel together, so that they take one trip
+      earlier_.swap(handle_);
       if constexpr (is_signed) {
         for_each_trailer(who_, ctx, shards_, messages,
                          sign_exchange{signature_, who_.rank, recv.data(), sizes_.own});
@@ -97,7 +99,29 @@ class transfer {
                                 recv, counts.recv);
     }
   }
-  //! Waits for it. Returns all ranks' messages for this rank's shard.
+  //! After an error_feedback with only_messages: waits, and packs the same again without it.
+  template <class Codes, class Source>
+  void pack_again(context_type const& ctx, Source const& source) {
+    wait(ctx);
+    pack_shards<Codes>(ctx, shards_, sent_, source);
+  }
+  //! In place of start_exchange(), for transfers that share one all-to-all: each packs its messages
+  //! `stride` bytes apart, and the one that is waited for first starts it.
+  void pack_strided(context_type const& ctx, transfer_buffers const& buffers, std::int64_t stride,
+                    residual_pointer source) {
+    received_ = {buffers.own.data(), buffers.received.data(), who_.rank, who_.size, stride};
+    sent_ = {format_, buffers.others.data(), 0, who_.rank, buffers.own.data(), false, stride};
+    pack_shards<wire_codes>(ctx, shards_, sent_, source);
+  }
+  void start_joint_exchange(context_type const& ctx, std::span<std::byte> send,
+                            std::span<std::byte> recv, std::int64_t stride) {
+    if (who_.size == 1) return;
+    auto& counts = byte_counts::zeroed(who_.size).recv;
+    std::ranges::fill(counts, stride);
+    counts[at(who_.rank)] = 0;
+    handle_ = comm_->exchange(ctx, send, counts, recv, counts);
+  }
+  //! Waits for the all-to-all. Returns all ranks' messages for this rank's shard.
   received_messages finish_exchange(context_type const& ctx) {
     wait(ctx);
     if constexpr (is_signed) {
@@ -132,10 +156,10 @@ class transfer {
   }
 
   void wait(context_type const& ctx) {
-    if (!handle_) return;
-    handle_->wait(ctx);
-    handle_.reset();
+    wait_for(earlier_, ctx);
+    wait_for(handle_, ctx);
   }
+  //! Of a transfer with one round.
   [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
   //! Destroys the communicator's handle without a wait.
   void drop() noexcept { handle_.reset(); }
@@ -145,6 +169,12 @@ class transfer {
   static constexpr std::int64_t trailer = is_signed ? trailer_bytes : 0;
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+
+  static void wait_for(std::optional<typename C::handle_type>& handle, context_type const& ctx) {
+    if (!handle) return;
+    handle->wait(ctx);
+    handle.reset();
+  }
 
   template <class, class T>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
@@ -207,7 +237,7 @@ class transfer {
   message_set sent_ = no_messages;
   received_messages received_ = {};
   message_set gathered_ = no_messages;
-  std::optional<typename C::handle_type> handle_;
+  std::optional<typename C::handle_type> handle_, earlier_;
 };
 
 }  // namespace scape::detail

@@ -13,6 +13,7 @@
 #include <span>
 
 #include <scape/detail/base/backend.hpp>
+#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/runtime.cuh>
 #include <scape/detail/cuda/windows.cuh>
@@ -214,6 +215,21 @@ void for_each_selected(caller who, cuda_context const& ctx, masked_shards const&
                        Selected const& selected, Each const& each = {}) {
   cuda::launch_over_shards(who, ctx, shards, no_messages, cuda::visit_selected<Selected, Each>,
                            selected, each);
+}
+
+template <class Dense>
+struct copy_selected {
+  Dense dense;
+  pointee<Dense>* packed;
+  __device__ void operator()(std::int64_t element, std::int64_t r) const {
+    packed[r] = dense[element];
+  }
+};
+
+template <class Dense>
+void gather_selected(caller who, cuda_context const& ctx, masked_shards const& shard,
+                     Dense const& dense, pointee<Dense>* packed) {
+  for_each_selected(who, ctx, shard, copy_selected<Dense>{dense, packed});
 }
 
 template <class F>

@@ -203,6 +203,21 @@ struct runtime<cuda_context> {
    private:
     cuda_event event_{"sparse_optimizer"};
   };
+  //! See host/background.hpp.
+  class background {
+   public:
+    template <class Loans, class Job>
+    void start(caller who, cuda_context const& ctx, Loans const&, Job const& job) const {
+      job(stream_.after(who, ctx));
+    }
+    void release(caller who, cuda_context const& work) const { released_.record(who, work); }
+    void await_release(caller who, cuda_context const& ctx) const { released_.wait(who, ctx); }
+    void join(caller who, cuda_context const& ctx) const { stream_.join(who, ctx); }
+
+   private:
+    beside stream_;
+    marker released_;
+  };
 };
 
 }  // namespace scape::detail

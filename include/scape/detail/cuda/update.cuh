@@ -70,11 +70,10 @@ struct lane_update {
     }
   }
   //! Returns the new weight of the window's element at `offset`.
-  __device__ float step(int offset, float sum) {
+  __device__ float step(int offset, pointee<Weights> weight, float sum) {
     auto const i = begin + offset;
     auto const& own = job.own;
     auto const age = own.age[i];
-    auto const weight = weights[offset];
     float m = own.m[i], v = own.v == nullptr ? 0 : own.v[i];
     auto const rest = own.rest == nullptr ? 0 : own.rest[i];
     while (range->range.end <= i) ++range;
@@ -90,7 +89,7 @@ struct lane_update {
     return now;
   }
   __device__ void store(int offset, pointee<Weights> weight, float now) const {
-    weights[offset] = weight;
+    if (job.writes_weights) weights[offset] = weight;
     if (job.own.rest != nullptr) job.own.rest[begin + offset] = now - static_cast<float>(weight);
   }
 };
@@ -108,20 +107,22 @@ __global__ void __launch_bounds__(window_threads, 3)
     auto const* const sums = window_sums<Code>(w, shard, values.received, values.sums);
     auto const* const at = w.list();
     auto* const now = window_room<float>();  // may replace the sums, one by one
-    w.for_each_value([&](int r) { now[r] = lane.step(at[r], sums[r]); });
-    auto const& old = lane.weights;
+    auto const old = [&](int r) -> pointee<Weights> {
+      return job.old_weights == nullptr ? lane.weights[at[r]] : job.old_weights[w.packed + r];
+    };
+    w.for_each_value([&](int r) { now[r] = lane.step(at[r], old(r), sums[r]); });
     encode_window<Code>(
         w, shard,
         [&](int r) {
-          auto const x = change(whole, old[at[r]], now[r]);
+          auto const x = change(whole, old(r), now[r]);
           if constexpr (has_half_range<pointee<Weights>> && !whole) {
             if (magnitude_bits(x) >= least_risky<pointee<Weights>>(whole)) {
-              return without_overflow(static_cast<float>(old[at[r]]), x, Code::shift);
+              return without_overflow(static_cast<float>(old(r)), x, Code::shift);
             }
           }
           return x;
         },
-        [&](int r, float sent) { lane.store(at[r], followed(whole, old[at[r]], sent), now[r]); });
+        [&](int r, float sent) { lane.store(at[r], followed(whole, old(r), sent), now[r]); });
   });
 }
 
@@ -136,7 +137,7 @@ __global__ void __launch_bounds__(window_threads, 3)
     lane.observe(w);
     auto const* const at = w.list();
     w.for_each_value([&](int r) {
-      auto const now = lane.step(at[r], values.sums[w.packed + r]);
+      auto const now = lane.step(at[r], lane.weights[at[r]], values.sums[w.packed + r]);
       if (values.updated == nullptr) {
         lane.store(at[r], static_cast<pointee<Weights>>(now), now);
       } else {

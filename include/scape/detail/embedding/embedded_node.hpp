@@ -94,7 +94,7 @@ class embedded_node {
         topology_({std::move(calls), plan.cut, sums}, plan.model, plan.cut),
         tables_(plan.in_cut_order, storage) {}
 
-  //! For embedded_optimizer::tensors().
+  //! For embedded_optimizer::with_tensors().
   [[nodiscard]] topology_type& topology() noexcept { return topology_; }
 
   //! Collective, without buckets. Returns this rank's part of the node's mean gradient, which stays

@@ -109,6 +109,17 @@ void for_each_selected(caller, host_context const& ctx, masked_shards const& sha
   });
 }
 
+//! Copies the selected elements of one shard, which is a pointer or a tensor_view, side by side.
+template <class Dense>
+void gather_selected(caller, host_context const& ctx, masked_shards const& shard,
+                     Dense const& dense, pointee<Dense>* packed) {
+  auto const copy = [&](window const& w) {
+    alignas(64) window_values<pointee<Dense>> room;
+    if (w.count > 0) std::copy_n(w.load<pointee<Dense>>(dense, room), w.count, packed + w.packed);
+  };
+  windows(ctx, shard.mask, shard.length(0)).for_each(copy, dense);
+}
+
 //! Calls f(shard, address of the bytes after its message) for every shard.
 template <class F>
 void for_each_trailer(caller, host_context const&, masked_shards const& shards,

@@ -4,6 +4,7 @@
 //! @file
 //! Compacts and quantizes the selected values into messages, on the host.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <type_traits>
@@ -106,13 +107,19 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
                         message_set const& messages, error_feedback<Gradient, Visitor> const& in) {
   if (is_skipped(shards.skip)) return;
   for_each_message(shards, messages, [&](shard_message const& m) {
+    if (in.only_messages && m.shard == messages.own) return;
     auto const gradient = in.gradient + shards.begin(m.shard);
-    auto* const e = in.residual + shards.begin(m.shard);
+    auto* const residual = in.residual + shards.begin(m.shard);
     auto const* const trained = shards.trained_block(m.shard);
     for_each_window(ctx, shards, m.shard, in, [&](window const& w) {
       alignas(64) window_values<pointee<Gradient>> room;
       auto const* const g = read_window(gradient, w.begin, w.length, room);
-      add_gradient(w, trained, in.factor(), g, e);
+      alignas(64) window_values<> copy;
+      if (in.only_messages) std::copy_n(residual + w.begin, w.length, copy);
+      auto* const e = in.only_messages ? copy : residual + w.begin;
+      auto const local = w.from_zero();
+      add_gradient(local, trained == nullptr ? nullptr : trained + w.index * window_words,
+                   in.factor(), g, e);
       if (m.shard == messages.own) {
         if constexpr (visits_ages<Visitor>) prefetch_next_window(in.visit_own.age + w.begin);
         for_each_trained(
@@ -121,7 +128,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
               for (auto i = first; i < last; ++i) visit(i, g[i - begin]);
             });
       }
-      if (w.count > 0) send_window<Codes>(w, e, m.shape, m.data, in.clips_outliers);
+      if (w.count > 0) send_window<Codes>(local, e, m.shape, m.data, in.clips_outliers);
     });
   });
 }

@@ -15,6 +15,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/base/overlap.hpp>
+#include <scape/detail/host/background.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
 
@@ -30,6 +31,7 @@ template <>
 struct runtime<host_context> {
   using buffer = host_buffer;
   using host_side_buffer = host_buffer;
+  using background = background_thread;
   //! Whether all-gathers of equal blocks are so much faster that padding pays.
   static constexpr bool pads_all_gather = false;
   //! While one exists, synchronize() leaves the faults of a device to a later call.

@@ -27,6 +27,15 @@ inline float* copied(window const& w, float* in, float* room) noexcept {
   return room;
 }
 
+//! The window's part of a shard's packed values, with the last one repeated up to lanes().
+template <class T>
+T const* padded(window const& w, T const* packed, T* room) noexcept {
+  if (w.count == w.lanes()) return packed + w.packed;
+  std::fill_n(room + w.lanes() - vector_lanes, vector_lanes, packed[w.packed + w.count - 1]);
+  std::copy_n(packed + w.packed, w.count, room);
+  return room;
+}
+
 //! Calls f(group, first, last) for the runs of the window's values that are of one group.
 template <class F>
 void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
@@ -84,16 +93,17 @@ inline void clear_ages(window const& w, std::uint16_t* ages) noexcept {
 }
 
 //! Moves a window's weights from `replica` by `sent`; `rest` keeps what they then lack of `now`.
+//! `weights` is null if they move later.
 template <class Weight, class Weights>
 void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent,
-                   float const* SCAPE_RESTRICT now, Weight const* replica, Weights const& weights,
+                   float const* SCAPE_RESTRICT now, Weight const* replica, Weights const* weights,
                    float* rest) noexcept {
   alignas(64) window_values<Weight> moved;
   alignas(64) window_values<> lacking;
   auto const n = w.lanes();
   if (n <= 0) return;  // or GCC warns that the arrays may be uninitialized
   for (std::int64_t i = 0; i < n; ++i) moved[i] = followed(whole, replica[i], sent[i]);
-  w.store<Weight>(moved, weights);
+  if (weights != nullptr) w.store<Weight>(moved, *weights);
   if (rest == nullptr) return;
   for (std::int64_t i = 0; i < n; ++i) lacking[i] = now[i] - static_cast<float>(moved[i]);
   w.store<float>(lacking, rest);
@@ -115,7 +125,7 @@ struct window_io<encoded_values, Codes> {
   }
   template <class Weight, class Weights>
   SCAPE_NOINLINE void write(window const& w, float const* now, Weight const* replica,
-                            Weights const& weights, float* rest) const noexcept {
+                            Weights const* weights, float* rest) const noexcept {
     alignas(64) window_values<> delta, sent;
     bool const whole = shape.format == wire::float32;
     for (std::int64_t i = 0; !whole && i < w.lanes(); ++i)
@@ -139,13 +149,10 @@ struct window_io<packed_values, Codes> {
 
   window_io(packed_values const& packed, masked_shards const&) : values(packed) {}
   float const* read_sums(window const& w, float* room) const noexcept {
-    if (w.count == w.lanes()) return values.sums + w.packed;
-    std::copy_n(values.sums + w.packed, w.count, room);
-    w.pad(room);
-    return room;
+    return padded(w, values.sums, room);
   }
   template <class Weight, class Weights>
-  void write(window const& w, float const* now, Weight const* replica, Weights const& weights,
+  void write(window const& w, float const* now, Weight const* replica, Weights const* weights,
              float* rest) const noexcept {
     if (values.updated == nullptr) return store_weights(w, true, now, now, replica, weights, rest);
     std::copy_n(now, w.count, values.updated + w.packed);
@@ -196,7 +203,8 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     for (std::int64_t i = 0; observes && i < n; ++i) {
       v[i] = tau[i] == 1 ? unobserved[i] : v[i];  // what arrives now is all there is to see
     }
-    auto const* const replica = w.load<weight>(weights, old);
+    auto const* const replica =
+        job.old_weights == nullptr ? w.load<weight>(weights, old) : padded(w, job.old_weights, old);
     auto* const now = room[2];
     for (std::int64_t i = 0; i < n; ++i) now[i] = static_cast<float>(replica[i]);
     prefetch_state<3>(w, own, weights);
@@ -214,7 +222,7 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     if (Rule::keeps_second_moment) w.store(v, own.v);
     prefetch_state<6>(w, own, weights);
     clear_ages(w, own.age);
-    io.write(w, now, replica, weights, own.rest);
+    io.write(w, now, replica, job.writes_weights ? &weights : nullptr, own.rest);
     prefetch_state<7>(w, own, weights);
   });
 }

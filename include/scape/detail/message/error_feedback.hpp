@@ -20,6 +20,7 @@ struct error_feedback {
   //! Called as (index in the shard, gradient) for the trained elements of this rank's shard.
   Visitor visit_own = {};
   bool clips_outliers = false;  //!< see outliers.hpp
+  bool only_messages = false;   //!< on the host: writes those for other ranks, and nothing else
 
   [[nodiscard]] SCAPE_HOST_DEVICE float factor() const noexcept {
     return stored_coefficient == nullptr ? coefficient : *stored_coefficient;

@@ -64,6 +64,28 @@ struct apply_to {
   }
 };
 
+//! A value that travels with its index, in 12 bytes. The index is negative for none.
+struct indexed_value {
+  std::int32_t high = -1;
+  std::uint32_t low = 0;
+  float value = 0;
+
+  [[nodiscard]] static indexed_value of(std::int64_t index, float x) noexcept {
+    return {static_cast<std::int32_t>(index >> 32), static_cast<std::uint32_t>(index), x};
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t index() const noexcept {
+    return high * (std::int64_t{1} << 32) + low;
+  }
+};
+template <class Dense>
+struct apply_indexed {
+  indexed_value const* values;
+  apply_to<Dense> sink;
+  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
+    if (values[i].index() >= 0) sink(values[i].index(), 0, values[i].value);
+  }
+};
+
 //! For for_each_selected(): writes packed values to their elements.
 template <class T, class Packed = T>
 struct scatter_element {

@@ -6,6 +6,7 @@
 //! options.buckets the whole vector is one.
 
 #include <algorithm>
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <optional>
@@ -24,10 +25,21 @@ namespace scape::detail {
 //! What the exchange of a bucket leaves for its update, in the memory of the messages.
 struct bucket_in_flight {
   masked_shards shards = {};  //!< indexed
+  transfer_buffers buffers = {};
+  std::span<std::byte> scratch = {};  //!< what these leave
   received_messages received = {};
-  float const* sums = nullptr;    //!< see encoded_values
-  std::span<std::byte> gathered;  //!< for the all-gather of the weights' changes
-  std::span<std::byte> scratch;   //!< what these leave
+  float const* sums = nullptr;  //!< see encoded_values
+  std::byte* own_changes = nullptr;
+  message_set changes = no_messages;  //!< of all owners, once they are gathered
+
+  // The copies of a delayed step, packed.
+  void const* old_weights = nullptr;  //!< see update_job
+  struct listed {
+    masked_shards shard = {};
+    void const* residuals = nullptr;
+  };
+  std::array<listed, 2> shortlist = {};  //!< what was sent, and the best of the rest
+  bool has_shortlist = false;
 };
 
 template <communicator C>

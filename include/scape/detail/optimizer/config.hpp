@@ -33,6 +33,10 @@ struct step_config {
   std::uint64_t fingerprint = 0;  //!< of further settings that all ranks must share
   rebuild_scalars legacy_scalars = {};
 
+  [[nodiscard]] std::int64_t delay_start() const noexcept {
+    if (options.delay_start >= 0) return options.delay_start;
+    return options.ramp_steps > 0 ? options.ramp_steps : 0;
+  }
   //! Whether the owner keeps what the model's weights lack of its own.
   [[nodiscard]] bool keeps_weights() const noexcept {
     return options.master_weights || options.format != wire::float32;
@@ -63,6 +67,18 @@ inline void expect_fit_for_buckets(caller op, step_config const& config) {
       "buckets need a rule with bounded staleness and without observe(), such as adamw or adams");
   expect(o.chunks == 0, op, "chunks does not apply to buckets; leave it at 0");
   expect(!o.check_agreement, op, "check_agreement does not work with buckets");
+}
+
+//! A delayed step ends when its gradient is gone, and the next one may be in the residual.
+SCAPE_COLD inline void expect_fit_for_delay(caller op, step_config const& config) {
+  auto const& o = config.options;
+  expect(o.lag == 1, op, "delay needs a lag of 1: the mask travels with the changes");
+  expect(config.fingerprint == 0 && !config.counts_step_last, op,
+         "delay does not work with deprecated options");
+  expect(config.bounds_staleness && !config.observes, op,
+         "delay needs a rule with bounded staleness and without observe(), such as adamw or adams");
+  expect(!o.check_agreement && !o.statistics, op,
+         "check_agreement and statistics wait for each step, so they do not work with delay");
 }
 
 template <update_rule Rule>

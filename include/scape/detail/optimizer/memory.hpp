@@ -4,16 +4,19 @@
 //! @file
 //! An optimizer's arrays, in the caller's memory.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
 
 #include <scape/detail/base/backend.hpp>
+#include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/detail/update/update.hpp>
+#include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
 #include <scape/workspace.hpp>
 
@@ -21,6 +24,24 @@ namespace scape::detail {
 
 [[nodiscard]] inline std::size_t residual_bytes(std::int64_t n, wire format) noexcept {
   return workspace_size().add_bytes(residual_of(format).bytes(n)).bytes();
+}
+
+//! Of step(): the mask's index, all messages, and what the passes over them take.
+template <class Context>
+[[nodiscard]] SCAPE_COLD std::size_t message_bytes(layout const& l, wire format) {
+  workspace_size passes, messages;
+  passes.add_bytes(mask_index<Context>::bytes(l, l.shards()));
+  passes.add<double>(window_count(l.max_shard_size()));
+  messages.add_bytes(transfer_buffers::most_shared_bytes(l, format));
+  return messages.add_bytes(passes.bytes()).bytes();
+}
+//! Of step(): the top-k, or the coding of a mask.
+template <communicator C>
+[[nodiscard]] SCAPE_COLD std::size_t selection_bytes(layout const& l) {
+  workspace_size selection;
+  selection.add<mask_word>(l.words_per_shard());
+  selection.add_bytes(partitioned_topk_mask_bytes<typename C::context_type>(l));
+  return std::max(selection.bytes(), lagged_mask_allgather<C>::scratch_bytes(l));
 }
 
 //! All of it is in the context's memory.

@@ -12,26 +12,24 @@
 
 namespace scape::detail {
 
-//! Ends the buckets' transfers, and makes the running step's report the last one, with what the
-//! host knows once its update is enqueued. `joint_block`: a rank's bytes, if all shared one
-//! all-gather.
+//! Ends the buckets' transfers, and returns the running step's report with what the host knows once
+//! its update is enqueued. A collective that all buckets have shared has counted its own bytes.
 template <communicator C>
-void publish_report(optimizer_state<C>& s, std::int64_t joint_block = 0) noexcept {
-  auto& report = s.report = s.running;
-  report.step = s.slots.calls();
+[[nodiscard]] step_report end_transfers(optimizer_state<C>& s) noexcept {
+  auto report = s.running;
   std::int64_t sent = 0;
   for (auto& b : s.buckets) {
     sent += b.plan.total();
-    report.bytes.values += b.exchange().sizes().received();
-    report.bytes.weights += b.exchange().sizes().returned();
+    if (s.running.bytes.values == 0) report.bytes.values += b.exchange().sizes().received();
+    if (s.running.bytes.weights == 0) report.bytes.weights += b.exchange().sizes().returned();
     b.sent.reset();
   }
-  if (joint_block > 0) report.bytes.weights = joint_block * (s.ranks() - 1);
   auto const n = s.layout.size();
   report.density = n == 0 ? 0 : static_cast<double>(sent) / static_cast<double>(n);
   report.bytes.parameters = report.bytes.weights;
   report.milliseconds.guard = report.milliseconds.check;
   report.milliseconds.mask_wait = report.milliseconds.mask;
+  return report;
 }
 
 //! Adds what only the state after the step knows. `state` is on the host.
@@ -47,6 +45,15 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
                       report);
   }
   Policy::amend_report(report, s.config, state);
+}
+
+//! Once a step's changes are in the weights, and the trainer has ended so many `calls`.
+template <class Policy, communicator C>
+void report_outcome(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
+                    std::int64_t calls) {
+  using state_type = optimizer_state<C>;
+  if (s.delay) state_type::runtime::run(op, ctx, show_outcome{s.arrays.state, s.front(), calls});
+  if constexpr (state_type::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
 }
 
 }  // namespace scape::detail

@@ -52,10 +52,10 @@ template <class Context>
   auto const& o = config.options;
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm,
-                  o.ramp_power, 0),
+                  o.ramp_power, o.delay_start),
           {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
            o.chunks, o.register_memory, o.bias_correction, static_cast<std::int32_t>(o.format),
-           o.buckets, static_cast<std::int32_t>(o.residual_format)},
+           o.buckets, static_cast<std::int32_t>(o.residual_format), o.delay},
           {hash_of<host_context>(who, std::as_bytes(std::span(config.rule))), l.fingerprint(),
            hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
            config.fingerprint}};
@@ -80,10 +80,10 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
     }
   };
   compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
-                     "epsilon", "max_norm", "ramp_power"},
+                     "epsilon", "max_norm", "ramp_power", "delay_start"},
           &start_record::numbers, true);
   compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory",
-                     "bias_correction", "format", "buckets", "residual_format"},
+                     "bias_correction", "format", "buckets", "residual_format", "delay"},
           &start_record::settings, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},

@@ -15,6 +15,7 @@
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
 #include <scape/detail/checkpoint/stream_source.hpp>
+#include <scape/detail/optimizer/saved_flight.hpp>
 #include <scape/detail/optimizer/state.hpp>
 
 namespace scape::detail {
@@ -62,6 +63,10 @@ template <communicator C>
   }
   auto sections = sections_of(s);
   if (s.loaded.whole_master_weights) sections.back().name = master_section;
+  if (s.in_flight()) s.saved_flight = stored_flight_of(op, ctx, s, now.skipped);
+  if (auto& [kind, words] = s.in_flight() ? s.saved_flight : s.loaded.flight;
+      kind != stored_flight::none)
+    sections.emplace_back(stored_flight::section_names[kind], spread::sharded, std::span(words));
   header.version = version_for(header, sections);
   return {s.where.part, std::move(header), std::move(sections)};
 }
@@ -92,7 +97,8 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
-  s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights};
+  s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights, loader.take_flight()};
+  s.next_loaded = next_loaded_changes<C>;
   s.order.next = step_phase::idle;
 }
 

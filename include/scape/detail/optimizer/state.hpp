@@ -21,6 +21,7 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/warning.hpp>
+#include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/checkpoint/run.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/comm/registration.hpp>
@@ -29,6 +30,7 @@
 #include <scape/detail/optimizer/arguments.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
+#include <scape/detail/optimizer/delay_state.hpp>
 #include <scape/detail/optimizer/graph_slots.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>
@@ -44,6 +46,8 @@ namespace scape::detail {
 struct loaded_facts {
   std::uint64_t masks_hash = 0;
   bool whole_master_weights = false;  //!< are in state_arrays::rest, until that step
+  stored_flight flight = {};
+  std::int64_t delivered = 0;  //!< of its words
 };
 
 template <communicator C>
@@ -65,21 +69,15 @@ struct optimizer_state {
     tensor_tables<context_type>::add_storage(size, model_of(l, within));
     for (auto const& b : buckets_of(l, cut)) bucket<C>::add_storage(size, b);
     if (owners) tensor_intake<C>::add_storage(size, l, cut, *owners, config);
+    if (config.options.delay > 0) delay_state<C>::add_storage(size, l, buckets_of(l, cut), config);
     return size.bytes();
   }
   [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
     if (config.options.buckets > 0) return tensor_intake<C>::scratch_bytes(model_of(l, within));
-    workspace_size passes, messages, norm, selection;
-    passes.add_bytes(mask_index<context_type>::bytes(l, l.shards()));
-    passes.add<double>(window_count(l.max_shard_size()));
-    messages.add_bytes(transfer_buffers::most_shared_bytes(l, config.options.format));
-    messages.add_bytes(passes.bytes());
-    norm.add<double>(most_windows(l));
-    selection.add<mask_word>(l.words_per_shard());
-    selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
-    return std::max({messages.bytes(), norm.bytes(), selection.bytes(),
-                     lagged_mask_allgather<C>::scratch_bytes(l)});
+    auto const& o = config.options;
+    return std::max({o.delay > 0 ? 0 : message_bytes<context_type>(l, o.format),
+                     workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l)});
   }
   //! Returns `config` if it fits the communicator and the layout.
   static step_config checked(C const& comm, scape::layout const& l, step_config const& config) {
@@ -91,6 +89,7 @@ struct optimizer_state {
            "check_agreement is for the host; on streams the ranks are compared before the first "
            "step");
     if (config.options.buckets > 0) expect_fit_for_buckets(op, config);
+    if (config.options.delay > 0) expect_fit_for_delay(op, config);
     return config;
   }
 
@@ -114,6 +113,11 @@ struct optimizer_state {
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");
+    if (config.options.delay > 0) {
+      static_cast<void>(loan::of(who(), *comm));
+      delay = std::make_unique<delay_state<C>>(who(), layout, buckets_of(layout, bucket_layouts),
+                                               config, spare);
+    }
     arrays.clear<context_type>(who(), sharded());
     masks.clear(who());
     resume(who(), 0, 0);
@@ -138,6 +142,37 @@ struct optimizer_state {
     auto const found = std::ranges::upper_bound(buckets, element, {}, &bucket<C>::end);
     return static_cast<std::size_t>(found - buckets.begin());
   }
+  //! Where this rank's shard of a bucket's residual is for the context's work from now on.
+  [[nodiscard]] residual_pointer own_residual(caller op, context_type const& ctx, std::size_t b) {
+    if (intake) intake->residual.join(op, ctx);
+    auto const all = intake ? intake->residual.of(op, ctx, b) : arrays.residual;
+    return all + buckets[b].layout->begin(rank());
+  }
+  //! For adding a skipped step's sums there. A tensor's gradients have the draws from 0 on.
+  [[nodiscard]] rounding_noise noise_of_skip(std::size_t b) const noexcept {
+    return {arrays.state, noise_rank(), -2,
+            buckets[b].model_begin + buckets[b].layout->begin(rank())};
+  }
+  //! A rank's bytes in a collective that all buckets share.
+  [[nodiscard]] std::int64_t joint_block() {
+    std::int64_t block = 0;
+    for (auto& b : buckets) block += b.exchange().sizes().longest;
+    return block;
+  }
+
+  //! The number of the step that is being exchanged. With a delay the trainer may be in the next.
+  [[nodiscard]] std::int64_t call() const noexcept { return running.step; }
+  void begin_exchange() noexcept {
+    running = {};
+    running.step = slots.calls();
+  }
+  //! Whether the step that the trainer is in, or begins next, is delayed.
+  [[nodiscard]] bool delays() const noexcept {
+    return delay && slots.calls() >= config.delay_start();
+  }
+  [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
+  //! See delay_state::front.
+  [[nodiscard]] step_state* front() const noexcept { return delay ? delay->front : arrays.state; }
   //! From the first add_gradient() until the update.
   [[nodiscard]] bool within_step() const noexcept {
     return intake && (order.next == step_phase::accumulate || order.next == step_phase::update);
@@ -150,7 +185,7 @@ struct optimizer_state {
     return config.own_norm_bound(model()) / placed.part.count;
   }
   [[nodiscard]] bool settled() const noexcept {
-    return slots.started() && buckets[0].densities.settled(slots.calls());
+    return !delay && slots.started() && buckets[0].densities.settled(slots.calls());
   }
   //! Whether a step may be captured or replayed.
   [[nodiscard]] bool fits_graph() const noexcept { return settled() && !masks.ring().in_flight(); }
@@ -169,7 +204,14 @@ struct optimizer_state {
     scratch_lease::expect_free(op, ctx.scratch);
     order.expect_next(op, step_phase::idle);
     expect(!runtime::is_capturing(op, ctx) || fits_graph(), op,
-           "a captured step needs steps before it until settled() is true, and then synchronize()");
+           delay ? "a step with delay ends in the next one, so it cannot be captured"
+                 : "a captured step needs steps before it until settled() is true, and then "
+                   "synchronize()");
+  }
+  //! For what has the trainer act between a step's exchange and its update.
+  void expect_no_delay(caller op) const {
+    expect(!delay, op,
+           "with delay the update runs beside the trainer; call step() or finish_step()");
   }
 
   //! Throws argument_error unless the next step can still become a flush, or cease to be one.
@@ -177,7 +219,9 @@ struct optimizer_state {
     expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.next == step_phase::idle,
            op, "flush has changed within a step; set it before the step's first gradient");
   }
-  void set_flush(bool wanted) noexcept {
+  void set_flush(bool wanted) {
+    if (wanted == buckets[0].densities.flushes(slots.calls())) return;
+    await_thread();
     for (auto& b : buckets) b.densities.set_flush(slots.calls(), wanted);
   }
 
@@ -192,6 +236,12 @@ struct optimizer_state {
                      .notice = skips.address(op)};
     fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
+    if (delay) {
+      runtime::copy(op, delay->front, &fresh, sizeof(fresh));
+      delay->in_flight = false;
+      report = {};
+      report.step = -1;
+    }
     slots.resume(steps + skipped);
     for (auto& b : buckets) b.resume(op, slots.calls());
     history.clear(op);
@@ -206,8 +256,11 @@ struct optimizer_state {
   //! Before a load: completes what is in flight, or gives it up. Unless that leaves a whole state,
   //! only the load goes on.
   void drain(caller op, context_type const& ctx) {
-    join(ctx);
-    if (intake) runtime::drain(op, ctx, *comm);
+    try {
+      join(ctx);
+    } catch (peer_error const&) {  // NOLINT(bugprone-empty-catch): the step is marked as failed
+    }
+    if (intake || delay) runtime::drain(op, ctx, *comm);
     for (auto& b : buckets) {
       try {
         if (b.sent) b.sent->wait(b.beside_messages(ctx));
@@ -235,17 +288,27 @@ struct optimizer_state {
     if (intake) ctx.scratch = intake->pool;
     return ctx;
   }
-  //! Orders the context's work after what add_gradient() and finish_step() run beside it.
+  //! Orders the context's work after the delayed step in flight. Throws what that has thrown.
+  void await_delayed(context_type const& ctx) {
+    if (in_flight()) order.guarded([&] { delay->background.join(who(), ctx); });
+  }
+  //! Before a change of what that step reads on the host. On a stream it has read all of it.
+  void await_thread() {
+    if constexpr (on_host) await_delayed({});
+  }
+  //! Orders the context's work after all that steps run beside it.
   void join(context_type const& ctx) {
+    await_delayed(ctx);
     if (!intake) return;
     intake->residual.join(who(), ctx);
     comm_stream.join(who(), ctx);
     intake->side_stream.join(who(), ctx);
   }
-  //! tables.weights() for a step with buckets, whose last update may still be reading the table.
+  //! tables.weights() for a step. The last update may still be reading the table.
   template <class Weights>
-  [[nodiscard]] auto bucket_weights(caller op, context_type const& ctx, Weights& weights) {
-    if (!within_step()) join(ctx);
+  [[nodiscard]] auto step_weights(caller op, context_type const& ctx, Weights& weights) {
+    if (delay && runtime::is_capturing(op, ctx)) expect_ready(op, ctx);
+    within_step() ? await_delayed(ctx) : join(ctx);
     return tables.weights(op, ctx, weights);
   }
   void synchronize(context_type const& ctx) {
@@ -266,6 +329,14 @@ struct optimizer_state {
     warn_of_skips();
     step_state result;
     runtime::copy(who(), &result, arrays.state, sizeof(result));
+    return result;
+  }
+  //! Likewise of the last step that was delivered. It does not wait for one in flight.
+  [[nodiscard]] step_state observe_delivered(context_type const& ctx) {
+    if (!in_flight()) return observe(ctx);
+    runtime::synchronize(who(), ctx, *comm);
+    step_state result;
+    runtime::copy(who(), &result, delay->front, sizeof(result));
     return result;
   }
 
@@ -296,10 +367,17 @@ struct optimizer_state {
   step_order order;
   step_report running, report;  //!< of the step that has begun, and of the last one
   loaded_facts loaded;
+  //! next_loaded_changes(), which only a program that loads has to compile.
+  std::span<indexed_value const> (*next_loaded)(caller, context_type const&,
+                                                optimizer_state&) = nullptr;
+  stored_flight saved_flight;  //!< for the last state_view
+  double flag_wait_ms = 0;     //!< a running mean: see whole_gradient::check()
   checkpoint_runs runs;
   typename runtime::notice skips;  //!< see step_state::notice
 
   typename runtime::beside comm_stream;  //!< for collectives beside the step's kernels
+  //! Null without options.delay. It is last, since its step uses the members above until it ends.
+  std::unique_ptr<delay_state<C>> delay;
 
  private:
   static scape::layout const& model_of(scape::layout const& l, state_placement const& within) {

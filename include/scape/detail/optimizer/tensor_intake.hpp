@@ -113,6 +113,7 @@ class tensor_intake {
   std::size_t unreduced = 0;            //!< batches of a node
   std::size_t unsent;                   //!< buckets
   std::size_t unsummed = 0;             //!< buckets
+  step_milliseconds milliseconds;       //!< of adding this step's gradients
   bool marked = false;                  //!< the last update has recorded weights_ready
 
  private:
@@ -142,8 +143,11 @@ class tensor_intake {
       workspace_size gathered, sums, selection;
       gathered.add<std::byte>(messages.gathered);
       sums.add<float>(l.max_shard_size());
-      selection.add<mask_word>(l.words_per_shard()).add<mask_word>(l.words_per_shard());
+      selection.add<mask_word>(l.words_per_shard());
+      if (layouts.size() > 1) selection.add<mask_word>(l.words_per_shard());
       selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
+      if (config.options.delay > 0)  // see spread_shortlist()
+        selection.add_bytes(config.residual_type().bytes(l.max_shard_size()));
       auto const halves = std::min<std::size_t>(layouts.size(), 2);
       most = std::max({most, halves * gathered.bytes(), sums.bytes(), selection.bytes()});
     }

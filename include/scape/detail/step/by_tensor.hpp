@@ -7,6 +7,9 @@
 //!
 //! In a hierarchy a gradient goes into the node's sums instead. The node averages a batch of them
 //! once it is complete, and this rank's part of that mean takes the gradient's place.
+//!
+//! A delayed step sends nothing before it is finished, since its mask comes with the last step's
+//! changes. Levels that take turns leave the node's mean until then too.
 
 #include <algorithm>
 #include <cstddef>
@@ -16,11 +19,9 @@
 #include <utility>
 
 #include <scape/detail/base/phase.hpp>
-#include <scape/detail/host/reduce.hpp>
 #include <scape/detail/step/adder.hpp>
 #include <scape/detail/step/agreement.hpp>
-#include <scape/detail/step/decide.hpp>
-#include <scape/detail/step/exchange.hpp>
+#include <scape/detail/step/bucket_exchange.hpp>
 #include <scape/detail/step/select.hpp>
 
 namespace scape::detail {
@@ -63,7 +64,7 @@ class by_tensor {
     ++in_.lists;
     for (auto const& g : gradients) expect_gradient(g.tensor, std::ssize(g.values));
     within_step([&] {
-      gradient_adder<C, T> adder(op_, ctx_, s_, s_.running.milliseconds.check);
+      gradient_adder<C, T> adder(op_, ctx_, s_, in_.milliseconds.check);
       for (auto const& g : gradients) {
         add_tensor(adder, at(g.tensor), g.values);
         if (!last) continue;
@@ -89,52 +90,27 @@ class by_tensor {
     });
   }
 
-  //! Once all is sent. Returns the sums that give the squared norm of the mean gradient and count
-  //! the ranks that have dropped a gradient.
-  [[nodiscard]] add_terms finish_exchanges() const {
-    if (Topology::takes_turns) in_.side_stream.join(op_, ctx_);
-    while (in_.unsummed > 0) sum(--in_.unsummed);
-    auto const measured = s_.options().max_norm > 0 ? static_cast<int>(in_.squares.size()) : 0;
-    runtime::run(op_, ctx_,
-                 write_norm_and_skip{in_.squares.data(), measured, in_.scalars, own_terms(s_, 2)});
-    auto* const state = s_.arrays.state;
-    return gather_terms(s_, ctx_, &state->squared_norm, &state->nonfinite);
-  }
-
-  //! A skipped step does not count in the ages, and the owner keeps the sums that it has received
-  //! in its residual. Where every step sends everything they are dropped, as in dense training.
-  void take_back_if_skipped(context_type const& work) const {
-    in_.residual.join(op_, work);
-    auto const* const taken = &in_.scalars->taken;
-    for (auto const& b : s_.buckets) {
-      change_ages(work, b, -1, taken);
-      if (!s_.lossy) continue;
-      auto const shard = b.flight.shards.only(s_.rank()).unless(taken);
-      auto* const sums = arena(work.scratch, op_).take<float>(shard.count(0)).data();
-      reduce_messages(op_, work, shard, s_.options().format, b.flight.received, sums);
-      auto const first = b.layout->begin(s_.rank());
-      rounding_noise const noise{s_.arrays.state, s_.noise_rank(), draw_of_skip,
-                                 b.model_begin + first};
-      (s_.arrays.residual + (b.begin + first)).visit([&]<class T>(T* own) {
-        for_each_selected(op_, work, shard, add_selected<T>{sums, own, noise});
-      });
+  //! Ends the gradients of a step, once none is in flight before it. Every bucket is then sent, or
+  //! in a delayed step ready to be.
+  void finish() const {
+    complete_from(0, false);
+    s_.order.begin(op_, step_phase::accumulate);
+    if (s_.delays()) {
+      wait_for_mask();
+      if constexpr (Topology::takes_turns) {
+        while (in_.unreduced > 0) send_batch(--in_.unreduced);
+      }
+      for (std::size_t b = 0; b < s_.buckets.size(); ++b) buckets(ctx_).prepare(b);
     }
-  }
-  //! For select.hpp.
-  template <class Rule>
-  [[nodiscard]] auto scores() const {
-    return [&s = s_](bucket<C> const& b, std::int64_t, auto const& f) {
-      auto const own = s.arrays.owned(b.owned_begin);
-      (s.arrays.residual + (b.begin + b.layout->begin(s.rank()))).visit([&]<class T>(T* unsent) {
-        f(coordinate_score<Rule, kept<T>>{&s.arrays.state->scalars, own.m, own.age, {unsent}});
-      });
-    };
+    if (Topology::takes_turns) in_.side_stream.join(op_, ctx_);
+    s_.running.milliseconds.check += in_.milliseconds.check;
+    s_.running.milliseconds.reduce_scatter += in_.milliseconds.reduce_scatter;
   }
 
  private:
-  static constexpr int draw_of_skip =
-      -2;  //!< see rounding_noise; a tensor's gradients count from 0
-
+  [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const {
+    return {op_, work, s_};
+  }
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   //! Has the tensors whose gradients the caller hands over.
   [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_); }
@@ -160,12 +136,12 @@ class by_tensor {
   template <class F>
   void within_step(F const& f) const {
     if (std::exchange(s_.order.next, step_phase::failed) == step_phase::idle) {
-      s_.join(ctx_);  // the top-k reads the residual
+      // The last step's top-k reads the residual, or a copy of it.
+      s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
       std::ranges::fill(in_.added, 0);
       in_.awaited = in_.added.size();
-      in_.unsummed = s_.buckets.size();
       in_.unreduced = topology_.batches();
-      s_.running = {};
+      in_.milliseconds = {};
       in_.residual.begin_step(op_, ctx_);
     }
     f();
@@ -202,17 +178,17 @@ class by_tensor {
     if constexpr (Topology::is_flat) {
       return can_send_from(complete_begin());
     } else {
-      return in_.unreduced > 0 &&
+      return in_.unreduced > 0 && !(Topology::takes_turns && s_.delays()) &&
              topology_.batch(in_.unreduced - 1).model_begin >= complete_begin();
     }
   }
   [[nodiscard]] bool can_send_from(std::int64_t element) const {
-    return in_.unsent > 0 && s_.buckets[in_.unsent - 1].begin >= element;
+    return !s_.delays() && in_.unsent > 0 && s_.buckets[in_.unsent - 1].begin >= element;
   }
   void send_what_is_complete() const {
     while (can_send()) {
-      if (!in_.has_sent() && in_.unreduced == topology_.batches()) wait_for_mask();
-      timed const sending("scape::reduce_scatter", s_.running.milliseconds.reduce_scatter);
+      if (!s_.delays() && !in_.has_sent() && in_.unreduced == topology_.batches()) wait_for_mask();
+      timed const sending("scape::reduce_scatter", in_.milliseconds.reduce_scatter);
       if constexpr (Topology::is_flat) {
         send(ctx_, --in_.unsent);
       } else {
@@ -241,6 +217,8 @@ class by_tensor {
   }
 
   void wait_for_mask() const {
+    s_.begin_exchange();
+    in_.unsummed = s_.buckets.size();
     timed const waiting("scape::mask", s_.running.milliseconds.mask);
     // The sizes of all messages depend on it.
     if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
@@ -248,52 +226,11 @@ class by_tensor {
     if (Topology::takes_turns) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
   }
   void send(context_type const& work, std::size_t number) const {
-    auto& b = s_.buckets[number];
-    auto const& own = in_.memory[number];
-    auto const call = s_.slots.calls();
-    b.densities.plan(call, b.plan);
-    runtime::for_each_index(
-        op_, work, std::ssize(own.mask),
-        b.mask_copy(s_.masks.ring().global(call), own.words.data(), own.mask.data()));
-    arena memory(own.incoming, op_);
-    auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
-      return {memory.take<std::byte>(sizes.own), own.outgoing.first(at(sizes.total - sizes.own)),
-              memory.take<std::byte>(sizes.received()), own.gathered.first(at(sizes.gathered()))};
-    };
-    start_exchange<wire_codes>(op_, work, s_, b,
-                               {&b.scaled.parameters(), 0, b.plan.counts, own.mask.data()}, memory,
-                               buffers, in_.residual.of(op_, work, number),
-                               {.beside = &s_.comm_stream, .all_beside = !Topology::takes_turns});
-    in_.residual.retire(op_, work, number);
-    change_ages(work, b, 1, nullptr);
+    buckets(work).prepare(number);
+    buckets(work).send(number, !Topology::takes_turns);
   }
-  void change_ages(context_type const& work, bucket<C> const& b, int by, bool const* skip) const {
-    auto* const ages = s_.arrays.age.data() + b.owned_begin;
-    auto const ranges = b.layout->group_ranges(s_.rank());
-    for (std::size_t i = 0; i < ranges.size(); ++i) {
-      if (ranges[i].frozen) continue;
-      auto const begin = ranges[i].range.begin;
-      while (i + 1 < ranges.size() && !ranges[i + 1].frozen) ++i;
-      runtime::for_each_index(op_, work, ranges[i].range.end - begin, change_age{ages + begin, by},
-                              skip);
-    }
-  }
-
-  //! On the host, sums what has arrived. Threads and MPI also move data only within calls.
   void make_progress() const {
-    if constexpr (optimizer_state<C>::on_host &&
-                  requires(typename C::handle_type & handle) { handle.ready(ctx_); }) {
-      for (auto number = in_.unsummed; number > in_.unsent; --number) {
-        auto& b = s_.buckets[number - 1];
-        if (!b.exchange().ready(b.beside_messages(ctx_))) return;
-        // Without max_norm the sum waits, since that may be set later.
-        if (s_.options().max_norm > 0 && number == in_.unsummed) sum(--in_.unsummed);
-      }
-    }
-  }
-  void sum(std::size_t number) const {
-    finish_exchange<wire_codes>(op_, ctx_, s_, s_.buckets[number], &in_.scalars->for_sums,
-                                &in_.squares[number]);
+    if (in_.has_sent()) buckets(ctx_).make_progress();
   }
 
   caller op_;

@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 
 #include <scape/detail/optimizer/state.hpp>
@@ -19,21 +20,62 @@ template <communicator C>
   return s.arrays.exchanged.data() + std::ptrdiff_t{s.rank()} * count;
 }
 
-//! All-gathers one term of each rank, or two. The result, once it is run, writes their totals; the
-//! step runs it in the first kernel of its next phase.
+//! An all-gather of equal blocks, in place. A rank without peers starts none.
+template <communicator C>
+class block_gather {
+ public:
+  block_gather(C& comm, typename C::context_type const& ctx, std::span<std::byte> all) {
+    if (comm.size() == 1) return;
+    auto const block = all.size() / static_cast<std::size_t>(comm.size());
+    auto const own =
+        std::as_bytes(all).subspan(block * static_cast<std::size_t>(comm.rank()), block);
+    auto& counts = byte_counts::zeroed(comm.size()).recv;
+    std::ranges::fill(counts, std::ssize(own));
+    handle_.emplace(comm.all_gather(ctx, own, all, counts));
+  }
+  void wait(typename C::context_type const& ctx) {
+    if (handle_) handle_->wait(ctx);
+  }
+
+ private:
+  std::optional<typename C::handle_type> handle_;
+};
+
+//! Starts the all-gather of `count` terms of each rank.
+template <communicator C>
+[[nodiscard]] block_gather<C> start_terms(optimizer_state<C>& s,
+                                          typename C::context_type const& ctx, std::int64_t count) {
+  s.running.bytes.control += count * std::int64_t{sizeof(double)} * (s.ranks() - 1);
+  auto const all = s.arrays.exchanged.first(static_cast<std::size_t>(count * s.ranks()));
+  return {*s.comm, ctx, std::as_writable_bytes(all)};
+}
+
+//! All-gathers one term of each rank. The result, once it is run, writes their total; the step runs
+//! it in the first kernel of its next phase.
 template <communicator C>
 [[nodiscard]] add_terms gather_terms(optimizer_state<C>& s, typename C::context_type const& ctx,
-                                     double* total, double* second_total = nullptr) {
-  std::size_t const count = second_total == nullptr ? 1 : 2;
-  auto const all = s.arrays.exchanged.first(count * static_cast<std::size_t>(s.ranks()));
-  auto const own = std::as_bytes(all.subspan(count * static_cast<std::size_t>(s.rank()), count));
-  if (s.ranks() > 1) {
-    auto& counts = byte_counts::zeroed(s.ranks()).recv;
-    std::ranges::fill(counts, std::ssize(own));
-    s.comm->all_gather(ctx, own, std::as_writable_bytes(all), counts).wait(ctx);
-  }
-  s.running.bytes.control += std::ssize(own) * (s.ranks() - 1);
-  return {all.data(), s.ranks(), total, second_total};
+                                     double* total) {
+  start_terms(s, ctx, 1).wait(ctx);
+  return {s.arrays.exchanged.data(), s.ranks(), total};
+}
+
+//! Likewise for the sum of `squares`, which measure() writes once the all-to-all has ended, and for
+//! the flag `dropped`. Without max_norm the flag travels beside the values, which saves a trip.
+template <communicator C, class Measure>
+[[nodiscard]] add_terms gather_norm_and_skip(caller op, typename C::context_type const& ctx,
+                                             optimizer_state<C>& s, std::span<double const> squares,
+                                             bool* dropped, Measure const& measure) {
+  bool const clips = s.options().max_norm > 0;
+  bool const in_turn = clips || !optimizer_state<C>::on_host;  // as NCCL runs them anyway
+  if (in_turn) measure();
+  optimizer_state<C>::runtime::run(
+      op, ctx,
+      write_norm_and_skip{squares.data(), clips ? static_cast<int>(squares.size()) : 0, dropped,
+                          own_terms(s, 2)});
+  start_terms(s, ctx, 2).wait(ctx);
+  if (!in_turn) measure();
+  auto* const state = s.arrays.state;
+  return {s.arrays.exchanged.data(), s.ranks(), &state->squared_norm, &state->nonfinite};
 }
 
 //! Runs it at once, for a caller who looks at the totals between the phases of a step.
@@ -47,10 +89,10 @@ void add_now(optimizer_state<C>& s, typename C::context_type const& ctx, add_ter
 template <communicator C>
 void decide(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
             add_terms const& norm) {
-  decide_step const decision{s.arrays.state, s.intake ? s.intake->scalars : nullptr, s.ranks(),
+  decide_step const decision{s.arrays.state, s.intake || s.in_flight(), s.ranks(),
                              s.options().max_norm, !s.counts_last()};
   optimizer_state<C>::runtime::run(op, ctx, in_order(norm, decision));
-  s.history.push(op, ctx, s.arrays.state, s.masks.ring().global(s.slots.calls()).data());
+  s.history.push(op, ctx, s.arrays.state, s.masks.ring().global(s.call()).data());
 }
 
 }  // namespace scape::detail

@@ -4,23 +4,38 @@
 //! @file
 //! The sparse reduce-scatter of a bucket: pack, all-to-all, and the norm of what arrives.
 
+#include <cstddef>
+
 #include <scape/detail/base/phase.hpp>
 #include <scape/detail/host/norm.hpp>
 #include <scape/detail/optimizer/state.hpp>
 
 namespace scape::detail {
 
-//! Packs what the mask selects of `source`, and starts the all-to-all. `memory` takes the mask's
-//! index, and then buffers_of(sizes).
-template <class Codes, communicator C, class Buffers, class Source>
-void start_exchange(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                    bucket<C>& b, masked_shards shards, arena& memory, Buffers const& buffers_of,
-                    Source const& source, exchange_overlap<typename C::context_type> overlap) {
+//! Makes b.exchange(), which then packs and sends. `memory` takes the mask's index, and then
+//! buffers_of(sizes).
+template <communicator C, class Buffers>
+void prepare_exchange(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
+                      bucket<C>& b, masked_shards shards, arena& memory,
+                      Buffers const& buffers_of) {
   mask_index<typename C::context_type>::build(op, ctx, shards, memory);
   auto& values = b.sent.emplace(s.who(op.operation), *s.comm, shards, s.options().format);
-  transfer_buffers const buffers = buffers_of(values.sizes());
-  b.flight = {shards, {}, nullptr, buffers.gathered, memory.rest()};
-  values.template start_exchange<Codes>(b.beside_messages(ctx), buffers, source, overlap);
+  b.flight = {shards, buffers_of(values.sizes()), memory.rest()};
+}
+
+//! Counts a step in the ages of the bucket's shard, or with -1 takes that back.
+template <communicator C>
+void change_ages(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
+                 bucket<C> const& b, int by, bool const* skip) {
+  auto* const ages = s.arrays.age.data() + b.owned_begin;
+  auto const ranges = b.layout->group_ranges(s.rank());
+  for (std::size_t i = 0; i < ranges.size(); ++i) {
+    if (ranges[i].frozen) continue;
+    auto const begin = ranges[i].range.begin;
+    while (i + 1 < ranges.size() && !ranges[i + 1].frozen) ++i;
+    optimizer_state<C>::runtime::for_each_index(op, ctx, ranges[i].range.end - begin,
+                                                change_age{ages + begin, by}, skip);
+  }
 }
 
 //! Waits for the all-to-all. With max_norm, writes the squared norm of the shard's mean gradient

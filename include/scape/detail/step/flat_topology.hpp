@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include <scape/detail/base/loan.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 
@@ -21,6 +22,8 @@ struct flat_topology {
   [[nodiscard]] static std::size_t bucket_of(auto const& s, std::int64_t element) noexcept {
     return s.bucket_of(element);
   }
+
+  [[nodiscard]] static loan* node_loan(caller) noexcept { return nullptr; }
 
   static void add_zeros(caller, auto const&, std::size_t) noexcept {}
   [[nodiscard]] static add_terms sum_checks(caller, auto const&, auto&, add_terms sum) noexcept {

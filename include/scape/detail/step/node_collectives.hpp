@@ -66,6 +66,8 @@ class node_collectives {
   [[nodiscard]] int rank() const noexcept { return comm_->rank(); }
   [[nodiscard]] int size() const noexcept { return comm_->size(); }
 
+  [[nodiscard]] loan* lender(caller op) const { return loan::of(op, *comm_); }
+
   //! Where this rank's gradients add up: one vector, which takes the place of the trainer's.
   [[nodiscard]] residual_pointer sums() const noexcept { return sums_; }
   [[nodiscard]] residual_pointer sums(std::size_t, node_batch const& batch) const noexcept {

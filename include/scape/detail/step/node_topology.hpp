@@ -60,6 +60,9 @@ class node_topology {
     return at(after - cut_.batches.begin() - 1);
   }
 
+  //! For a delayed step, whose thread adds up the norms.
+  [[nodiscard]] loan* node_loan(caller op) { return node_.lender(op); }
+
   // Before the exchange.
 
   //! Reduce-scatters a whole gradient, for a cut with one batch. Returns this rank's part of the

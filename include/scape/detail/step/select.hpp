@@ -6,7 +6,7 @@
 //!
 //! The mask of call t is selected in call t - lag: after the update, or for a rule that scores
 //! before sending, at its start. With lag 0 it is selected and gathered at the start of call t.
-//! `scores(bucket, steps_ahead, f)` must call f(score) for the mask of so many steps later.
+//! `scores(bucket, selection&, f)` must call f(score).
 
 #include <algorithm>
 #include <cstddef>
@@ -18,12 +18,19 @@
 
 namespace scape::detail {
 
+//! The top-k of one bucket. Its scores may take scratch memory, and exclude coordinates.
+struct selection {
+  std::int64_t steps_ahead;  //!< of the mask
+  arena scratch;
+  topk_options options;
+};
+
 //! Selects this rank's bits of the mask of `call`.
 template <communicator C, class Scores>
 void select_mask(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                  std::int64_t call, Scores const& scores) {
   using runtime = typename optimizer_state<C>::runtime;
-  auto const now = s.slots.calls();
+  auto const now = s.call();
   auto& all = s.masks.next_counts;
   std::ranges::fill(all.counts, 0);
   all.whole_blocks = true;
@@ -37,23 +44,23 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
           static_cast<std::size_t>(b.words[static_cast<std::size_t>(s.rank())]));
     };
     auto const words = mask_words(b.layout->shard_size(s.rank()));
-    arena scratch(ctx.scratch, op);
-    topk_options topk{.hints = b.hints, .nan = s.options().nan};
+    selection wanted{call - now, {ctx.scratch, op}, {.hints = b.hints, .nan = s.options().nan}};
+    arena& scratch = wanted.scratch;
     if (s.options().lag > 1) {  // not what the masks under way have
       auto const pending = scratch.take<mask_word>(b.layout->words_per_shard());
       for (auto step = now + 1; step < now + s.options().lag; ++step) {
         runtime::for_each_index(op, ctx, words,
                                 add_bits{bits_of(step).data(), pending.data(), step == now + 1});
       }
-      topk.exclude = pending;
+      wanted.options.exclude = pending;
     }
     // The top-k fills the words of the longest shard, which would reach into the next bucket's.
     bool const in_place = s.buckets.size() == 1;
     auto const selected =
         in_place ? bits_of(call) : scratch.take<mask_word>(b.layout->words_per_shard());
-    scores(b, call - now, [&](auto const& score) {
+    scores(b, wanted, [&](auto const& score) {
       partitioned_topk_mask(with_scratch(ctx, scratch), *b.layout, b.next_plan, s.rank(), score,
-                            selected, topk);
+                            selected, wanted.options);
     });
     if (in_place) continue;
     runtime::enqueue_copy(op, ctx, bits_of(call).data(), selected.data(),
@@ -65,7 +72,7 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
 template <communicator C>
 std::span<mask_word const> complete_mask(caller op, typename C::context_type const& ctx,
                                          optimizer_state<C>& s) {
-  auto const call = s.slots.calls();
+  auto const call = s.call();
   return s.masks.complete(op, s.for_masks(ctx), call, s.buckets[0].densities.flushes(call));
 }
 
@@ -73,7 +80,7 @@ std::span<mask_word const> complete_mask(caller op, typename C::context_type con
 template <communicator C, class Scores>
 std::span<mask_word const> acquire_mask(caller op, typename C::context_type const& ctx,
                                         optimizer_state<C>& s, Scores const& scores) {
-  auto const call = s.slots.calls();
+  auto const call = s.call();
   auto const lag = s.options().lag;
   bool const early = call < lag && s.config.selects_first_masks;
   if (lag == 0 || early) {
@@ -91,7 +98,7 @@ template <communicator C, class Scores>
 void send_next_mask(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                     Scores const& scores) {
   if (s.options().lag == 0) return;
-  auto const call = s.slots.calls() + s.options().lag;
+  auto const call = s.call() + s.options().lag;
   if (!s.config.scores_before_send) select_mask(op, ctx, s, call, scores);
   s.masks.start(ctx, call);
 }

@@ -16,6 +16,10 @@
 //! tensors().add() one tensor at a time. A topology adds the dense collectives within a node:
 //! before accumulate, in decide and after apply. That of a flat job does nothing.
 //!
+//! With options.delay the phases are the same, and the call ends earlier. It applies the last
+//! step's changes, accumulates, and leaves exchange to select to a thread or a stream: see
+//! delay.hpp.
+//!
 //! It is examples/compose with fused passes: the messages stay encoded between the collectives and
 //! the rule. On CUDA every line enqueues work, and none waits for it in a steady step. Weights and
 //! gradient arrive as a std::span or a tensor_list, and the passes take their data().
@@ -29,6 +33,7 @@
 #include <scape/detail/step/agreement.hpp>
 #include <scape/detail/step/by_tensor.hpp>
 #include <scape/detail/step/decide.hpp>
+#include <scape/detail/step/delay.hpp>
 #include <scape/detail/step/flat_topology.hpp>
 #include <scape/detail/step/select.hpp>
 #include <scape/detail/step/update.hpp>
@@ -44,6 +49,7 @@ template <communicator C, class Policy, class Topology>
 struct optimizer_step {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
+  using rule = typename Policy::rule;
 
   caller op;
   context_type ctx;
@@ -56,9 +62,14 @@ struct optimizer_step {
   template <class Weights, class Gradient>
   step_report const& run(Weights const& weights, Gradient const& gradient) const {
     begin(weights, gradient);
+    deliver<false>(weights);
     auto step = *this;  // the node's mean takes some of its scratch memory
     auto const mean = step.mean_in_node(gradient);
-    auto const nonfinite = step.check(mean);
+    auto const nonfinite = step.check(mean, Topology::is_flat);
+    if (s.delays()) {
+      step.hand_over(weights, mean, nonfinite);
+      return run_beside<false>(whole(mean), weights, mean.data());
+    }
     auto const norm = step.exchange(mean, nonfinite);
     return step.finish(weights, mean, norm, do_nothing{});
   }
@@ -69,14 +80,15 @@ struct optimizer_step {
     s.expect_ready(op, ctx);
     expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
     s.order.begin(op, step_phase::idle);
-    s.running = {};
+    s.begin_exchange();
     subtract_loaded_weights(op, s, weights);
   }
-  //! Returns the sum that counts the ranks with a non-finite gradient: see gather_terms().
+  //! Returns the sum that counts the ranks with a non-finite gradient: see whole_gradient::check().
   template <class Gradient>
-  [[nodiscard]] add_terms check(Gradient const& gradient) const {
+  [[nodiscard]] add_terms check(Gradient const& gradient, bool may_send) const {
+    abandon_on_failure const guard{s};
     auto const front = whole(gradient);
-    auto nonfinite = front.check();
+    auto nonfinite = front.check(may_send);
     if (front.needs_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
     s.order.next = step_phase::exchange;
     return nonfinite;
@@ -99,10 +111,10 @@ struct optimizer_step {
     decide(op, ctx, s, norm);
     update_of(ctx, weights.data(), gradient.data(), s.arguments.stored().data()).in_turn(topology);
     after_weights();
-    publish_report(s);
+    s.report = end_transfers(s);
     auto const front = whole(gradient);
-    return select(
-        ctx, [&](context_type const& work) { send_next_mask(op, work, s, front.scores(false)); });
+    return select(ctx,
+                  [&](context_type const& work) { send_next_mask(op, work, s, front.scores()); });
   }
 
   // The second front end: add_gradient(), then finish_step() or its three parts.
@@ -113,6 +125,10 @@ struct optimizer_step {
   template <class Weights>
   step_report const& finish(Weights const& weights) const {
     expect_weights(weights);
+    if (s.delays()) {
+      hand_over(weights);
+      return run_beside<true>(buckets(ctx), weights, read_only(weights.data()));
+    }
     exchange();
     update(weights);
     return select(true);
@@ -120,10 +136,9 @@ struct optimizer_step {
 
   //! Leaves the squared norm and the count of ranks with a non-finite gradient in the state.
   void exchange() const {
-    auto const front = tensors();
-    front.complete_from(0, false);
-    s.order.begin(op, step_phase::accumulate);
-    add_now(s, ctx, topology.sum_norms(op, ctx, s, front.finish_exchanges()));
+    tensors().finish();
+    auto const sums = buckets(ctx).finish_exchanges(&s.intake->scalars->nonfinite);
+    add_now(s, ctx, topology.sum_norms(op, ctx, s, sums));
     s.order.next = step_phase::update;
   }
   template <class Weights>
@@ -131,11 +146,8 @@ struct optimizer_step {
     expect_weights(weights);
     auto& in = *s.intake;
     s.order.begin(op, step_phase::update);
-    if (!s.slots.started()) {
-      expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
-                             hash_of_weights(op, ctx, s, weights));
-    }
-    subtract_loaded_weights(op, s, weights);
+    meet_weights(weights);
+    deliver_loaded(op, ctx, s, weights.data());
     decide(op, ctx, s, {});
 
     in.marked = s.options().overlap_forward && !runtime::is_capturing(op, ctx);
@@ -146,23 +158,110 @@ struct optimizer_step {
     }
     auto const changes = update_of(in.marked ? in.side_stream.after(op, ctx) : ctx, weights.data(),
                                    read_only(weights.data()), groups);
-    auto const block = Topology::is_flat ? changes.joint_block() : 0;
-    block > 0 ? changes.together(block) : changes.in_turn(topology);
+    auto const blocks = changes.joint_blocks();
+    bool const by_bucket = blocks.empty() || (in.marked && !optimizer_state<C>::on_host);
+    by_bucket ? changes.in_turn(topology) : changes.together(topology, blocks);
     in.unsent = s.buckets.size();
-    publish_report(s, block);
+    s.report = end_transfers(s);
     s.order.next = step_phase::select;
   }
   //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `beside`.
   step_report const& select(bool beside) const {
     if (s.order.next != step_phase::select) return s.report;
-    auto const front = tensors();
     s.order.begin(op, step_phase::select);
     beside = beside && !runtime::is_capturing(op, ctx);
     return select(beside ? s.intake->side_stream.after(op, ctx) : ctx, [&](auto const& work) {
-      front.take_back_if_skipped(work);
-      send_next_mask(op, work, s, front.template scores<typename Policy::rule>());
+      auto const sent = buckets(work);
+      sent.take_back_if_skipped();
+      sent.keep_sums_if_skipped();
+      send_next_mask(op, work, s, sent.template scores<rule>());
     });
   }
+
+  // A delayed step of either front end: hand_over(), and beside the trainer the three that take a
+  // Sender, which is a whole_gradient or a bucket_exchange. The next step calls deliver().
+
+  template <class Weights, class Gradient>
+  void hand_over(Weights const& weights, Gradient const& gradient,
+                 add_terms const& nonfinite) const {
+    s.order.begin(op, step_phase::exchange);
+    whole(gradient).send(nonfinite);
+    leave_in_flight(weights);
+  }
+  template <class Weights>
+  void hand_over(Weights const& weights) const {
+    tensors().complete_from(0, false);
+    s.order.guarded([&] { meet_weights(weights); });
+    deliver<true>(weights);
+    s.intake->marked = s.options().overlap_forward;
+    mark_weights();
+    tensors().finish();
+    leave_in_flight(weights);
+  }
+  //! This step in the context of the thread or stream beside the trainer.
+  [[nodiscard]] optimizer_step beside(context_type work) const {
+    work.scratch = s.delay->scratch;
+    return {op, work, s, policy, topology};
+  }
+  template <class Sender>
+  void send_delayed(Sender const& sender) const {
+    sender.template send_delayed<rule>(Topology::takes_turns);
+  }
+  template <class Sender>
+  [[nodiscard]] add_terms sum_delayed(Sender const& sender) const {
+    return topology.sum_norms(op, ctx, s, sender.finish_exchanges(&s.arrays.state->dropped));
+  }
+  //! `weights` and `gradient` are pointers or tensor_views.
+  template <class Sender, class Weights, class Gradient>
+  void update_delayed(Sender const& sender, Weights weights, Gradient gradient,
+                      add_terms const& sums) const {
+    decide(op, ctx, s, sums);
+    sender.take_back_if_skipped();
+    update_of(ctx, weights, gradient, s.delay->arguments.data()).gather_only([&] {
+      phase<context_type> const selecting("scape::select", s.running.milliseconds.select);
+      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<rule>());
+    });
+    {
+      phase<context_type> const waiting("scape::mask", s.running.milliseconds.mask);
+      s.masks.ring().wait_all(s.for_masks(ctx));
+    }
+    if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
+    s.running.bytes.mask += s.masks.ring().received_bytes();
+    s.delay->report = end_transfers(s);
+  }
+  //! Applies the changes in flight, of this optimizer or of a loaded one. Returns whether there
+  //! were any. Only with `Buckets` is their code compiled.
+  template <bool Buckets, class Weights>
+  bool deliver(Weights const& weights) const {
+    if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
+    s.await_delayed(ctx);
+    s.order.guarded([&] {
+      if constexpr (Buckets) {
+        if (s.in_flight() && s.intake) buckets(ctx).keep_sums_if_skipped();
+      }
+      s.in_flight() ? deliver_changes<Policy>(op, ctx, s, weights.data())
+                    : deliver_loaded(op, ctx, s, weights.data());
+      for (std::size_t b = 0; b < topology.batches(); ++b)
+        topology.all_gather(op, ctx, b, weights.data());
+    });
+    s.warn_of_skips();
+    return true;
+  }
+  //! The same between two steps.
+  template <bool Buckets = true, class Weights>
+  step_report const& deliver_now(Weights const& weights) const {
+    expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
+    s.expect_ready(op, ctx);
+    if (deliver<Buckets>(weights) && s.intake) mark_weights();
+    return s.report;
+  }
+
+  template <class Gradient>
+  [[nodiscard]] auto whole(Gradient const& gradient) const {
+    return whole_gradient<C, Policy, decltype(gradient.data())>{op, ctx, s, policy,
+                                                                gradient.data()};
+  }
+  [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const { return {op, work, s}; }
 
   void wait_for_weights(std::int64_t tensor) const {
     auto const& in = s.expect_intake(op);
@@ -195,11 +294,6 @@ struct optimizer_step {
       return topology.mean_of(op, ctx, gradient);
     }
   }
-  template <class Gradient>
-  [[nodiscard]] auto whole(Gradient const& gradient) const {
-    return whole_gradient<C, Policy, decltype(gradient.data())>{op, ctx, s, policy,
-                                                                gradient.data()};
-  }
   template <class Weights, class Gradient>
   [[nodiscard]] weight_update<C, Policy, Weights, Gradient> update_of(
       context_type const& work, Weights weights, Gradient gradient,
@@ -210,6 +304,46 @@ struct optimizer_step {
   void expect_weights(Weights const& weights) const {
     static_cast<void>(s.expect_intake(op));
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
+  }
+
+  //! With buckets, the weights come only at the end of a step.
+  template <class Weights>
+  void meet_weights(Weights const& weights) const {
+    if (!s.slots.started()) {
+      expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
+                             hash_of_weights(op, ctx, s, weights));
+    }
+    subtract_loaded_weights(op, s, weights);
+  }
+  void mark_weights() const {
+    if (!s.intake->marked) return;
+    for (auto const& each : s.intake->memory) each.weights_ready.record(op, ctx);
+  }
+
+  template <class Weights>
+  void leave_in_flight(Weights const& weights) const {
+    copy_for_update(op, ctx, s, weights.data());
+    s.delay->in_flight = true;
+    s.slots.count_step(false);
+    s.order.next = step_phase::idle;
+  }
+  //! Starts the rest of a delayed step. A flush delivers its own changes too.
+  template <bool Buckets, class Sender, class Weights, class Gradient>
+  step_report const& run_beside(Sender const& sender, Weights const& weights,
+                                Gradient gradient) const {
+    auto const rest = [self = *this, sender, gradient, all = weights.data()](auto const& work) {
+      auto const step = self.beside(work);
+      auto moved = sender;
+      moved.ctx = step.ctx;
+      step.send_delayed(moved);
+      step.s.delay->background.release(step.op, work);
+      step.update_delayed(moved, all, gradient, step.sum_delayed(moved));
+    };
+    bool const flushes = s.buckets[0].densities.flushes(s.call());
+    job_loans const loans{loan::of(op, *s.comm), topology.node_loan(op)};
+    s.order.guarded([&] { s.delay->background.start(op, ctx, loans, rest); });
+    if (!s.delay->has_copies) s.await_delayed(ctx);
+    return flushes ? deliver_now<Buckets>(weights) : s.report;
   }
 
   //! Calls send_mask(context), and counts the step.
@@ -227,7 +361,7 @@ struct optimizer_step {
       if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
     }
     s.report.bytes.mask += s.masks.ring().received_bytes();
-    if constexpr (optimizer_state<C>::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
+    report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
     s.slots.count_step(capturing);
     s.order.next = step_phase::idle;
     s.warn_of_skips();

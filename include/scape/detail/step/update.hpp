@@ -5,7 +5,6 @@
 //! The way back: the owner updates its shard of each bucket, the changes of the weights are
 //! all-gathered, and every rank applies them.
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -13,8 +12,21 @@
 #include <scape/detail/base/phase.hpp>
 #include <scape/detail/host/update.hpp>
 #include <scape/detail/optimizer/state.hpp>
+#include <scape/detail/step/decide.hpp>
 
 namespace scape::detail {
+
+//! Adds the changes that a bucket's all-gather has brought. `weights` is at the model's first.
+template <class Codes, communicator C, class Weights>
+void apply_changes(caller op, typename C::context_type const& ctx, optimizer_state<C> const& s,
+                   bucket<C> const& b, Weights const& weights) {
+  auto messages = b.flight.changes;
+  messages.omit_own = !s.in_flight();  // the update has moved the owner's weights
+  if (s.ranks() == 1 && messages.omit_own) return;
+  unpack<Codes>(op, b.beside_messages(ctx), b.flight.shards.unless(&s.arrays.state->skipped),
+                messages,
+                apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
+}
 
 //! Weights and Gradient are pointers or tensor_views: to the model's first weight, and to the first
 //! element of the optimizer's vector. Only a rule that observes reads the gradient.
@@ -38,16 +50,12 @@ struct weight_update {
   void in_turn(Topology& topology) const {
     auto const count = s.buckets.size();
     for (std::size_t b = 0; b <= count; ++b) {
-      if (b < count) {
-        auto& next = s.buckets[b];
-        rebuild(next, next.exchange().own_block(next.flight.gathered).data());
-      }
+      if (b < count) rebuild(s.buckets[b]);
       timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
       if (b > 0) {
-        auto& done = s.buckets[b - 1];
-        auto const messages = done.exchange().finish_gather(done.beside_messages(ctx));
+        finish_gather(s.buckets[b - 1]);
         if (!Topology::takes_turns) start_gather(b);
-        apply(done, messages);
+        apply_changes<codes>(op, ctx, s, s.buckets[b - 1], weights);
         topology.all_gather(op, ctx, b - 1, weights);
         if (s.intake && s.intake->marked) s.intake->memory[b - 1].weights_ready.record(op, ctx);
       }
@@ -55,55 +63,80 @@ struct weight_update {
     }
   }
 
-  //! On the host a collective costs more than overlapping it gains, so all buckets share one
-  //! all-gather if the pool holds that. Returns a rank's bytes in it, or 0.
-  [[nodiscard]] std::int64_t joint_block() const {
-    if (!optimizer_state<C>::on_host || s.ranks() == 1) return 0;
-    std::int64_t block = 0, total = 0;
-    for (auto& b : s.buckets) {
-      block += b.exchange().sizes().longest;
-      total += b.exchange().sizes().total;
-    }
-    bool const fits = s.ranks() * block <= std::ssize(s.intake->pool);
-    return fits && padded_total(total, block, s.ranks()) == s.ranks() * block ? block : 0;
+  //! Each collective takes a trip, so all buckets share one all-gather if the pool holds that.
+  //! Returns its memory, or none.
+  [[nodiscard]] std::span<std::byte> joint_blocks() const {
+    std::int64_t total = 0;
+    for (auto& b : s.buckets) total += b.exchange().sizes().total;
+    auto const block = s.joint_block(), bytes = s.ranks() * block;
+    bool const fits = s.ranks() > 1 && bytes <= std::ssize(s.intake->pool) &&
+                      padded_total(total, block, s.ranks()) == bytes;
+    return s.intake->pool.first(fits ? static_cast<std::size_t>(bytes) : 0);
   }
-  void together(std::int64_t block) const {
-    auto const all = s.intake->pool.first(static_cast<std::size_t>(s.ranks() * block));
-    std::span const own(all.data() + s.rank() * block, static_cast<std::size_t>(block));
-    for (auto* message = own.data(); auto& b : s.buckets) {
-      rebuild(b, message);
-      message += b.exchange().sizes().longest;
-    }
+  template <class Topology>
+  void together(Topology& topology, std::span<std::byte> blocks) const {
+    rebuild_into(blocks);
     timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
-    auto& counts = byte_counts::zeroed(s.ranks()).recv;
-    std::ranges::fill(counts, block);
     auto const work = s.buckets[0].beside_messages(ctx);
-    s.comm->all_gather(work, std::as_bytes(own), all, counts).wait(work);
-    for (auto* first = all.data(); auto& b : s.buckets) {
-      apply(b, {.format = s.options().format, .data = first, .own = s.rank(), .stride = block});
-      first += b.exchange().sizes().longest;
+    block_gather(*s.comm, work, blocks).wait(work);
+    for (std::size_t b = 0; b < s.buckets.size(); ++b) {
+      apply_changes<codes>(op, ctx, s, s.buckets[b], weights);
+      topology.all_gather(op, ctx, b, weights);
+    }
+  }
+
+  //! For a delayed step: calls meanwhile() during the all-gather, and applies nothing.
+  template <class F>
+  void gather_only(F const& meanwhile) const {
+    auto& first = s.buckets[0];
+    auto const work = first.beside_messages(ctx);
+    if (s.intake) {
+      rebuild_into(s.delay->blocks);
+      block_gather all(*s.comm, s.comm_stream.after(op, work), s.delay->blocks);
+      meanwhile();
+      all.wait(work);
+    } else {
+      rebuild(first);
+      first.exchange().start_gather(s.comm_stream.after(op, work), first.flight.buffers.gathered);
+      meanwhile();
+      finish_gather(first);
     }
   }
 
  private:
-  [[nodiscard]] masked_shards unless_skipped(bucket<C> const& b) const noexcept {
-    return b.flight.shards.unless(&s.arrays.state->skipped);
+  void rebuild_into(std::span<std::byte> blocks) const {
+    auto const block = std::ssize(blocks) / s.ranks();
+    for (auto* first = blocks.data(); auto& b : s.buckets) {
+      rebuild(b, first + s.rank() * block);
+      // Not with designators, which nvcc 13.0 drops from this assignment.
+      b.flight.changes = {s.options().format, first, 0, s.rank(), nullptr, false, block};
+      first += b.exchange().sizes().longest;
+    }
+    s.running.bytes.weights = block * (s.ranks() - 1);
+  }
+  void rebuild(bucket<C>& b) const {
+    rebuild(b, b.exchange().own_block(b.flight.buffers.gathered).data());
   }
   //! Runs the rule on the shard, and encodes how its weights change into `message`.
-  void rebuild(bucket<C> const& b, std::byte* message) const {
+  void rebuild(bucket<C>& b, std::byte* message) const {
+    b.flight.own_changes = message;
     timed const rebuilding("scape::rebuild", s.running.milliseconds.rebuild);
     auto const first = b.layout->begin(s.rank());
-    update_job<Gradient, Weights> const job{.state = s.arrays.state,
-                                            .ranges = b.scaled.ranges(),
-                                            .groups = b.scaled.apply(op, ctx, groups),
-                                            .own = s.arrays.owned(b.owned_begin),
-                                            .gradient = gradient + (b.begin + first),
-                                            .weights = weights + (b.model_begin + first),
-                                            .group_scalars = s.arguments.group_scalars};
+    update_job<Gradient, Weights> const job{
+        .state = s.arrays.state,
+        .ranges = b.scaled.ranges(),
+        .groups = b.scaled.apply(op, ctx, groups),
+        .own = s.arrays.owned(b.owned_begin),
+        .gradient = gradient + (b.begin + first),
+        .weights = weights + (b.model_begin + first),
+        .group_scalars = s.arguments.group_scalars,
+        .writes_weights = !s.in_flight(),
+        .old_weights = static_cast<pointee<Weights> const*>(b.flight.old_weights)};
     encoded_values const values{b.flight.received, s.options().format, message, b.flight.sums};
+    auto const shard = b.flight.shards.only(s.rank()).unless(&s.arrays.state->skipped);
     Policy::with_rule(s.config, [&](auto rule) {
-      update_shard<typename decltype(rule)::type, codes>(
-          op, b.beside_messages(ctx), unless_skipped(b).only(s.rank()), job, values);
+      update_shard<typename decltype(rule)::type, codes>(op, b.beside_messages(ctx), shard, job,
+                                                         values);
     });
     policy.after_update(op, ctx, s, job.weights);
   }
@@ -112,13 +145,10 @@ struct weight_update {
     auto& b = s.buckets[number];
     auto const work = b.beside_messages(ctx);
     b.exchange().start_gather(s.buckets.size() == 1 ? work : s.comm_stream.after(op, work),
-                              b.flight.gathered);
+                              b.flight.buffers.gathered);
   }
-  void apply(bucket<C> const& b, message_set messages) const {
-    if (s.ranks() == 1) return;
-    messages.omit_own = true;  // rebuild() has moved the owner's weights
-    unpack<codes>(op, b.beside_messages(ctx), unless_skipped(b), messages,
-                  apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
+  void finish_gather(bucket<C>& b) const {
+    b.flight.changes = b.exchange().finish_gather(b.beside_messages(ctx));
   }
 };
 

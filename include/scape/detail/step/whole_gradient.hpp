@@ -4,6 +4,9 @@
 //! @file
 //! The front end of step(), which gets the whole gradient at once. So it clips and skips before it
 //! touches the residual, and adds and packs in one pass. There is one bucket.
+//!
+//! A delayed step cannot wait for the other ranks' flags. If it turns out to be skipped, each rank
+//! takes back what it has sent.
 
 #include <cstdint>
 
@@ -20,6 +23,7 @@ template <communicator C, class Policy, class Gradient>
 struct whole_gradient {
   using context_type = typename C::context_type;
   using codes = typename Policy::codes;
+  using runtime = detail::runtime<context_type>;
   using timed = phase<context_type>;
 
   caller op;
@@ -31,63 +35,136 @@ struct whole_gradient {
   [[nodiscard]] bool needs_norm() const noexcept {
     return s.options().skip_nonfinite || s.own_norm_bound != 0;
   }
-  //! Takes the gradient's norm. Returns the sum that counts the ranks with an Inf or a NaN.
-  [[nodiscard]] add_terms check() const {
+  //! Takes the gradient's norm. Returns the sum that counts the ranks with an Inf or a NaN; in a
+  //! delayed step, only this one. `may_send` promises that exchange() is the next to use the
+  //! communicator and the scratch memory, and that the gradient's clip factor stays.
+  [[nodiscard]] add_terms check(bool may_send) const {
     timed const checking("scape::check", s.running.milliseconds.check);
     auto* const state = s.arrays.state;
+    if (s.delay)
+      runtime::enqueue_copy(op, ctx, &state->divisor, &s.front()->divisor, sizeof(float));
     if (policy.clips(op, ctx, s, gradient) || !needs_norm()) return {};
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
              bound_gradient{state, own_terms(s), s.own_norm_bound});
-    return s.options().skip_nonfinite ? gather_terms(s, ctx, &state->nonfinite) : add_terms{};
+    if (!s.options().skip_nonfinite) return {};
+    add_terms const own{own_terms(s), 1, &state->nonfinite};
+    if (s.delays()) return own;
+
+    bool const early = may_send && sends_early();
+    if (early) prepare(own);
+    auto const work = early ? s.buckets[0].beside_messages(ctx) : ctx;
+    auto flags = start_terms(s, work, 1);
+    if (early) start(source(true));
+    stopwatch waiting;
+    flags.wait(work);
+    s.flag_wait_ms += (waiting.lap() - s.flag_wait_ms) / 4;
+    // The mask and the early messages count in their own phases.
+    auto& times = s.running.milliseconds;
+    if (early) times.check -= times.mask + times.reduce_scatter;
+    return {s.arrays.exchanged.data(), s.ranks(), &state->nonfinite};
   }
 
+  //! Adds the gradient to the residual, packs, and starts the all-to-all, unless check() has.
+  void send(add_terms const& nonfinite) const {
+    auto& b = s.buckets[0];
+    if (!b.sent) {
+      prepare(nonfinite);
+      return start(source(false));
+    }
+    timed const packing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+    runtime::run(op, ctx, in_order(nonfinite, begin_step{s.arrays.state, s.ranks()}));
+    b.exchange().template pack_again<codes>(b.beside_messages(ctx), source(false));
+  }
   //! Returns the sum that gives the squared norm of the mean gradient.
   [[nodiscard]] add_terms exchange(add_terms const& nonfinite) const {
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
-    send(b, wait_for_mask(b, nonfinite));
+    send(nonfinite);
     finish_exchange<codes>(op, ctx, s, b, state, own_terms(s));
     if (s.options().max_norm == 0) return {};
     timed const summing("scape::sum", s.running.milliseconds.rebuild);
     return gather_terms(s, b.beside_messages(ctx), &state->squared_norm);
   }
 
+  // What follows send() in a delayed step. bucket_exchange documents these.
+
+  template <class>
+  static void send_delayed(bool) noexcept {}
+  [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
+    auto* const square = &s.arrays.state->squared_norm;
+    return gather_norm_and_skip(op, ctx, s, {square, 1}, dropped, [&] {
+      finish_exchange<codes>(op, ctx, s, s.buckets[0], s.arrays.state, square);
+    });
+  }
+  void take_back_if_skipped() const {
+    auto& b = s.buckets[0];
+    auto const* const stands = &s.arrays.state->stands;
+    change_ages(op, ctx, s, b, -1, stands);
+    if (!s.lossy) return;
+    unpack<codes>(op, b.beside_messages(ctx), b.flight.shards.unless(stands), b.exchange().sent(),
+                  apply_to<float*>{s.arrays.float_residual(), false});
+  }
+
   //! For select.hpp. `adds_gradient` is false once the residual contains it.
-  [[nodiscard]] auto scores(bool adds_gradient) const {
-    return [this, adds_gradient](bucket<C> const& b, std::int64_t steps_ahead, auto const& f) {
+  template <class = typename Policy::rule>
+  [[nodiscard]] auto scores(bool adds_gradient = false) const {
+    return [this, adds_gradient](bucket<C> const& b, selection const& wanted, auto const& f) {
       auto const& a = s.arrays;
       auto const first = b.layout->begin(s.rank());
       shard_view<Gradient> const shard{
           a.state,          a.m.data(),    a.age.data(), a.float_residual() + first,
-          gradient + first, adds_gradient, first,        steps_ahead};
+          gradient + first, adds_gradient, first,        wanted.steps_ahead};
       policy.with_score(s.config, shard, f);
     };
   }
 
  private:
-  masked_shards wait_for_mask(bucket<C>& b, add_terms const& nonfinite) const {
-    timed const waiting("scape::mask", s.running.milliseconds.mask);
-    auto* const state = s.arrays.state;
-    runtime<context_type>::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
-    auto const mask = acquire_mask(op, ctx, s, scores(true));
-    b.densities.plan(s.slots.calls(), b.plan);
-    return {&b.scaled.parameters(), 0, b.plan.counts, mask.data(), s.arrays.trained.data(),
-            &state->skipped};
+  //! Values that wait for the flags cost a trip. Where that takes longer than a pass over the
+  //! gradient, they are packed twice: first to travel beside the flags, and then into the residual.
+  //! The messages are the same, so each rank decides for itself.
+  [[nodiscard]] bool sends_early() const noexcept {
+    constexpr double least_ms = 2, ms_per_element = 0.5e-6;
+    bool const mask_is_known =
+        s.options().lag > 0 && !s.config.scores_before_send && s.call() >= s.options().lag;
+    return optimizer_state<C>::on_host && mask_is_known &&
+           s.flag_wait_ms > least_ms + ms_per_element * static_cast<double>(s.layout.size());
   }
-  void send(bucket<C>& b, masked_shards const& shards) const {
+
+  void prepare(add_terms const& nonfinite) const {
+    timed const waiting("scape::mask", s.running.milliseconds.mask);
+    auto& b = s.buckets[0];
+    auto* const state = s.arrays.state;
+    runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
+    auto mask = acquire_mask(op, ctx, s, scores(true));
+    arena memory(s.delay ? s.delay->messages : ctx.scratch, op);
+    if (s.delays()) {  // the next mask takes its slot before the changes are applied
+      auto const copy = memory.take<mask_word>(std::ssize(mask));
+      runtime::enqueue_copy(op, ctx, copy.data(), mask.data(), mask.size_bytes());
+      mask = copy;
+    }
+    b.densities.plan(s.call(), b.plan);
+    masked_shards const shards{&b.scaled.parameters(),  0,
+                               b.plan.counts,           mask.data(),
+                               s.arrays.trained.data(), &state->skipped};
+    prepare_exchange(op, ctx, s, b, shards, memory, [&](transfer_sizes const& sizes) {
+      return transfer_buffers::shared(memory, sizes);
+    });
+  }
+  [[nodiscard]] error_feedback<Gradient, grow_older> source(bool only_messages) const {
+    return {.gradient = gradient,
+            .residual = s.arrays.float_residual(),
+            .coefficient = 0,
+            .stored_coefficient = &s.arrays.state->coefficient,
+            .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)},
+            .clips_outliers = true,
+            .only_messages = only_messages};
+  }
+  void start(error_feedback<Gradient, grow_older> const& from) const {
     timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
-    error_feedback<Gradient, grow_older> const source{
-        .gradient = gradient,
-        .residual = s.arrays.float_residual(),
-        .coefficient = 0,
-        .stored_coefficient = &s.arrays.state->coefficient,
-        .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)},
-        .clips_outliers = true};
-    arena scratch(ctx.scratch, op);
-    start_exchange<codes>(
-        op, ctx, s, b, shards, scratch,
-        [&](transfer_sizes const& sizes) { return transfer_buffers::shared(scratch, sizes); },
-        source, {exchange_rounds(s.layout, s.options().chunks), &s.comm_stream});
+    auto& b = s.buckets[0];
+    auto const rounds = s.delays() ? 1 : exchange_rounds(s.layout, s.options().chunks);
+    b.exchange().template start_exchange<codes>(b.beside_messages(ctx), b.flight.buffers, from,
+                                                {rounds, &s.comm_stream, s.delays()});
   }
 };
 

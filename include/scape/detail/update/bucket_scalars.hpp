@@ -19,7 +19,6 @@ struct bucket_scalars {
   tensor_norm norms[batch_tensors] = {};  //!< this and the next: of the gradients being added
   gradient_verdict verdicts[batch_tensors] = {};
   bool nonfinite = false;  //!< this rank has dropped a gradient in this step
-  bool taken = true;       //!< the step is not skipped
   //! Of a step that is taken and not clipped: the sums come before both are known.
   step_state for_sums = {};
 };
@@ -44,31 +43,58 @@ struct clip_or_drop {
 struct write_norm_and_skip {
   double const* squares;  //!< of the buckets
   int count;
-  bucket_scalars* scalars;
+  bool* dropped;
   double* own;
   SCAPE_HOST_DEVICE void operator()() const {
     own[0] = 0;
     for (int b = 0; b < count; ++b) own[0] += squares[b];
-    own[1] = scalars->nonfinite ? 1 : 0;
-    scalars->nonfinite = false;
+    own[1] = *dropped ? 1 : 0;
+    *dropped = false;
   }
 };
 
 //! Skips or clips the step, once the sums over the ranks are in the state.
 struct decide_step {
   step_state* state;
-  bucket_scalars* scalars;  //!< null for step(), which has decided on skipping before it sent
+  bool skips;  //!< false if step() has decided on that before it sent
   int ranks;
   double max_norm;
   bool counts;
   SCAPE_HOST_DEVICE void operator()() const {
-    if (scalars != nullptr) {
+    if (skips) {
       begin_step{state, ranks}();
-      scalars->taken = !state->skipped;
+      state->stands = !state->skipped || state->unsent;
       if (state->skipped) state->squared_norm = 0;
     }
     clip{state, max_norm}();
     if (counts) end_step{state}();
+  }
+};
+
+//! Frees the trainer's side of the state for the next gradient: see delay_state::front.
+struct hand_over_step {
+  step_state* state;
+  step_state* front;
+  bucket_scalars* scalars;  //!< null for step()
+  SCAPE_HOST_DEVICE void operator()() const {
+    ++front->steps;
+    state->dropped = state->unsent = scalars == nullptr && state->skipped;
+    if (scalars == nullptr) return;
+    state->dropped = scalars->nonfinite;
+    scalars->nonfinite = false;
+  }
+};
+
+struct show_outcome {
+  step_state const* state;
+  step_state* front;
+  std::int64_t calls;
+  SCAPE_HOST_DEVICE void operator()() const {
+    front->skipped = state->skipped;
+    front->skipped_steps = state->skipped_steps;
+    front->steps = calls - state->skipped_steps;
+    front->squared_norm = state->squared_norm;
+    front->clip_factor = state->clip_factor;
   }
 };
 
@@ -89,8 +115,15 @@ struct bucket_mask_word {
   std::int64_t const* last;
   mask_word* mask;
   std::int64_t words;  //!< of each shard of `mask`
-  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
-    auto const rank = i / words, w = first[rank] + i % words;
+  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept { copy(i / words, i); }
+  //! Without a division per word.
+  void run_range(std::int64_t i, std::int64_t end) const noexcept {
+    while (i < end) {
+      for (auto const rank = i / words; i < end && i < (rank + 1) * words; ++i) copy(rank, i);
+    }
+  }
+  SCAPE_HOST_DEVICE void copy(std::int64_t rank, std::int64_t i) const noexcept {
+    auto const w = first[rank] + i - rank * words;
     mask[i] = w < last[rank] ? global[rank * stride + w] : 0;
   }
 };

@@ -33,6 +33,11 @@ struct step_state {
   std::int64_t skipped_in_a_row = 0;
   std::int64_t* notice = nullptr;  //!< where end_step tells the host of a long such row
 
+  // For a step that sends before it knows whether it is skipped.
+  bool stands = true;    //!< nothing that this rank has sent or counted is to be taken back
+  bool dropped = false;  //!< a delayed step: this rank's gradient had an Inf or a NaN
+  bool unsent = false;   //!< and so step() has packed nothing
+
   [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient(float clip) const {
     return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
                               static_cast<double>(divisor) * static_cast<double>(clip));

@@ -34,6 +34,9 @@ struct update_job {
   Gradient gradient;
   Weights weights;
   rule_scalars const* group_scalars = nullptr;  //!< one per group, in place of the state's
+  //! A delayed step changes no weight, and may read the selected ones from this packed copy.
+  bool writes_weights = true;
+  pointee<Weights> const* old_weights = nullptr;
 
   [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {
     return group_scalars == nullptr ? state->scalars : group_scalars[group];

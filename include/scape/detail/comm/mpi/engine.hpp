@@ -27,6 +27,7 @@
 #include <vector>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/base/loan.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/mpi/operation.hpp>
 #include <scape/detail/comm/mpi/roll_call.hpp>
@@ -101,6 +102,7 @@ class mpi_engine {
 
   mpi_operation* all_gather(std::span<std::byte const> send, std::span<std::byte> recv,
                             std::span<std::int64_t const> counts) {
+    auto const lock = take_turn();
     auto& operation = begin({"all_gather", std::ssize(recv)});
     copy_bytes(recv.data() + block_begin(counts, rank()), send.data(), std::ssize(send));
     for_each_peer(recv, counts, [&](int r, auto block) { operation.post(wire_, block, r); });
@@ -111,6 +113,7 @@ class mpi_engine {
   mpi_operation* exchange(std::span<std::byte const> send,
                           std::span<std::int64_t const> send_counts, std::span<std::byte> recv,
                           std::span<std::int64_t const> recv_counts) {
+    auto const lock = take_turn();
     auto& operation = begin({"exchange"});
     auto const post = [&](int r, auto block) { operation.post(wire_, block, r); };
     copy_bytes(recv.data() + block_begin(recv_counts, rank()),
@@ -123,8 +126,8 @@ class mpi_engine {
 
   //! Starts a typed operation. `fold` is null unless it reduces.
   mpi_operation* start(typed_call const& call, fold_function fold) {
+    auto const lock = take_turn();
     if (call.is_message()) return start_message(call);
-    std::lock_guard const lock(mutex_);
     auto& collective = unused_collective();
     collective.prepare(call, fold);
     auto& operation = begin({name_of(call.kind)});
@@ -174,6 +177,15 @@ class mpi_engine {
     });
   }
 
+  //! See loan::of().
+  [[nodiscard]] loan& lender(caller op) {
+    expect(thread_level_ == MPI_THREAD_MULTIPLE, op, [&] {
+      return "delay needs MPI_THREAD_MULTIPLE, but MPI was initialised with " +
+             std::string(mpi_thread_name(thread_level_));
+    });
+    return loan_;
+  }
+
   //! Ends this rank. Returns whether MPI no longer uses anything of it.
   [[nodiscard]] bool close() noexcept {
     progress_.reset();
@@ -192,6 +204,12 @@ class mpi_engine {
 
  private:
   using clock = std::chrono::steady_clock;
+
+  //! For starting an operation.
+  [[nodiscard]] std::unique_lock<std::recursive_mutex> take_turn() {
+    loan_.await();
+    return std::unique_lock(mutex_);
+  }
 
   static caller describe(std::string_view name, MPI_Comm comm) {
     expect(mpi_initialized(), name,
@@ -406,6 +424,7 @@ class mpi_engine {
   std::vector<std::unique_ptr<mpi_typed_collective>> collectives_;
   std::vector<mpi_typed_collective*> follow_ups_;  // oldest first
   std::recursive_mutex mutex_;  // keeps the progress thread off follow_ups_ and failure_
+  loan loan_;
   std::optional<mpi_roll_call> roll_;
   std::optional<mpi_failure> failure_;
   std::optional<mpi_progress_thread> progress_;

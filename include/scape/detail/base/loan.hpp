@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Lends a host communicator to the thread that runs a delayed step. Other threads' operations wait
+//! until it is returned, so all ranks keep one order of collectives, as they do on a stream.
+
+#include <condition_variable>
+#include <mutex>
+#include <thread>
+
+#include <scape/config.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+class loan {
+ public:
+  //! Returns once no other thread has borrowed the communicator.
+  SCAPE_COLD void await() {
+    std::unique_lock lock(mutex_);
+    while (borrower_ != std::thread::id() && borrower_ != std::this_thread::get_id())
+      returned_.wait(lock);
+  }
+  //! The id of no thread returns it.
+  SCAPE_COLD void pass_to(std::thread::id thread) {
+    await();
+    std::lock_guard const lock(mutex_);
+    borrower_ = thread;
+    returned_.notify_all();
+  }
+
+  //! Null for a communicator that has none. Throws argument_error if it cannot serve a second
+  //! thread.
+  template <class C>
+  [[nodiscard]] static loan* of([[maybe_unused]] caller op, C& comm) {
+    if constexpr (requires { comm.lender(op); }) {
+      return &comm.lender(op);
+    } else {
+      return nullptr;
+    }
+  }
+
+ private:
+  std::mutex mutex_;
+  std::condition_variable returned_;
+  std::thread::id borrower_;
+};
+
+}  // namespace scape::detail

@@ -1,0 +1,113 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Runs one job at a time beside the caller: here on a thread, and in cuda/runtime.cuh on a stream.
+
+#include <array>
+#include <condition_variable>
+#include <cstddef>
+#include <exception>
+#include <mutex>
+#include <new>
+#include <thread>
+#include <type_traits>
+#include <utility>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/base/loan.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+//! The communicators that a job uses; either may be null.
+using job_loans = std::array<loan*, 2>;
+
+//! The first job starts the thread, and the destructor waits for the last.
+class background_thread {
+ public:
+  background_thread() = default;
+  background_thread(background_thread const&) = delete;
+  background_thread& operator=(background_thread const&) = delete;
+  ~background_thread() {
+    if (!thread_.joinable()) return;
+    set(stopping_, true);
+    thread_.join();
+  }
+
+  //! Calls a copy of job(a context without scratch memory), after the work of `ctx`. The last job
+  //! must have been joined.
+  template <class Job>
+  void start(caller, host_context const&, job_loans const& loans, Job const& job) {
+    static_assert(sizeof(Job) <= sizeof(job_) && std::is_trivially_destructible_v<Job>);
+    auto const* const copy = new (job_.data()) Job(job);
+    launch(loans, copy, [](void const* f) { (*static_cast<Job const*>(f))(host_context{}); });
+  }
+  //! Within the job: lets await_release() return before the job ends.
+  void release(caller, host_context const&) { set(holding_, false); }
+  void await_release(caller, host_context const&) { await_false(holding_); }
+  //! Orders the context's work after the job. Throws what that has thrown, once.
+  void join(caller, host_context const&) {
+    await_false(running_);
+    if (error_) std::rethrow_exception(std::exchange(error_, nullptr));
+  }
+
+ private:
+  SCAPE_COLD void set(bool& flag, bool value) {
+    std::lock_guard const lock(mutex_);
+    flag = value;
+    changed_.notify_all();
+  }
+  SCAPE_COLD void await_false(bool const& flag) {
+    std::unique_lock lock(mutex_);
+    while (flag) changed_.wait(lock);
+  }
+  void lend_to(std::thread::id thread) {
+    for (auto* const each : loans_) {
+      if (each != nullptr) each->pass_to(thread);
+    }
+  }
+  SCAPE_COLD void launch(job_loans const& loans, void const* job, void (*call)(void const*)) {
+    try {
+      if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
+    } catch (...) {
+      rethrow_as_resource_error("sparse_optimizer", 1, "threads");
+    }
+    callee_ = job;
+    call_ = call;
+    loans_ = loans;
+    lend_to(thread_.get_id());
+    set(holding_, true);
+    set(running_, true);
+  }
+  SCAPE_COLD void work() {
+    while (await_job()) {
+      try {
+        call_(callee_);
+      } catch (...) {
+        error_ = std::current_exception();
+      }
+      lend_to({});
+      set(holding_, false);
+      set(running_, false);
+    }
+  }
+  bool await_job() {
+    std::unique_lock lock(mutex_);
+    while (!running_ && !stopping_) changed_.wait(lock);
+    return running_;
+  }
+
+  alignas(std::max_align_t) std::array<std::byte, 384> job_ = {};  // so that no start allocates
+  void const* callee_ = nullptr;
+  void (*call_)(void const*) = nullptr;
+  job_loans loans_ = {};
+  std::exception_ptr error_;
+
+  std::mutex mutex_;
+  std::condition_variable changed_;
+  bool running_ = false, holding_ = false, stopping_ = false;
+  std::thread thread_;
+};
+
+}  // namespace scape::detail

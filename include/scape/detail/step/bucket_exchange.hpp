@@ -1,0 +1,154 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The exchange of buckets whose gradients are in the residual already: see by_tensor.hpp.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include <scape/detail/host/reduce.hpp>
+#include <scape/detail/step/decide.hpp>
+#include <scape/detail/step/exchange.hpp>
+#include <scape/detail/step/select.hpp>
+#include <scape/detail/step/shortlist.hpp>
+
+namespace scape::detail {
+
+template <communicator C>
+struct bucket_exchange {
+  using context_type = typename C::context_type;
+  using runtime = detail::runtime<context_type>;
+
+  caller op;
+  context_type ctx;
+  optimizer_state<C>& s;
+
+  //! Copies and indexes a bucket's part of the step's mask.
+  void prepare(std::size_t number) const {
+    auto& b = s.buckets[number];
+    auto const& own = s.intake->memory[number];
+    b.densities.plan(s.call(), b.plan);
+    runtime::for_each_index(
+        op, ctx, std::ssize(own.mask),
+        b.mask_copy(s.masks.ring().global(s.call()), own.words.data(), own.mask.data()));
+    arena memory(own.incoming, op);
+    auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
+      return {memory.take<std::byte>(sizes.own), own.outgoing.first(at(sizes.total - sizes.own)),
+              memory.take<std::byte>(sizes.received()), own.gathered.first(at(sizes.gathered()))};
+    };
+    prepare_exchange(op, ctx, s, b, {&b.scaled.parameters(), 0, b.plan.counts, own.mask.data()},
+                     memory, buffers);
+  }
+  //! Packs it and starts its all-to-all, if `beside` on a stream of its own.
+  void send(std::size_t number, bool beside) const {
+    pack(number, [&](bucket<C>& b, residual_pointer residual) {
+      b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, residual,
+                                  {.beside = &s.comm_stream, .all_beside = beside});
+    });
+  }
+  //! A delayed step sends all buckets at once. Afterwards the next gradient may be added, if the
+  //! step has its copies; `gradients_wait` says that none will be before the step ends.
+  template <class Rule>
+  void send_delayed(bool gradients_wait) const {
+    phase<context_type> const sending("scape::reduce_scatter",
+                                      s.running.milliseconds.reduce_scatter);
+    if (!s.delay->has_copies) {
+      for (auto number = s.buckets.size(); number-- > 0;) send(number, false);
+      return;
+    }
+    send_together();
+    if (!gradients_wait) make_shortlists<Rule>(op, ctx, s);
+  }
+
+  //! On the host, sums what has arrived. Threads and MPI also move data only within calls.
+  void make_progress() const {
+    if constexpr (optimizer_state<C>::on_host &&
+                  requires(typename C::handle_type & handle) { handle.ready(ctx); }) {
+      auto& in = *s.intake;
+      for (auto number = in.unsummed; number > in.unsent; --number) {
+        auto& b = s.buckets[number - 1];
+        if (!b.exchange().ready(b.beside_messages(ctx))) return;
+        // Without max_norm the sum waits, since that may be set later.
+        if (s.options().max_norm > 0 && number == in.unsummed) sum_next();
+      }
+    }
+  }
+  //! Once all is sent. Returns the sums that give the squared norm of the mean gradient and count
+  //! the ranks that have set `dropped`.
+  [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
+    return gather_norm_and_skip(op, ctx, s, s.intake->squares, dropped, [&] {
+      while (s.intake->unsummed > 0) sum_next();
+    });
+  }
+
+  //! A skipped step does not count in the ages.
+  void take_back_if_skipped() const {
+    for (auto const& b : s.buckets) change_ages(op, ctx, s, b, -1, &s.arrays.state->stands);
+  }
+  //! And the owner keeps the sums that it has received in its residual. Where every step sends
+  //! everything they are dropped, as in dense training.
+  void keep_sums_if_skipped() const {
+    for (std::size_t number = 0; s.lossy && number < s.buckets.size(); ++number) {
+      auto const& flight = s.buckets[number].flight;
+      auto const shard = flight.shards.only(s.rank()).unless(&s.arrays.state->stands);
+      auto* const sums = arena(s.intake->pool, op).take<float>(shard.count(0)).data();
+      reduce_messages(op, ctx, shard, s.options().format, flight.received, sums);
+      s.own_residual(op, ctx, number).visit([&]<class T>(T* own) {
+        for_each_selected(op, ctx, shard, add_selected<T>{sums, own, s.noise_of_skip(number)});
+      });
+    }
+  }
+  //! For select.hpp.
+  template <class Rule>
+  [[nodiscard]] auto scores() const {
+    return [this](bucket<C> const& b, selection& wanted, auto const& f) {
+      if (!b.flight.has_shortlist) s.intake->residual.join(op, ctx);
+      (s.arrays.residual + (b.begin + b.layout->begin(s.rank()))).visit([&]<class T>(T* unsent) {
+        if (b.flight.has_shortlist)
+          unsent = spread_shortlist<T>(op, ctx, b.flight, wanted.scratch, wanted.options);
+        f(score_of<Rule>(s, b, unsent));
+      });
+    };
+  }
+
+ private:
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+
+  //! Calls f(the bucket, its residual), for buckets from the last to the first.
+  template <class F>
+  void pack(std::size_t number, F const& f) const {
+    f(s.buckets[number], s.intake->residual.of(op, ctx, number));
+    s.intake->residual.retire(op, ctx, number);
+    change_ages(op, ctx, s, s.buckets[number], 1, nullptr);
+  }
+  //! One all-to-all of padded blocks, since NCCL would run those of the buckets one after the
+  //! other.
+  void send_together() const {
+    auto const block = s.joint_block(), bytes = (s.ranks() - 1) * block;
+    auto const out = s.delay->blocks.first(at(bytes));
+    auto const in = s.delay->template take<std::byte>(op, bytes);
+    std::size_t first = 0;
+    for (auto number = s.buckets.size(); number-- > 0;) {
+      pack(number, [&](bucket<C>& b, residual_pointer residual) {
+        transfer_buffers const part{
+            b.flight.buffers.own, out.subspan(first), in.subspan(first), {}};
+        b.exchange().pack_strided(b.beside_messages(ctx), part, block, residual);
+        if (s.ranks() > 1) first += at(b.exchange().sizes().longest);
+      });
+    }
+    s.running.bytes.values = bytes;
+    // The last bucket is the first to be waited for.
+    s.buckets.back().exchange().start_joint_exchange(s.comm_stream.after(op, ctx), out, in, block);
+  }
+  void sum_next() const {
+    auto& in = *s.intake;
+    auto const number = --in.unsummed;
+    finish_exchange<wire_codes>(op, ctx, s, s.buckets[number], &in.scalars->for_sums,
+                                &in.squares[number]);
+  }
+};
+
+}  // namespace scape::detail

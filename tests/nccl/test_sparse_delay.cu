@@ -1,0 +1,73 @@
+// SPDX-License-Identifier: Apache-2.0
+// A delayed step on devices, where it runs on a stream of its own.
+#include <scape/hierarchy/nccl.hpp>
+
+#include <doctest/doctest.h>
+
+#include <atomic>
+#include <chrono>
+#include <thread>
+
+#include <scape/scape.cuh>
+
+#include "cases/delay.hpp"
+#include "support/raises.hpp"
+#include "support/runtime_calls.hpp"
+
+namespace scape::testing::delay {
+namespace {
+
+using device_trainer = trainer<nccl_backend, nccl_communicator>;
+
+TEST_CASE("neither the host nor the trainer's stream waits for a delayed step") {
+  for (int const count : {0, 3}) {
+    std::atomic<bool> passed = false;
+    nccl_backend::ranks(2, [&](auto& comm) {
+      auto const l = buckets::model_layout(2);
+      device_trainer r(comm, l, {.ramp_steps = 1, .max_norm = 30, .buckets = count, .delay = 1});
+      for (int t = 0; t < 3; ++t) r.step();
+      r.opt.synchronize();
+      for (int i = 0; comm.rank() == 1 && !passed && i < 3000; ++i)
+        std::this_thread::sleep_for(std::chrono::milliseconds(10));
+      CHECK(passed == (comm.rank() == 1));
+      auto const before = calls_of_thread;
+      r.enqueue();
+      CHECK(calls_of_thread.waits == before.waits);
+      CHECK(calls_of_thread.reads == before.reads);
+      CHECK(calls_of_thread.allocations == before.allocations);
+      if (count > 0)
+        buckets::add_tensors(r.opt, r.opt.context(), r.gradient, buckets::backwards(l), false);
+      CHECK(r.opt.report().step == 2);  // waits for the stream
+      passed = true;
+      r.step();
+      r.opt.synchronize();
+    });
+  }
+}
+
+TEST_CASE("a delayed step works on an offloaded residual") {
+  nccl_backend::ranks(1, [](auto& comm) {
+    auto v = variants(3)[0];
+    v.options.offload_residual = true;
+    check_against_serial<nccl_backend>(comm, buckets::model_layout(1), v);
+    v.options.ramp_steps = 1;
+    check_resume<nccl_backend>(comm, delayed(v.options));
+  });
+}
+
+TEST_CASE("a delayed step refuses to be captured") {
+  nccl_backend::ranks(1, [](auto& comm) {
+    device_trainer r(comm, buckets::model_layout(1), {.ramp_steps = 0, .delay = 1});
+    for (int t = 0; t < 2; ++t) r.step();
+    auto* const stream = r.opt.context().stream;
+    cudaGraph_t graph = nullptr;
+    REQUIRE(cudaStreamBeginCapture(stream, cudaStreamCaptureModeThreadLocal) == cudaSuccess);
+    CHECK(rejects([&] { r.enqueue(); }, {"delay", "cannot be captured"}));
+    REQUIRE(cudaStreamEndCapture(stream, &graph) == cudaSuccess);
+    cudaGraphDestroy(graph);
+    r.step();
+  });
+}
+
+}  // namespace
+}  // namespace scape::testing::delay

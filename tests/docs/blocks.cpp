@@ -40,6 +40,11 @@ void in_buckets(scape::thread_communicator& comm, scape::layout const& layout, n
 #include "overlap_1.inc"
 }
 
+void with_delay(scape::thread_communicator& comm, scape::layout const& layout,
+                std::vector<float>& weights, std::vector<float>& gradient, std::int64_t steps) {
+#include "delay_1.inc"
+}
+
 void choose_layout(scape::thread_communicator& comm, std::int64_t n) {
 #include "optimizer_4.inc"
 }

@@ -16,6 +16,7 @@
 #include <scape/gather.hpp>
 
 #include "cases/delay.hpp"
+#include "support/allocation_counter.hpp"
 #include "support/raises.hpp"
 #include "support/temporary_folder.hpp"
 
@@ -190,6 +191,21 @@ TEST_CASE("what a delay cannot honour is refused at the start") {
     CHECK(rejects([&] { whole.opt.check(whole.opt.context(), whole.weights, whole.gradient); },
                   {"with delay"}));
     CHECK(rejects([&] { parts.opt.reduce(parts.opt.context()); }, {"with delay"}));
+  });
+}
+
+TEST_CASE("a steady delayed step allocates nothing") {
+  thread_backend::ranks(1, [](auto& comm) {
+    for (int const count : {0, 3}) {
+      host_trainer r(comm, {5000, 1, {{"all", 0, 5000}}}, delayed(with_buckets(count)));
+      for (int t = 0; t < 3; ++t) r.step();
+      auto const before = allocation_count.load();
+      if (count > 0) r.opt.add_gradient(0, r.gradient);
+      count > 0 ? r.opt.finish_step(r.weights) : r.opt.step(r.weights, r.gradient);
+      r.opt.deliver(r.weights);
+      auto const after = allocation_count.load();
+      CHECK(after == before);
+    }
   });
 }
 

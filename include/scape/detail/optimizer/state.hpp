@@ -258,7 +258,7 @@ struct optimizer_state {
   void drain(caller op, context_type const& ctx) {
     try {
       join(ctx);
-    } catch (peer_error const&) {  // NOLINT(bugprone-empty-catch): the step is marked as failed
+    } catch (error const&) {  // NOLINT(bugprone-empty-catch): the step is marked as failed
     }
     if (intake || delay) runtime::drain(op, ctx, *comm);
     for (auto& b : buckets) {

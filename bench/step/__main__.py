@@ -3,6 +3,7 @@
 
     python -m bench.step                                  # whole steps, with layers that sleep
     python -m bench.step --links loopback 10gbit 1gbit    # rates need root and iproute2
+    python -m bench.step --links 1gbit:20ms 1gbit:100ms   # the round trips that a step waits for
     python -m bench.step --peers alone ddp scape:overlap_backward=True,density=0.04
     python -m bench.step --device cuda --ranks 8 --size 256
     python -m bench.step --workload synthetic             # synchronization and optimizer alone
@@ -44,9 +45,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument(
-        "--links", nargs="+", default=[LOOPBACK], help="loopback (the default), or rates of tc"
-    )
+    links = "loopback (the default), or rates of tc with an optional round trip: 1gbit, 1gbit:50ms"
+    parser.add_argument("--links", nargs="+", default=[LOOPBACK], help=links)
     parser.add_argument("--ranks", type=int, default=2, help="(default: %(default)s)")
     if chosen.engine == "mpi":
         if chosen.workload != "synthetic":

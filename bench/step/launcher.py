@@ -19,13 +19,16 @@ LOOPBACK = "loopback"
 
 @contextmanager
 def hosts(link: str, count: int) -> Iterator[None]:
-    """Keeps `count` emulated hosts with links of this rate. Loopback needs none."""
+    """Keeps `count` emulated hosts with links of RATE or RATE:ROUND_TRIP. Loopback needs none."""
     if link == LOOPBACK:
         yield
         return
     try:
         if subprocess.call(["sh", HOSTS, "up", str(count), link]) != 0:
-            sys.exit(f"cannot emulate '{link}': this needs root, iproute2 and a rate such as 1gbit")
+            sys.exit(
+                f"cannot emulate '{link}': this needs root, iproute2 and a rate such as 1gbit; "
+                "a round trip, as in 1gbit:50ms, also needs /dev/net/tun"
+            )
         yield
     finally:
         subprocess.call(["sh", HOSTS, "down"])
@@ -34,9 +37,10 @@ def hosts(link: str, count: int) -> Iterator[None]:
 def run_on_host(link: str, rank: int, function: Callable[[int], None]) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo" if link == LOOPBACK else "wire"
     if link != LOOPBACK:
-        with open(f"/run/netns/scape-{rank}") as namespace:
+        host = f"{os.environ.get('SCAPE_HOSTS') or 'scape'}-{rank}"
+        with open(f"/run/netns/{host}") as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
-                raise OSError(ctypes.get_errno(), f"cannot enter the host scape-{rank}")
+                raise OSError(ctypes.get_errno(), f"cannot enter the host {host}")
     function(rank)
 
 

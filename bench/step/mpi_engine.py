@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 
 from . import ROOT, launcher
-from .table import PHASES, Result, print_table
+from .table import PHASES, Result, print_round_trips, print_table
 
 
 def read(file: Path) -> list[dict[str, str]]:
@@ -41,6 +41,7 @@ def main(parser: argparse.ArgumentParser) -> None:
     if not os.access(args.program, os.X_OK):
         parser.error(f"there is no program {args.program}; build the target network with MPI")
     file = args.out / "network.csv"
+    by_link = {}
     for link in args.links:
         print(f"\n== {link}, {args.ranks} ranks, C++ over MPI", flush=True)
         earlier = len(read(file))
@@ -48,5 +49,6 @@ def main(parser: argparse.ArgumentParser) -> None:
         with launcher.hosts(link, args.ranks):
             launcher.launch_mpi(link, args.ranks, [str(word) for word in command])
         print()
-        results = {row["run"]: result_of(row) for row in read(file)[earlier:]}
+        results = by_link[link] = {row["run"]: result_of(row) for row in read(file)[earlier:]}
         print_table(results, {"best dense": ["dense fp32", "dense bf16"]})
+    print_round_trips(by_link)

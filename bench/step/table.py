@@ -12,6 +12,9 @@ peak MiB     growth since before the model was made, on the larger rank; without
 B/param      the same per parameter
 loss         on held-out data after the last step
 ... to it    seconds, MB and steps to the loss that all peers but "alone" have reached
+
+If a rate is given with several round trips, a last table has the round trips that a step waits for:
+the slope of its time from the shortest to the longest.
 """
 
 from __future__ import annotations
@@ -107,3 +110,24 @@ def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[
     if phases:
         print()
         print_rows("ms by phase", phases, PHASES)
+
+
+def print_round_trips(by_link: Mapping[str, Mapping[str, Result]]) -> None:
+    """Prints nothing unless a rate has two round trips."""
+    by_rate: dict[str, dict[float, Mapping[str, Result]]] = {}
+    for link, results in by_link.items():
+        rate, _, round_trip = link.partition(":")
+        if round_trip:
+            by_rate.setdefault(rate, {})[float(round_trip.removesuffix("ms"))] = results
+    for rate, runs in by_rate.items():
+        low, high = min(runs), max(runs)
+        if low == high:
+            continue
+        rows = {}
+        for name, near in runs[low].items():
+            far = runs[high][name]
+            rows[name] = {"round trips": f"{(far.step_ms - near.step_ms) / (high - low):.2f}"}
+            if far.model_ms is not None and near.model_ms is not None:
+                rows[name]["model"] = f"{(far.model_ms - near.model_ms) / (high - low):.2f}"
+        print(f"\n== round trips waited for at {rate}, from {low:g} to {high:g} ms")
+        print_rows("peer", rows, ["round trips", "model"])

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from . import launcher, timing
-from .table import Result, print_table
+from .table import Result, print_round_trips, print_table
 from .workload import Peer, Workload
 
 IMPORTS = ("torch", "torch._dynamo", "scape")  # torch's optimizers import _dynamo
@@ -110,9 +110,11 @@ def main(parser: argparse.ArgumentParser, kind: type[Workload]) -> None:
     args = workload.args
     with tempfile.TemporaryDirectory() as folder:
         for title in workload.variants(Path(folder)):
+            by_link = {}
             for link in args.links:
                 where = "NCCL" if args.device == "cuda" else link
                 print(f"\n== {where}, {args.ranks} ranks, {title}", flush=True)
-                results = compare(workload, link)
+                results = by_link[link] = compare(workload, link)
                 print_table(results, workload.baselines())
                 workload.save(link, results)
+            print_round_trips(by_link)

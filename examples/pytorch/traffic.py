@@ -8,11 +8,13 @@
 The kernel's counters miss NVLink, shared memory and RDMA. This counts in torch's dispatcher, which
 every collective passes: those of DistributedDataParallel's C++ reducer, of its hooks, of FSDP2 and
 of scape, in all threads. It counts payload when a call starts, as a ring algorithm moves it. So it
-leaves out protocol headers, and what a backend's own algorithm adds or saves.
+leaves out protocol headers, and what a backend's own algorithm adds or saves. Over gloo, scape
+posts receives before their lengths are known, past the dispatcher; its transport counts those.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -63,6 +65,11 @@ def _bytes(value: Any) -> int:
     return _bytes([value._indices(), value._values()]) if value.is_sparse else int(value.nbytes)
 
 
+def _posted_ahead() -> int:
+    module = sys.modules.get("scape._comm.mailbox")
+    return 0 if module is None else int(module.Mailbox.received)
+
+
 class Traffic:
     """A context manager; a process can be inside only one at a time. It may be entered again.
 
@@ -71,10 +78,21 @@ class Traffic:
     """
 
     def __init__(self) -> None:
-        self.received = 0
+        self._counted = 0
+        self._entered_at: int | None = None  # _posted_ahead() then
         self._lock = threading.Lock()  # DDP's hooks run in other threads
 
+    @property
+    def received(self) -> int:
+        ahead = 0 if self._entered_at is None else _posted_ahead() - self._entered_at
+        return self._counted + ahead
+
+    @received.setter
+    def received(self, value: int) -> None:
+        self._counted += value - self.received
+
     def __enter__(self) -> Traffic:
+        self._entered_at = _posted_ahead()
         # No collective has a kernel for BackendSelect, the last stop before the backend's.
         self._library = torch.library.Library("c10d", "IMPL")
         for names, rule in RULES.items():
@@ -86,10 +104,11 @@ class Traffic:
 
     def __exit__(self, *_: object) -> None:
         self._library._destroy()
+        self._counted, self._entered_at = self.received, None
 
     def _count(self, operator: Any, rule: Rule, keys: Any, *args: Any) -> Any:
         boxed = next(argument for argument in args if isinstance(argument, torch.ScriptObject))
         group = dist.ProcessGroup.unbox(boxed)
         with self._lock:
-            self.received += round(rule(_bytes(args[0]), args, group.rank(), group.size()))
+            self._counted += round(rule(_bytes(args[0]), args, group.rank(), group.size()))
         return operator.redispatch(keys.remove(torch._C.DispatchKey.BackendSelect), *args)

@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 import torch.distributed as dist
+from scape._comm.communicator import Communicator
 
 COLLECTIVES = (
     "all_gather",
@@ -21,6 +22,13 @@ COLLECTIVES = (
     "broadcast",
     "reduce_scatter_tensor",
 )
+# The exchanges of the mailbox, by the collectives whose place they take on gloo.
+POSTED = {
+    "all_gather": "all_gather_into_tensor",
+    "all_to_all": "all_to_all_single",
+    "broadcast": "broadcast",
+    "maximum": "all_reduce",
+}
 
 
 @dataclass
@@ -43,6 +51,8 @@ class Call:
 
     def received(self) -> int:
         """An upper bound of the payload bytes that this rank receives."""
+        if "posted" in self.arguments:
+            return int(self.arguments["posted"])
         if self.name == "broadcast" and self.arguments["src"] == dist.get_rank():
             return 0
         output = next(iter(self.arguments.values()))
@@ -58,11 +68,19 @@ def logged() -> Iterator[list[Call]]:
 
     def call(name: str, original: Callable[..., Any], *args: object, **kwargs: object) -> object:
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        return note(name, arguments, original(*args, **kwargs))
+
+    def post(comm: Communicator, mailbox: Any, kind: str, sent: Any, targets: Any) -> object:
+        arguments = {"group": comm.group, "posted": sum(len(targets[p]) for p in mailbox.peers)}
+        return note(POSTED[kind], arguments, original_post(comm, mailbox, kind, sent, targets))
+
+    def note(name: str, arguments: dict[str, Any], work: Any) -> object:
         ranks = dist.get_process_group_ranks(arguments.get("group") or dist.group.WORLD)
         beside = any(c.pending and c.ranks != ranks for c in calls)
-        calls.append(Call(name, ranks, arguments, beside, original(*args, **kwargs)))
+        calls.append(Call(name, ranks, arguments, beside, work))
         return calls[-1] if calls[-1].pending else None
 
     wrappers: dict[str, Any] = {n: partial(call, n, getattr(dist, n)) for n in COLLECTIVES}
-    with mock.patch.multiple(dist, **wrappers):
+    original_post = Communicator._post
+    with mock.patch.multiple(dist, **wrappers), mock.patch.object(Communicator, "_post", post):
         yield calls

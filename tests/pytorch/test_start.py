@@ -24,9 +24,11 @@ def connections(ranks_per_node):
         optimizer = ours(model, SPARSE, ranks_per_node=ranks_per_node)
     with logged() as in_steps:
         train(model, optimizer, 6)
-    # On gloo, broadcasts stand in for the all-gather.
+    if not machine.on_gpu():  # on gloo, all kinds share the receives that a group's first posts
+        assert {ranks for _, ranks in kinds(in_steps)} <= {ranks for _, ranks in kinds(at_start)}
+        return
     new = {name for name, _ in kinds(in_steps) - kinds(at_start)}
-    assert new <= (set() if machine.on_gpu() else {"broadcast"})
+    assert not new
     assert "all_to_all_single" in {name for name, _ in kinds(at_start)}
 
 

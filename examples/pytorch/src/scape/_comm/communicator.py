@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import re
 from contextlib import contextmanager
@@ -15,10 +16,12 @@ import torch.distributed as dist
 from .grouped import Grouping
 from .journal import Started
 from .heap import off_main_heap
+from .mailbox import NOTHING, Mailbox, Transfer, bytes_of, mailbox_of
 
 Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
 
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
+BATCH_BYTES = 1 << 25  # of tensors that are copied into one broadcast
 
 # torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
 _CAUSES = {
@@ -31,7 +34,7 @@ _CAUSES = {
         "CUDA_LAUNCH_BLOCKING=1 to see where"
     ),
     r"(?i)time[d ]* ?out|connection (closed|reset|refused)|broken pipe|socket|remote ?(error|process)"
-    r"|was aborted|gloo/transport": (
+    r"|was aborted|gloo/transport|belongs to another call": (
         "another rank is gone or late, or does not make this call, which all have to; start all "
         "again from a saved state"
     ),
@@ -59,6 +62,14 @@ def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.new_empty(tensor.numel()).copy_(tensor.detach().flatten()).view(torch.uint8)
 
 
+def digest(value: object) -> bytes:
+    return hashlib.blake2b(repr(value).encode(), digest_size=8).digest()
+
+
+def _split(memory: memoryview, counts: Sequence[int]) -> list[memoryview]:
+    return [memory[end - count : end] for count, end in zip(counts, itertools.accumulate(counts))]
+
+
 class Communicator:
     """Moves bytes of its memory between the ranks of a group: scape's communicator."""
 
@@ -73,6 +84,12 @@ class Communicator:
         self.grouping = Grouping(group, device)
         self.journal: list[Started] | None = None  # gets NCCL's collectives
         self._first: list[dist.Work] = []  # what the next wait() completes
+        self._maxima: list[tuple[Transfer, torch.Tensor, torch.Tensor]] = []  # of any_rank()
+
+    def _mailbox(self, longest: int = 0) -> Mailbox | None:
+        """The group's, if it has one whose slots take `longest` bytes."""
+        mailbox = None if self.nccl else mailbox_of(self.group)
+        return mailbox if mailbox is not None and longest <= mailbox.capacity else None
 
     def global_rank(self, rank: int) -> int:
         return dist.get_global_rank(self.group or dist.group.WORLD, rank)
@@ -81,6 +98,10 @@ class Communicator:
         """Collective. NCCL allocates buffers when a kind of collective first runs, gigabytes for
         `pairwise` messages. In the first step, torch's cache would already hold that memory."""
         if self.size == 1:
+            return
+        if self._mailbox() is not None:  # its first exchange posts the receives
+            self.any_rank(self.memory.new_zeros(1))
+            self.wait()
             return
         if self.nccl:
             torch.cuda.empty_cache()
@@ -105,6 +126,12 @@ class Communicator:
         return self.memory.narrow(0, address - self.memory.data_ptr() if size else 0, size)
 
     def wait(self, *works: dist.Work) -> None:
+        maxima, self._maxima = self._maxima, []
+        self._wait([*(transfer for transfer, _, _ in maxima), *works])
+        for _, rows, flags in maxima:
+            flags.copy_(rows.amax(0).view_as(flags))
+
+    def _wait(self, works: Sequence[dist.Work]) -> None:
         first, self._first = self._first, []
         with explain_errors():
             for work in [*first, *works]:
@@ -113,12 +140,19 @@ class Communicator:
     def _complete(self, works: Sequence[dist.Work], blocks: bool) -> bool:
         if not (blocks or all(work.is_completed() for work in works)):
             return False
-        self.wait(*works)
+        self._wait(works)
         return True
 
     def _start(self, collective: Callable[..., dist.Work], *args: Any) -> dist.Work:
         start = partial(collective, *args, group=self.group, async_op=True)
         return self.grouping.start(start) if self.nccl else off_main_heap(start)
+
+    def _post(
+        self, mailbox: Mailbox, kind: str, sent: list[memoryview], targets: list[memoryview]
+    ) -> Transfer:
+        transfer = off_main_heap(partial(mailbox.start, kind, sent, targets))
+        targets[self.rank][:] = sent[self.rank]
+        return transfer
 
     def _note(self, started: Started) -> None:
         if self.nccl and self.journal is not None:
@@ -132,6 +166,10 @@ class Communicator:
         self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
     ) -> Waiter:
         self.received += sum(recv_counts) - recv_counts[self.rank]
+        if mailbox := self._mailbox():
+            sent = _split(bytes_of(self.at(send, sum(send_counts))), send_counts)
+            targets = _split(bytes_of(self.at(recv, sum(recv_counts))), recv_counts)
+            return partial(self._complete, [self._post(mailbox, "all_to_all", sent, targets)])
         self._note(Started("all_to_all", send_counts, recv_counts))
         work = self._start(
             dist.all_to_all_single,
@@ -150,6 +188,10 @@ class Communicator:
         if self.nccl:
             work = self._start_all_gather(result, own)
             return partial(self._complete, [work])
+        # A longer mask in flight would keep the memory of a deleted optimizer in the mailbox.
+        if mailbox := self._mailbox(max(counts)):
+            sent, targets = [bytes_of(own)] * self.size, _split(bytes_of(result), counts)
+            return partial(self._complete, [self._post(mailbox, "all_gather", sent, targets)])
 
         # Twice as fast as gloo's all-gather, which goes through a copy.
         blocks = result.split(list(counts))
@@ -211,22 +253,71 @@ class Communicator:
             dist.broadcast(whole, self.global_rank(0), self.group)
         tensor.detach().copy_(whole)
 
+    def broadcast_all(self, tensors: Iterable[torch.Tensor]) -> None:
+        """From rank 0, in few messages of bounded size."""
+        batches: list[list[torch.Tensor]] = []
+        room = 0
+        for tensor in tensors:
+            plain = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided
+            plain = plain and not tensor.is_quantized and 0 not in tensor.stride()
+            if not plain or tensor.nbytes > BATCH_BYTES // 2:
+                self.broadcast(tensor)
+            elif tensor.nbytes > 0:
+                if tensor.nbytes > room:
+                    batches.append([])
+                    room = BATCH_BYTES
+                batches[-1].append(tensor.detach())
+                room -= tensor.nbytes
+        received = self.received  # which counts steps
+        for batch in batches:
+            self.broadcast_together(batch)
+        self.received = received
+
     def broadcast_together(self, tensors: Sequence[torch.Tensor]) -> None:
         """From rank 0, in one message."""
         tensors = sorted(tensors, key=lambda t: -t.element_size())  # which keeps each one aligned
-        message = torch.cat([as_bytes(t).to(self.memory.device) for t in tensors])
-        self.broadcast(message)
+        sizes = [t.nbytes for t in tensors]
+        message = self.memory.new_empty(sum(sizes))
+        pieces = [p.view(t.dtype).view(t.shape) for t, p in zip(tensors, message.split(sizes))]
+        for tensor, piece in zip(tensors, pieces) if self.rank == 0 else ():
+            piece.copy_(tensor.detach())
+        if mailbox := self._mailbox(message.nbytes):
+            sent = [bytes_of(message) if self.rank == 0 else NOTHING] * self.size
+            targets = [bytes_of(message)] + [NOTHING] * (self.size - 1)
+            self._wait([self._post(mailbox, "broadcast", sent, targets)])
+        else:
+            self.broadcast(message)
         if self.rank != 0:
             self.received += message.nbytes
-            for tensor, piece in zip(tensors, message.split([t.nbytes for t in tensors])):
-                tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
+            for tensor, piece in zip(tensors, pieces):
+                tensor.copy_(piece)
 
     def any_rank(self, flags: torch.Tensor) -> None:
         """Starts to make flags the largest of all ranks', which they are after the next wait().
         Where a rank is gone, this operation fails on all at once, and not all others do."""
-        self.received += 2 * flags.nbytes
+        self.received += self.bytes_of_maximum(flags)
+        if mailbox := self._mailbox():
+            rows = flags.new_empty(self.size, flags.numel())
+            sent = [bytes_of(as_bytes(flags))] * self.size
+            targets = _split(bytes_of(rows.flatten()), [flags.nbytes] * self.size)
+            self._maxima.append((self._post(mailbox, "maximum", sent, targets), rows, flags))
+            return
         self._note(Started("all_reduce", [flags.nbytes], [flags.nbytes]))
         self._first = [self._start(dist.all_reduce, flags, dist.ReduceOp.MAX)]
+
+    def bytes_of_maximum(self, flags: torch.Tensor) -> int:
+        """What any_rank() receives."""
+        return int(flags.nbytes) * (self.size - 1 if self._mailbox() else 2)
+
+    def same(self, values: Sequence[object]) -> list[bool]:
+        """Collective, in one message. For each value, whether all ranks have the same repr()."""
+        digests = torch.frombuffer(bytearray().join(map(digest, values)), dtype=torch.uint8)
+        bounds = torch.stack([digests, ~digests]).to(self.memory.device)
+        with explain_errors():
+            self.any_rank(bounds)
+        self.wait()
+        largest, complement = bounds.cpu().view(torch.int64)
+        return list((largest == ~complement).tolist())
 
 
 def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> None:
@@ -262,6 +353,10 @@ def expect_agreement(
     name its values in the message."""
     text = None if error is None else f"rank {dist.get_rank()}: {error}"
     for group in groups:
+        if mailbox_of(group) is not None:
+            (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])
+            if same:
+                continue
         first = dist.get_global_rank(group or dist.group.WORLD, 0)
         facts: list[Any] = [own if error is None else None]
         dist.broadcast_object_list(facts, first, group)

@@ -27,6 +27,9 @@ class NodeCommunicator(Communicator):
         self._lent: dict[int, torch.Tensor] = {}
         self.seconds: dict[str, float] = defaultdict(float)
 
+    def _mailbox(self, longest: int = 0) -> None:
+        """Within a node, copies of dense rows cost more than trips."""
+
     def lend(self, slot: int, size: int) -> int:
         self._lent.pop(slot, None)
         if size == 0:

@@ -3,16 +3,16 @@
 
 from __future__ import annotations
 
-import hashlib
 import warnings
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
+from contextlib import suppress
 from itertools import compress
 
 import torch
 import torch.distributed as dist
 
-from .._comm.collectives import maximum_over, objects_of
+from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, as_bytes
 from .._comm.topology import Ranks, ranks_of
 from .._model.parallel import ModelParts, is_distributed, mesh_groups
@@ -25,6 +25,9 @@ from .agreement import differing
 PERIOD = 128  # steps between audits, once the first ones have passed
 OFFLOADED = -(1 << 64)  # for the checksum or fingerprint of a tensor that is not in memory
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+
+# Yields values once, and is told for each whether all replicas have the same.
+Check = Generator[Sequence[object], Sequence[bool], None]
 
 
 def listed(names: Collection[str]) -> str:
@@ -60,6 +63,14 @@ def fingerprint(tensor: torch.Tensor) -> int:
     if absence(tensor):
         return OFFLOADED
     return zlib.crc32(as_bytes(local(tensor).to_dense()).cpu().numpy())
+
+
+def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
+    """Their norm, if it has two significant digits."""
+    norms = [g.norm().float() for g in gradients if g.is_floating_point()]
+    norm = float(torch.stack(norms).norm()) if norms else 0.0
+    limit = float(f"{norm:.2g}")
+    return limit if abs(norm - limit) < 1e-4 * limit else None
 
 
 class Audit:
@@ -114,10 +125,12 @@ class Audit:
         self._due = self.is_next_due()
         self._steps += 1
         if self._due:
-            self._check_gradients(gradients, has_gradient)
             own = self._rank_local.tensors()
-            self._check_parameters(own | self._elsewhere)
-            self._find_changing_buffers(own)
+            self._run(
+                self._check_gradients(gradients, has_gradient),
+                self._check_parameters(own | self._elsewhere),
+                self._find_changing_buffers(own),
+            )
         if self._changing:
             self._replicas.broadcast_together([getattr(*place) for place in self._changing])
 
@@ -156,10 +169,26 @@ class Audit:
                 "there, so the framework will fail to load rank 0's model from a checkpoint"
             )
 
-    def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
+    def _run(self, *checks: Check) -> None:
+        """Their comparisons share one message."""
+        asked = [next(check) for check in checks]
+        answers = iter(self._replicas.same([value for values in asked for value in values]))
+        for check, values in zip(checks, asked):
+            with suppress(StopIteration):
+                check.send([next(answers) for _ in values])
+
+    def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> Check:
+        """Different gradients whose norms are all one round number have been clipped to it."""
         sums = checksums(gradients, self._device)
-        if not self._same(self._replicas.group, (sums, has_gradient)):
-            self._check_clipping(gradients)
+        limit = _round_norm(gradients) if self._replicas.size > 1 else None
+        same, same_limit = yield (sums, has_gradient), limit
+        if not same:
+            if same_limit and limit:
+                self.warn(
+                    f"each rank's own gradient seems to have been clipped to {limit}, where DDP's "
+                    "mean gradient would be; remove clip_grad_norm_ and pass max_grad_norm",
+                    "clipped",
+                )
         elif not has_gradient:
             self.warn(
                 "no parameter has a gradient on any rank, so this step trains nothing; with FSDP2 "
@@ -174,20 +203,7 @@ class Audit:
                 "rank its own data"
             )
 
-    def _check_clipping(self, gradients: Sequence[torch.Tensor]) -> None:
-        """Different gradients whose norms are all one round number have been clipped to it."""
-        norms = [g.norm().float() for g in gradients if g.is_floating_point()]
-        norm = float(torch.stack(norms).norm()) if norms else 0.0
-        limit = float(f"{norm:.2g}")
-        clipped = abs(norm - limit) < 1e-4 * limit
-        if self._same(self._replicas.group, clipped and limit) and clipped:
-            self.warn(
-                f"each rank's own gradient seems to have been clipped to {limit}, where DDP's mean "
-                "gradient would be; remove clip_grad_norm_ and pass max_grad_norm",
-                "clipped",
-            )
-
-    def _check_parameters(self, own: set[torch.Tensor]) -> None:
+    def _check_parameters(self, own: set[torch.Tensor]) -> Check:
         held = {p.tensor: p.name for p in self._parameters if p.listed}
         names = dict(held)
         if self._model is not None:
@@ -201,7 +217,9 @@ class Audit:
                 )
         sums = dict(zip(names, _weight_checksums(list(names), self._device)))
 
-        apart = self._differing(self._replicas.group, {names[p]: sums[p] for p in names})
+        by_name = {names[p]: sums[p] for p in names}
+        (same,) = yield (by_name,)
+        apart = [] if same else self._keys_apart(self._replicas.group, by_name)
         ours = set(held.values())
         if others := [name for name in apart if name not in ours]:
             self.warn(
@@ -248,9 +266,10 @@ class Audit:
                     ("tied", ranks_of(group)),
                 )
 
-    def _find_changing_buffers(self, own: set[torch.Tensor]) -> None:
+    def _find_changing_buffers(self, own: set[torch.Tensor]) -> Check:
         if self._model is None or self._rank_local.all_buffers:
             self._changing = {}
+            yield ()
             return
         places = {
             f"{prefix}.{name}": (module, name)
@@ -264,11 +283,17 @@ class Audit:
         buffers = [getattr(*place) for place in places.values()]
         group = self._replicas.group
         shapes = {name: (*b.shape, str(b.dtype)) for name, b in zip(places, buffers)}
-        if unlike := self._differing(group, shapes):
+        prints = {
+            name: fingerprint(buffer)
+            for (name, place), buffer in zip(places.items(), buffers)
+            if place not in self._changing
+        }
+        same_shapes, same_prints = yield shapes, prints
+        if unlike := [] if same_shapes else self._keys_apart(group, shapes):
             self.warn(
                 f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
             )
-        apart = self._differing(group, dict(zip(places, map(fingerprint, buffers))))
+        apart = [] if same_prints else self._keys_apart(group, prints)
         self._changing = {
             place: plain_name(name.lstrip("."))
             for name, place in places.items()
@@ -276,18 +301,15 @@ class Audit:
         }
 
     def _same(self, group: dist.ProcessGroup | None, value: object) -> bool:
-        digest = hashlib.blake2b(repr(value).encode(), digest_size=8).digest()
-        bounds = torch.frombuffer(bytearray(digest), dtype=torch.uint8).to(self._device)
-        bounds = torch.stack([bounds, ~bounds])
-        if group is self._replicas.group:
-            self._replicas.received += 2 * bounds.nbytes
-        maximum_over(group, bounds)
-        return bool(torch.equal(bounds[0], ~bounds[1]))
+        of_replicas = group is self._replicas.group
+        comm = self._replicas if of_replicas else Communicator(group, self._device)
+        return comm.same([value])[0]
 
     def _differing(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
+        return [] if self._same(group, own) else self._keys_apart(group, own)
+
+    def _keys_apart(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
         """The keys whose values differ between the ranks and are OFFLOADED on none."""
-        if self._same(group, own):
-            return []
         every = objects_of(group, own)
         keys = dict.fromkeys(key for values in every for key in values)
         found = {key: {values.get(key) for values in every} for key in keys}

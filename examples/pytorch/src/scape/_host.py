@@ -52,12 +52,14 @@ def in_step(optimizer: SparseOptimizer) -> bool:
 
 
 def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
-    """Whether the last step was skipped, as a bool on the weights' device. Does not wait."""
-    return optimizer._replica.parameter_sets[0].engine.nonfinite[0] != 0
+    """Whether the last step was skipped, as a bool on the weights' device. Does not wait. After a
+    delayed step it is the flag of the step before."""
+    return optimizer._replica.skipped()
 
 
 def steps_taken(optimizer: SparseOptimizer) -> int:
     """The largest of the parameters' counts. Waits for the device."""
+    optimizer._replica.join()
     return int(optimizer._replica.parameter_sets[0].engine.steps.max())
 
 
@@ -164,9 +166,11 @@ def overlaps_masks(optimizer: SparseOptimizer) -> bool:
 
 
 def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
-    """Of the groups that overlap_backward has made for this optimizer."""
+    """Of the groups that overlap_backward and delay have made for this optimizer."""
     if optimizer._private is not None:
         optimizer._private.set_timeout(timeout)
+    for groups in optimizer._tail_groups.all if optimizer._tail_groups else ():
+        groups.set_timeout(timeout)
 
 
 # Rank-local tensors

@@ -15,7 +15,7 @@ from ._comm import topology
 from ._comm.communicator import Communicator, expect_agreement, expect_backend
 from ._comm.private_groups import PrivateGroups, end_abandoned
 from ._engine.engine import expect_kernels
-from ._model.arguments import check_arguments, check_divide_factor, engine_buckets
+from ._model.arguments import check_arguments, check_delay, check_divide_factor, engine_buckets
 from ._model.groups import Settings, settings_of, unsupported
 from ._model.inventory import ModelInventory
 from ._model.parallel import ModelParts, is_distributed
@@ -30,6 +30,7 @@ from ._step import loss_scale
 from ._step.audit import Audit, listed
 from ._step.backward import BackwardHooks, displace_others
 from ._step.compiled_graphs import CompiledGraphs
+from ._step.delay import TailGroups
 from ._step.gradient_queue import GradientQueue, Observer
 from ._step.group_tracker import GroupTracker
 from ._step.joint import Member, expect_joinable, optimizers_of
@@ -89,6 +90,8 @@ class OptimizerBase(torch.optim.Optimizer):
         gradient_divide_factor: float | None = None,
         also_steps: OptimizerBase | Iterable[OptimizerBase] | None = None,
         save_mean_residual: bool = False,
+        delay: int = 0,
+        delay_start: int | None = None,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -106,6 +109,8 @@ class OptimizerBase(torch.optim.Optimizer):
             "lag": lag,
             "offload_residual": bool(offload_residual),
             "residual_dtype": str(residual_dtype).removeprefix("torch."),
+            "delay": delay,
+            "delay_start": -1 if delay_start is None else delay_start,
         }
         self._gradient_observers: list[Observer] = []
         self._hooks: BackwardHooks | None = None
@@ -118,6 +123,7 @@ class OptimizerBase(torch.optim.Optimizer):
         error = None
         try:
             check_arguments(self._options, model)
+            check_delay(delay, delay_start, lag)
             check_divide_factor(gradient_divide_factor)
             if not isinstance(save_mean_residual, bool):
                 raise TypeError(
@@ -147,6 +153,16 @@ class OptimizerBase(torch.optim.Optimizer):
     def _max_norm(self) -> float:
         return float((self._led_by() or self).max_grad_norm or 0)
 
+    def _first_delayed_step(self) -> int | None:
+        if not self._options["delay"]:
+            return None
+        start = self._options["delay_start"]
+        return int(start if start >= 0 else max(self._options["ramp_steps"], 0))
+
+    def _as_member(self, parts: ModelParts) -> Member:
+        overlaps = self._hooks is not None
+        return Member(parts, overlaps, self.max_grad_norm, self._first_delayed_step())
+
     def _tensors_of_followers(self) -> set[torch.Tensor]:
         return {p for other in self._followers for g in other.param_groups for p in g["params"]}
 
@@ -169,6 +185,12 @@ class OptimizerBase(torch.optim.Optimizer):
             survey = ModelInventory(self.param_groups, self._rank_local, group, declared, elsewhere)
             for p in survey.entries:
                 p.gradient_name = self._gradient_name
+            if self._options["delay"] and survey.local:
+                raise ValueError(
+                    f"delay cannot train the rank-local {listed([p.name for p in survey.local])}, "
+                    "whose update would wait for the gradient norm and the decision to skip; "
+                    "give them to an optimizer of their own"
+                )
             expect_backend(group, survey.device)
             if survey.device.type == "cuda":
                 expect_kernels()
@@ -179,8 +201,7 @@ class OptimizerBase(torch.optim.Optimizer):
             parts.include((p.tensor for p in survey.synced), declared.split_groups)
             declared.check_groups(group, parts.pipeline)
             for other in self._followers:
-                theirs = Member(other._replica.parts, other._hooks is not None, other.max_grad_norm)
-                expect_joinable(Member(parts, self._hooks is not None, self.max_grad_norm), theirs)
+                expect_joinable(self._as_member(parts), other._as_member(other._replica.parts))
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)
@@ -191,8 +212,9 @@ class OptimizerBase(torch.optim.Optimizer):
             error = e
         expect_agreement([*declared.split_groups, *stages], {}, error)
         nodes = {"the number of replicas per node": node_size}  # else copies would drift apart
-        expect_agreement(stages, {"max_grad_norm": self.max_grad_norm})
-        expect_agreement(declared.split_groups, {**survey.split_facts(), **nodes})
+        delayed = {"the first delayed step": self._first_delayed_step()}
+        expect_agreement(stages, {"max_grad_norm": self.max_grad_norm, **delayed})
+        expect_agreement(declared.split_groups, {**survey.split_facts(), **nodes, **delayed})
         for tied in declared.tied_groups:
             options = {**self._options, "buckets": self._buckets, **nodes}
             expect_agreement([tied], {**survey.tied_facts(tied), **options})
@@ -205,13 +227,14 @@ class OptimizerBase(torch.optim.Optimizer):
         end_abandoned(group, survey.device)
         replicas = Communicator(group, survey.device)
         self._survey, self._node_size = survey, node_size
-        self._private = None
-        if self._hooks is not None:
+        self._private = self._tail_groups = None
+        if self._hooks is not None or self._options["delay"]:
             self._private = PrivateGroups(group, self._node_size, survey.device)
+        if self._options["delay"]:
+            self._tail_groups = TailGroups(group, self._node_size, parts, survey.device)
         own = LocalOptimizer(survey.local, self._rank_local, self._rule, replicas)
         self._start(replicas, parts, own, placeholders=False)
-        for tensor in survey.others.values():
-            replicas.broadcast(local(tensor))
+        replicas.broadcast_all(map(local, survey.others.values()))
         self._warn_of_ignored_options()
         if unknown := self._rank_local.unknown_marks():
             self._audit.warn(
@@ -241,7 +264,8 @@ class OptimizerBase(torch.optim.Optimizer):
         how = self._node_size, overlap_masks, self._buckets, self._private, divisor
         if hasattr(self, "_replica"):
             self._replica.settle("loading a state")
-        sync = Replica(synced, own, replicas, parts, audit, *how)
+        beside = self._hooks is not None, self._tail_groups
+        sync = Replica(synced, own, replicas, parts, audit, *how, *beside)
         sync.start({**self._options, "max_norm": self.max_grad_norm or 0.0}, self._settings())
         for second in self._replica.second if hasattr(self, "_replica") else ():
             sync.add_second(second)

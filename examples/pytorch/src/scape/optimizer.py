@@ -117,6 +117,12 @@ class SparseOptimizer(OptimizerWithState):
             sharded, in place of each one's own, so that it does not grow with the replicas. Saving
             then takes a dense reduce-scatter, and every rank calls `state_dict`. The running job
             keeps its bits; a resumed one gives each replica the mean, and is not bitwise the same.
+        delay: 1 runs a step's exchange, update and top-k beside the next step, whose call applies
+            its changes. No steady step then waits for the network, and gradients are taken at
+            weights that are one step old. Call `deliver` at the end. Needs a `lag` of 1, and is
+            not for rank-local parameters or `average_gradients`.
+        delay_start: the first delayed step, counted from 0. By default `ramp_steps`, since a delay
+            early in a run costs loss.
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
@@ -163,6 +169,11 @@ class SparseOptimizer(OptimizerWithState):
         the averaged gradients are not finite, they are set to None, so that `optimizer` skips too.
         On GPUs its step waits for the device to find out.
         """
+        if self._options["delay"]:
+            raise ValueError(
+                "scape: average_gradients() waits for the network in every step, and needs that "
+                "step's norm and decision to skip, so it does not work with delay"
+            )
         known = [second.optimizer for second in self._replica.second]
         if isinstance(optimizer, SparseOptimizer) or optimizer in known:
             raise ValueError("scape: the gradients of this optimizer are averaged already")
@@ -180,9 +191,7 @@ class SparseOptimizer(OptimizerWithState):
         for p, name in named_parameters(optimizer, model).items():
             if p not in own:
                 expect_present(p, name)
-        for p in theirs:
-            if p not in own:
-                replicas.broadcast(local(p))
+        replicas.broadcast_all(local(p) for p in theirs if p not in own)
         factor = self._divide_factor or replicas.size
         self._replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
 
@@ -223,6 +232,24 @@ class SparseOptimizer(OptimizerWithState):
         self._take_step()
         return loss
 
+    @torch.compiler.disable
+    @torch.no_grad()
+    @on_own_device
+    def deliver(self) -> None:
+        """With `delay`, applies the changes of the step in flight, also those of `also_steps`: for
+        the last evaluation and the final model. Every rank calls it, between steps. Training may go
+        on, and its next gradient is taken at the new weights. Without such a step it does nothing."""
+        optimizers = [opt for opt in (self, *self._followers) if opt._replica.in_flight]
+        for optimizer in optimizers:
+            expect_no_capture(self._survey.device)
+            optimizer._replica.settle("deliver()")
+            optimizer._follow_listing()
+            for parameter_set in optimizer._replica.parameter_sets:
+                parameter_set.table.expect_unchanged()
+        for optimizer in optimizers:
+            optimizer._replica.deliver()
+            optimizer._consolidated = None
+
     @torch.no_grad()
     @on_own_device
     def flush(self, lr_scale: float = 0.25) -> None:
@@ -262,7 +289,7 @@ class SparseOptimizer(OptimizerWithState):
             )
         self._stepped_by_leader = False
         if found_inf is not None:
-            found_inf.copy_(self._replica.parameter_sets[0].engine.nonfinite[0] != 0)
+            found_inf.copy_(self._replica.overflowed())
 
     def _step_all(self, scaled: bool, flush: bool = False, lr_scale: float = 1) -> None:
         optimizers = [self, *self._followers]
@@ -309,10 +336,10 @@ class SparseOptimizer(OptimizerWithState):
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
         """For GradScaler: a flag that is set on one rank is set on all then. With overlap_backward
-        only the step can tell, so the flag is clear until that has run."""
+        or a delay only the step can tell, so the flag is clear until that has run."""
         device = self._replica.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
-        if self._hooks is None:
+        if self._hooks is None and not self._replica.delays():
             for other in self._followers:
                 other._replica.local.expect_gradients()
                 for bucket in other._replica.parameter_sets:
@@ -333,7 +360,8 @@ class SparseOptimizer(OptimizerWithState):
         """Of the last step, for any logger: its number from 0, the fraction of the parameters that was
         sent, the bytes that this rank received, whether it was skipped and how many were so far, the
         norm of the mean gradient (0 if skipped or without max_grad_norm), and milliseconds by phase.
-        On GPUs it waits for the step, and the times are those of enqueuing it.
+        On GPUs it waits for the step, and the times are those of enqueuing it. With `delay` it
+        describes the last step that was delivered, and does not wait for the one in flight.
 
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
         the dense collectives within the node."""

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from . import topology
 from .communicator import explain_errors
 from .journal import Started, catch_up
+from .mailbox import mailbox_of
 from .topology import Ranks, ranks_of
 
 
@@ -62,6 +63,8 @@ class _Groups:
                     abort(group)
                 else:  # before torch 2.6, this aborts too
                     dist.destroy_process_group(group)
+        if self.device.type == "cpu" and (mailbox := mailbox_of(self.between)):
+            mailbox.disconnect()
         self.retired = True
 
 

@@ -113,6 +113,14 @@ class Engine:
                 runs.append((state, slice(low - begin, high - begin)))
         return runs
 
+    @property
+    def max_norm(self) -> float:
+        return float(self._options["max_norm"])
+
+    def outcome(self) -> torch.Tensor:
+        """A copy of the skip flag and the squared norm."""
+        return torch.cat([self.nonfinite, self.squared_norm])
+
     def set_max_norm(self, max_norm: float) -> None:
         if max_norm != self._options["max_norm"]:
             self.core.set_max_norm(max_norm)

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -27,6 +28,13 @@ from .node_part import NodePart
 
 # By default an engine has so many buckets, unless they would have fewer elements than that.
 DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH = 8, 1 << 19
+
+
+class Held(NamedTuple):
+    """The parameters that keep their bits in a step. The `still` ones include the `frozen` ones."""
+
+    frozen: Sequence[int] = ()
+    still: Sequence[int] = ()
 
 
 def sort_into_buckets(
@@ -64,6 +72,7 @@ class ParameterSet:
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
+        in_flight: None unless a step is yet to be delivered. Call it once its tail has ended.
     """
 
     def __init__(
@@ -91,13 +100,14 @@ class ParameterSet:
             self.node = NodePart(within, self.table, engine_buckets, has_copies)
         self.comm = Communicator(between, self.table.device)
         self.withheld: set[int] = set()
+        self.in_flight: Callable[[], Held] | None = None
         self.gradients: list[torch.Tensor] = []
         self._whole: list[torch.Tensor] = []  # the weights, during a step
         self._synced = self.node.slices if self.node else [slice(0, p.length) for p in parameters]
         self._lengths = [own.stop - own.start for own in self._synced]
         self._offsets = [0, *accumulate(self._lengths)]
         self._negated: list[torch.Tensor] = []
-        self._received = 0  # bytes, in the last step that select() has ended
+        self._received = 0  # bytes, in the last step that has ended
 
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
         options = {**options, "buckets": self._engine_buckets}
@@ -108,8 +118,7 @@ class ParameterSet:
     def broadcast_weights(self, replicas: Communicator) -> None:
         """Collective. From rank 0."""
         weights = self.table.weights()
-        for tensor in weights:
-            replicas.broadcast(elements(tensor))
+        replicas.broadcast_all(map(elements, weights))
         self.table.write_back(weights, after_step=False)
 
     def replace(self, i: int, tensor: torch.Tensor) -> None:
@@ -147,11 +156,12 @@ class ParameterSet:
     def select(self) -> None:
         """Collective. Ends a step of an engine with buckets."""
         self.engine.core.select(self.engine.stream())
-        self._received = self.comm.received
+        self._count_bytes()
 
     def collect(self) -> list[bool]:
         """Begins a step of an engine without buckets. Returns which parameters have a gradient."""
-        self.comm.received = 0
+        if self.in_flight is None:
+            self.comm.received = 0
         self.gradients, used = self.table.gradients()
         return used
 
@@ -174,13 +184,14 @@ class ParameterSet:
         pairs = zip(self.parameters, self.gradients)
         self._negated = _distinct(gradient for p, gradient in pairs if groups[p.group].maximize)
 
-    def check(self) -> None:
+    def check(self, may_send: bool = False) -> None:
+        """`may_send` promises that reduce() is the next to use the group and the skip flag."""
         self._whole = self.table.weights()
         for gradient in self._negated:
             gradient.neg_()
         weights = [tensor.data_ptr() for tensor in self._whole]
         addresses = [gradient.data_ptr() for gradient in self.gradients] or [0] * len(weights)
-        self.engine.core.check(weights, addresses, self.engine.stream())
+        self.engine.core.check(weights, addresses, self.engine.stream(), may_send)
 
     def reduce(self) -> None:
         self.engine.core.reduce(self.engine.stream())
@@ -196,34 +207,40 @@ class ParameterSet:
                 for state, _ in self._owned(i):
                     engine.ages[state].sub_(idle[i])
 
-    def update(self, frozen: Sequence[int], still: Sequence[int], wait_for_masks: bool) -> None:
-        """The `still` parameters, which include the `frozen` ones, keep their bits. What error
-        feedback has yet to deliver to them goes into their master weights."""
+    def update(self, held: Held, wait_for_masks: bool) -> None:
         engine = self.engine
-        if not engine.weight_residual_kept:
-            frozen = still = ()  # nothing is ever late
-        thawed = sorted(self.withheld.difference(still))
-        if thawed and engine.nonfinite.item() == 0:
-            for i in thawed:
-                self._catch_up(i)
-        self.withheld.update(i for i in frozen if engine.spans[i].sparse)
-        before = {i: self._weights(i).clone() for i in still if engine.has_moved}
+        self._thaw(held, engine.nonfinite)
+        with self._holding(held):
+            engine.core.update(engine.stream())
+        if not engine.buckets:
+            if wait_for_masks:
+                engine.core.wait_for_masks(engine.stream())
+            self._count_bytes()
+        self._write_weights()
+        self.release_tensors()
 
-        density = engine.core.update(engine.stream())
-        engine.has_moved |= len(still) < len(self.parameters)
-        for i, old in before.items():
-            for state, own in self._owned(i):
-                engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
-            self._weights(i).copy_(old)
-        if wait_for_masks and not engine.buckets:
-            engine.core.wait_for_masks(engine.stream())
-        if self.node:
-            engine.core.all_gather(engine.stream())
-            self.node.end_step(density)
+    def hand_over(self, held: Callable[[], Held]) -> bool:
+        """In a delayed step, after check(). Returns whether release_tensors() may follow at once,
+        and not only after the tail."""
+        self.in_flight = held
+        return bool(self.engine.core.hand_over(self.engine.stream()))
+
+    def release_tensors(self) -> None:
         for gradient in self._negated:
             gradient.neg_()
-        self.table.write_back(self._whole, after_step=True)
         self.gradients, self._negated, self._whole = [], [], []  # frees them
+
+    def deliver(self, nonfinite: torch.Tensor) -> None:
+        """Collective. Applies the changes in flight, whose tail has ended with this skip flag."""
+        if self.in_flight is None:
+            return
+        held, self._whole = self.in_flight(), self.table.weights()
+        with self._holding(held):
+            self.engine.core.deliver([w.data_ptr() for w in self._whole], self.engine.stream())
+        self.in_flight = None
+        self._thaw(held, nonfinite)
+        self._count_bytes()
+        self._write_weights()
 
     def forget(self, i: int) -> None:
         """Gives a parameter the state of a new optimizer."""
@@ -246,8 +263,7 @@ class ParameterSet:
         return [(state, slice(first + own.start, first + own.stop)) for state, own in runs]
 
     def report(self) -> dict[str, float]:
-        received = self._received if self.engine.buckets else self.comm.received
-        report = {**self.engine.core.report(self.engine.stream()), "bytes": received}
+        report = {**self.engine.core.report(self.engine.stream()), "bytes": self._received}
         return self.node.report(report, self.engine.buckets > 0) if self.node else report
 
     def memory(self) -> dict[str, int]:
@@ -256,6 +272,38 @@ class ParameterSet:
         if self.node:
             parts["scratch"] += self.node.scratch_bytes
         return parts
+
+    def _count_bytes(self) -> None:
+        self._received, self.comm.received = self.comm.received, 0
+
+    def _thaw(self, held: Held, nonfinite: torch.Tensor) -> None:
+        """Collective."""
+        thawed = sorted(self.withheld.difference(held.still))
+        if thawed and nonfinite.item() == 0:
+            for i in thawed:
+                self._catch_up(i)
+
+    @contextmanager
+    def _holding(self, held: Held) -> Iterator[None]:
+        """What error feedback delivers inside to these parameters goes to their master weights."""
+        engine = self.engine
+        frozen, still = held if engine.weight_residual_kept else Held()  # nothing is ever late
+        self.withheld.update(i for i in frozen if engine.spans[i].sparse)
+        before = {i: self._weights(i).clone() for i in still if engine.has_moved}
+        yield
+        engine.has_moved |= len(still) < len(self.parameters)
+        for i, old in before.items():
+            for state, own in self._owned(i):
+                engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
+            self._weights(i).copy_(old)
+
+    def _write_weights(self) -> None:
+        """Collective within a node."""
+        if self.node:
+            self.engine.core.all_gather(self.engine.stream())
+            self.node.end_step(self.engine.core.density())
+        self.table.write_back(self._whole, after_step=True)
+        self._whole = []
 
     def _set_divisor(self, scale: torch.Tensor | None) -> None:
         self.engine.divisor[:] = self._divisor if scale is None else scale * self._divisor

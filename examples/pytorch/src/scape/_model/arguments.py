@@ -34,6 +34,24 @@ def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> N
         raise ValueError("model is a DistributedDataParallel; hand over its module, and remove DDP")
 
 
+def check_delay(delay: object, start: object, lag: int) -> None:
+    """Raises like check_arguments."""
+    if not isinstance(delay, Integral) or isinstance(delay, bool):
+        raise TypeError(f"delay is {delay!r}, expected 0 or 1")
+    if int(delay) not in (0, 1):
+        raise ValueError(f"delay is {delay}, expected 0 or 1")
+    if delay and lag != 1:
+        raise ValueError(f"delay sends the mask with the changes, so lag must be 1, not {lag}")
+    if start is None:
+        return
+    if not isinstance(start, Integral) or isinstance(start, bool):
+        raise TypeError(f"delay_start is {start!r}, expected a whole number or None")
+    if int(start) < 0:
+        raise ValueError(f"delay_start is {start}, expected 0 or more")
+    if not delay:
+        raise ValueError("delay_start needs delay=1")
+
+
 def check_divide_factor(factor: object) -> None:
     if factor is None:
         return

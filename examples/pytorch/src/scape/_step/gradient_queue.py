@@ -16,7 +16,8 @@ from .._model.groups import Settings
 from .._model.parameters import Parameter
 from .agreement import StepAgreement, differing
 from .audit import checksum
-from .worker import Worker, expect_no_capture, worker_beside
+from .delay import Delay
+from .worker import Job, Worker, expect_no_capture, worker_beside
 
 # The worker shows it each batch of gradients, by their places, before they are added.
 Observer = Callable[[Sequence[Parameter], dict[int, torch.Tensor]], None]
@@ -60,10 +61,15 @@ class GradientQueue:
         parameter_sets: list[ParameterSet],
         parameters: list[Parameter],
         groups: PrivateGroups | None,
+        delay: Delay | None = None,
     ) -> None:
         """With `groups`, the buckets' own, it works beside the model and frees the gradients."""
         self._parameter_sets, self.parameters, self._groups = parameter_sets, parameters, groups
-        self._device = parameter_sets[0].table.device
+        self._device, self._delay = parameter_sets[0].table.device, delay
+        # Those on which a step that is abandoned may leave collectives unmatched.
+        self._in_use = [] if groups is None else [groups]
+        if groups is not None and delay is not None:
+            self._in_use.append(delay.groups.replicas)
         self._has_nodes = parameter_sets[0].node is not None
         self.worker = Worker() if groups is None else worker_beside(self._device, self._has_nodes)
         self._comm = Communicator(parameter_sets[0].comm.group, self._device)
@@ -99,8 +105,10 @@ class GradientQueue:
     ) -> None:
         """With `audit`, finish() returns what Audit needs of the gradients."""
         self.expect_usable()
-        if self._groups is not None:
-            self._groups.begin_step()
+        for groups in self._in_use:
+            groups.begin_step()
+        if self._delay is not None and max_norm != self._parameter_sets[0].engine.max_norm:
+            self._delay.worker.wait()
         self._follow_densities(settings)
         self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
         self.worker.submit(partial(self._begin, max_norm, self.scale))
@@ -189,7 +197,8 @@ class GradientQueue:
         """Within a step: its gradients must never reach the weights, so nothing can follow. Those
         that are still in `grad` are freed, or the next optimizer would find them."""
         if self.in_step and self._groups is not None and not self.is_abandoned():
-            self._groups.abandoned_because = cause
+            for groups in self._in_use:
+                groups.abandoned_because = cause
             for p in self.parameters:
                 free_gradient(p.tensor)
 
@@ -234,6 +243,16 @@ class GradientQueue:
         if wait_for_masks:
             self.worker.wait()
 
+    def send_delayed(self) -> Job:
+        """In place of select(). Returns what the step's tail has to call first."""
+        self.worker.submit(self._send_delayed)
+        return self.worker.mark()
+
+    def end_step(self) -> None:
+        """Call it once the step's last collective has started."""
+        for groups in self._in_use:
+            groups.end_step()
+
     def _add(self, k: int, key: int, gradient: torch.Tensor, size: int, last: bool) -> None:
         if k in self._batch:
             self._submit()
@@ -277,10 +296,16 @@ class GradientQueue:
     def _follow_densities(self, settings: Sequence[Settings]) -> None:
         """Densities decide the sizes of messages, so they change only if all ranks agree."""
         control = StepAgreement([], [], (0, 0), settings, self._device)
-        self.worker.submit(partial(self._compare, control), [control.message])
+        if self._delay is None:
+            comm = self._comm
+            self.worker.submit(partial(self._compare, control), [control.message])
+        else:
+            comm = self._delay.start_maximum(control.message)
         if changed := [b for b in self._parameter_sets if b.has_other_densities(settings)]:
             self.worker.wait()
-            self._comm.wait()
+            if self._delay is not None:
+                self._delay.worker.wait()
+            comm.wait()
             if all(option != "density" for option, _ in differing(control.differences())):
                 for parameter_set in changed:
                     parameter_set.engine.set_spans(parameter_set.spans(settings))
@@ -288,7 +313,7 @@ class GradientQueue:
     # The worker runs these.
 
     def _compare(self, control: StepAgreement) -> None:
-        self._parameter_sets[0].comm.received = 2 * control.message.nbytes
+        self._parameter_sets[0].comm.received = self._comm.bytes_of_maximum(control.message)
         for parameter_set in self._parameter_sets[1:]:
             parameter_set.comm.received = 0
         with explain_errors():
@@ -333,5 +358,9 @@ class GradientQueue:
                     parameter_set.select()
             for parameter_set in self._parameter_sets if wait_for_masks else ():
                 parameter_set.engine.core.wait_for_masks(parameter_set.engine.stream())
-        if self._groups is not None:
-            self._groups.end_step()
+        self.end_step()
+
+    def _send_delayed(self) -> None:
+        with explain_errors(), self._grouping.together():
+            for parameter_set in self._parameter_sets:
+                parameter_set.engine.core.send_delayed(parameter_set.engine.stream())

@@ -18,6 +18,7 @@ class Member(NamedTuple):
     parts: ModelParts
     overlap_backward: bool
     max_grad_norm: float | None
+    first_delayed_step: int | None
 
 
 def optimizers_of(
@@ -43,6 +44,11 @@ def expect_joinable(leader: Member, other: Member) -> None:
     parts, theirs = leader.parts, other.parts
     if other.overlap_backward != leader.overlap_backward:
         raise ValueError("overlap_backward must be the same for the optimizers of also_steps")
+    if other.first_delayed_step != leader.first_delayed_step:
+        raise ValueError(
+            "delay, and the step at which it starts, must be the same for the optimizers of "
+            "also_steps"
+        )
     if other.max_grad_norm not in (None, leader.max_grad_norm):
         raise ValueError(
             f"an optimizer of also_steps has max_grad_norm={other.max_grad_norm}; leave it out "

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from .._comm import topology
-from .._comm.collectives import maximum_over, sum_over
+from .._comm.collectives import maximum_over
 from .._comm.communicator import Communicator, expect_agreement
 from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet, sort_into_buckets
@@ -20,6 +21,7 @@ from .._model.groups import Settings
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter, in_forward_order
 from .audit import Audit
+from .delay import Delay, TailGroups
 from .gradient_queue import GradientQueue
 from .local_optimizer import LocalOptimizer
 from .second_optimizer import SecondOptimizer
@@ -64,18 +66,21 @@ class Replica:
         engine_buckets: int | None,
         private: PrivateGroups | None,
         divisor: float,
+        overlap_backward: bool,
+        tail_groups: TailGroups | None,
     ) -> None:
-        """`engine_buckets` and `divisor` are ParameterSet's. With `private` groups, the engines run
-        beside the model."""
+        """`engine_buckets` and `divisor` are ParameterSet's. `overlap_backward` needs `private`
+        groups for the engines, and a delay needs `tail_groups` as well."""
         self.replicas, self.parts, self.audit = replicas, parts, audit
         self.local, self.ranks_per_node = local, ranks_per_node
         self.second: list[SecondOptimizer] = []
-        self._within, between = None, replicas.group
+        self._private = private  # no other optimizer may take them while a tail runs
+        self.within, between = None, replicas.group
         if private is not None:
-            self._within, between = private.within, private.between
+            self.within, between = private.within, private.between
         elif ranks_per_node > 1:
             device = replicas.memory.device
-            self._within, between = topology.subgroups(replicas.group, ranks_per_node, device)
+            self.within, between = topology.subgroups(replicas.group, ranks_per_node, device)
         one_group = between in (None, dist.group.WORLD) and not parts.groups
         if overlap_masks is None:
             overlap_masks = one_group or private is not None
@@ -83,19 +88,23 @@ class Replica:
         model = local.rank_local.model
         order = None if engine_buckets == 0 else in_forward_order(parameters, model)
         self.parameter_sets = [
-            ParameterSet(members, between, self._within, engine_buckets, divisor, parts.meshes)
+            ParameterSet(members, between, self.within, engine_buckets, divisor, parts.meshes)
             for members in sort_into_buckets(parameters, order)
         ]
-        self.feed = None if order is None else GradientQueue(self.parameter_sets, order, private)
+        self.delay = None if tail_groups is None else Delay(tail_groups, replicas.memory.device)
+        self.feed: GradientQueue | None = None
+        if order is not None:
+            beside = private if overlap_backward else None
+            self.feed = GradientQueue(self.parameter_sets, order, beside, self.delay)
         self.comm = self.parameter_sets[0].comm
 
     def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
         """Makes the engines, and gives all ranks rank 0's weights."""
         self.comm.connect(pairwise=True)
-        if self._within is not None:
+        if self.within is not None:
             pairwise = {s.node.in_rank_order for s in self.parameter_sets if s.node}
             for kind in sorted(pairwise):
-                Communicator(self._within, self.comm.memory.device).connect(pairwise=kind)
+                Communicator(self.within, self.comm.memory.device).connect(pairwise=kind)
         if self.comm.group is not self.replicas.group:
             self.replicas.connect(pairwise=False)
         error = None
@@ -103,10 +112,10 @@ class Replica:
             for parameter_set in self.parameter_sets:
                 parameter_set.start_engine(options, settings)
         except (RuntimeError, ValueError) as e:
-            if self._within is None:
+            if self.within is None:
                 raise
             error = e
-        if self._within is not None:  # options can be valid for some slices only
+        if self.within is not None:  # options can be valid for some slices only
             expect_agreement([self.replicas.group], {}, error)
         if (device := self.comm.memory.device).type == "cuda":
             worker = None if self.feed is None else self.feed.worker
@@ -126,7 +135,7 @@ class Replica:
 
     def settle(self, needs_state: str | None = None) -> None:
         """Waits for the worker; call it before touching an engine. `needs_state` names an
-        operation that is refused in the middle of a step."""
+        operation that is refused in the middle of a step, and also waits for a step in flight."""
         if needs_state and self.feed is not None and self.feed.in_step:
             self.feed.expect_usable()
             raise RuntimeError(
@@ -135,6 +144,35 @@ class Replica:
             )
         if self.feed is not None:
             self.feed.worker.wait()
+        if needs_state:
+            self.join()
+
+    def join(self) -> None:
+        """Waits for the tail of a delayed step, and raises what it has raised."""
+        if self.delay is not None:
+            self.delay.worker.wait()
+
+    def delays(self) -> bool:
+        """Whether the step that has begun, or else the next one, is delayed. Call settle() first."""
+        return self.delay is not None and bool(self.parameter_sets[0].engine.core.delays())
+
+    @property
+    def in_flight(self) -> bool:
+        return any(parameter_set.in_flight for parameter_set in self.parameter_sets)
+
+    def deliver(self) -> None:
+        """Collective. Applies the changes of a delayed step, or those of a loaded state."""
+        if not self.in_flight:
+            return
+        self.join()
+        delay = self.delay
+        for parameter_set in self.parameter_sets:
+            parameter_set.deliver(delay.sent[0] if delay else parameter_set.engine.nonfinite)
+        if delay is not None:
+            delay.delivered.copy_(delay.sent)
+            control, delay.control = delay.control, None
+            if control is not None:
+                self.audit.note_hyperparameters(control.differences())
 
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
@@ -156,7 +194,16 @@ class Replica:
         self.parts.add_over_stages(flag)
 
     def gradient_norm(self) -> torch.Tensor:
-        return self.parameter_sets[0].engine.squared_norm[0].sqrt().float()
+        engine = self.parameter_sets[0].engine
+        return (self.delay.delivered[1] if self.delay else engine.squared_norm[0]).sqrt().float()
+
+    def skipped(self) -> torch.Tensor:
+        """Whether the last call has learned of a skipped step."""
+        return self.delay.skipped if self.delay else self.parameter_sets[0].engine.nonfinite[0] != 0
+
+    def overflowed(self) -> torch.Tensor:
+        """Whether a loss scaler should lower its scale after the last call."""
+        return self.delay.overflowed if self.delay else self.skipped()
 
     def report(self) -> dict[str, float]:
         self.settle()
@@ -165,6 +212,9 @@ class Replica:
         for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
             report[key] = sum(r[key] for r in reports)
         report["bytes"] += self.replicas.received
+        if self.delay is not None:  # which outlives a change of the limit or of the engines
+            nonfinite, square = self.delay.delivered.tolist()
+            report["skipped"], report["gradient_norm"] = nonfinite != 0, math.sqrt(square)
         lengths = [
             sum(p.length for p in parameter_set.parameters) for parameter_set in self.parameter_sets
         ]
@@ -184,10 +234,6 @@ class Replica:
     def start_maximum(self, values: torch.Tensor) -> None:
         """Over all replicas, in place. It is complete after the next self.comm.wait()."""
         self.comm.any_rank(values)
-        if self._within is not None:
+        if self.within is not None:
             self.comm.wait()  # two groups must not run at once
-            maximum_over(self._within, values)
-
-    def sum_within_node(self, values: torch.Tensor) -> None:
-        if self._within is not None:
-            sum_over(self._within, values)
+            maximum_over(self.within, values)

@@ -1,19 +1,28 @@
 # SPDX-License-Identifier: Apache-2.0
-"""One step of one or several optimizers: its collectives, their order, and what all share."""
+"""One step of one or several optimizers: its collectives, their order, and what all share.
+
+A delayed step has the same phases. Its call delivers the last step's changes and hands the gradients
+over; its tail, from the exchange to the top-k, runs beside the next step.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
 
 import torch
 
+from .._comm.collectives import maximum_over, sum_over
+from .._comm.communicator import explain_errors
 from .._comm.topology import Ranks
+from .._engine.parameter_set import Held
 from .._model.groups import Settings
 from .agreement import StepAgreement, differing
 from .replica import Replica
+from .worker import Job, Worker
 
 Squares = list[tuple[tuple[Ranks, ...], torch.Tensor]]  # squared norms, each with its split
 
@@ -32,16 +41,36 @@ def take_step(
     """Collective. All optimizers get one norm and one decision to skip. Only the first needs to
     exist on every pipeline stage. `scale` is GradScaler's. A `flush` has no gradients, sends every
     coordinate, and leaves second optimizers alone."""
-    for request in requests:
-        _expect_usable(request.replica, flush, alone=len(requests) == 1)
-    steps = [_Step(*request, max_norm, scale, flush) for request in requests]
-    parts = requests[0].replica.parts
-    engines = [
-        parameter_set.engine
-        for request in requests
-        for parameter_set in request.replica.parameter_sets
-    ]
-    shares = len(steps) > 1 or not steps[0].is_one_engine()
+    replicas, alone = [request.replica for request in requests], len(requests) == 1
+    for replica in replicas:
+        _expect_usable(replica, flush, alone)
+    if not alone and replicas[0].delay is not None:
+        _expect_delayed_alike(replicas)
+    steps = [_Step(*request, max_norm, scale, flush, alone) for request in requests]
+    if (delay := steps[0].delay) is None:
+        _finish(steps, max_norm)
+        return
+    have_copies = [step.hand_over(delay.worker) for step in steps]
+    delay.worker.submit(partial(_run_tail, steps, max_norm))
+    if not all(have_copies):
+        delay.worker.wait()
+    for replica in replicas:
+        for parameter_set in replica.parameter_sets:
+            parameter_set.release_tensors()
+        if flush:
+            replica.deliver()
+
+
+def _run_tail(steps: Sequence[_Step], max_norm: float) -> None:
+    with explain_errors():
+        for step in steps:
+            step.receive()
+        _finish(steps, max_norm)
+
+
+def _finish(steps: Sequence[_Step], max_norm: float) -> None:
+    parts, shares = steps[0].parts, steps[0].shares
+    engines = [engine for step in steps for engine in step.engines]
 
     def share(terms: Sequence[torch.Tensor], targets: Sequence[torch.Tensor]) -> None:
         total = sum(terms[1:], terms[0])
@@ -72,8 +101,30 @@ def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
             second.expect_usable()
 
 
+def _expect_delayed_alike(replicas: Sequence[Replica]) -> None:
+    for replica in replicas:
+        replica.settle()
+    if len({replica.delays() for replica in replicas}) > 1:
+        raise RuntimeError(
+            "scape: the delay has begun for only some of the optimizers of also_steps; load "
+            "states of the same step into all of them"
+        )
+
+
+def _held(used: torch.Tensor, moves: torch.Tensor) -> Held:
+    """From the ranks' flags. Waits for the device."""
+    still = [i for i, flag in enumerate(moves.tolist()) if not flag]
+    frozen = [i for i, flag in zip(still, used[still].tolist()) if not flag] if still else []
+    return Held(frozen, still)
+
+
 class _Step:
-    """The constructor brings in and checks the gradients. All methods are collective."""
+    """The constructor brings in and checks the gradients. All methods are collective.
+
+    Attributes:
+        delay: the replica's, if this step is delayed.
+        shares: false if the only engine's norm and skip flag are those of the whole model.
+    """
 
     def __init__(
         self,
@@ -83,6 +134,7 @@ class _Step:
         max_norm: float,
         scale: torch.Tensor | None,
         flush: bool,
+        alone: bool,
     ) -> None:
         self._replica, self._settings, self._max_norm, self._scale = (
             replica,
@@ -93,6 +145,10 @@ class _Step:
         parameter_sets, feed = replica.parameter_sets, replica.feed
         self._flush, self._others = flush, [] if flush else replica.second
         self._used = self._collect()
+        self.engines = [parameter_set.engine for parameter_set in parameter_sets]
+        self.delay = delay = replica.delay if replica.delays() else None
+        self.parts = delay.groups.parts if delay else replica.parts
+        self._within = delay.groups.replicas.within if delay else replica.within
         self._second = [s for s in self._others if s.join_step(max_norm > 0 or scale is not None)]
         if 0 < max_norm < math.inf and len(self._second) < len(self._others):
             replica.audit.warn(
@@ -107,11 +163,14 @@ class _Step:
                 self._used,
             )
         ]
-        self._all_move = all(moves)
-        control = StepAgreement(
+        others = self._second or replica.local.parameters or replica.parts.groups
+        self.shares = bool(others or self._within or len(parameter_sets) > 1 or not alone)
+        self._control = control = StepAgreement(
             self._used, moves, (max_norm, resets), settings, replica.comm.memory.device
         )
-        replica.start_maximum(control.message)
+        (delay or replica).start_maximum(control.message)
+        self._started = replica.delay.take_started() if replica.delay else []
+        replica.comm.received += sum(comm.received for comm in self._started)
         if feed is None:
             self._follow_densities(control)
             self._announce_flush()
@@ -119,11 +178,12 @@ class _Step:
             feed.in_step = False
         for parameter_set in parameter_sets:
             parameter_set.set_arguments(settings, scale)
-            parameter_set.check()
-            if feed is not None:  # with buckets, only this tells whether the step is skipped
-                parameter_set.reduce()
-        replica.comm.wait()  # a rank alone did not
-        replica.audit.note_hyperparameters(control.differences())
+            parameter_set.check(may_send=not self.shares)
+            if feed is not None and delay is None:
+                parameter_set.reduce()  # with buckets, only this tells whether the step is skipped
+        if delay is None:
+            self._wait_for_control()  # a rank alone did not
+            replica.audit.note_hyperparameters(control.differences())
 
         self._squares: Squares = [item for s in self._second for item in s.squares(scale).items()]
         if replica.local.parameters:
@@ -132,12 +192,35 @@ class _Step:
         self._flags = list(
             zip(parameter_sets, control.used.split(sizes), control.moves.split(sizes))
         )
+        # If all move here, none is still, and the host need not wait for the flags.
+        self._held: list[Callable[[], Held]] = [
+            Held if all(moves) else partial(_held, has, moving) for _, has, moving in self._flags
+        ]
+        self._wait_until_sent: Job = lambda: None
 
-    def is_one_engine(self) -> bool:
-        """Whether the only engine's norm and skip flag are those of the whole model."""
-        replica = self._replica
-        others = self._squares or replica.parts.groups or replica.ranks_per_node > 1
-        return len(replica.parameter_sets) == 1 and not others
+    def hand_over(self, worker: Worker) -> bool:
+        """Starts the exchange of a delayed step, whose tail `worker` will run. Returns whether the
+        model may go on before that has ended."""
+        replica, delay = self._replica, self.delay
+        assert delay is not None
+        delay.worker, delay.control = worker, self._control
+        delay.note_delayed()
+        memory = (t for s in replica.parameter_sets for t in (s.comm.memory, s.comm.staging))
+        worker.share(self._control.message, delay.sent, *memory)
+        with explain_errors():
+            have_copies = [s.hand_over(held) for s, held in zip(replica.parameter_sets, self._held)]
+        if replica.feed is not None:
+            self._wait_until_sent = replica.feed.send_delayed()
+        return all(have_copies)
+
+    def receive(self) -> None:
+        """Begins the tail."""
+        self._wait_until_sent()
+        self._wait_for_control()
+        if self._within is not None:
+            maximum_over(self._within, self._control.message)
+        for engine in self.engines:
+            engine.core.reduce_delayed(engine.stream())
 
     def nonfinite(self) -> torch.Tensor:
         """Nonzero if a bucket of this stage skips, or if a norm outside them is not finite."""
@@ -147,8 +230,8 @@ class _Step:
         total = first.clone()
         for other in [*flags, *(~square.isfinite() for _, square in self._squares)]:
             total += other
-        self._replica.sum_within_node(total)
-        self._replica.parts.add_within_stage(total)
+        self._sum_within_node(total)
+        self.parts.add_within_stage(total)
         return total
 
     def reduce(self) -> None:
@@ -160,7 +243,7 @@ class _Step:
             [0, *(len(parameter_set.parameters) for parameter_set in replica.parameter_sets)]
         )
         for (parameter_set, has, _), first in zip(self._flags, firsts):
-            if replica.feed is None:
+            if replica.feed is None and self.delay is None:
                 parameter_set.reduce()
             parameter_set.count_step(has, self._used[first : first + len(has)])
 
@@ -169,7 +252,7 @@ class _Step:
         own: Squares = []
         for parameter_set in self._replica.parameter_sets:
             square = parameter_set.engine.squared_norm
-            self._replica.sum_within_node(square)
+            self._sum_within_node(square)
             own.append(
                 (
                     parameter_set.split,
@@ -177,24 +260,40 @@ class _Step:
                 )
             )
         splits, squares = zip(*own, *self._squares)
-        return self._replica.parts.squared_norm(squares, splits)
+        return self.parts.squared_norm(squares, splits)
 
     def update(self) -> None:
         replica = self._replica
+        if self.delay is not None:
+            for engine in self.engines:
+                engine.core.update_delayed(engine.stream())
+            self.delay.sent.copy_(self.engines[0].outcome())
+            if replica.feed is not None:
+                replica.feed.end_step()
+            return
         if self._squares:
             self._step_dense()
-        for parameter_set, has, moving in self._flags:
-            still: list[int] = []
-            if not self._all_move:  # else none is still, and the host need not wait for the flags
-                still = [i for i, flag in enumerate(moving.tolist()) if not flag]
-            frozen = [i for i, flag in zip(still, has[still].tolist()) if not flag] if still else []
-            parameter_set.update(frozen, still, wait_for_masks=not replica.overlap_masks)
+        for parameter_set, held in zip(replica.parameter_sets, self._held):
+            parameter_set.update(held(), wait_for_masks=not replica.overlap_masks)
+        if replica.delay is not None:
+            replica.delay.note_undelayed(self.engines[0].outcome())
         if replica.feed is not None:
             replica.feed.select(wait_for_masks=not replica.overlap_masks)
 
+    def _wait_for_control(self) -> None:
+        for comm in *self._started, self._replica.comm:
+            comm.wait()
+
+    def _sum_within_node(self, values: torch.Tensor) -> None:
+        if self._within is not None:
+            sum_over(self._within, values)
+
     def _collect(self) -> list[bool]:
-        """Brings in and audits the gradients. Returns which parameters have one."""
+        """Brings in and audits the gradients, and delivers the last step. Returns which parameters
+        have a gradient."""
         replica = self._replica
+        if self._flush:
+            replica.deliver()
         if replica.feed is None:
             used = [
                 has for parameter_set in replica.parameter_sets for has in parameter_set.collect()
@@ -206,11 +305,12 @@ class _Step:
             replica.begin(self._settings, self._max_norm, self._scale)
             self._announce_flush()
             used, gradients = replica.feed.finish(self._scale)
-        for parameter_set in replica.parameter_sets:
-            parameter_set.engine.set_max_norm(self._max_norm)
         replica.replicas.received = 0
         if not self._flush:
             replica.audit.before_step(gradients, any(used) or bool(replica.local.with_gradient()))
+        replica.deliver()
+        for parameter_set in replica.parameter_sets:
+            parameter_set.engine.set_max_norm(self._max_norm)
         return used
 
     def _announce_flush(self) -> None:
@@ -224,7 +324,7 @@ class _Step:
         """Densities decide the sizes of messages, so they change only if all ranks agree."""
         changed = [b for b in self._replica.parameter_sets if b.has_other_densities(self._settings)]
         if changed:
-            self._replica.comm.wait()
+            self._wait_for_control()
             if all(option != "density" for option, _ in differing(control.differences())):
                 for parameter_set in changed:
                     parameter_set.engine.set_spans(parameter_set.spans(self._settings))

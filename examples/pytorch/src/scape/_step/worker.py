@@ -44,6 +44,10 @@ class Worker:
     def wait(self) -> None:
         """Orders what the caller does next after all jobs. Raises what one of them has raised."""
 
+    def mark(self) -> Job:
+        """Returns a wait() for the jobs so far, which another worker's job may call."""
+        return lambda: None
+
     def end_backward(self) -> None:
         """Call it at the end of a backward pass."""
 
@@ -95,6 +99,10 @@ class StreamWorker(Worker):
         torch.cuda.current_stream(self._device).wait_stream(self.stream)
         self._release()
 
+    def mark(self) -> Job:
+        wait: Job = self.stream.record_event().wait
+        return wait
+
     def end_backward(self) -> None:
         self.wait()  # a graphed model writes its next gradients into the same memory
 
@@ -115,7 +123,7 @@ class _Backlog:
     def __init__(self) -> None:
         self.jobs: SimpleQueue[tuple[Job, int] | None] = SimpleQueue()
         self.changed = threading.Condition()
-        self.count = self.bytes = 0
+        self.count = self.bytes = self.ended = 0
         self.stalled = False
         self.error: Exception | None = None
         self.process = os.getpid()
@@ -134,6 +142,7 @@ class _Backlog:
             del item  # frees the gradients
             with self.changed:
                 self.count, self.bytes, self.stalled = self.count - 1, self.bytes - size, False
+                self.ended += 1
                 self.changed.notify_all()
 
 
@@ -177,10 +186,23 @@ class ThreadWorker(Worker):
                 backlog.changed.wait_for(lambda: backlog.count == 0)
         self._expect_working()
 
+    def mark(self) -> Job:
+        backlog = self._backlog
+        with backlog.changed:
+            submitted = backlog.ended + backlog.count
+
+        def wait() -> None:
+            with backlog.changed:
+                backlog.changed.wait_for(lambda: backlog.ended >= submitted)
+            self._expect_working()
+
+        return wait
+
     def _expect_working(self) -> None:
         if self._backlog.process != os.getpid():
             raise RuntimeError(
-                "scape: an optimizer with overlap_backward cannot be used in a forked process"
+                "scape: an optimizer with delay or overlap_backward cannot be used in a forked "
+                "process"
             )
         if (error := self._backlog.error) is not None:
             text = str(error)

@@ -1,0 +1,94 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What only an optimizer with `delay` has. A delayed step's tail, which is all that waits for other
+replicas, runs beside the next step on a worker and on process groups of its own."""
+
+from __future__ import annotations
+
+import copy
+
+import torch
+import torch.distributed as dist
+
+from .._comm.communicator import Communicator, explain_errors
+from .._comm.private_groups import PrivateGroups
+from .._model.parallel import ModelParts
+from .agreement import StepAgreement
+from .worker import Worker, worker_beside
+
+
+class TailGroups:
+    """Copies of the groups that the model, the node or the engines use while a tail runs.
+
+    Attributes:
+        replicas: `between` carries the control messages, and `within` the tail's sums in a node.
+        parts: for the tail's sums over the parts of the model.
+        all: every copy.
+    """
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup | None,
+        node_size: int,
+        parts: ModelParts,
+        device: torch.device,
+    ) -> None:
+        """Collective, also over the groups of `parts`."""
+        self._device = device
+        self.replicas = PrivateGroups(group, node_size, device)
+        self.all = [self.replicas]
+        self.parts = copy.copy(parts)
+        self.parts.meshes = {ranks: self._copy(mesh) for ranks, mesh in parts.meshes.items()}
+        self.parts.pipeline = None if parts.pipeline is None else self._copy(parts.pipeline)
+        for each in self.all if device.type == "cuda" else ():
+            for made in filter(None, (each.within, each.between)):
+                Communicator(made, device).connect(pairwise=False)
+
+    def _copy(self, group: dist.ProcessGroup) -> dist.ProcessGroup:
+        self.all.append(PrivateGroups(group, 1, self._device))
+        return self.all[-1].between
+
+
+class Delay:
+    """An outcome is a step's skip flag and squared norm, as two float64 on the weights' device.
+
+    Attributes:
+        worker: runs the tails. Optimizers that share a step use the first one's.
+        control: of the step in flight.
+        sent: the outcome of the last delayed step, once its tail has ended.
+        delivered: the outcome of the last step whose changes are in the weights.
+        skipped: the flag that the last call has learned, so each skipped step sets it once.
+        overflowed: whether that call tells a loss scaler to lower its scale.
+    """
+
+    def __init__(self, groups: TailGroups, device: torch.device) -> None:
+        self.groups, self._device = groups, device
+        self.worker: Worker = worker_beside(device, waits_for_peers=True)
+        self.control: StepAgreement | None = None
+        self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
+        self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
+        self._started: list[Communicator] = []
+
+    def start_maximum(self, values: torch.Tensor) -> Communicator:
+        """Between the nodes, in place. It is complete after the result's wait()."""
+        comm = Communicator(self.groups.replicas.between, self._device)
+        comm.journal = self.groups.replicas.journal
+        with explain_errors():
+            comm.any_rank(values)
+        self._started.append(comm)
+        return comm
+
+    def take_started(self) -> list[Communicator]:
+        """The results of start_maximum() since the last call."""
+        started, self._started = self._started, []
+        return started
+
+    def note_undelayed(self, outcome: torch.Tensor) -> None:
+        self.sent.zero_()
+        self.delivered.copy_(outcome)
+        self.skipped = self.overflowed = outcome[0] != 0
+
+    def note_delayed(self) -> None:
+        """Call it between the last tail and this step's. If the last call lowered the scale, its
+        own gradient still had the old one, and must not lower it again."""
+        self.skipped = self.sent[0] != 0
+        self.overflowed = self.skipped & ~self.overflowed

@@ -19,7 +19,7 @@
 #include "support/hierarchical_rig.hpp"
 #include "support/reference_step.hpp"
 
-namespace scape::testing::delay {
+namespace scape::testing::delays {
 
 inline constexpr int steps = 6;
 
@@ -171,4 +171,4 @@ TEST_CASE_TEMPLATE("a resume is bitwise, with changes or a skipped step in fligh
   });
 }
 
-}  // namespace scape::testing::delay
+}  // namespace scape::testing::delays

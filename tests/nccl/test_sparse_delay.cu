@@ -14,7 +14,7 @@
 #include "support/raises.hpp"
 #include "support/runtime_calls.hpp"
 
-namespace scape::testing::delay {
+namespace scape::testing::delays {
 namespace {
 
 using device_trainer = trainer<nccl_backend, nccl_communicator>;
@@ -70,4 +70,4 @@ TEST_CASE("a delayed step refuses to be captured") {
 }
 
 }  // namespace
-}  // namespace scape::testing::delay
+}  // namespace scape::testing::delays

@@ -20,7 +20,7 @@
 #include "support/raises.hpp"
 #include "support/temporary_folder.hpp"
 
-namespace scape::testing::delay {
+namespace scape::testing::delays {
 namespace {
 
 using host_trainer = trainer<thread_backend, thread_communicator>;
@@ -242,4 +242,4 @@ TEST_CASE("values that travel beside the flags change no bit, whichever ranks se
 }
 
 }  // namespace
-}  // namespace scape::testing::delay
+}  // namespace scape::testing::delays

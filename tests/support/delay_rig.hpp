@@ -20,7 +20,7 @@
 #include "bucket_rig.hpp"
 #include "rank_data.hpp"
 
-namespace scape::testing::delay {
+namespace scape::testing::delays {
 
 template <class Ranks>
 struct optimizer_on : std::type_identity<owning_optimizer<adamw, Ranks>> {};
@@ -111,4 +111,4 @@ struct trainer {
   }
 };
 
-}  // namespace scape::testing::delay
+}  // namespace scape::testing::delays

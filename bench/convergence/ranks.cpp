@@ -29,7 +29,7 @@ struct ranks_config {
   float const* gradients;  //!< [ranks, micro_batches, parameters]
   std::int64_t const* tensor_sizes;
   bool const* always_sent;
-  int tensors, ranks, ramp_steps, lag, block_length, buckets, micro_batches;
+  int tensors, ranks, ramp_steps, lag, block_length, buckets, micro_batches, delay, delay_start;
   double density, ramp_power;
   float beta1, beta2, max_norm;
 };
@@ -79,6 +79,12 @@ Options options_of(ranks_config const& config) {
   } else if (config.ramp_power != 1) {
     throw std::invalid_argument("this version of scape has no ramp_power");
   }
+  if constexpr (requires { options.delay; }) {
+    options.delay = config.delay;
+    options.delay_start = config.delay_start;
+  } else if (config.delay != 0) {
+    throw std::invalid_argument("this version of scape has no delay");
+  }
   return options;
 }
 
@@ -104,6 +110,17 @@ char const* error_of(F const& call) {
     return message.c_str();
   }
 }
+
+//! Counts each step's bytes once: with a delay, two calls can return the same step's report.
+struct byte_counter {
+  std::int64_t bytes = 0, next_step = 0;
+
+  void add(scape::step_report const& report) {
+    if (report.step < next_step || report.bytes.total() == 0) return;
+    bytes += report.bytes.total();
+    next_step = report.step + 1;
+  }
+};
 
 }  // namespace
 
@@ -131,11 +148,12 @@ class rank_team {
   }
 
   //! Steps every rank and returns the bytes that all of them received. Rethrows a rank's error,
-  //! including one from constructing its optimizer.
-  std::int64_t step(scape::step_arguments const& arguments) {
+  //! including one from constructing its optimizer. The `last` step leaves nothing in flight.
+  std::int64_t step(scape::step_arguments const& arguments, bool last) {
     std::unique_lock lock(mutex_);
     arguments_ = arguments;
     arguments_.gradient_divisor = static_cast<float>(micro_batches_);
+    last_ = last;
     received_ = 0;
     busy_ = layout_.shards();
     ++requested_;
@@ -161,10 +179,13 @@ class rank_team {
   template <class Rule>
   void run_rank(scape::thread_communicator& comm) try {
     auto optimizer = scape::make_optimizer<Rule>(comm, layout_, options_);
+    byte_counter counter;
     for (std::int64_t done = 0; await_request(done); ++done) {
-      auto const bytes = step_rank(optimizer, comm.rank()).bytes.total();
+      if (last_) counter.add(deliver(optimizer, comm.rank()));  // a flush would skip this report
+      counter.add(step_rank(optimizer, comm.rank()));
+      if (last_) counter.add(deliver(optimizer, comm.rank()));
       std::lock_guard const lock(mutex_);
-      received_ += bytes;
+      received_ += std::exchange(counter.bytes, 0);
       if (--busy_ == 0) wake_caller_.notify_one();
     }
     optimizer.synchronize();
@@ -173,10 +194,23 @@ class rank_team {
     throw;
   }
 
+  [[nodiscard]] std::span<float> weights_of(int rank) const {
+    return {weights_ + rank * layout_.size(), static_cast<std::size_t>(layout_.size())};
+  }
+
+  template <class Optimizer>
+  scape::step_report deliver(Optimizer& optimizer, int rank) {
+    if constexpr (requires { optimizer.deliver(weights_of(rank)); }) {
+      return optimizer.deliver(weights_of(rank));
+    } else {
+      return {};
+    }
+  }
+
   template <class Optimizer>
   scape::step_report step_rank(Optimizer& optimizer, int rank) {
     auto const n = layout_.size();
-    std::span const weights(weights_ + rank * n, static_cast<std::size_t>(n));
+    auto const weights = weights_of(rank);
     auto const* gradient = gradients_ + rank * n * micro_batches_;
     if constexpr (requires { optimizer.finish_step(optimizer.context(), weights); }) {
       if (in_buckets_) {
@@ -219,7 +253,7 @@ class rank_team {
   scape::step_arguments arguments_;
   std::int64_t requested_ = 0, received_ = 0;
   int busy_ = 0;
-  bool stopping_ = false;
+  bool last_ = false, stopping_ = false;
   std::exception_ptr error_;
   std::thread launcher_;
 };
@@ -231,9 +265,9 @@ char const* scape_ranks_create(ranks_config const* config, rank_team** team) {
   return error_of([&] { *team = new rank_team(*config); });
 }
 
-char const* scape_ranks_step(rank_team* team, float lr, float weight_decay, bool flush,
+char const* scape_ranks_step(rank_team* team, float lr, float weight_decay, bool flush, bool last,
                              std::int64_t* bytes) {
-  return error_of([&] { *bytes = team->step(arguments_of(lr, weight_decay, flush)); });
+  return error_of([&] { *bytes = team->step(arguments_of(lr, weight_decay, flush), last); });
 }
 
 void scape_ranks_destroy(rank_team* team) { delete team; }

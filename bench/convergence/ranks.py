@@ -32,6 +32,8 @@ class Config(ctypes.Structure):
         ("block_length", c_int),
         ("buckets", c_int),
         ("micro_batches", c_int),
+        ("delay", c_int),
+        ("delay_start", c_int),
         ("density", c_double),
         ("ramp_power", c_double),
         ("beta1", c_float),
@@ -74,6 +76,8 @@ class Scape(Method):
             block_length=run.block_length,
             buckets=run.buckets,
             micro_batches=run.micro_batches,
+            delay=run.delay,
+            delay_start=run.delay_start,
             density=run.density,
             ramp_power=run.ramp_power,
             beta1=run.beta1,
@@ -85,8 +89,9 @@ class Scape(Method):
         weakref.finalize(self, self.library.scape_ranks_destroy, self.team)
 
     def step(self, step: int) -> float:
-        flush = c_bool(self.run.flush and step + 1 == self.run.steps)
+        last = c_bool(step + 1 == self.run.steps)
+        flush = c_bool(self.run.flush and last)
         lr = c_float(self.run.lr_at(step) * (FLUSH_LR_SCALE if flush else 1))
         decay, received = c_float(self.run.weight_decay), c_int64()
-        check(self.library.scape_ranks_step(self.team, lr, decay, flush, byref(received)))
+        check(self.library.scape_ranks_step(self.team, lr, decay, flush, last, byref(received)))
         return received.value / self.dense_total if self.dense_total else 0.0

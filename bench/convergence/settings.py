@@ -17,7 +17,7 @@ WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
     "regression": {"batch": 64},
 }
 BUCKET_SETTINGS = ("residual", "micro_batches")  # of scape with buckets
-SCHEDULE = ("ramp", "ramp_power", "flush")
+SCHEDULE = ("ramp", "ramp_power", "flush", "delay", "delay_start")
 METHOD_SETTINGS = {
     "dense": (),
     "scape": ("density", "wire", "lag", "block_length", "buckets", *SCHEDULE, *BUCKET_SETTINGS),
@@ -39,6 +39,8 @@ CHOICES = {
 RANGES = {
     "buckets": (0, 1e5),
     "micro_batches": (1, 1e5),
+    "delay": (0, 1),
+    "delay_start": (-1, 1e8),
     "error_decay": (0, 1),
     "ramp_power": (0.01, 100),
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
@@ -77,6 +79,8 @@ class Run:
     ramp: float = 0.25
     ramp_power: float = 1.0
     flush: int = 0
+    delay: int = 0
+    delay_start: int = -1
     block_length: int = 1
     buckets: int = 0
     residual: str = "float32"
@@ -173,6 +177,8 @@ def make_run(**given: Any) -> Run:
     for key in BUCKET_SETTINGS:
         if not run.buckets and getattr(run, key) != getattr(Run, key):
             raise ValueError(f"{key}={getattr(run, key)} needs buckets")
+    if run.delay_start != Run.delay_start and not run.delay:
+        raise ValueError(f"delay_start={run.delay_start} needs delay=1")
     if (rows := run.batch // run.ranks) % run.micro_batches:
         raise ValueError(f"micro_batches={run.micro_batches} does not divide a rank's {rows} rows")
     if run.workload != "train_gpt" and run.batch % SOURCES:

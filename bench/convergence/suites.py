@@ -10,6 +10,7 @@ from .settings import Run, parse_grid, parse_runs
 BEST_BATCH = "batch=64 steps=1000"
 LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
+DELAY_PAIRS = "seed=1,2,3 delay=0,1"
 SCAPE_AT_BEST_BATCH = (
     "seed=1,2 lr=6e-3 method=dense",
     "seed=1,2 lr=6e-3 ramp=0.5",
@@ -88,6 +89,12 @@ SUITES = {
         "seed=1,2,3 ranks=16 skew=1 buckets=4 residual=bfloat16",
         "seed=1,2,3 workload=train_gpt",
         "seed=1,2,3 workload=train_gpt buckets=4 residual=bfloat16",
+    ],
+    "delay": [
+        f"{BEST_BATCH} lr=6e-3 ramp=0.5 {DELAY_PAIRS}",
+        f"{BEST_BATCH} lr=6e-3 ramp=0.5 ranks=16 skew=1 {DELAY_PAIRS}",
+        f"workload=train_gpt {DELAY_PAIRS}",
+        f"{LONG_RUN} density=0.01 {STEEP_RAMP} lr=6e-3 {DELAY_PAIRS}",
     ],
     "peers": [f"{BEST_BATCH} {line}" for line in (*SCAPE_AT_BEST_BATCH, *PEER_SEARCH)],
     "smoke": [

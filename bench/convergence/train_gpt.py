@@ -27,6 +27,9 @@ def flags(run: Run) -> list[str]:
     if run.method == "scape":
         options.update(density=run.density, wire=run.wire, lag=run.lag, ramp=run.ramp_steps)
         options.update({"block-length": run.block_length, "ramp-power": run.ramp_power})
+    if run.delay:
+        options["delay"] = run.delay
+        options["delay-start"] = run.ramp_steps if run.delay_start < 0 else run.delay_start
     if run.buckets:
         options.update(buckets=run.buckets, residual=run.residual)
         options["micro-batches"] = run.micro_batches

@@ -96,10 +96,10 @@ void apply(support::command_line const& options, settings& s) {
   s.compat.wire_given = options.given("--wire");
   bool const cuda = s.compat.device == "cuda";
   s.compat.old_command = cuda || s.wire == "fp16" || s.sync.density < least_density;
-  if (s.buckets > 0 && (s.compat.old_command || !s.compat.preset.empty())) {
-    throw usage_error(
-        "--buckets does not work with --preset, --device cuda, --wire fp16 or a --density below "
-        "1e-6");
+  if ((s.buckets > 0 || s.delay > 0) && (s.compat.old_command || !s.compat.preset.empty())) {
+    throw usage_error(fmt::format(
+        "{} does not work with --preset, --device cuda, --wire fp16 or a --density below 1e-6",
+        s.buckets > 0 ? "--buckets" : "--delay"));
   }
   if (!s.compat.old_command) return;
   if (s.optimizer == "scape-published" || s.suite == "demo") {

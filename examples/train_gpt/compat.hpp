@@ -8,6 +8,7 @@
 //! of them gets that release's suites, defaults and formula, and `--clip` limits each rank's own
 //! gradient. Run names and reports are today's.
 
+#include <cstdint>
 #include <memory>
 #include <scape/layout.hpp>
 #include <span>
@@ -50,6 +51,16 @@ void set_ramp_power(Options& options, double power) {
     options.ramp_power = power;
   } else if (power != 1) {
     throw support::usage_error("--ramp-power: this version of scape has none");
+  }
+}
+
+template <class Options>
+void set_delay(Options& options, int delay, std::int64_t start) {
+  if constexpr (requires { options.delay; }) {
+    options.delay = delay;
+    options.delay_start = start;
+  } else if (delay != 0) {
+    throw support::usage_error("--delay: this version of scape has none");
   }
 }
 

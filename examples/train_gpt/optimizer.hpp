@@ -31,6 +31,10 @@ class rank_optimizer {
   virtual void begin_step(scape::step_arguments const& /*arguments*/) { no_buckets(); }
   virtual void add_gradients(std::span<float const> /*gradient*/, bool /*last*/) { no_buckets(); }
   virtual scape::step_report finish_step(std::span<float> /*weights*/) { no_buckets(); }
+  //! Only with a delay.
+  virtual scape::step_report deliver(std::span<float> /*weights*/) {
+    throw std::logic_error("this optimizer has no delay");
+  }
 
   [[nodiscard]] virtual std::int64_t calls() const = 0;
   virtual void save(scape::checkpoint_directory& to, std::span<float const> weights) = 0;
@@ -57,6 +61,13 @@ class host_optimizer : public rank_optimizer {
   scape::step_report step(std::span<float> weights, std::span<float const> gradient,
                           scape::group_arguments const& arguments) override {
     return optimizer_.step(ctx_, weights, gradient, {.groups = {&arguments, 1}});
+  }
+  scape::step_report deliver(std::span<float> weights) override {
+    if constexpr (requires { optimizer_.deliver(ctx_, weights); }) {
+      return optimizer_.deliver(ctx_, weights);
+    } else {
+      return rank_optimizer::deliver(weights);
+    }
   }
   [[nodiscard]] std::int64_t calls() const override { return optimizer_.calls(); }
   void save(scape::checkpoint_directory& to, std::span<float const> weights) override {

@@ -66,6 +66,22 @@ void copy_rows(support::batch const& whole, std::int64_t index, support::batch& 
   std::copy_n(whole.targets.begin() + index * count, count, part.targets.begin());
 }
 
+struct status {
+  double loss = 0;
+  std::int64_t stop = 0;
+};
+
+// Collective: the mean loss, and whether any rank was asked to stop.
+template <class Comm>
+status of_all_ranks(Comm& comm, status const& own) {
+  status all;
+  for (auto const& rank : scape::gather(scape::host_context{}, comm, own)) {
+    all.loss += rank.loss / comm.size();
+    all.stop += rank.stop;
+  }
+  return all;
+}
+
 // One run. Every rank calls it, and all end with the same weights. Rank 0 returns the curve.
 template <class Comm>
 run_result train(Comm& comm, settings const& s, run const& r, support::corpus const& text) {
@@ -109,28 +125,27 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
       model.backward(weights, batch, gradient);
       if (s.buckets > 0) opt->add_gradients(gradient, i + 1 == s.micro_batches);
     }
+
+    // A collective after a delayed step waits for its exchange. Buckets allow none before it.
+    status all{double{own_loss}, stop_requested ? 1 : 0};
+    if (s.buckets == 0) all = of_all_ranks(comm, all);
     // Here this rank's gradient becomes bytes for the others (by `encode` in
     // scape/detail/host/value_codec.hpp), and the weights follow theirs.
-    auto const sync =
-        s.buckets > 0 ? opt->finish_step(weights) : opt->step(weights, gradient, group);
+    auto sync = s.buckets > 0 ? opt->finish_step(weights) : opt->step(weights, gradient, group);
+    if (s.buckets > 0) all = of_all_ranks(comm, all);
+    stopping = all.stop != 0;
 
-    struct status {
-      float loss;
-      int stop;
-    };
-    double loss = 0;
-    for (auto const& rank :
-         scape::gather(scape::host_context{}, comm, status{own_loss, stop_requested})) {
-      loss += double{rank.loss} / comm.size();
-      stopping |= rank.stop != 0;
-    }
+    // A delayed step returns the report of the step before, which is empty after a resume.
+    if (sync.step < step && sync.density > 0 && !result.steps.empty())
+      result.steps.back().sync = sync;
     bool const last = step + 1 == s.steps;
+    if (last && s.delay > 0) sync = opt->deliver(weights);
     auto validation = std::numeric_limits<double>::quiet_NaN();
     if (last || (step + 1) % std::max<std::int64_t>(1, s.steps / 5) == 0) {
       validation = support::held_out_loss(comm, model, weights, text.held_out, batch, 1024);
     }
-    if (first) result.steps.push_back({step + 1, loss, validation, lr, sync});
-    progress.update(step + 1, fmt::format("{}{}  loss {:.3f}", r.name, r.number, loss));
+    if (first) result.steps.push_back({step + 1, all.loss, validation, lr, sync});
+    progress.update(step + 1, fmt::format("{}{}  loss {:.3f}", r.name, r.number, all.loss));
     bool const due = s.checkpoint_every > 0 && (step + 1) % s.checkpoint_every == 0;
     if (last || due || stopping) {
       if (first) write_curve(curve, result.steps);  // before the checkpoint that goes on from it
@@ -162,6 +177,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
                                       : density >= 0.03                ? s.steps / 4
                                                                        : s.steps / 2);
   compat::set_ramp_power(r.sync, s.ramp_power);
+  compat::set_delay(r.sync, s.delay, s.delay_start.value_or(-1));
   return r;
 }
 
@@ -251,6 +267,9 @@ void add_options(support::command_line& options, settings& s) {
   options.add("--block-length", &s.block_length, "neighbours that are selected together",
               support::one_of({"1", "8", "16"}));
   options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));
+  options.add("--delay", &s.delay, "1: sparse runs exchange beside the next step", range(0, 1));
+  options.add("--delay-start", &s.delay_start, "the first delayed step [the end of --ramp]",
+              range(0, 1e8));
   options.add("--buckets", &s.buckets, "hand over gradients by tensor, and send in so many buckets",
               count());
   options.add("--residual", &s.residual, "type of the sparse runs' error feedback, with --buckets",
@@ -293,6 +312,10 @@ int main(int argc, char** argv) {
       throw support::usage_error(
           fmt::format("--micro-batches {} does not divide --batch {}", s.micro_batches, s.batch));
     }
+    if (s.delay_start && s.delay == 0) throw support::usage_error("--delay-start needs --delay 1");
+    if (s.delay > 0 && (s.sync.lag != 1 || s.optimizer.starts_with("dense"))) {
+      throw support::usage_error("--delay 1 needs a sparse run with --lag 1");
+    }
     s.sync.beta1 = static_cast<float>(s.beta1);
     s.sync.beta2 = static_cast<float>(s.beta2);
     s.sync.max_norm = static_cast<float>(s.clip);
@@ -319,7 +342,7 @@ int main(int argc, char** argv) {
       return code.load();
     }
 #ifdef SCAPE_EXAMPLES_MPI
-    mpi.emplace(argc, argv);
+    mpi.emplace(argc, argv, s.delay > 0 ? MPI_THREAD_MULTIPLE : MPI_THREAD_FUNNELED);
     scape::mpi_communicator comm(MPI_COMM_WORLD, {.deadline = deadline});
     if (s.ranks.value_or(comm.size()) != comm.size()) {
       throw support::usage_error("--ranks is not the number of MPI processes; leave it out");

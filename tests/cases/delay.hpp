@@ -119,6 +119,7 @@ TEST_CASE_TEMPLATE("a delayed step at density 1 is AdamW on gradients of older w
         auto const w = late.read();
         late.step(w, t == 2 ? 1 : -1);  // a skipped step is dropped whole, as in dense training
         if (t == 2) continue;
+        dense.options.max_norm = late.max_norm_at(t);
         dense.step(std::vector{gradient_at(w, 0, t), gradient_at(w, 1, t)},
                    std::vector<char>(w.size(), 1), arguments_at(t));
       }

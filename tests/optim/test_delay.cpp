@@ -56,10 +56,8 @@ TEST_CASE("between delayed steps the trainer may use the weights and the communi
       auto const o = delayed(with_buckets(count));
       host_trainer calm(comm, l, o), busy(comm, l, o);
       for (int t = 0; t < steps; ++t) {
-        for (auto* const r : {&calm, &busy}) {
-          r->opt.set_max_norm(static_cast<float>(30 - t));
-          r->step();
-        }
+        calm.step();
+        busy.step();
         auto const kept = busy.read();
         std::ranges::fill(busy.weights, 7.0F);
         CHECK(gather(host_context{}, comm, comm.rank()) == std::vector{0, 1, 2});

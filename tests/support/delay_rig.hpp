@@ -50,18 +50,23 @@ inline std::vector<float> gradient_at(std::span<float const> weights, int rank, 
 template <class Backend, class Ranks, class T = float>
 struct trainer {
   bool by_tensor;
+  float max_norm;
   typename Backend::place place;
   typename Backend::template vector<T> weights, gradient;
   typename optimizer_on<Ranks>::type opt;
 
   trainer(Ranks& ranks, layout const& l, sparse_optimizer_options const& o)
       : by_tensor(o.buckets > 0),
+        max_norm(o.max_norm),
         weights(at(l.size())),
         gradient(weights),
         opt(ranks, l, o, place.with({})) {
     set_weights(initial_weights(l.size()));
   }
 
+  [[nodiscard]] float max_norm_at(std::int64_t t) const {
+    return t == 4 ? 0 : max_norm / static_cast<float>(1 + t % 2);
+  }
   //! A step with the gradient at `where`. One element of it is a NaN on `nan_rank`.
   void step(std::span<float const> where, int nan_rank = -1, bool flush = false) {
     auto const t = opt.calls();
@@ -71,6 +76,7 @@ struct trainer {
     auto arguments = arguments_at(t);
     arguments.flush = flush;
     opt.set_arguments(arguments);
+    if constexpr (communicator<Ranks>) opt.set_max_norm(max_norm_at(t));
     enqueue();
     finish();
   }

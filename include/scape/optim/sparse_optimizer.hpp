@@ -247,18 +247,15 @@ class sparse_optimizer {
 
   //! Replaces options.max_norm from the next step on; alike on all ranks. Captured graphs keep the
   //! old value. Throws argument_error between the parts of a step, or for a value that the
-  //! constructor refuses. On the host, a new value waits for a delayed step in flight.
+  //! constructor refuses.
   void set_max_norm(float max_norm) {
     auto const op = state_.who("sparse_optimizer::set_max_norm");
     using enum detail::step_phase;
     if (state_.order.next != accumulate && state_.order.next != select)
       state_.order.expect_next(op, idle);
-    if (max_norm == state_.options().max_norm) return;
-    state_.await_thread();
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
-    state_.config = state_type::checked(*state_.comm, state_.layout, configure(op, changed));
-    state_.own_norm_bound = state_.norm_bound();
+    state_.set_max_norm(state_type::checked(*state_.comm, state_.layout, configure(op, changed)));
   }
   //! Gives each parameter group betas, an epsilon and a bias correction of its own: Rule::update
   //! gets scalars[g] for group g, with u scaled to that beta1. They are in the context's memory,

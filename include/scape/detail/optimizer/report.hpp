@@ -39,7 +39,8 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
   report.skipped = state.skipped;
   report.skipped_steps = state.skipped_steps;
   report.clip_factor = state.clip_factor;
-  report.gradient_norm = options.max_norm > 0 ? std::sqrt(state.squared_norm) : 0;
+  // With a delay, max_norm may be a later step's already.
+  report.gradient_norm = options.max_norm > 0 || s.delay ? std::sqrt(state.squared_norm) : 0;
   if (options.statistics) {
     s.history.measure(s.who("sparse_optimizer::report"), s.arrays.residual, s.layout.size(),
                       report);

@@ -181,8 +181,18 @@ struct optimizer_state {
   [[nodiscard]] bool counts_last() const noexcept {
     return !intake && (on_host || config.counts_step_last);
   }
-  [[nodiscard]] double norm_bound() const {
-    return config.own_norm_bound(model()) / placed.part.count;
+  [[nodiscard]] double norm_bound(step_config const& with) const {
+    return with.own_norm_bound(model()) / placed.part.count;
+  }
+  //! Takes that of `changed`. A step in flight keeps its own.
+  void set_max_norm(step_config const& changed) {
+    own_norm_bound = norm_bound(changed);
+    next_max_norm = changed.options.max_norm;
+    if (!in_flight()) config = changed;
+  }
+  void end_flight() noexcept {
+    delay->in_flight = false;
+    config.options.max_norm = next_max_norm;
   }
   [[nodiscard]] bool settled() const noexcept {
     return !delay && slots.started() && buckets[0].densities.settled(slots.calls());
@@ -221,7 +231,7 @@ struct optimizer_state {
   }
   void set_flush(bool wanted) {
     if (wanted == buckets[0].densities.flushes(slots.calls())) return;
-    await_thread();
+    if constexpr (on_host) await_delayed({});  // its thread reads the plans
     for (auto& b : buckets) b.densities.set_flush(slots.calls(), wanted);
   }
 
@@ -238,7 +248,7 @@ struct optimizer_state {
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     if (delay) {
       runtime::copy(op, delay->front, &fresh, sizeof(fresh));
-      delay->in_flight = false;
+      end_flight();
       report = {};
       report.step = -1;
     }
@@ -291,10 +301,6 @@ struct optimizer_state {
   //! Orders the context's work after the delayed step in flight. Throws what that has thrown.
   void await_delayed(context_type const& ctx) {
     if (in_flight()) order.guarded([&] { delay->background.join(who(), ctx); });
-  }
-  //! Before a change of what that step reads on the host. On a stream it has read all of it.
-  void await_thread() {
-    if constexpr (on_host) await_delayed({});
   }
   //! Orders the context's work after all that steps run beside it.
   void join(context_type const& ctx) {
@@ -349,7 +355,8 @@ struct optimizer_state {
   std::optional<scape::layout> owners = owners_of(bucket_layouts);
   geometry where = geometry_of(model(), placed.part, buckets_of(layout, bucket_layouts));
   std::size_t needed_scratch = scratch_bytes(layout, config, placed);
-  double own_norm_bound = norm_bound();
+  double own_norm_bound = norm_bound(config);
+  float next_max_norm = config.options.max_norm;
   bool lossy = config.is_lossy(model());
 
   // In the caller's storage.

@@ -31,7 +31,7 @@ class block_gather {
         std::as_bytes(all).subspan(block * static_cast<std::size_t>(comm.rank()), block);
     auto& counts = byte_counts::zeroed(comm.size()).recv;
     std::ranges::fill(counts, std::ssize(own));
-    handle_.emplace(comm.all_gather(ctx, own, all, counts));
+    handle_ = comm.all_gather(ctx, own, all, counts);
   }
   void wait(typename C::context_type const& ctx) {
     if (handle_) handle_->wait(ctx);

@@ -59,7 +59,7 @@ void deliver_changes(caller op, typename C::context_type const& ctx, optimizer_s
                                                    s.report.milliseconds.all_gather);
     for (auto const& b : s.buckets) apply_changes<typename Policy::codes>(op, ctx, s, b, weights);
   }
-  s.delay->in_flight = false;
+  s.end_flight();
   s.saved_flight = {};
   report_outcome<Policy>(op, ctx, s, s.slots.calls());
 }

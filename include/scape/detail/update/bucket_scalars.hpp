@@ -66,6 +66,7 @@ struct decide_step {
       state->stands = !state->skipped || state->unsent;
       if (state->skipped) state->squared_norm = 0;
     }
+    if (max_norm == 0) state->squared_norm = 0;
     clip{state, max_norm}();
     if (counts) end_step{state}();
   }

@@ -7,8 +7,10 @@ as themselves are passed on to them.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
+from typing import Any
 
 import torch
 
@@ -29,6 +31,7 @@ from ._state.dcp import Template as Template
 from ._state.dcp import stored_entries as stored_entries
 from ._state.format import KEY as KEY
 from ._state.format import find_parts as find_parts
+from ._state.format import pad_records as pad_records
 from ._state.format import rank_of as rank_of
 from ._state.format import restore_rank_local as restore_rank_local
 from ._state.local import LocalState as LocalState
@@ -84,6 +87,51 @@ def warn(optimizer: SparseOptimizer, text: str) -> None:
     optimizer._audit.warn(text)
 
 
+# The delay
+
+
+def has_delay(optimizer: SparseOptimizer) -> bool:
+    """The argument `delay`."""
+    return optimizer._replica.delay is not None
+
+
+def delays(optimizer: SparseOptimizer) -> bool:
+    """Whether the step that has begun, or else the next one, is delayed."""
+    return optimizer._replica.delays()
+
+
+def calls(optimizer: SparseOptimizer) -> int:
+    """The steps taken or skipped, also those of a loaded state of scape's."""
+    return optimizer._replica.calls
+
+
+def in_flight(optimizer: SparseOptimizer) -> bool:
+    """Whether deliver() has a step to apply."""
+    return optimizer._replica.in_flight
+
+
+def skips_in_flight(optimizer: SparseOptimizer) -> bool:
+    """Whether a step in flight is skipped. Waits for it."""
+    replica = optimizer._replica
+    replica.join()
+    return replica.in_flight and replica.delay is not None and bool(replica.delay.sent[0])
+
+
+def deliver_at_end(optimizer: SparseOptimizer) -> None:
+    """Collective. A run that has stopped between micro-batches cannot deliver, and warns."""
+    if in_flight(optimizer) and in_step(optimizer):
+        warn(optimizer, "training ended within a step, so the weights lack the delayed step before")
+    else:
+        optimizer.deliver()
+
+
+def deliver_after_load(optimizer: SparseOptimizer) -> None:
+    """Collective, once model and optimizer are both loaded. Only a delayed step takes its gradient
+    without the changes that were in flight."""
+    if not delays(optimizer):
+        optimizer.deliver()
+
+
 # Gradients
 
 
@@ -116,7 +164,7 @@ def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
 
 
 class NormEstimate:
-    """Of the ranks' mean gradient before the step, from a count sketch."""
+    """Of the ranks' mean gradient before the step, from a count sketch. Not for delayed steps."""
 
     def __init__(self, optimizer: SparseOptimizer, of_freed: bool) -> None:
         """With overlap_backward, `of_freed` costs a pass over each gradient before it is freed."""
@@ -124,7 +172,14 @@ class NormEstimate:
         self._freed: Sketch | None = None
         if optimizer.overlap_backward and of_freed:
             sketch = self._freed = Sketch(optimizer._survey.device)
-            optimizer._gradient_observers.append(sketch.add_batch)
+            alive = weakref.ref(optimizer)
+
+            def observe(*batch: Any) -> None:
+                if (owner := alive()) is not None and not delays(owner):
+                    sketch.add_batch(*batch)
+
+            self._observe = observe
+            optimizer._gradient_observers.append(observe)
             self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
 
     def __call__(self) -> torch.Tensor | None:
@@ -143,7 +198,7 @@ class NormEstimate:
 
     def close(self) -> None:
         if self._freed is not None:
-            self._optimizer._gradient_observers.remove(self._freed.add_batch)
+            self._optimizer._gradient_observers.remove(self._observe)
             self._after_step.remove()
             self._freed = None
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from ._comm import topology
 from ._comm.communicator import Communicator, expect_agreement, expect_backend
 from ._comm.private_groups import PrivateGroups, end_abandoned
-from ._engine.engine import expect_kernels
+from ._engine.engine import expect_kernels, first_delayed_step
 from ._model.arguments import check_arguments, check_delay, check_divide_factor, engine_buckets
 from ._model.groups import Settings, settings_of, unsupported
 from ._model.inventory import ModelInventory
@@ -153,15 +153,9 @@ class OptimizerBase(torch.optim.Optimizer):
     def _max_norm(self) -> float:
         return float((self._led_by() or self).max_grad_norm or 0)
 
-    def _first_delayed_step(self) -> int | None:
-        if not self._options["delay"]:
-            return None
-        start = self._options["delay_start"]
-        return int(start if start >= 0 else max(self._options["ramp_steps"], 0))
-
     def _as_member(self, parts: ModelParts) -> Member:
         overlaps = self._hooks is not None
-        return Member(parts, overlaps, self.max_grad_norm, self._first_delayed_step())
+        return Member(parts, overlaps, self.max_grad_norm, first_delayed_step(self._options))
 
     def _tensors_of_followers(self) -> set[torch.Tensor]:
         return {p for other in self._followers for g in other.param_groups for p in g["params"]}
@@ -212,7 +206,7 @@ class OptimizerBase(torch.optim.Optimizer):
             error = e
         expect_agreement([*declared.split_groups, *stages], {}, error)
         nodes = {"the number of replicas per node": node_size}  # else copies would drift apart
-        delayed = {"the first delayed step": self._first_delayed_step()}
+        delayed = {"the first delayed step": first_delayed_step(self._options)}
         expect_agreement(stages, {"max_grad_norm": self.max_grad_norm, **delayed})
         expect_agreement(declared.split_groups, {**survey.split_facts(), **nodes, **delayed})
         for tied in declared.tied_groups:

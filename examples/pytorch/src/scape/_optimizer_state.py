@@ -86,7 +86,7 @@ class OptimizerWithState(OptimizerBase):
 
         Every rank calls it, after loading the model's weights, since it restores this rank's own
         values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
-        go on as they were."""
+        go on as they were. The next step or `deliver` applies a delayed step that was in flight."""
         self._replica.settle("load_state_dict()")
         if rank_files.is_index(state_dict):
             rank_files.load(self, state_dict, self._replica.replicas.group)

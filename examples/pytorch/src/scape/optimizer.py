@@ -383,7 +383,7 @@ class SparseAdamW(SparseOptimizer):
 
         AdamW has no place for the error-feedback residual and the master weights, which are left
         out. The moments are float32 and on the CPU; those of DTensors are sharded like them.
-        Those of rank-local parameters are this rank's."""
+        Those of rank-local parameters are this rank's. With `delay`, call `deliver` first."""
         self._replica.settle("adamw_state_dict()")
         self._follow_changes()
         entries = export_state(self._replica)

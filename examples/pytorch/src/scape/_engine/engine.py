@@ -45,6 +45,13 @@ def expect_kernels() -> None:
         )
 
 
+def first_delayed_step(options: Mapping[str, Any]) -> int | None:
+    if not options.get("delay"):
+        return None
+    start = options["delay_start"]
+    return int(start if start >= 0 else max(options["ramp_steps"], 0))
+
+
 class Span(NamedTuple):
     name: str
     length: int
@@ -113,19 +120,15 @@ class Engine:
                 runs.append((state, slice(low - begin, high - begin)))
         return runs
 
-    @property
-    def max_norm(self) -> float:
-        return float(self._options["max_norm"])
-
     def outcome(self) -> torch.Tensor:
         """A copy of the skip flag and the squared norm."""
         return torch.cat([self.nonfinite, self.squared_norm])
 
     def set_max_norm(self, max_norm: float) -> None:
+        """A delayed step in flight keeps its own."""
         if max_norm != self._options["max_norm"]:
             self.core.set_max_norm(max_norm)
             self._options["max_norm"] = max_norm
-            self.squared_norm.zero_()  # without a limit, no step writes it
 
     def set_spans(self, spans: list[Span]) -> None:
         """Changes densities. The state passes through host memory; all ranks call it."""
@@ -198,6 +201,7 @@ class Engine:
     def _start(self, boundaries: Sequence[int]) -> None:
         """Without `boundaries` the shards are balanced."""
         self.weight_residual_kept |= any(span.sparse and span.density < 1 for span in self.spans)
+        self.first_delayed_step = first_delayed_step(self._options)
         self.core = self._make(self._comm, boundaries, self._offloaded.data_ptr())
 
         def view(address: int, count: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:

@@ -15,6 +15,7 @@ from .._model.parallel import describe, is_distributed, placed_like
 from .._model.parameters import local
 from .._model.storage import expect_present
 from .._step.replica import Replica
+from .in_flight import expect_delivered, restore_delay
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 Entries = dict[torch.Tensor, dict[str, Any]]  # by parameter, like an optimizer's `state`
@@ -33,6 +34,7 @@ def _shaped(elements: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 def export_state(replica: Replica) -> Entries:
     """Collective. Plain tensors' moments are on the CPU; those of DTensors are DTensors."""
+    expect_delivered(replica, "AdamW's state")
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_shapes()
     entries = {
@@ -94,6 +96,7 @@ def _scatter(
 
 def master_weights(replica: Replica) -> dict[torch.Tensor, torch.Tensor]:
     """Collective. Of the plain 16-bit parameters, in float32 on the CPU."""
+    expect_delivered(replica, "reading the master weights")
     for parameter_set in replica.parameter_sets:
         if parameter_set.table.dtype != torch.float32:
             parameter_set.table.expect_unchanged()
@@ -109,6 +112,7 @@ def master_weights(replica: Replica) -> dict[torch.Tensor, torch.Tensor]:
 def set_master_weights(replica: Replica, masters: Mapping[torch.Tensor, torch.Tensor]) -> None:
     """Of plain parameters. The model must have its weights: scape keeps the difference."""
     replica.settle("setting the master weights")
+    expect_delivered(replica, "setting the master weights")
     for parameter_set in replica.parameter_sets:
         if any(p.tensor in masters for p in parameter_set.parameters):
             parameter_set.table.expect_unchanged()
@@ -162,6 +166,8 @@ class AdamWState:
                     )
 
     def restore(self) -> None:
+        self._replica.calls = 0
+        restore_delay(self._replica, {})
         for p in self._replica.local.parameters:
             self._replica.local.load(p, self._entries.get(p.tensor, {}))
         self._replica.audit.check_rank_local(self._replica.local.parameters)

@@ -35,6 +35,7 @@ from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, explain_errors
 from .._step.replica import Replica
 from .geometry import layout_of
+from .in_flight import delay_notes
 from .local import LocalState, expect_packable, pack
 from .record import Record, checksums_of
 from .replica_keys import this_replica
@@ -112,18 +113,30 @@ def own_parts(
             }
             for parameter_set in replica.parameter_sets
         ],
+        **delay_notes(replica),
     }
     rank = dist.get_rank()
     parts: Parts = {"ranks": torch.tensor(replica.replicas.size, device="cpu")}
     for b, record in enumerate(_own_records(replica, means)):
-        key, checksums = record_key(rank, b), checksums_of(record.numpy()).view(np.uint8)
-        parts[key], parts[f"{key}-checksums"] = record, torch.from_numpy(checksums)
+        _put_record(parts, record_key(rank, b), record)
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
     parts[this_replica(replica).key] = torch.zeros(1, dtype=torch.uint8, device="cpu")
     if (own := pack(replica.local)) is not None:
         parts[f"{rank}-local"] = own
     return parts
+
+
+def pad_records(parts: Parts) -> None:
+    """Gives each record one length with and without a step in flight. Readers ignore the zeros."""
+    for key in [key for key in parts if f"{key}-checksums" in parts]:
+        if room := Record(parts[key]).room_for_flight():
+            _put_record(parts, key, torch.cat([parts[key], parts[key].new_zeros(room)]))
+
+
+def _put_record(parts: Parts, key: str, record: torch.Tensor) -> None:
+    checksums = checksums_of(record.numpy()).view(np.uint8)
+    parts[key], parts[f"{key}-checksums"] = record, torch.from_numpy(checksums)
 
 
 def _own_records(replica: Replica, means: list[np.ndarray] | None) -> list[torch.Tensor]:

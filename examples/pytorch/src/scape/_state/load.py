@@ -20,6 +20,7 @@ from .._step.replica import Replica
 from .adamw import gather_entry
 from .format import Parts, rank_of, read_notes, record_key
 from .geometry import flat_starts, layout_of
+from .in_flight import restore_delay
 from .local import LocalState, OverwriteWarning
 from .names import ADVICE, match_sets
 from .record import Record
@@ -103,6 +104,8 @@ class SavedState:
             else:
                 engine.steps.fill_(step - engine.core.report(engine.stream())["skipped_steps"])
                 parameter_set.withheld = set()
+        self._replica.calls = self.step
+        restore_delay(self._replica, self._notes, self._matches)
         return self._restore_local()
 
     def _find_keys(self) -> dict[int, str]:

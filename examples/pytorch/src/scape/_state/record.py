@@ -20,11 +20,15 @@ Header = dict[str, Any]
 Section = tuple[int, Iterable[np.ndarray]]  # its size in bytes, and its content
 
 RESIDUAL, MEAN, MASKS = "residual", "mean residual", "masks"
+# A record has at most one of these. A word is the complement of a float's bits, or 0 for no value.
+SUMS_IN_FLIGHT = "sums in flight"
+IN_FLIGHT = ("changes in flight", "weights in flight", SUMS_IN_FLIGHT)
 SHARDED: dict[str, Any] = {
     "first moment": np.float32,
     "age": np.uint16,
     "second moment": np.float32,
     "rest of weights": np.float32,
+    **dict.fromkeys(IN_FLIGHT, np.uint32),
 }
 BLOCK_BYTES = 1 << 16  # that share a checksum; saved states depend on it
 
@@ -40,6 +44,12 @@ def widened(residual: np.ndarray) -> np.ndarray:
     if residual.dtype == _BFLOAT16:
         return (residual.astype(np.uint32) << 16).view(np.float32)
     return residual
+
+
+def scaled_words(words: np.ndarray, scale: float) -> np.ndarray:
+    """Multiplies the values of a section of IN_FLIGHT."""
+    values = (~words).view(np.float32) * np.float32(scale)
+    return np.where(words == 0, words, ~values.view(np.uint32))
 
 
 def checksums_of(data: Any) -> np.ndarray:
@@ -118,6 +128,11 @@ class Record:
             size = self._sections[name][1]
             sections[name] = size, [self._section(name, 0, size)]
         return joined(write_record(self.common, self.layout, self.rank, sections))
+
+    def room_for_flight(self) -> int:
+        """By how many bytes a step in flight can make the record longer than it is."""
+        sizes = {k: 16 + len(k) + 4 * self.layout.owned_length(self.rank) for k in IN_FLIGHT}
+        return max(sizes.values()) - sum(sizes[name] for name in sizes.keys() & self._sections)
 
     def _read(self, begin: int, end: int) -> np.ndarray:
         if self._checksums is None:

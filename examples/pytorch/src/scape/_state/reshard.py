@@ -21,7 +21,19 @@ from .._engine.resharding import ReshardPlan, Route
 from .._step.audit import listed
 from .geometry import Layout, Runs, holding, layout_of
 from .names import expect_unique_names, memory_order
-from .record import MASKS, MEAN, RESIDUAL, SHARDED, Record, Section, mask_blocks, write_record
+from .record import (
+    IN_FLIGHT,
+    MASKS,
+    MEAN,
+    RESIDUAL,
+    SHARDED,
+    SUMS_IN_FLIGHT,
+    Record,
+    Section,
+    mask_blocks,
+    scaled_words,
+    write_record,
+)
 from .transfer import Source, Transfer
 
 
@@ -65,7 +77,8 @@ class Resharding:
         self._summaries = [told[rank] for rank in range(len(told))]
         self._old = [summary.layout for summary in self._summaries if summary.layout is not None]
         self._new = [layout for _, layout in every if layout is not None]
-        self._sections = next((s.sections for s in self._summaries if s.sections), [*SHARDED])
+        usual = [name for name in SHARDED if name not in IN_FLIGHT]
+        self._sections = next((s.sections for s in self._summaries if s.sections), usual)
         self._expect_one_run()
         if len(self._old) != len(self._new) or not all(
             map(Layout.covers_alike, self._old, self._new)
@@ -101,7 +114,10 @@ class Resharding:
         for name in filter(SHARDED.__contains__, self._sections):
             size = layout.owned_length(self._node) * np.dtype(SHARDED[name]).itemsize
             read = partial(self._values, name)
-            sections[name] = size, self._array(Route.sharded, read, SHARDED[name])
+            values = self._array(Route.sharded, read, SHARDED[name])
+            if name == SUMS_IN_FLIGHT:  # they will join one rank's residual
+                values = map(partial(scaled_words, scale=self._plan.residual_scale(unit)), values)
+            sections[name] = size, values
 
         slots = range(max(facts["lag"], 1))
         masks = (self._array(mask_route, partial(self._bits, slot), np.uint8) for slot in slots)

@@ -4,7 +4,11 @@ replicas, runs beside the next step on a worker and on process groups of its own
 
 from __future__ import annotations
 
+import atexit
 import copy
+import weakref
+from contextlib import suppress
+from functools import cache, wraps
 
 import torch
 import torch.distributed as dist
@@ -14,6 +18,33 @@ from .._comm.private_groups import PrivateGroups
 from .._model.parallel import ModelParts
 from .agreement import StepAgreement
 from .worker import Worker, worker_beside
+
+_on_threads: weakref.WeakSet[Worker] = weakref.WeakSet()
+
+
+@atexit.register
+def _end_tails() -> None:
+    """A thread has yet to start some of its tail's collectives, for which the other ranks wait. A
+    stream has them all. An error is left to the next call that needs the step."""
+    for worker in [*_on_threads]:
+        with suppress(RuntimeError):
+            worker.wait()
+
+
+@cache
+def _end_tails_before_groups() -> None:
+    """Wraps what destroy_process_group() calls first, since scripts import that by name."""
+    owner, name = dist.ProcessGroup, "shutdown"
+    if not hasattr(owner, name):  # before torch 2.7
+        owner, name = dist.distributed_c10d, "_shutdown_backend"
+    shutdown = getattr(owner, name)
+
+    @wraps(shutdown)
+    def after_tails(group: dist.ProcessGroup) -> None:
+        _end_tails()
+        shutdown(group)
+
+    setattr(owner, name, after_tails)
 
 
 class TailGroups:
@@ -39,7 +70,7 @@ class TailGroups:
         self.parts = copy.copy(parts)
         self.parts.meshes = {ranks: self._copy(mesh) for ranks, mesh in parts.meshes.items()}
         self.parts.pipeline = None if parts.pipeline is None else self._copy(parts.pipeline)
-        for each in self.all if device.type == "cuda" else ():
+        for each in self.all:
             for made in filter(None, (each.within, each.between)):
                 Communicator(made, device).connect(pairwise=False)
 
@@ -63,10 +94,13 @@ class Delay:
     def __init__(self, groups: TailGroups, device: torch.device) -> None:
         self.groups, self._device = groups, device
         self.worker: Worker = worker_beside(device, waits_for_peers=True)
+        if device.type == "cpu":
+            _on_threads.add(self.worker)
+            _end_tails_before_groups()
         self.control: StepAgreement | None = None
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
-        self._started: list[Communicator] = []
+        self._started: dict[Communicator, torch.Tensor] = {}
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:
         """Between the nodes, in place. It is complete after the result's wait()."""
@@ -74,12 +108,12 @@ class Delay:
         comm.journal = self.groups.replicas.journal
         with explain_errors():
             comm.any_rank(values)
-        self._started.append(comm)
+        self._started[comm] = values
         return comm
 
-    def take_started(self) -> list[Communicator]:
-        """The results of start_maximum() since the last call."""
-        started, self._started = self._started, []
+    def take_started(self) -> dict[Communicator, torch.Tensor]:
+        """The results of start_maximum() since the last call, with their values."""
+        started, self._started = self._started, {}
         return started
 
     def note_undelayed(self, outcome: torch.Tensor) -> None:

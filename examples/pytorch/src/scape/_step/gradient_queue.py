@@ -107,8 +107,6 @@ class GradientQueue:
         self.expect_usable()
         for groups in self._in_use:
             groups.begin_step()
-        if self._delay is not None and max_norm != self._parameter_sets[0].engine.max_norm:
-            self._delay.worker.wait()
         self._follow_densities(settings)
         self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
         self.worker.submit(partial(self._begin, max_norm, self.scale))
@@ -228,7 +226,8 @@ class GradientQueue:
         if self._turn >= 0:
             self._add_remaining(self.scale if scale is None else None)
         self.worker.wait()
-        self._comm.wait()
+        if self._has_nodes or self._comm.nccl:  # where groups take turns
+            self.wait_for_densities()
         had = self._had = self._used | self._zeroed
         self._zeroed = set()
         used = [
@@ -236,6 +235,10 @@ class GradientQueue:
         ]
         audited, self._audited, self._audit = self._audited, [], False
         return used, audited
+
+    def wait_for_densities(self) -> None:
+        """Completes the message by which begin() compares them."""
+        self._comm.wait()
 
     def select(self, wait_for_masks: bool) -> None:
         """Starts the top-k and the all-gather of the next masks."""

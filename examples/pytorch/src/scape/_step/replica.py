@@ -52,6 +52,7 @@ class Replica:
     Attributes:
         feed: gives the engines their gradients, if they have buckets.
         comm: the first bucket's, which also carries the control message.
+        calls: the steps taken or skipped, as the engines count them.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Replica:
         groups for the engines, and a delay needs `tail_groups` as well."""
         self.replicas, self.parts, self.audit = replicas, parts, audit
         self.local, self.ranks_per_node = local, ranks_per_node
+        self.calls = 0
         self.second: list[SecondOptimizer] = []
         self._private = private  # no other optimizer may take them while a tail runs
         self.within, between = None, replicas.group
@@ -153,8 +155,9 @@ class Replica:
             self.delay.worker.wait()
 
     def delays(self) -> bool:
-        """Whether the step that has begun, or else the next one, is delayed. Call settle() first."""
-        return self.delay is not None and bool(self.parameter_sets[0].engine.core.delays())
+        """Whether the step that has begun, or else the next one, is delayed."""
+        first = self.parameter_sets[0].engine.first_delayed_step
+        return first is not None and self.calls >= first
 
     @property
     def in_flight(self) -> bool:

@@ -44,9 +44,10 @@ def take_step(
     replicas, alone = [request.replica for request in requests], len(requests) == 1
     for replica in replicas:
         _expect_usable(replica, flush, alone)
-    if not alone and replicas[0].delay is not None:
-        _expect_delayed_alike(replicas)
+    _expect_delayed_alike(replicas)
     steps = [_Step(*request, max_norm, scale, flush, alone) for request in requests]
+    for replica in replicas:
+        replica.calls += 1
     if (delay := steps[0].delay) is None:
         _finish(steps, max_norm)
         return
@@ -102,8 +103,6 @@ def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
 
 
 def _expect_delayed_alike(replicas: Sequence[Replica]) -> None:
-    for replica in replicas:
-        replica.settle()
     if len({replica.delays() for replica in replicas}) > 1:
         raise RuntimeError(
             "scape: the delay has begun for only some of the optimizers of also_steps; load "
@@ -169,7 +168,7 @@ class _Step:
             self._used, moves, (max_norm, resets), settings, replica.comm.memory.device
         )
         (delay or replica).start_maximum(control.message)
-        self._started = replica.delay.take_started() if replica.delay else []
+        self._started = replica.delay.take_started() if replica.delay else {}
         replica.comm.received += sum(comm.received for comm in self._started)
         if feed is None:
             self._follow_densities(control)
@@ -206,7 +205,7 @@ class _Step:
         delay.worker, delay.control = worker, self._control
         delay.note_delayed()
         memory = (t for s in replica.parameter_sets for t in (s.comm.memory, s.comm.staging))
-        worker.share(self._control.message, delay.sent, *memory)
+        worker.share(*self._started.values(), delay.sent, *memory)
         with explain_errors():
             have_copies = [s.hand_over(held) for s, held in zip(replica.parameter_sets, self._held)]
         if replica.feed is not None:
@@ -281,6 +280,8 @@ class _Step:
             replica.feed.select(wait_for_masks=not replica.overlap_masks)
 
     def _wait_for_control(self) -> None:
+        if self._replica.feed is not None and self._replica.delay is None:
+            self._replica.feed.wait_for_densities()
         for comm in *self._started, self._replica.comm:
             comm.wait()
 

@@ -111,6 +111,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             follow_run_length(optimizer.optimizer, lambda: self._run_length(optimizer))
         else:
             optimizer = PreparedOptimizer(self._convert(optimizer, models), self.scaler)
+        if self._total_steps is None:  # a Trainer knows its last step itself
+            length = self._conversion.total_steps or self._run_length(optimizer)
+            optimizer.total_steps = length or optimizer.total_steps
         self._without_optimizer -= set(models)
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
@@ -312,7 +315,25 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             for prepared in self._prepared_optimizers():
                 prepared.file_to_load = None
         untrained_models.load(self._untrained_rank_local(), folders[0])
+        for prepared in self._prepared_optimizers():
+            _host.deliver_after_load(prepared.optimizer)
         return result
+
+    def end_training(self) -> None:
+        """Also applies a delayed step that is still in flight."""
+        for prepared in self._prepared_optimizers():
+            if _host.in_flight(prepared.optimizer):
+                _host.warn(
+                    prepared.optimizer,
+                    "a model that was saved before end_training() lacks the last delayed step; "
+                    "call optimizer.deliver() on all ranks after that step",
+                )
+        self._deliver()
+        super().end_training()
+
+    def _deliver(self) -> None:
+        for prepared in self._prepared_optimizers():
+            _host.deliver_at_end(prepared.optimizer)
 
     def _optimizer_files(
         self, folder: rank_files.Location

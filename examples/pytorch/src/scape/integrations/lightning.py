@@ -103,6 +103,12 @@ class ScapeStrategy(CheckpointingStrategy):
         super().on_train_start()
         for optimizer in self._clippings:
             follow_run_length(optimizer, self._run_length)
+            _host.deliver_after_load(optimizer)
+
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        for optimizer in self._clippings:
+            _host.deliver_at_end(optimizer)
 
     def configure_ddp(self) -> None:
         """Leaves the model unwrapped."""
@@ -217,7 +223,17 @@ class ScapeStrategy(CheckpointingStrategy):
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
         self._clippings[optimizer].warn_if_clipped_locally()
         self._clippings[optimizer].finish()
+        if _host.in_flight(optimizer) and self._is_last_step():  # before it validates and saves
+            optimizer.deliver()
         return result
+
+    def _is_last_step(self) -> bool:
+        """Lightning counts the steps of all optimizers, and this one only afterwards."""
+        trainer = self.lightning_module.trainer
+        if 0 <= trainer.max_steps <= trainer.global_step + len(self._clippings):
+            return True
+        ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+        return bool(ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs)
 
     def teardown(self) -> None:
         for name in ("clip_gradients", "_after_closure", "post_backward"):

@@ -92,6 +92,16 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             repoint(self.lr_scheduler, self.optimizer.optimizer)
         return super().create_scheduler(*args, **kwargs)
 
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """A run that stops early may be resumed, so its checkpoint keeps the step in flight."""
+        if self.state.global_step >= self.state.max_steps:
+            self.accelerator._deliver()
+        return super()._maybe_log_save_evaluate(*args, **kwargs)
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        self.accelerator._deliver()
+        return super()._finalize_training(*args, **kwargs)
+
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:
         """Trainer writes the model first, and a restart takes any such folder for a checkpoint."""
         run = Path(self._get_output_dir(trial=trial))
@@ -138,6 +148,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 self._restore_rank_local(checkpoint)
             return
         self.optimizer.load_state_dict(rank_files.located(_read(files[0]), files[0]))
+        _host.deliver_after_load(self.optimizer.optimizer)
         self.lr_scheduler.load_state_dict(_read(files[1]))
 
 

@@ -23,7 +23,7 @@ class DeferredClipping:
         """With overlap_backward, `with_norm` costs a pass over each gradient before it is freed."""
         self._optimizer = optimizer
         self._estimate = _host.NormEstimate(optimizer, of_freed=with_norm)
-        self._limit_is_announced = False
+        self._limit_is_announced = self._norm_is_late = False
         self._norm: torch.Tensor | None = None
         self._limit: float | None = None  # as requested
         self._own_limit: float | None = None
@@ -85,9 +85,15 @@ class DeferredClipping:
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def norm(self) -> torch.Tensor:
         """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
-        clips and sends the whole gradient unquantized, `finish` writes the exact norm into it."""
+        clips and sends the whole gradient unquantized, `finish` writes the exact norm into it.
+
+        The estimate waits for the other ranks. So a delayed step gets the norm of the last step that
+        was delivered, which `finish` brings up to date."""
         self.check()
-        self._norm = self._estimate()
+        self._norm_is_late = _host.delays(self._optimizer)
+        if self._norm_is_late:
+            self.request(math.inf)  # without a limit, the step measures nothing
+        self._norm = self._optimizer.gradient_norm() if self._norm_is_late else self._estimate()
         if self._norm is None:
             raise RuntimeError(
                 "scape: with overlap_backward, ask for the gradient norm in "
@@ -103,7 +109,9 @@ class DeferredClipping:
     def finish(self) -> None:
         """Call it after the step, also if GradScaler has left that out."""
         optimizer, norm = self._optimizer, self._norm
-        if norm is not None and optimizer.max_grad_norm and _host.is_lossless(self._optimizer):
+        if norm is not None and self._norm_is_late:
+            norm.copy_(optimizer.gradient_norm())
+        elif norm is not None and optimizer.max_grad_norm and _host.is_lossless(self._optimizer):
             norm.copy_(torch.where(norm.isfinite(), optimizer.gradient_norm(), norm))
         self.withdraw()
 

@@ -58,6 +58,10 @@ class Conversion:
         except TypeError as error:
             raise TypeError(f"scape: {error}") from None
 
+    @property
+    def total_steps(self) -> int | None:
+        return None if self._total_steps is None else int(self._total_steps)
+
     def option(self, name: str, default: Any) -> Any:
         return self._options.get(name, default)
 

@@ -9,6 +9,7 @@ from typing import Any, Callable
 import torch
 from accelerate.optimizer import AcceleratedOptimizer
 
+from ... import _host
 from ..._host import rank_files
 from ...optimizer import SparseOptimizer
 from .clipping import DeferredClipping
@@ -24,6 +25,8 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         self.clipping = DeferredClipping(optimizer)
         self.state_to_save: dict[str, Any] | None = None
         self.file_to_load: Path | None = None
+        self.total_steps: int | None = None  # the last one delivers its own changes
+        self._left_out = 0  # steps for which the scaler did not call the optimizer
 
     def trains(self, model: torch.nn.Module) -> bool:
         own = {id(p) for group in self.param_groups for p in group["params"]}
@@ -34,10 +37,19 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
             return
         self.clipping.check()
         self.clipping.warn_if_clipped_locally()
+        only_step_can_tell = self.optimizer.overlap_backward or _host.delays(self.optimizer)
         super().step(closure)
-        if self.scaler is not None and self.optimizer.overlap_backward:  # only the step can tell
-            self._is_overflow = bool(self.optimizer.report()["skipped"])
+        if self.scaler is not None and only_step_can_tell:
+            self._is_overflow = bool(_host.skipped(self.optimizer))
+        elif self._is_overflow:
+            self._left_out += 1
         self.clipping.finish()
+        if _host.calls(self.optimizer) + self._left_out == self.total_steps:
+            self.deliver()
+
+    def deliver(self) -> None:
+        """See scape.SparseAdamW.deliver."""
+        self.optimizer.deliver()
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:
         super().zero_grad(set_to_none)

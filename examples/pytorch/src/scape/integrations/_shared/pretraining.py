@@ -32,7 +32,8 @@ def expect_release(distribution: str, series: str, version: str | None = None) -
 
 
 class Options:
-    """The user's options. The constructor raises TypeError for unknown or mistyped ones.
+    """The user's options. The constructor raises TypeError for unknown or mistyped ones, and
+    ValueError for two that exclude each other.
 
     Attributes:
         arguments: for the constructor of `optimizer_class`.
@@ -51,6 +52,11 @@ class Options:
             )
         if self.save_adamw_state and not issubclass(self.optimizer_class, SparseAdamW):
             raise TypeError("scape: save_adamw_state needs SparseAdamW; AdamS has no second moment")
+        if self.save_adamw_state and self.arguments.get("delay"):
+            raise ValueError(
+                "scape: save_adamw_state does not work with delay, since AdamW has no place for "
+                "the step in flight; to switch back, restart without delay and save then"
+            )
         refused = [*_FROM_THE_FRAMEWORK, *([] if with_nodes else ["ranks_per_node"])]
         known = [name for name in keyword_arguments() if name not in refused]
         for name in self.arguments:

@@ -142,9 +142,11 @@ def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> d
 
 def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
     """With the same lengths in every step, since Megatron may reuse the plan of an earlier save.
-    Only the notes vary, and zlib ignores what follows them."""
+    The notes vary, and zlib ignores what follows them. With a delay the records vary too."""
     parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
     del parts["ranks"]
+    if _host.has_delay(optimizer):
+        _host.pad_records(parts)
     key = next(key for key in parts if key.endswith("-notes"))
     room = sum(len(name) + 256 for name in _host.parameter_names(optimizer))
     room += 2048 * len(optimizer.param_groups)

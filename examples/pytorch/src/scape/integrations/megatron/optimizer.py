@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
@@ -37,9 +38,9 @@ def get_megatron_optimizer(
 
     Args:
         scape: `density`, `ramp_steps`, `ramp_power`, `wire`, `block_length`, `lag`, `buckets`,
-            `residual_dtype`, `offload_residual`, `overlap_masks` and `ranks_per_node`, as for
-            scape.SparseAdamW; `optimizer_class`; and `save_adamw_state`, with which Megatron's own
-            Adam can load the checkpoints too.
+            `residual_dtype`, `offload_residual`, `overlap_masks`, `ranks_per_node`, `delay` and
+            `delay_start`, as for scape.SparseAdamW; `optimizer_class`; and `save_adamw_state`,
+            with which Megatron's own Adam can load the checkpoints too.
 
     Raises:
         ValueError: on all ranks, for an option or a setting of Megatron's that is not supported.
@@ -85,6 +86,14 @@ def _split_by_tensor_parallelism(section: Section) -> list[torch.Tensor]:
 
 def _max_grad_norm(config: megatron.OptimizerConfig) -> float:
     return float(config.clip_grad) if config.clip_grad > 0 else math.inf
+
+
+def _ends_pretrain() -> bool:
+    """Whether Megatron-LM's `pretrain` is in its last iteration. False in any other loop."""
+    variables = sys.modules.get("megatron.training.global_vars")
+    config = getattr(variables, "_GLOBAL_RUN_CONFIG", None)
+    state = getattr(variables, "_GLOBAL_TRAIN_STATE", None)
+    return bool(config and state and state.iteration + 1 == config.train.train_iters)
 
 
 class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
@@ -148,6 +157,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._loss_scale = torch.ones(1, device=dense.parameters()[0].device)
         self._all_ranks = first.dp_cp_group, first.tp_group, first.pp_group
         self._clip_grad, self._just_loaded = config.clip_grad, True
+        self._has_reported_skip = False  # of the step in flight
         if (model_parallel := getattr(groups, "mp", None)) is not None:
             self.grad_stats_parallel_group = model_parallel
 
@@ -205,17 +215,26 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         if found and sent:
             self.step_with_ready_grads()
             self._handover.ended_early = True
+            self._has_reported_skip = _host.in_flight(self.optimizer)
         return found
 
     def step_with_ready_grads(self) -> bool:
-        """Clips too. Returns False if all ranks have skipped the step; waits for the device."""
+        """Clips too. Returns False if all ranks have skipped the step, or with a delay the one
+        before; waits for the device."""
         if self._handover.ended_early:
             self._handover.ended_early = False
             return False
         self._follow_clip_grad()
         self.optimizer.step()
         self._just_loaded = False
-        return not _host.skipped(self.optimizer).item()
+        if _host.in_flight(self.optimizer) and _ends_pretrain():
+            self.deliver()
+        reported, self._has_reported_skip = self._has_reported_skip, False
+        return reported or not _host.skipped(self.optimizer).item()
+
+    def deliver(self) -> None:
+        """See scape.SparseAdamW.deliver. The last step of Megatron-LM's `pretrain` calls it."""
+        self.optimizer.deliver()
 
     def step(self) -> tuple[bool, float | None, None]:
         """Returns whether the step was taken, and the norm of the mean of what was sent."""
@@ -271,6 +290,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         """Takes what dist_checkpointing has loaded, after the model has its weights."""
         self._handover.expect_none_sent("load_state_dict()")
         self._checkpoints.restore(state_dict)
+        _host.deliver_after_load(self.optimizer)
         self._just_loaded = True
 
     def state_dict(self, *_: object, **__: object) -> NoReturn:

@@ -33,6 +33,7 @@ class SparseOptim(Optim):  # type: ignore[misc]
 
     def __init__(self, config: Optim.Config, options: Options, **arguments: Any) -> None:
         super().__init__(config, **arguments)
+        self._last_step, self._is_last = arguments["training_steps"], False
         dense, context = self.optimizers, self.parallelism_context
         model, stages = torch.nn.ModuleList(dense.model_parts), context.get_optional_mesh("pp")
         sparse = options.optimizer_class(
@@ -49,12 +50,19 @@ class SparseOptim(Optim):  # type: ignore[misc]
         if not context.dp_replicate_enabled:
             logger.warning("scape saves no traffic with data_parallel_replicate_degree=1")
 
+    def step(self, loss: torch.Tensor, *, current_step: int) -> torch.Tensor:
+        self._is_last = current_step == self._last_step
+        return super().step(loss, current_step=current_step)
+
     def _update(self, loss: torch.Tensor) -> torch.Tensor:
         self.optimizers.step()
         sparse = self.optimizers.sparse
         skipped = _host.skipped(sparse)
         # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
         torch._assert_async(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
+        if self._is_last:  # before the EMA, the checkpoint and the validation
+            self.optimizers.expect_finite()
+            sparse.deliver()
         return sparse.gradient_norm()
 
 
@@ -94,7 +102,9 @@ class Engine(TrainingEngine):  # type: ignore[misc]
 
     def load_checkpoint(self) -> bool:
         with self.optim.optimizers.loading():
-            return bool(super().load_checkpoint())
+            loaded = bool(super().load_checkpoint())
+        _host.deliver_after_load(self._sparse)
+        return loaded
 
     def forward_backward(self, **arguments: Any) -> ForwardBackwardResult:
         if self._steps_here == 1:

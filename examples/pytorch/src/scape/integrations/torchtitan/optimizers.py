@@ -47,6 +47,11 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.sparse.zero_grad(set_to_none)
 
+    def expect_finite(self) -> None:
+        """Waits for a step in flight. A checkpoint with a skipped one would end every restart."""
+        if _host.skips_in_flight(self.sparse):
+            raise RuntimeError("scape: the gradient of the last step is not finite")
+
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Inside, state_dict() is only there to be loaded into, and adapts to the checkpoint."""
@@ -59,6 +64,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
     def state_dict(self) -> dict[str, Any]:
         if self._loading:
             return Template(self._entries_to_load)
+        self.expect_finite()
         parts = dict(find_parts(self.sparse.state_dict()["state"]) or {})
         entries = {**self._group_entries(), KEY: parts}
         if self._save_adamw_state:

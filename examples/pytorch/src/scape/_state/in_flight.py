@@ -1,0 +1,52 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What a state's notes say of a delayed step. Its changes are a section of the engines' records."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+
+from .._engine.parameter_set import Held
+from .._step.replica import Replica
+
+
+def delay_notes(replica: Replica) -> dict[str, Any]:
+    """Call it once the tail has ended. Empty for a job without a delay."""
+    notes: dict[str, Any] = {}
+    if replica.in_flight:
+        notes["in_flight"] = [each.in_flight() for each in replica.parameter_sets if each.in_flight]
+    if (delay := replica.delay) is not None:
+        notes["outcomes"] = [delay.sent.tolist(), delay.delivered.tolist()]
+        notes["overflowed"] = bool(delay.overflowed)
+    return notes
+
+
+def restore_delay(
+    replica: Replica, notes: Mapping[str, Any], matches: Sequence[tuple[int, Sequence[int]]] = ()
+) -> None:
+    """Call it once the engines have another state. `matches` has, per set, the number of the saved
+    one and its parameters' indices there."""
+    for b, parameter_set in enumerate(replica.parameter_sets):
+        parameter_set.in_flight = None
+        if "in_flight" in notes:
+            saved_set, indices = matches[b]
+            here = {j: i for i, j in enumerate(indices)}
+            lists = (sorted(here[j] for j in saved) for saved in notes["in_flight"][saved_set])
+            parameter_set.in_flight = partial(Held, *lists)
+    if (delay := replica.delay) is not None:
+        sent, delivered = notes.get("outcomes", (0, 0))
+        delay.sent.copy_(delay.sent.new_tensor(sent))
+        delay.delivered.copy_(delay.sent.new_tensor(delivered))
+        delay.overflowed = torch.full_like(delay.overflowed, notes.get("overflowed", False))
+        delay.skipped, delay.control = torch.zeros_like(delay.skipped), None
+
+
+def expect_delivered(replica: Replica, what: str) -> None:
+    if replica.in_flight:
+        raise RuntimeError(
+            f"scape: {what} would lose or misplace the changes of the delayed step in flight; call "
+            "deliver() on all ranks first, and before you save or replace the model's weights"
+        )

@@ -1,0 +1,83 @@
+# SPDX-License-Identifier: Apache-2.0
+"""delay=1 under every framework."""
+
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+import workload as w
+from safetensors.torch import load_file
+from scape._step.sketch import Sketch
+from scape.integrations.accelerate import Accelerator
+from scripts import SCRIPTS
+from small_runs import RUNS, STEPS, Regression, own_row
+from test_against_ddp import same_on_all_ranks
+
+DELAY = {"delay": 1}
+OVERLAP = {"overlap_backward": True, "buckets": 3}
+
+
+def saved_weights(folder, framework):
+    """Of the checkpoint after the last step."""
+    if framework == "Lightning":
+        return w.flat(torch.load(folder / f"step={STEPS}.ckpt", "cpu")["state_dict"].values())
+    last = f"checkpoint-{STEPS}" if framework == "Trainer" else "checkpoints/checkpoint_1"
+    saved = load_file(folder / last / "model.safetensors")
+    return w.flat(saved[name] for name in Regression().state_dict())
+
+
+def resume_and_end(folder, framework, mode):
+    script, file = RUNS[framework]
+    mode = {**mode, "wire": "bfloat16"}  # 4 bits can round the effect of a short delay away
+    plain, whole = script(folder / "plain", mode), script(folder / "whole", {**mode, **DELAY})
+    assert not torch.equal(whole, plain) and same_on_all_ranks(whole)
+    assert torch.equal(script(folder / "again", {**mode, **DELAY}, folder / "whole" / file), whole)
+    # A single delayed step has no old gradient, if it is delivered at the load or at the end.
+    assert torch.equal(script(folder / "undelayed", mode, folder / "whole" / file), plain)
+    script(folder / "last", {**mode, **DELAY, "delay_start": STEPS - 1})
+    assert torch.equal(saved_weights(folder / "last", framework), plain)
+
+
+@pytest.mark.parametrize("mode", [OVERLAP, pytest.param({}, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("framework", RUNS)
+def test_a_resume_is_bitwise_and_the_last_checkpoint_is_complete(launch, framework, mode):
+    launch(resume_and_end, framework, mode)
+
+
+def overflow(folder, framework, mode):
+    options = {**w.DENSE, **mode, **DELAY, "delay_start": 2}
+    with patch.object(Sketch, "mean_norm", autospec=True, side_effect=Sketch.mean_norm) as waits:
+        run = w.Run(folder / "a", options, "fp16-scaler", overflow_at=w.SAVED_STEP - 1)
+        SCRIPTS[framework](run)
+    assert waits.call_count == 2
+    assert run.scaler.get_scale() == 512 and same_on_all_ranks(run.weights())
+    assert run.norms[1] == run.norms[2] != run.norms[3] and run.norms.index(0) == w.SAVED_STEP
+    repeated = [step for step in range(1, w.STEPS) if run.lrs[step] == run.lrs[step - 1]]
+    assert repeated == ([] if framework == "Lightning" else [w.SAVED_STEP + 1])
+    resumed = SCRIPTS[framework](w.Run(folder / "b", options, "fp16-scaler", run.folder))
+    assert torch.equal(resumed.weights(), run.weights()) and resumed.scaler.get_scale() == 512
+
+
+@pytest.mark.slow
+@pytest.mark.gloo_only("tests/pytorch has overflows on GPUs")
+@pytest.mark.parametrize("mode", [{}, OVERLAP])
+@pytest.mark.parametrize("framework", SCRIPTS)
+def test_norms_and_overflows_are_known_one_step_late(launch, framework, mode):
+    launch(overflow, framework, mode)
+
+
+def unknown_length(_):
+    accelerator, model = Accelerator(scape={"ramp_steps": 0, **DELAY}), Regression()
+    model, optimizer = accelerator.prepare(model, w.adamw(model.parameters()))
+    before = w.flat(model.parameters())
+    accelerator.backward(model(own_row())["loss"])
+    optimizer.step()
+    assert torch.equal(w.flat(model.parameters()), before)
+    with patch.object(dist, "destroy_process_group"), pytest.warns(match="optimizer.deliver"):
+        accelerator.end_training()
+    assert not torch.equal(w.flat(model.parameters()), before)
+
+
+def test_accelerate_warns_of_a_step_that_only_end_training_delivers(launch):
+    launch(unknown_length)

@@ -1,0 +1,110 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Checkpoints with a delayed step in flight."""
+
+import copy
+
+import machine
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from reference import flat, loss, mlp, ours
+from runs import WAYS, Run
+from small_model import loss as counting_loss
+from test_delay import DELAYED, MODES, OVERLAP
+
+
+def eventful(mode, saved=None, first=0, saves=False):
+    """Has two overflows at one scale, and a parameter that is frozen for a while."""
+    model, scaler = mlp(), scape.GradScaler(machine.device().type, init_scale=64)
+    optimizer = ours(model, DELAYED, **mode)
+    parts, states, seen = (optimizer, model, scaler), {}, []
+    for part, state in zip(parts, saved or ()):
+        part.load_state_dict(state)
+    for step in range(first, 9):
+        if saves:
+            states[step] = copy.deepcopy([part.state_dict() for part in parts])
+        model[0].weight.requires_grad_(step not in (5, 6))
+        bad = step in (3, 4) and dist.get_rank() == 1
+        scaler.scale(loss(model, step) * (torch.inf if bad else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        seen.append((flat(model).tolist(), scaler.get_scale(), optimizer.gradient_norm().item()))
+    return seen, states
+
+
+def resumes_anywhere(options):
+    for mode in ({**mode, **options} for mode in MODES):
+        seen, states = eventful(mode, saves=True)
+        assert seen == eventful(mode)[0]
+        frozen = [states[step][1]["0.weight"] for step in (6, 8)]
+        assert torch.equal(*frozen) and seen[5][0] != seen[7][0]
+        for step in machine.size(range(2, 9), emulated=(4, 6)):
+            same = eventful(mode, states[step], step)[0] == seen[step:]
+            assert same, (mode, step)
+
+
+def test_saving_changes_no_bit_and_every_resume_is_bitwise(ranks):
+    ranks(2, resumes_anywhere, {})
+
+
+@pytest.mark.slow
+def test_also_in_a_hierarchy(ranks):
+    ranks(4, resumes_anywhere, {"ranks_per_node": 2})
+
+
+def delivered(run):
+    """The weights, and the sum of the mean residual's magnitudes."""
+    run.optimizer.deliver()
+    replica = run.optimizer._replica
+    residual = replica.parameter_sets[0].engine._residual.double()
+    dist.all_reduce(residual, group=replica.comm.group)
+    dist.all_reduce(total := residual.abs().sum())
+    return run.weights(), total.item() / replica.comm.size**2
+
+
+def save(folder, options, skips):
+    run = Run(delay=1, **options)
+    before = run.train(0, 3)
+    bad = skips and dist.get_rank() == 1
+    (counting_loss(run.model, 3) * (torch.inf if bad else 1)).backward()
+    run.optimizer.step()
+    run.save(folder)
+    assert run.weights() != before
+    expected = delivered(run)
+    for way in WAYS:
+        load(folder, way, {"overlap_backward": True, "buckets": 2}, expected)
+    return expected
+
+
+def load(folder, way, options, expected):
+    run = Run(**options)
+    run.load(folder, way)
+    run.optimizer.load_state_dict(run.optimizer.state_dict())
+    weights, residual = delivered(run)
+    assert weights == expected[0] and residual == pytest.approx(expected[1], rel=1e-5)
+
+    run.load(folder, way)  # now the first step delivers, and is itself skipped
+    (counting_loss(run.model, 4) * torch.inf).backward()
+    run.optimizer.step()
+    assert run.weights() == expected[0]
+
+
+@pytest.mark.gloo_only("the conversion runs on the host")
+@pytest.mark.parametrize(
+    ("options", "skips"),
+    [
+        ({}, False),
+        pytest.param(OVERLAP, True, marks=pytest.mark.slow),
+        pytest.param({**OVERLAP, "save_mean_residual": True}, True, marks=pytest.mark.slow),
+        pytest.param(
+            {"wire": "float32", "save_mean_residual": True}, False, marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_the_step_in_flight_reaches_a_job_of_another_shape(ranks, tmp_path, options, skips):
+    expected = ranks(3, save, tmp_path, options, skips)[0]
+    ranks(2, load, tmp_path, "dcp", {"delay": 1}, expected)
+    if options:
+        ranks(4, load, tmp_path, "consolidated", {"ranks_per_node": 2}, expected)

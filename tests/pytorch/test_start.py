@@ -12,6 +12,7 @@ from collective_log import logged
 from reference import SPARSE, mlp, ours, train
 from scape import _core
 from scape._comm import topology
+from scape._comm.mailbox import mailbox_of
 from scape._engine import engine
 
 
@@ -24,8 +25,12 @@ def connections(ranks_per_node):
         optimizer = ours(model, SPARSE, ranks_per_node=ranks_per_node)
     with logged() as in_steps:
         train(model, optimizer, 6)
-    if not machine.on_gpu():  # on gloo, all kinds share the receives that a group's first posts
-        assert {ranks for _, ranks in kinds(in_steps)} <= {ranks for _, ranks in kinds(at_start)}
+    if (
+        not machine.on_gpu()
+    ):  # on gloo, all kinds share the receives that a group's first posts
+        assert all(
+            mailbox_of(call.arguments["group"])._is_connected for call in in_steps
+        )
         return
     new = {name for name, _ in kinds(in_steps) - kinds(at_start)}
     assert not new
@@ -33,7 +38,9 @@ def connections(ranks_per_node):
 
 
 @pytest.mark.parametrize("count, ranks_per_node", [(2, 1), (4, 2)])
-def test_every_kind_of_collective_has_run_before_the_first_step(ranks, count, ranks_per_node):
+def test_every_kind_of_collective_has_run_before_the_first_step(
+    ranks, count, ranks_per_node
+):
     ranks(count, connections, ranks_per_node)
 
 
@@ -41,9 +48,17 @@ def test_every_kind_of_collective_has_run_before_the_first_step(ranks, count, ra
 def test_subgroups_inherit_the_settings_of_nccl():
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     assert topology.inherited(options).config.net_name is None
-    options.config.max_ctas, options.config.net_name, options.group_name = 8, "IB", "parent"
+    options.config.max_ctas, options.config.net_name, options.group_name = (
+        8,
+        "IB",
+        "parent",
+    )
     copy = topology.inherited(options)
-    assert (copy.config.max_ctas, copy.config.net_name, copy.group_name) == (8, "IB", "")
+    assert (copy.config.max_ctas, copy.config.net_name, copy.group_name) == (
+        8,
+        "IB",
+        "",
+    )
     assert copy.is_high_priority_stream
 
 
@@ -51,7 +66,9 @@ def kernels():
     if machine.on_gpu():
         assert _core.device_problem() == ""
         return
-    causes = r"(built with CUDA \d+\.\d.* cannot run on this GPU|installed without CUDA)"
+    causes = (
+        r"(built with CUDA \d+\.\d.* cannot run on this GPU|installed without CUDA)"
+    )
     with pytest.raises(ValueError, match=causes + ".*Install scape again"):
         engine.expect_kernels()
 
@@ -79,7 +96,9 @@ def other_threads():
     for call in (lambda: core.read(state, stream), lambda: core.report(stream)):
         ran, gate = [], threading.Lock()
         gate.acquire()
-        thread = threading.Thread(target=lambda ran=ran, gate=gate: ran.append(gate.acquire()))
+        thread = threading.Thread(
+            target=lambda ran=ran, gate=gate: ran.append(gate.acquire())
+        )
         thread.start()
         gate.release()
         assert any(call() and ran for _ in range(100_000))

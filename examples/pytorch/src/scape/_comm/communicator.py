@@ -99,9 +99,9 @@ class Communicator:
         `pairwise` messages. In the first step, torch's cache would already hold that memory."""
         if self.size == 1:
             return
-        if self._mailbox() is not None:  # its first exchange posts the receives
-            self.any_rank(self.memory.new_zeros(1))
-            self.wait()
+        if mailbox := self._mailbox():
+            with explain_errors():
+                mailbox.connect()
             return
         if self.nccl:
             torch.cuda.empty_cache()

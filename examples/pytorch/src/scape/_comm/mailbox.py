@@ -17,6 +17,7 @@ import os
 import struct
 import sys
 import threading
+import time
 import weakref
 import zlib
 from collections import deque
@@ -30,6 +31,8 @@ import torch.distributed as dist
 
 SLOTS = 32  # per peer: the exchanges that can start within one trip without waiting
 EAGER_BYTES = 8 << 20  # of one slot of each peer together
+# Where a trip is this short, copying longer messages through slots would cost more than it saves.
+NEAR_SECONDS, NEAR_EAGER_BYTES = 0.002, 1 << 19
 MAX_RANKS = 64  # beyond which a message to every peer costs more than gloo's trees and rings
 SLOT_TAG, DIRECT_TAG = 0x5CA9E000, 0x5CA9E001
 EXIT_TIMEOUT = timedelta(seconds=30)
@@ -104,18 +107,21 @@ class Transfer:
         self.works = _Works()
         self.expected: list[tuple[_Slot, memoryview, bytes]] = []  # with target and seal
         self.is_direct = False  # whether gloo uses the caller's memory
+        self.marks: list[bytearray] = []  # each is 1 once a direct message has arrived
         self._has_arrived = False
 
     def is_completed(self) -> bool:
-        """Whether wait() returns at once. With a message too long for a slot, that is unknown."""
-        self._has_arrived = not self.is_direct and all(
-            slot.has(len(target), seal) for slot, target, seal in self.expected
+        """Whether all has arrived, so that wait() depends on no other rank's next call."""
+        self._has_arrived = (
+            (not self.is_direct or len(self.expected) == len(self._mailbox.peers))
+            and all(slot.has(len(target), seal) for slot, target, seal in self.expected)
+            and all(mark[0] for mark in self.marks)
         )
         return self._has_arrived
 
     def wait(self) -> None:
         mailbox, works = self._mailbox, self.works
-        works.wait(mailbox.timeout(), sends=not self._has_arrived)
+        works.wait(mailbox.timeout(), sends=self.is_direct or not self._has_arrived)
         expected, self.expected = self.expected, []
         if works.error is None and not all(s.has(len(to), seal) for s, to, seal in expected):
             works.error = "a message belongs to another call"
@@ -147,12 +153,29 @@ class Mailbox:
         self.free: list[_Slot] = []
         self._posted = {peer: deque[tuple[_Slot, dist.Work]]() for peer in sorted(self.peers)}
         self._started: dict[int, tuple[weakref.ref[Transfer], _Works]] = {}
-        self._count = 0
+        self._count, self._is_connected, self._has_lost_a_peer = 0, False, False
         self._lock = threading.RLock()
 
     def timeout(self) -> timedelta:
+        """gloo does not wake a send that a peer's end has cut off."""
         timeout: timedelta = self._options._timeout
-        return timeout
+        return min(timeout, EXIT_TIMEOUT) if self._has_lost_a_peer else timeout
+
+    def connect(self) -> None:
+        """Collective. Posts the receives, and lowers the capacity if all ranks are near. A rank
+        that comes late finds any exchange quick, so one has to be quick for all."""
+        if self._is_connected:
+            return
+        self._is_connected, was_slow, size = True, True, len(self.peers) + 1
+        for _ in range(4):
+            flags = [memoryview(bytearray([was_slow])) for _ in range(size)]
+            transfer = self.start("connect", [memoryview(bytes([was_slow]))] * size, flags)
+            begin = time.perf_counter()
+            transfer.wait()
+            was_slow = time.perf_counter() - begin > NEAR_SECONDS
+            if not any(flag[0] for flag in flags):
+                self.capacity = NEAR_EAGER_BYTES // len(self.peers)
+                return
 
     def start(
         self, kind: str, sent: Sequence[memoryview], targets: Sequence[memoryview]
@@ -171,7 +194,7 @@ class Mailbox:
                 self._receive(transfer, kind, targets)  # first, or the notices queue behind data
                 self._send(transfer, kind, sent)
             except RuntimeError as error:
-                transfer.works.error = str(error)
+                transfer.works.error, self._has_lost_a_peer = str(error), True
         return transfer
 
     def forget_until(self, number: int) -> None:
@@ -223,7 +246,9 @@ class Mailbox:
             seal, receives = self._seal(kind, len(target)), transfer.works.receives
             receives.append(work)
             if len(target) > self.capacity:
-                receives.append(self._backend.recv(_tensors(target), peer, DIRECT_TAG))
+                transfer.marks.append(bytearray(1))
+                for part in target, transfer.marks[-1]:
+                    receives.append(self._backend.recv(_tensors(part), peer, DIRECT_TAG))
                 transfer.is_direct, target = True, NOTHING
             transfer.expected.append((slot, target, seal))
 
@@ -238,7 +263,8 @@ class Mailbox:
                 last, sealed = message, _tensors(bytearray().join(parts))
             sends.append(self._backend.send(sealed, peer, SLOT_TAG))
             if not fits:
-                sends.append(self._backend.send(_tensors(message), peer, DIRECT_TAG))
+                for part in message, bytearray([1]):
+                    sends.append(self._backend.send(_tensors(part), peer, DIRECT_TAG))
                 transfer.is_direct = True
 
 

@@ -90,7 +90,7 @@ class Scape(Method):
 
     def step(self, step: int) -> float:
         last = c_bool(step + 1 == self.run.steps)
-        flush = c_bool(self.run.flush and last)
+        flush = c_bool(self.run.flush and last.value)
         lr = c_float(self.run.lr_at(step) * (FLUSH_LR_SCALE if flush else 1))
         decay, received = c_float(self.run.weight_decay), c_int64()
         check(self.library.scape_ranks_step(self.team, lr, decay, flush, last, byref(received)))

@@ -66,10 +66,15 @@ def run_all(runs: list[Run], store: Store, jobs: int) -> list[str]:
     targets = {run.target for run in runs} | {run.workload for run in runs}
     store.library.build(targets & OUTPUTS.keys(), jobs)
     fork = multiprocessing.get_context("fork")
-    waiting = []
+    waiting: list[BaseProcess] = []
     for number, run in enumerate(runs, 1):
         arguments = (trainer_of(run), run, store, f"[{number}/{len(runs)}]")
         waiting.append(fork.Process(target=work, args=arguments, name=str(run)))
+    return run_processes(waiting, jobs)
+
+
+def run_processes(waiting: list[BaseProcess], jobs: int) -> list[str]:
+    """Runs `jobs` at a time, in order. Returns a message for each that failed."""
     active: dict[int, BaseProcess] = {}
     failures = []
     try:

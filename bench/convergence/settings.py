@@ -23,7 +23,7 @@ METHOD_SETTINGS = {
     "scape": ("density", "wire", "lag", "block_length", "buckets", *SCHEDULE, *BUCKET_SETTINGS),
     "accumulate": ("interval",),
     "powersgd": ("matrix_rank", "dense_start", "bits"),
-    "diloco": ("interval", "outer_lr", "outer_momentum", "bits"),
+    "diloco": ("interval", "outer_lr", "outer_momentum", "bits", "overlap"),
     "sparseloco": ("interval", "density", "outer_lr", "error_decay"),
 }
 PEER_BITS = {"powersgd": (32, 16), "diloco": (32, 4)}
@@ -39,6 +39,7 @@ CHOICES = {
 RANGES = {
     "buckets": (0, 1e5),
     "micro_batches": (1, 1e5),
+    "overlap": (0, 1e8),
     "delay": (0, 1),
     "delay_start": (-1, 1e8),
     "error_decay": (0, 1),
@@ -86,6 +87,7 @@ class Run:
     residual: str = "float32"
     micro_batches: int = 1
     interval: int = 25
+    overlap: int = 0
     matrix_rank: int = 2
     dense_start: float = 0.01
     outer_lr: float = 0.7
@@ -172,6 +174,8 @@ def make_run(**given: Any) -> Run:
         raise ValueError(f"bits={run.bits}: {run.method} sends {bits[0]} or {bits[1]} bits")
     if run.method == "sparseloco" and run.density == 0:
         raise ValueError("sparseloco needs a density above 0")
+    if run.overlap > run.interval:
+        raise ValueError(f"overlap={run.overlap} is longer than interval={run.interval}")
     if run.batch % run.ranks:
         raise ValueError(f"batch={run.batch} is not a multiple of ranks={run.ranks}")
     for key in BUCKET_SETTINGS:

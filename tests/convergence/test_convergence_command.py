@@ -82,6 +82,8 @@ def test_filters_pick_runs_and_baselines():
         ("method=dense density=0.5", "does not apply"),
         ("workload=train_gpt skew=1", "without skew"),
         ("residual=bfloat16", "needs buckets"),
+        ("delay_start=5", "needs delay=1"),
+        ("method=diloco interval=4 overlap=5", "longer than interval"),
         ("micro_batches=2", "needs buckets"),
         ("buckets=4 micro_batches=3", "does not divide a rank's 4 rows"),
     ],

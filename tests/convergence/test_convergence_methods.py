@@ -129,6 +129,27 @@ def test_diloco_takes_a_nesterov_step_along_the_mean_change(library):
     assert_near(method.weights, workload.initial.repeat(4, 1) + 0.7 * (1 + 0.9) * 1.5)
 
 
+@pytest.mark.parametrize("overlap", [1, 3])
+def test_overlapped_diloco_keeps_a_ranks_progress_since_it_sent(library, overlap):
+    averaging = "method=diloco interval=3 lr=0 outer_lr=1 outer_momentum=0"
+    _, workload, method = set_up(library, f"{averaging} overlap={overlap}")
+    progress = torch.arange(4.0)[:, None]
+    for step in range(3 + overlap):
+        assert torch.equal(method.shared, workload.initial)
+        method.weights += progress
+        method.step(step)
+    assert_near(method.weights, workload.initial + 3 * 1.5 + overlap * progress)
+
+
+@pytest.mark.parametrize("settings", ["", "flush=1", "buckets=2"])
+def test_a_delayed_run_delivers_its_last_step_and_counts_each_once(library, settings):
+    change, traffic = trained(library, settings)
+    assert torch.equal(trained(library, f"{settings} delay=1 delay_start=11")[0], change)
+    delayed, delayed_traffic = trained(library, f"{settings} delay=1 delay_start=1")
+    assert not torch.equal(delayed, change)
+    assert delayed_traffic == pytest.approx(traffic, rel=0.02)
+
+
 def test_micro_batches_are_rounded_into_a_bfloat16_residual_one_by_one(library):
     def change(settings):
         exact = "density=1 wire=float32 clip=0 weight_decay=0 beta1=0.5"

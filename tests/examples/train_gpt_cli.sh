@@ -24,6 +24,9 @@ refuse '--buckets' $sparse --residual bfloat16 --out out
 refuse '--buckets' $sparse --micro-batches 2 --out out
 refuse '--micro-batches 3 does not divide --batch 2' $sparse --buckets 2 --micro-batches 3 --out out
 refuse '--buckets does not work with' $sparse --buckets 2 --wire fp16 --out out
+refuse '--delay-start needs --delay 1' $sparse --delay-start 3 --out out
+refuse '--delay 1 needs' $sparse --delay 1 --lag 0 --out out
+refuse '--delay does not work with' $sparse --delay 1 --wire fp16 --out out
 refuse 'absent' $small --corpus absent --out out
 refuse 'too small' $small --context 4000 --out out
 
@@ -59,6 +62,14 @@ for flags in '2' '3' '3 --residual bfloat16' '3 --residual bfloat16 --micro-batc
   column weights_hash buckets/summary.csv >> bucket_hashes
 done
 [ "$(sort -u bucket_hashes | wc -l)" -eq 4 ] || fail "a flag of the buckets has no effect"
+
+# A delay of the last step alone changes nothing, since that step is delivered.
+"$program" $sparse --steps 12 --delay 1 --delay-start 11 --out late > /dev/null || fail "--delay-start"
+[ "$(column weights_hash late/summary.csv)" = "$(column weights_hash again/summary.csv)" ] ||
+  fail "the last step is not delivered"
+"$program" $sparse --steps 12 --delay 1 --out delayed > /dev/null || fail "--delay"
+[ "$(column weights_hash delayed/summary.csv)" != "$(column weights_hash again/summary.csv)" ] ||
+  fail "--delay has no effect"
 
 # Interrupted and resumed is the same as undisturbed.
 long="$sparse --steps 1500"

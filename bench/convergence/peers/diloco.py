@@ -5,16 +5,21 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
 from ..method import Method
 from ..settings import Run
+from ..store import dense_bytes
 from ..workload import Workload
 from .dense import LocalOptimizer, ends_interval
 
 BLOCK = 512  # values per one-byte scale, as in scape's float4
+
+Message = tuple[Tensor, ...]  # the ranks' parts follow each other along the first dimension
+Arrival = Callable[[], Message]  # waits for all ranks' messages
 
 
 def nearest_power_of_two(magnitudes: Tensor) -> Tensor:
@@ -35,25 +40,53 @@ def e3m0(values: Tensor) -> Tensor:
 
 
 class LocalSteps(Method):
-    """Each rank trains alone for `interval` steps, and then restarts from the shared weights."""
+    """Each rank trains alone for `interval` steps, and then restarts from the shared weights.
+
+    With `overlap`, these arrive so many steps later, and a rank adds its progress since to them.
+    Where the ranks are processes, each holds one of these with one rank, and replaces `send`.
+    """
 
     def __init__(self, run: Run, workload: Workload) -> None:
         super().__init__(workload.initial.repeat(run.ranks, 1), run.ranks)
         self.run = run
         self.inner = LocalOptimizer(run, self.weights, self.gradients)
         self.shared = workload.initial.clone()
+        self.send: Callable[[Message], Arrival] = lambda message: lambda: message
+        self.arrival: Arrival | None = None
+        self.weights_when_sent = self.weights.clone()
 
     @abstractmethod
-    def outer_step(self) -> float:
-        """Updates `shared` from the ranks' weights. Returns the traffic, like step()."""
+    def message(self) -> Message:
+        """What the ranks send of their weights."""
+
+    @abstractmethod
+    def outer_step(self, message: Message) -> None:
+        """Updates `shared` from all ranks' messages."""
+
+    @abstractmethod
+    def transfers(self, ranks: int) -> list[float]:
+        """For each collective of an exchange, the bytes that a rank sends to each other rank."""
+
+    def receive(self) -> None:
+        if self.arrival:
+            self.outer_step(self.arrival())
+            self.weights.sub_(self.weights_when_sent).add_(self.shared)
+            self.arrival = None
 
     def step(self, step: int) -> float:
-        self.inner.step(self.run.lr_at(step))
-        if not ends_interval(self.run, step):
+        run = self.run
+        self.inner.step(run.lr_at(step))
+        sends = ends_interval(run, step)
+        if sends or (step + 1) % run.interval == run.overlap:
+            self.receive()
+        if not sends:
             return 0.0
-        traffic = self.outer_step()
-        self.weights.copy_(self.shared)
-        return traffic
+        self.arrival = self.send(self.message())
+        self.weights_when_sent.copy_(self.weights)
+        if not run.overlap or step + 1 == run.steps:
+            self.receive()
+        received = (run.ranks - 1) * sum(self.transfers(run.ranks))
+        return received / dense_bytes(len(self.shared), run.ranks) if received else 0.0
 
 
 class DiLoCo(LocalSteps):
@@ -64,14 +97,16 @@ class DiLoCo(LocalSteps):
         momentum = run.outer_momentum
         self.outer = torch.optim.SGD([self.shared], run.outer_lr, momentum, nesterov=momentum > 0)
 
-    def outer_step(self) -> float:
-        if self.run.bits == 32:
-            self.shared.grad = self.shared - self.weights.mean(0)
-            traffic = 1.0
-        else:
-            # An all-to-all, a sum in float32 and an all-gather: values are rounded for both.
-            self.shared.grad = e3m0(e3m0(self.shared - self.weights).mean(0))
-            length = len(self.shared)
-            traffic = (length / 2 + math.ceil(length / BLOCK)) / (4 * length)
+    def message(self) -> Message:
+        return (self.weights.clone() if self.run.bits == 32 else e3m0(self.shared - self.weights),)
+
+    def outer_step(self, message: Message) -> None:
+        mean = message[0].mean(0)
+        self.shared.grad = self.shared - mean if self.run.bits == 32 else e3m0(mean)
         self.outer.step()
-        return traffic
+
+    def transfers(self, ranks: int) -> list[float]:
+        # An all-to-all, a sum in float32 and an all-gather: values are rounded for both.
+        length = len(self.shared)
+        size = 4 * length if self.run.bits == 32 else length / 2 + math.ceil(length / BLOCK)
+        return [size / ranks] * 2

@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 
 from ..settings import Run
-from ..store import dense_bytes
 from ..workload import Workload, tensors_of
-from .diloco import LocalSteps
+from .diloco import LocalSteps, Message
 
 CHUNK_SIDE = 64
 BIN_EDGES = torch.tensor([-2.25, -0.75, 0.75])  # in standard deviations from the mean
@@ -74,15 +73,18 @@ class SparseLoCo(LocalSteps):
         self.shapes = workload.shapes
         offsets = tensors_of(torch.arange(len(self.shared)), self.shapes)
         self.tensors = [TopK(run, each) for each in offsets]
-        received = (run.ranks - 1) * sum(tensor.bytes for tensor in self.tensors)  # an all-gather
-        self.traffic = received / dense_bytes(len(self.shared), run.ranks) if received else 0.0
 
-    def outer_step(self) -> float:
+    def message(self) -> Message:
         changes = tensors_of(self.shared - self.weights, self.shapes)
         messages = map(TopK.compress, self.tensors, changes)
-        offsets, values = map(torch.cat, zip(*messages))
+        return tuple(map(torch.cat, zip(*messages)))
+
+    def outer_step(self, message: Message) -> None:
+        offsets, values = message
         # The mean over the ranks that selected an element; the paper divides by all ranks.
         senders = offsets.bincount(minlength=len(self.shared)).clamp_(min=1)
         sums = offsets.bincount(values, minlength=len(self.shared))
         self.shared.addcdiv_(sums, senders.float(), value=-self.run.outer_lr)
-        return self.traffic
+
+    def transfers(self, ranks: int) -> list[float]:
+        return [sum(tensor.bytes for tensor in self.tensors)]  # an all-gather

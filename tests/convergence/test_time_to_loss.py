@@ -1,0 +1,51 @@
+# SPDX-License-Identifier: Apache-2.0
+"""bench.time_to_loss: its table, and that its processes train as bench.convergence does."""
+
+import subprocess
+import sys
+
+import pytest
+
+from bench.convergence.corpus import Corpus
+from bench.convergence.files import ROOT
+from bench.convergence.native import Library
+from bench.convergence.training import train
+from bench.time_to_loss.__main__ import runs_of
+from bench.time_to_loss.table import cells
+from bench.time_to_loss.trial import Record, Trial
+
+
+def test_times_are_interpolated_and_those_of_a_sampled_run_are_marked():
+    (run,) = runs_of(["method=diloco interval=2 steps=10"])
+    whole, sampled = Trial(run, "fast", 1, 1, 10), Trial(run, "slow", 1, 1, 6)
+    records = {
+        whole: Record(list(range(11)), [], [(2, 5.0), (10, 4.0)], 0),
+        sampled: Record([0, 50, 100, 101, 120, 121, 140], [], [], 0),
+    }
+    assert cells(whole, records, [6, 4.25, 3])[1:5] == ("2", "8", "-", "10")
+    assert cells(sampled, records, [6, 4.25, 3])[1:5] == ("20 *", "80 *", "-", "100 *")
+
+
+@pytest.mark.slow
+def test_processes_reach_the_loss_of_the_simulated_ranks(tmp_path):
+    pytest.importorskip("scape")
+    corpus = tmp_path / "corpus"
+    for source in "abcd":
+        (corpus / source).mkdir(parents=True)
+        (corpus / source / "text").write_text(" ".join(f"{source}{i}" for i in range(3000)))
+    tolerances = {
+        "method=diloco bits=4 interval=2 overlap=2": 1e-4,
+        "method=sparseloco interval=2": 1e-4,
+        "method=dense": 0.01,  # DDP sends bfloat16
+        "delay=1 ramp=0.5": 0.05,  # the package has other shards
+    }
+    lines = [f"{line} ranks=2 batch=8 steps=7" for line in tolerances]
+    options = ["--links=loopback", "--compute-ms=1", f"--corpus={corpus}", f"--out={tmp_path}"]
+    command = [sys.executable, "-m", "bench.time_to_loss", *lines, *options]
+    assert "4 of 4 runs are finished" in subprocess.check_output(command, cwd=ROOT, text=True)
+    library = Library(ROOT / "include", ROOT / "build/convergence")
+    library.build({"ranks"}, jobs=1)
+    for run, tolerance in zip(runs_of(lines), tolerances.values()):
+        (path,) = tmp_path.glob(f"{run.method}-*.json")
+        expected = train(run, Corpus(corpus), library, print).loss
+        assert Record.load(path).losses[-1][1] == pytest.approx(expected, abs=tolerance), run

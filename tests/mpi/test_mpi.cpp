@@ -2,6 +2,7 @@
 #include <doctest/doctest.h>
 #include <mpi.h>
 
+#include <algorithm>
 #include <array>
 #include <chrono>
 #include <concepts>
@@ -26,12 +27,18 @@
 
 namespace {
 thread_local std::vector<MPI_Request const*> cancelled;
-}
+thread_local int longest_send = 0;
+}  // namespace
 
 //! Replaces the library's function through MPI's profiling interface.
 int MPI_Cancel(MPI_Request* request) {
   cancelled.push_back(request);
   return PMPI_Cancel(request);
+}
+int MPI_Isend(void const* buf, int count, MPI_Datatype datatype, int dest, int tag, MPI_Comm comm,
+              MPI_Request* request) {
+  longest_send = std::max(longest_send, count);
+  return PMPI_Isend(buf, count, datatype, dest, tag, comm, request);
 }
 
 namespace scape::testing {
@@ -59,6 +66,27 @@ TEST_CASE("what is too long for one message comes in pieces") {
     }
   }
   detail::mpi_piece_bytes = std::numeric_limits<int>::max();
+}
+
+TEST_CASE(
+    "on long links messages go in eager pieces, and a disagreement still names both lengths") {
+  if (world_size() < 2) return;
+  auto const usual = std::exchange(detail::mpi_long_trip, 0us);
+  comm_t comm(MPI_COMM_WORLD, {.deadline = 3s});
+  detail::mpi_long_trip = usual;
+  constexpr auto piece = static_cast<int>(detail::mpi_wire::eager_piece);
+  longest_send = 0;
+  for (int const n : {0, piece, piece + 1, 2 * piece, 200'000}) {
+    exchanging<comm_t> all(comm, [n](int, int) { return n; });
+    all.handle.wait(ctx);
+    CHECK(all.right());
+  }
+  CHECK(longest_send == piece);
+  if (comm.size() != 2) return;
+  exchanging<comm_t> unequal(comm, [&](int, int) { return 200'000 + piece * comm.rank(); });
+  CHECK(names_peer(1 - comm.rank(), [&] { unequal.handle.wait(ctx); },
+                   {"exchange of 200000 bytes", "exchange of 264512 bytes"}));
+  MPI_Barrier(MPI_COMM_WORLD);
 }
 
 TEST_CASE("with a progress thread a rank that has started and computes delays nobody") {

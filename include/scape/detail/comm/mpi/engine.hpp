@@ -58,6 +58,9 @@ struct mpi_options {
 
 namespace detail {
 
+//! Links are long if the shortest collective always takes this long. Tests change it.
+inline std::chrono::microseconds mpi_long_trip = std::chrono::milliseconds(2);
+
 class mpi_engine {
  public:
   //! A rank of `comm`, or of a duplicate, which all ranks make together.
@@ -85,6 +88,7 @@ class mpi_engine {
     check_mpi(MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_TAG_UB, &largest_tag, &found), who_,
               "MPI_Comm_get_attr");
     if (found != 0) wire_.largest_tag = *largest_tag;
+    wire_.long_links = owner && size() > 1 && has_long_links();
     roll_.emplace(wire_.comm, rank(), size());
     if (!threaded) return;
     progress_.emplace(wire_.comm, mpi_wire::unused_tag, [this] {
@@ -228,13 +232,35 @@ class mpi_engine {
     auto copy = std::make_unique<MPI_Comm>(MPI_COMM_NULL);  // MPI writes it even after a failure
     MPI_Request request = MPI_REQUEST_NULL;
     check_mpi(MPI_Comm_idup(comm, copy.get(), &request), who_, "MPI_Comm_idup");
+    return result_of(request, std::move(copy));
+  }
+
+  //! Collective. Each all-reduce tells whether the one before was slow on any rank.
+  [[nodiscard]] bool has_long_links() const {
+    constexpr int probes = 6;
+    bool slow = true;
+    for (int i = 0; i < probes; ++i) {
+      auto any = std::make_unique<int>(slow ? 1 : 0);
+      auto const start = clock::now();
+      MPI_Request request = MPI_REQUEST_NULL;
+      check_mpi(MPI_Iallreduce(MPI_IN_PLACE, any.get(), 1, MPI_INT, MPI_MAX, wire_.comm, &request),
+                who_, "MPI_Iallreduce");
+      if (result_of(request, std::move(any)) == 0) return false;
+      slow = clock::now() - start >= mpi_long_trip;
+    }
+    return true;
+  }
+
+  //! Waits for a collective of the constructor. At the deadline it leaks `result` and throws.
+  template <class T>
+  [[nodiscard]] T result_of(MPI_Request& request, std::unique_ptr<T> result) const {
     auto const until = clock::now() + deadline_;
     int here = 0;
     for (mpi_backoff pause;; pause()) {
       check_mpi(MPI_Test(&request, &here, MPI_STATUS_IGNORE), who_, "MPI_Test");
-      if (here != 0) return *copy;
+      if (here != 0) return *result;
       if (clock::now() < until) continue;
-      static_cast<void>(copy.release());
+      static_cast<void>(result.release());
       mpi_has_failed = true;
       throw peer_error(
           std::string(who_.operation),

@@ -44,6 +44,17 @@ struct mpi_wire {
   MPI_Comm comm = MPI_COMM_NULL;
   int largest_tag = 32767;
   std::int64_t count_limit = std::numeric_limits<int>::max();  //!< elements per call of MPI
+  bool long_links = false;                                     //!< equal on all ranks
+
+  //! Above its eager limit, 64 KiB with the header for Open MPI over TCP, MPI asks the receiver
+  //! before it sends. On long links, pieces below that limit save the round trip. A late receiver's
+  //! MPI buffers them, so the longest messages stay whole; a round trip matters least to these.
+  static constexpr std::size_t eager_piece = std::size_t{63} << 10;
+  static constexpr std::size_t longest_eager = std::size_t{64} << 20;
+
+  [[nodiscard]] bool splits(std::size_t bytes) const noexcept {
+    return long_links && bytes > eager_piece && bytes <= longest_eager;
+  }
 };
 
 //! Sequences of messages that sender and receiver post in the same order.
@@ -96,8 +107,11 @@ class mpi_operation {
     int const tag = tag_of(wire, is_message() ? "message" : name.operation, data.size());
     auto const limit =
         static_cast<std::size_t>(wire.count_limit * (typed ? typed->element_size : 1));
+    bool const eager = wire.splits(data.size());
     do {
-      auto const part = data.first(std::min({data.size(), limit, mpi_piece_bytes}));
+      // The short piece goes first, so that length_of() can infer the message's length.
+      auto const most = eager ? (data.size() - 1) % mpi_wire::eager_piece + 1 : data.size();
+      auto const part = data.first(std::min({most, limit, mpi_piece_bytes}));
       int const n = static_cast<int>(part.size());
       auto* const request =
           &pieces_.emplace_back(piece{MPI_REQUEST_NULL, peer, n, std::is_const_v<Byte>}).request;
@@ -132,24 +146,25 @@ class mpi_operation {
   }
 
   //! What this rank and a missing peer started in the same place. "" if the peer's message is not
-  //! there, or came in pieces.
+  //! there, or was split by count_limit.
   [[nodiscard]] std::string disagreement(mpi_wire const& wire, int rank, int peer) const {
     if (typed) return {};  // the roll call names both calls
-    int here = 0, sent = 0;
+    int here = 0;
     MPI_Status status;
     MPI_Iprobe(peer, MPI_ANY_TAG, wire.comm, &here, &status);
     if (here == 0) return {};
-    MPI_Get_count(&status, MPI_BYTE, &sent);
     std::int64_t expected = 0;
     for (auto const& part : pieces_) {
       if (part.peer == peer && !part.sends) expected += part.bytes;
     }
     for (std::string const other : {"all_gather", "exchange"}) {
-      if (status.MPI_TAG != tag_of(wire, other, static_cast<std::size_t>(sent))) continue;
+      auto const sent = length_of(wire, other, status);
+      if (!sent) continue;
       auto const mine = "rank " + std::to_string(rank), theirs = "rank " + std::to_string(peer);
       return mine + " started " + std::string(name.operation) + " of " + std::to_string(expected) +
-             " bytes from " + theirs + ", " + theirs + " " + other + " of " + std::to_string(sent) +
-             " bytes to " + mine + " as operation " + std::to_string(number) +
+             " bytes from " + theirs + ", " + theirs + " " + other + " of " +
+             std::to_string(*sent) + " bytes to " + mine + " as operation " +
+             std::to_string(number) +
              "; every rank must start the same operations in the same order";
     }
     return {};
@@ -188,6 +203,20 @@ class mpi_operation {
     int const result = MPI_Test(&part.request, &here, MPI_STATUS_IGNORE);
     if (result != MPI_SUCCESS) code = result;
     return result == MPI_SUCCESS && here != 0;
+  }
+
+  //! The bytes of the message with this first piece, if it is of `operation` with this number.
+  [[nodiscard]] std::optional<std::size_t> length_of(mpi_wire const& wire,
+                                                     std::string_view operation,
+                                                     MPI_Status const& first) const noexcept {
+    int count = 0;
+    MPI_Get_count(&first, MPI_BYTE, &count);
+    auto bytes = static_cast<std::size_t>(count);
+    while (first.MPI_TAG != tag_of(wire, operation, bytes)) {
+      bytes += mpi_wire::eager_piece;
+      if (!wire.splits(bytes)) return std::nullopt;
+    }
+    return bytes;
   }
 
   [[nodiscard]] int tag_of(mpi_wire const& wire, std::string_view operation,

@@ -45,6 +45,11 @@ measure shared --compute-share 0.5
 holds "$(column compute_ms default/network.csv) == 0 && $(column compute_ms shared/network.csv) > 0"
 holds "$(column step_ms shared/network.csv) > $(column compute_ms shared/network.csv)"
 
+measure modes --buckets 0 4 --max-norm 1 --delay 0 1
+[ "$(grep -c SCAPE modes/network.csv)" -eq 4 ] || fail 'a run for each combination'
+[ "$(column run modes/network.csv)" = 'SCAPE 10 % delay=1 max_norm=1 buckets=4' ] ||
+  fail 'the name of a delayed run'
+
 refuse '3 is not one of 2, 4' --wire 3
 refuse '9 is not in' --lag 9
 refuse 'excludes' --compute 1 --compute-share 0.5

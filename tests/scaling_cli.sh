@@ -117,6 +117,12 @@ between 5.57 "$(cell in_place 'SCAPE 100 %' 64 reduce_scatter_ms)" 5.6
 between 9.57 "$(cell shared 'SCAPE 100 %' 64 reduce_scatter_ms)" 9.6
 between 4.055 "$(cell free 'SCAPE 100 %' 64 reduce_scatter_ms)" 4.057
 
+# Compute hides the round trips of a delayed step, and not those of a dense one.
+predict far --from 2 --to 2 --round-trip 100 --delay 1 --link 1e300
+between 0 "$(cell far 'SCAPE 10 %' 2 mask_ms)" 0
+between 50 "$(cell far 'dense bf16' 2 all_gather_ms)" 50.1
+refuse '--delay needs a --lag' --delay 1 --lag 2
+
 # Flags of c2d1980.
 predict alias --algorithm ring
 cmp -s alias/scaling.csv ring/scaling.csv || fail "--algorithm is not --route"

@@ -21,6 +21,7 @@ namespace scaling {
   auto const shard = (elements + ranks - 1) / ranks, received = (ranks - 1) * shard * value_bytes;
   auto within = on.network, between = on.network;
   within.link = between.inside = {};
+  within.round_trip = 0;
   auto const collective = [&](double bytes) {
     return 1e3 * std::max(within.exchange(ranks, bytes), between.exchange(ranks, bytes));
   };

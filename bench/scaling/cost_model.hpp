@@ -37,6 +37,8 @@ struct machine {
   //! With buckets in a hierarchy: weights and gradients are tensors of their own, so they are
   //! copied. Otherwise the weights are flat, and gradients are written into gradient_buffer().
   bool separate_tensors = false;
+  //! The host's backend, whose collectives are in flight together. NCCL runs them in turn.
+  bool host = false;
 
   //! Milliseconds of one of them.
   [[nodiscard]] double pass(double bytes) const noexcept {
@@ -127,8 +129,13 @@ struct step_prediction {
   if (o.skip_nonfinite) ms.check = pass(on.gradient_bytes * n) + travel(small);
   auto const packing = pass((on.gradient_bytes + 8.125) * n + values);
   auto const sending = own == 0 ? 0 : 1e3 * on.network.all_to_all(ranks, message);
-  auto const hidden = 1 - 1.0 / scape::detail::exchange_rounds(layout, o.chunks);
-  ms.reduce_scatter = packing + sending - hidden * std::min(packing, sending);
+  auto const rounds = scape::detail::exchange_rounds(layout, o.chunks);
+  ms.reduce_scatter = packing + sending - (1 - 1.0 / rounds) * std::min(packing, sending);
+  auto const trip = ranks > on.network.ranks_per_node ? 1e3 * on.network.round_trip / 2 : 0;
+  auto const further_trips = on.host ? (rounds - 1) / 2 : rounds - 1;
+  ms.reduce_scatter += further_trips * trip;
+  // The host packs twice where that is faster than waiting for the flags.
+  if (on.host && o.skip_nonfinite && o.lag > 0) ms.check -= std::max(0.0, trip - packing);
   auto const state_bytes = (keeps_weights ? 24 : 16) + (on.second_moment ? 8 : 0);
   ms.rebuild = shard_pass((4.125 + state_bytes * touched(8)) * shard + (ranks + 1) * message);
   if (o.max_norm > 0) {

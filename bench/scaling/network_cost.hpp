@@ -22,14 +22,19 @@ struct network_cost {
   int ranks_per_node = 1;
   link_cost inside = {};
   double per_peer = 0;  //!< seconds that an all-to-all spends on each peer in another node
+  //! Seconds between two nodes, on top of link.latency. Each round of a collective takes half of
+  //! it; an all-to-all has one round.
+  double round_trip = 0;
 
   [[nodiscard]] double exchange(int ranks, double bytes) const {
-    return scape::network_cost{link, way, ranks_per_node, inside}.exchange(ranks, bytes);
+    link_cost const far{link.latency + round_trip / 2, link.inverse_bandwidth};
+    return scape::network_cost{far, way, ranks_per_node, inside}.exchange(ranks, bytes);
   }
   //! Unlike a reduce-scatter it sums nothing within a node, so every message crosses the link.
   [[nodiscard]] double all_to_all(int ranks, double message) const {
     auto const local = std::min(ranks, ranks_per_node);
-    return exchange(ranks, 0) +
+    return scape::network_cost{link, way, ranks_per_node, inside}.exchange(ranks, 0) +
+           (ranks > local ? round_trip / 2 : 0) +
            std::max((local - 1) * message * inside.inverse_bandwidth,
                     (ranks - local) * (per_peer + message * link.inverse_bandwidth));
   }

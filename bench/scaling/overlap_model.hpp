@@ -27,6 +27,8 @@ struct bucket_costs {
   side_work select = {};  //!< the top-k and the mask's all-gather, after the last update
   //! Otherwise a late mask holds up only the side stream.
   bool backward_needs_mask = false;
+  //! Otherwise the updates precede the forward pass.
+  bool overlap_forward = true;
 };
 
 //! What each phase adds to the compute, of which the backward pass is two thirds. Compute is spread
@@ -39,11 +41,14 @@ struct bucket_costs {
 
   auto const updates = buckets * c.update.total();
   auto const forward_end =
-      std::max(c.update.total() + forward + delay(c.update), updates + forward / buckets);
+      c.overlap_forward
+          ? std::max(c.update.total() + forward + delay(c.update), updates + forward / buckets)
+          : updates + forward;
   ms.all_gather = forward_end - forward;
   // The top-k reads the residual, so the backward pass waits for it.
   auto const idle = forward_end - updates;
-  ms.select = std::max(on.contention * c.select.kernels, c.select.kernels - idle);
+  ms.select = on.host ? c.select.kernels
+                      : std::max(on.contention * c.select.kernels, c.select.kernels - idle);
 
   auto const backward_end = backward + buckets * c.add + delay(c.send);
   auto const first_ready = backward / buckets + c.add;
@@ -56,7 +61,7 @@ struct bucket_costs {
   return ms;
 }
 
-//! A step with options.buckets, and in C++ overlap_forward, on nodes of `local` ranks that sync
+//! A step with options.buckets, on nodes of `local` ranks that sync
 //! densely; 1 is flat sync. Besides those of predict(), these passes move bytes per element:
 //!
 //!     norm, add   g, and g + 8; in a hierarchy on the float sums of the rank's part
@@ -101,7 +106,13 @@ struct bucket_costs {
                  .norm = buckets * (one.milliseconds.rebuild - rule) + gather(p.bytes.control),
                  .update = {rule + one.milliseconds.all_gather, gather(one.bytes.weights)},
                  .select = {p.milliseconds.select, gather(p.bytes.mask)},
-                 .backward_needs_mask = local == 1 && o.lag == 1};
+                 .backward_needs_mask = local == 1 && o.lag == 1,
+                 .overlap_forward = o.overlap_forward && !on.host};
+  if (!c.overlap_forward) c.update.transfers = gather(p.bytes.weights) / buckets;  // they share one
+  // On the host the all-to-alls share one trip, and without a norm the flags share it too.
+  auto const shared_trip = on.host ? 1e3 * between.all_to_all(peers, 0) : 0;
+  c.send.transfers -= shared_trip;
+  if (on.host && o.max_norm == 0) c.norm = 0;
   if (local == 1) {
     c.add = add_and_pack;
   } else {
@@ -116,6 +127,7 @@ struct bucket_costs {
     }
   }
   p.milliseconds = exposed(on, c);
+  p.milliseconds.reduce_scatter += shared_trip;
   return p;
 }
 

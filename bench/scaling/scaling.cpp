@@ -15,8 +15,8 @@
 #include <vector>
 
 #include "cluster_model.hpp"
+#include "delay_model.hpp"
 #include "old_flags.hpp"
-#include "overlap_model.hpp"
 #include "prediction.hpp"
 #include "support/chart.hpp"
 #include "support/command_line.hpp"
@@ -32,14 +32,14 @@ using support::usage_error;
 constexpr char const* what_it_is =
     "A model, not a measurement: nothing here was timed. The global batch stays the same, so the "
     "compute of a rank falls with their number. Dense training overlaps its collectives with the "
-    "backward and forward passes. So does scape with --buckets; otherwise it overlaps only the "
-    "mask's all-gather. No communicator implements --route grid.";
+    "backward and forward passes. So does scape with --buckets or --delay; otherwise it overlaps "
+    "only the mask's all-gather. No communicator implements --route grid.";
 
 settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   settings s;
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 3600, inside_us = 3.4, memory_gb = 3400;
-  double peer_us = 1;
+  double peer_us = 1, round_trip_ms = 0;
   std::string way = "tree";
   std::map<std::string, route> const routes{{"ring", route::ring},
                                             {"direct", route::direct},
@@ -67,6 +67,8 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
       "data sheet of NDR InfiniBand", rate);
   add("--latency", &link_us, "us per message between nodes",
       "NCCL's own model of a ring, protocol Simple", latency);
+  add("--round-trip", &round_trip_ms, "ms of a round trip between nodes, on top of that",
+      "assumed: one site", latency);
   add("--route", &way, "how blocks travel: ring, direct, tree or grid (two hops)",
       "assumed: logarithmic latency, as with NCCL's PAT",
       support::one_of({"ring", "direct", "tree", "grid"}));
@@ -89,6 +91,8 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
       support::range(0, 1000));
   add("--buckets", &s.buckets, "buckets of scape's overlapped step; 0: no overlap", "the default",
       support::range(0, 1e5));
+  add("--delay", &s.delay, "steps by which scape applies its changes late", "the default",
+      support::one_of({"0", "1"}));
   add("--contention", &s.on.contention, "share of a side stream's kernel time that compute loses",
       "assumed: all of it", support::range(0, 1));
   options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
@@ -109,8 +113,12 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
     throw usage_error(fmt::format("--to {} is less than --from {}", s.to, s.from));
   }
   if (s.buckets > 0 && s.lag == 0) throw usage_error("--buckets needs a --lag of 1 or more");
-  if (s.buckets == 0 && options.given("--contention")) {
-    throw usage_error("--contention needs --buckets");
+  if (s.delay > 0 && s.lag != 1) throw usage_error("--delay needs a --lag of 1");
+  if (s.delay > 0 && s.on.separate_tensors)
+    throw usage_error("--separate-tensors is not in the model of --delay");
+  bool const overlaps = s.buckets > 0 || s.delay > 0;
+  if (!overlaps && options.given("--contention")) {
+    throw usage_error("--contention needs --buckets or --delay");
   }
   bool const node_buckets = s.buckets > 0 && !s.flat && s.on.network.ranks_per_node > 1;
   if (s.on.separate_tensors && !node_buckets) {
@@ -124,10 +132,11 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   s.on.network.link = {1e-6 * link_us, per_byte(link_gbits)};
   s.on.network.inside = {1e-6 * inside_us, per_byte(inside_gbits)};
   s.on.network.per_peer = 1e-6 * peer_us;
+  s.on.network.round_trip = 1e-3 * round_trip_ms;
   s.on.network.way = routes.at(way);
   for (auto& a : listed) {
     if (a.option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
-    if (a.option == "--contention" && s.buckets == 0) continue;
+    if (a.option == "--contention" && !overlaps) continue;
     bool const is_route = a.option == "--route";
     a.value = is_route ? way : options.value(a.option);
     if (options.given(a.option) || (is_route && options.given("--algorithm"))) {
@@ -163,15 +172,16 @@ std::vector<run> sweep(settings const& s) {
   add("dense bf16", [&](machine const& on, int p) { return predict_dense(on, s.elements, p, 2); });
   add("dense fp32", [&](machine const& on, int p) { return predict_dense(on, s.elements, p, 4); });
   for (double const d : s.densities) {
-    scape::sparse_optimizer_options const o{
-        .density = d, .max_norm = 1, .format = s.format, .lag = s.lag};
+    scape::sparse_optimizer_options const o{.density = d,
+                                            .max_norm = 1,
+                                            .format = s.format,
+                                            .lag = s.lag,
+                                            .buckets = s.buckets,
+                                            .overlap_forward = s.buckets > 0,
+                                            .delay = s.delay};
     add(fmt::format("SCAPE {:.6g} %", 100 * d), [&](machine const& on, int p) {
-      if (s.buckets > 0) {
-        auto const local = s.flat ? 1 : std::min(p, on.network.ranks_per_node);
-        return predict_buckets(on, s.elements, p, local, s.buckets, s.shape, o);
-      }
-      return s.flat ? predict(on, scape::layout(s.elements, p, s.shape), o)
-                    : predict_hierarchical(on, s.elements, p, s.shape, o);
+      auto const local = s.flat ? 1 : std::min(p, on.network.ranks_per_node);
+      return predict_step(on, s.elements, p, local, s.shape, o);
     });
   }
   return runs;

@@ -108,7 +108,8 @@ class Layers(Workload):
 
     def default_peers(self) -> Sequence[str]:
         overlapped = f"{SCAPE}:overlap_backward=True"
-        return [*self.kinds, overlapped, f"{overlapped},residual_dtype=bfloat16"]
+        further = ("residual_dtype=bfloat16", "delay=1")
+        return [*self.kinds, overlapped, *(f"{overlapped},{option}" for option in further)]
 
     def variants(self, folder: Path) -> Iterator[str]:
         size = self.args.size

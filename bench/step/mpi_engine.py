@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """The engine mpi runs the C++ program `network` (sources in mpi/), which has its own timing loop
 and needs no Python. Its peers are scape's C++ optimizer at density 1, in float32 and bfloat16, and
-at each --density. Options that are not known here go to it, such as --parameters and --compute.
+at each combination of --density, --buckets, --max-norm and --delay. Options that are not known here
+go to it, such as these, --parameters and --compute.
 It appends to network.csv in --out, and draws network.svg and network.html there.
 
-Its step is the median over steps and ranks. With "loopback", mpirun chooses the transport.
+Its step is the median over ranks and pairs of steps. With "loopback", mpirun chooses the transport.
 """
 
 from __future__ import annotations

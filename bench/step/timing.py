@@ -25,9 +25,15 @@ def over_ranks(value: float, device: torch.device) -> list[float]:
 
 
 def report_of(run: Run) -> dict[str, float]:
-    """scape's, which waits for the work that its last step left running."""
+    """scape's. Without a delay it waits for the work that the last step left running."""
     sparse = isinstance(run.optimizer, (scape.SparseAdamW, scape.SparseAdamS))
     return dict(run.optimizer.report()) if run.optimizer and sparse else {}
+
+
+def finish(run: Run) -> None:
+    """Waits for the work that scape's last step left running."""
+    if report_of(run) and run.optimizer:
+        run.optimizer.deliver()
 
 
 def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | None) -> list[float]:
@@ -47,7 +53,7 @@ def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | No
         synchronize()
         wall = time.perf_counter() - wall
         if traffic:
-            report_of(run)  # so that the mask's all-gather has started, and counts
+            finish(run)  # so that the mask's all-gather has started, and counts
     return [max(over_ranks(wall, device)), cpu]
 
 
@@ -69,7 +75,9 @@ def time_back_to_back(run: Run, warmup: int, count: int, device: torch.device) -
         torch.cuda.synchronize()
         cpu = wall  # NCCL's threads spin
         wall = [a.elapsed_time(b) for a, b in zip(events[warmup - 1 :], events[warmup:])]
-    return [max(over_ranks(statistics.median(wall), device)), statistics.median(cpu)]
+    # On a long link the ranks take turns at being ahead, so long and short steps alternate.
+    pairs = [(a + b) / 2 for a, b in zip(wall, wall[1:])] or wall
+    return [max(over_ranks(statistics.median(pairs), device)), statistics.median(cpu)]
 
 
 def phases_ms(run: Run, device: torch.device) -> list[float]:
@@ -120,7 +128,7 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
         warm = next(point for point in curve if point.step == warmup)
         received = (curve[-1].bytes - warm.bytes) / (steps - warmup)
     else:  # in a step of its own, because counting takes time
-        report_of(run)
+        finish(run)
         time_steps(run, 1, device, traffic)
         received = mean(traffic.received)
     return Result(

@@ -11,7 +11,7 @@
 #include <scape/optim/sparse_optimizer.hpp>
 #include <scape/workspace.hpp>
 
-#include "../bench/scaling/cluster_model.hpp"
+#include "../bench/scaling/delay_model.hpp"
 
 using doctest::Approx;
 using scaling::machine;
@@ -137,4 +137,22 @@ TEST_CASE("hierarchical sync divides the all-to-all's time on the link by the ra
   auto const nodes = scaling::predict_hierarchical(on, 1 << 24, 64, {}, {});
   CHECK(flat.milliseconds.reduce_scatter == Approx(8 * nodes.milliseconds.reduce_scatter));
   CHECK(flat.milliseconds.all_gather == Approx(nodes.milliseconds.all_gather));
+}
+
+TEST_CASE("a step waits for three trips, for two without clipping, and with a delay for none") {
+  machine on{
+      .compute = 1, .network = {.way = scaling::route::direct, .round_trip = 2e-3}, .host = true};
+  auto const trips = [&](sparse_optimizer_options const& options) {
+    return scaling::predict_step(on, 1 << 22, 4, 1, {}, options).milliseconds.total();
+  };
+  for (int const buckets : {0, 1, 8}) {
+    CHECK(trips({.max_norm = 1, .buckets = buckets}) == Approx(3));
+    CHECK(trips({.buckets = buckets}) == Approx(2));
+    CHECK(trips({.max_norm = 1, .buckets = buckets, .delay = 1}) == 0);
+  }
+  on.compute = 1e-3;  // hides one trip
+  CHECK(trips({.max_norm = 1, .delay = 1}) == Approx(2));
+  on.host = false;  // the flags, the second chunk and a delayed mask take their turns
+  CHECK(trips({.max_norm = 1}) == Approx(5));
+  CHECK(trips({.max_norm = 1, .delay = 1}) == Approx(3));
 }

@@ -31,6 +31,9 @@ int main(int argc, char** argv) {
               }});
   options.add("--parameters", &s.elements, "parameters", range(1, 0x1p33));
   options.add("--density", &s.densities, "densities of the sparse runs", range(0, 1));
+  options.add("--buckets", &s.buckets, "their buckets; 0: step()", range(0, 1024));
+  options.add("--max-norm", &s.max_norms, "their clip limits; 0: none", range(0, 1e30));
+  options.add("--delay", &s.delays, "their delays", range(0, 1));
   options.add("--compute", &s.compute, "ms of a sleep for forward and backward", range(0, 1e6));
   options.add("--steps", &s.steps, "timed steps of a run, at most", range(1, 10000));
   options.add("--seconds", &s.seconds, "of a run, after which fewer steps will do", range(0, 1e6));

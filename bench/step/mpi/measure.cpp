@@ -12,7 +12,6 @@
 #include <functional>
 #include <iterator>
 #include <span>
-#include <thread>
 #include <utility>
 #include <vector>
 
@@ -22,7 +21,7 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
 
-#include "scaling/cost_model.hpp"
+#include "scaling/delay_model.hpp"
 #include "step_function.hpp"
 
 namespace network {
@@ -47,6 +46,44 @@ double received_bytes() {
   return sum;
 }
 
+std::vector<scape::sparse_optimizer_options> sparse_runs(settings const& s) {
+  std::vector<scape::sparse_optimizer_options> runs;
+  for (auto const density : s.densities) {
+    for (auto const delay : s.delays) {
+      for (auto const max_norm : s.max_norms) {
+        for (auto const buckets : s.buckets) {
+          runs.push_back({.density = density,
+                          .ramp_steps = 0,
+                          .max_norm = static_cast<float>(max_norm),
+                          .buckets = static_cast<int>(buckets),
+                          .delay = static_cast<int>(delay)});
+          s.old.apply(runs.back());
+        }
+      }
+    }
+  }
+  return runs;
+}
+
+std::string name_of(scape::sparse_optimizer_options const& o) {
+  auto name = fmt::format("SCAPE {:.6g} %", 100 * o.density);
+  if (o.delay > 0) name += fmt::format(" delay={}", o.delay);
+  if (o.max_norm > 0) name += fmt::format(" max_norm={}", o.max_norm);
+  if (o.buckets > 0) name += fmt::format(" buckets={}", o.buckets);
+  return name;
+}
+
+// With a tensor per bucket.
+scape::layout layout_of(std::int64_t elements, int ranks, int buckets) {
+  auto const count = std::clamp<std::int64_t>(buckets, 1, elements);
+  std::vector<scape::parameter_span> tensors;
+  for (std::int64_t t = 0; t < count; ++t) {
+    auto const begin = elements * t / count, end = elements * (t + 1) / count;
+    tensors.push_back({.name = std::to_string(t), .offset = begin, .length = end - begin});
+  }
+  return {elements, ranks, std::move(tensors)};
+}
+
 class trainer {
  public:
   trainer(scape::mpi_communicator& comm, settings const& s)
@@ -61,9 +98,9 @@ class trainer {
   // The dense runs and the sparse ones.
   void run(std::function<void(measurement const&)> const& done) {
     auto on = calibrated();
-    scape::layout const layout(s_.elements, comm_->size());
     auto const time = [&](std::string name, scape::sparse_optimizer_options const& options,
                           bool masks = true) {
+      auto const layout = layout_of(s_.elements, comm_->size(), options.buckets);
       on.compute = s_.compute / 1e3;
       auto m = steps(masks ? make_step(*comm_, layout, options)
                            : make_step_without_masks(*comm_, layout, options),
@@ -74,8 +111,8 @@ class trainer {
       m.run = std::move(name);
       m.density = options.density;
       m.compute = s_.compute;
-      m.predicted = predict(on, layout, options).total();
-      m.latency = on.network.link.latency;
+      m.predicted = predict_step(on, s_.elements, m.hosts, 1, {}, options).total();
+      m.latency = on.network.round_trip / 2;
       m.bandwidth = 1 / on.network.link.inverse_bandwidth;
       return m;
     };
@@ -88,27 +125,19 @@ class trainer {
     done(time("dense fp32", dense));
     dense.format = scape::wire::bfloat16;
     done(time("dense bf16", dense));
-    for (auto const density : s_.densities) {
-      scape::sparse_optimizer_options sparse{
-          .density = density, .ramp_steps = 0, .format = scape::wire::float4};
-      s_.old.apply(sparse);
+    for (auto const& sparse : sparse_runs(s_)) {
       bool const masks = s_.old.gathers_masks();
-      auto const* const suffix = masks ? "" : " without mask gather";
-      done(time(fmt::format("SCAPE {:.6g} %{}", 100 * density, suffix), sparse, masks));
+      done(time(name_of(sparse) + (masks ? "" : " without mask gather"), sparse, masks));
     }
   }
 
  private:
   measurement steps(step_function const& optimizer_step, int lag) {
     host_context const ctx;
-    auto const step = [&] {
-      if (s_.compute > 0) {
-        std::this_thread::sleep_for(std::chrono::duration<double, std::milli>(s_.compute));
-      }
-      return optimizer_step(weights_, gradient_);
-    };
-    // The first steps are dense; the one after the next finds out how many the time allows.
-    for (int t = 0; t <= std::max(lag, 1); ++t) step();
+    auto const step = [&] { return optimizer_step(weights_, gradient_, milliseconds(s_.compute)); };
+    // The first steps are dense, and it takes a few to notice a long link. The one after them finds
+    // out how many the time allows.
+    for (int t = 0; t <= std::max(lag, 3); ++t) step();
     auto const one = clock::now();
     step();
     auto const slowest = std::ranges::max(scape::gather(ctx, *comm_, milliseconds_since(one)));
@@ -131,8 +160,10 @@ class trainer {
     own.counted = received_bytes() - before;
 
     measurement result;
-    std::vector<double> all;  // of each step on each rank: a rank's add up to the run's time
-    for (auto const time : times) {
+    // Means of two steps in a row, since on a long link the ranks take turns at being ahead.
+    std::vector<double> all;
+    for (std::size_t t = 0; t < times.size(); ++t) {
+      auto const time = (times[t] + times[(t + 1) % times.size()]) / 2;
       std::ranges::copy(scape::gather(ctx, *comm_, time), std::back_inserter(all));
     }
     std::ranges::nth_element(all, all.begin() + std::ssize(all) / 2);
@@ -149,14 +180,30 @@ class trainer {
     return result;
   }
 
+  // Seconds. Ranks leave a barrier up to a trip apart, which calibrate() counts as latency. It
+  // cancels over two all-gathers in a row.
+  double round_trip() {
+    std::array<double, 5> seconds = {};
+    for (auto& pair : seconds) {
+      auto const start = clock::now();
+      for (int i = 0; i < 2; ++i) static_cast<void>(scape::gather({}, *comm_, i));
+      pair = milliseconds_since(start) / 1e3;
+    }
+    std::ranges::sort(seconds);
+    return seconds[seconds.size() / 2];
+  }
+
   // Latency and bandwidth of the network, and the machine's while all ranks use it: the bytes of a
   // step of a rank alone, as the model counts them, over the time of its phases.
   scaling::machine calibrated() {
-    scaling::machine on{.memory_bandwidth = 1e3};  // a byte per millisecond
+    // A byte per millisecond. The compute is a sleep, so nothing contends with it.
+    scaling::machine on{.memory_bandwidth = 1e3, .contention = 0, .host = true};
     auto const way = scaling::route::direct;
     on.network.way = way;
     // The largest ones are beyond what a link's queues take at once.
     on.network.link = scaling::calibrate({}, *comm_, way, {1 << 8, 1 << 18, 1 << 20, 1 << 24}, 3);
+    on.network.link.latency = 0;
+    on.network.round_trip = round_trip();
     scape::layout const alone(s_.elements, 1);
     scape::self_communicator self;
     using optimizer = scape::sparse_optimizer<scape::adams, scape::self_communicator>;

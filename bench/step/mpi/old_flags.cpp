@@ -77,6 +77,8 @@ void old_flags::add_to(support::command_line& options) {
   options.add_hidden("--masks", &masks);
   options.add_hidden("--no-masks", &no_masks);
   options.excludes("--no-masks", "--masks");
+  options.excludes("--no-masks", "--buckets");
+  options.excludes("--no-masks", "--delay");
 }
 
 void old_flags::apply(scape::sparse_optimizer_options& options) const {
@@ -92,8 +94,8 @@ step_function make_step_without_masks(scape::mpi_communicator& comm, scape::layo
   };
   auto const s = std::make_shared<state>(state{without_masks(comm), {}});
   s->step = make_step(s->comm, layout, options);
-  return [s](std::span<float> weights, std::span<float> gradient) {
-    auto report = s->step(weights, gradient);
+  return [s](std::span<float> weights, std::span<float> gradient, milliseconds compute) {
+    auto report = s->step(weights, gradient, compute);
     s->comm.end_step(report);
     return report;
   };

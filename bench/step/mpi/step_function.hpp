@@ -4,9 +4,13 @@
 //! @file
 //! An optimizer with its memory, as the function that the timing loop calls.
 
+#include <chrono>
+#include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <span>
+#include <thread>
 
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>
@@ -14,8 +18,25 @@
 
 namespace network {
 
-using step_function =
-    std::function<scape::step_report(std::span<float> weights, std::span<float> gradient)>;
+using milliseconds = std::chrono::duration<double, std::milli>;
+
+//! Sleeps for `compute` in place of the forward and backward pass, and steps.
+using step_function = std::function<scape::step_report(
+    std::span<float> weights, std::span<float> gradient, milliseconds compute)>;
+
+//! Two thirds of the compute are the backward pass, which yields one tensor after the other.
+template <class Optimizer>
+void add_gradients(Optimizer& opt, scape::host_context const& ctx, scape::layout const& layout,
+                   std::span<float> gradient, milliseconds compute) {
+  auto const& tensors = layout.spans();
+  std::this_thread::sleep_for(compute / 3);
+  for (auto t = tensors.size(); t-- > 0;) {
+    std::this_thread::sleep_for(compute * 2 / 3 / tensors.size());
+    opt.add_gradient(ctx, static_cast<std::int64_t>(t),
+                     gradient.subspan(static_cast<std::size_t>(tensors[t].offset),
+                                      static_cast<std::size_t>(tensors[t].length)));
+  }
+}
 
 //! `comm` and `layout` must outlive the result.
 template <scape::communicator C>
@@ -30,9 +51,16 @@ template <scape::communicator C>
     scape::host_buffer storage, scratch;
     optimizer opt;
   };
-  return [s = std::make_shared<state>(comm, layout, options)](std::span<float> weights,
-                                                              std::span<float> gradient) {
-    return s->opt.step({s->scratch.bytes()}, weights, gradient, {.lr = 1e-3F});
+  return [s = std::make_shared<state>(comm, layout, options), &layout, buckets = options.buckets](
+             std::span<float> weights, std::span<float> gradient, milliseconds compute) {
+    scape::host_context const ctx{s->scratch.bytes()};
+    s->opt.set_arguments(ctx, {.lr = 1e-3F});
+    if (buckets > 0) {
+      add_gradients(s->opt, ctx, layout, gradient, compute);
+      return s->opt.finish_step(ctx, weights);
+    }
+    std::this_thread::sleep_for(compute);
+    return s->opt.step(ctx, weights, gradient);
   };
 }
 

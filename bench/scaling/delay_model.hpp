@@ -1,0 +1,60 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Predicts a step with options.delay, whose exchange and update run beside the next one's compute.
+
+#include <algorithm>
+#include <cstdint>
+
+#include "cluster_model.hpp"
+#include "overlap_model.hpp"
+
+namespace scaling {
+
+//! On nodes of `local` ranks that sync densely; 1 is flat sync. The trainer waits for the passes
+//! over gradient and weights, and for the collectives within a node. `rebuild` is what the kernels
+//! beside the compute take from it, and `mask` the wait for a step that is still in flight.
+[[nodiscard]] inline step_prediction predict_delayed(machine const& on, std::int64_t elements,
+                                                     int ranks, int local,
+                                                     scape::layout_options const& shape,
+                                                     scape::sparse_optimizer_options const& o) {
+  auto offline = on;  // gives the times of the kernels and of the node's collectives
+  offline.network = {.way = on.network.way, .ranks_per_node = local, .inside = on.network.inside};
+  auto p = predict_hierarchical(offline, elements, ranks, shape, o);
+  auto& ms = p.milliseconds;
+
+  auto between = on.network;
+  if (local > 1) between.ranks_per_node = 1;
+  auto const peers = ranks / local;
+  auto const gather = [&](std::int64_t bytes) {
+    return 1e3 * between.exchange(peers, static_cast<double>(bytes));
+  };
+  auto const message = static_cast<double>(p.bytes.values) / std::max(1, peers - 1);
+  side_work beside{ms.rebuild + ms.select, 1e3 * between.all_to_all(peers, message) +
+                                               gather(p.bytes.weights + p.bytes.mask)};
+  if (o.max_norm > 0 || !on.host) beside.transfers += gather(p.bytes.control);
+  if (p.bytes.mask > 0 && !on.host) beside.transfers += gather(0);
+
+  // The own shard's selected weights are copied, and get their changes with the other shards.
+  auto const shard = static_cast<double>(elements) / ranks;
+  ms.all_gather +=
+      on.pass((12 * touched_sectors(p.density, 8, shape.block_length) + 4 * p.density) * shard);
+  ms.select = 0;
+  ms.rebuild = on.contention * beside.kernels;
+  ms.mask = std::max(0.0, beside.total() - p.compute - ms.rebuild);
+  return p;
+}
+
+//! A step in the mode that the options choose, with `local` as above.
+[[nodiscard]] inline step_prediction predict_step(machine const& on, std::int64_t elements,
+                                                  int ranks, int local,
+                                                  scape::layout_options const& shape,
+                                                  scape::sparse_optimizer_options const& o) {
+  if (o.delay > 0) return predict_delayed(on, elements, ranks, local, shape, o);
+  if (o.buckets > 0) return predict_buckets(on, elements, ranks, local, o.buckets, shape, o);
+  return local == 1 ? predict(on, scape::layout(elements, ranks, shape), o)
+                    : predict_hierarchical(on, elements, ranks, shape, o);
+}
+
+}  // namespace scaling

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """One step of one or several optimizers: its collectives, their order, and what all share.
 
-A delayed step has the same phases. Its call delivers the last step's changes and hands the gradients
-over; its tail, from the exchange to the top-k, runs beside the next step.
+A delayed step has the same phases. Its call delivers the last step's changes and hands the
+gradients over; its tail, from the exchange to the top-k, runs beside the next step.
 """
 
 from __future__ import annotations

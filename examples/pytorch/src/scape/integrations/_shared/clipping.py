@@ -87,8 +87,8 @@ class DeferredClipping:
         """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
         clips and sends the whole gradient unquantized, `finish` writes the exact norm into it.
 
-        The estimate waits for the other ranks. So a delayed step gets the norm of the last step that
-        was delivered, which `finish` brings up to date."""
+        The estimate waits for the other ranks. So a delayed step gets the norm of the last step
+        that was delivered, which `finish` brings up to date."""
         self.check()
         self._norm_is_late = _host.delays(self._optimizer)
         if self._norm_is_late:

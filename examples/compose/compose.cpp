@@ -4,6 +4,7 @@
 
 #include <cstdio>
 #include <exception>
+#include <utility>
 #include <vector>
 
 #include <scape/scape.hpp>
@@ -13,35 +14,40 @@
 
 namespace {
 
-template <class Optimizer>
-std::vector<float> train(Optimizer& optimizer, int rank) {
-  std::vector<float> weights(compose::parameters), gradient(compose::parameters);
-  for (int step = 0; step < compose::steps; ++step) {
-    for (unsigned i = 0; i < weights.size(); ++i)
-      gradient[i] = compose::gradient_of(weights[i], i, rank, step);
-    optimizer.step(weights, gradient, {.lr = compose::lr, .weight_decay = compose::weight_decay});
-  }
-  optimizer.synchronize();
-  return weights;
-}
-
 template <class Rule>
-void run(scape::thread_communicator& comm) {
-  auto const options = compose::options();
+void run(scape::thread_communicator& comm, int delay) {
+  auto const options = compose::options(delay);
   scape::layout const layout(compose::parameters, comm.size(),
                              scape::layout_options{.balance = options.density});
   compose::composed_adam<Rule, scape::thread_communicator> composed(
       {}, comm, layout, options.density, options.format);
-  auto const weights = train(composed, comm.rank());
   auto library = scape::make_optimizer<Rule>(comm, layout, options);
-  compose::compare(Rule::name, comm.rank(), weights, train(library, comm.rank()));
+
+  std::vector<float> weights(compose::parameters), gradient(compose::parameters);
+  auto const backward = [&](int step) {
+    for (unsigned i = 0; i < weights.size(); ++i)
+      gradient[i] = compose::gradient_of(weights[i], i, comm.rank(), step);
+  };
+  delay > 0 ? compose::train_delayed(composed, weights, gradient, backward)
+            : compose::train(composed, weights, gradient, backward);
+  composed.synchronize();
+  auto const result = std::exchange(weights, std::vector<float>(compose::parameters));
+
+  compose::train(library, weights, gradient, backward);
+  library.deliver(weights);
+  library.synchronize();
+  compose::compare(Rule::name, comm.rank(), result, weights, delay);
 }
 
 }  // namespace
 
 int main() try {
-  scape::run_threads(4, run<scape::adams>);
-  scape::run_threads(4, run<scape::adamw>);
+  scape::run_threads(4, [](scape::thread_communicator& comm) {
+    for (int const delay : {0, 1}) {
+      run<scape::adams>(comm, delay);
+      run<scape::adamw>(comm, delay);
+    }
+  });
 } catch (std::exception const& error) {
   std::fprintf(stderr, "%s\n", error.what());
   return 1;

@@ -47,15 +47,15 @@ struct model {
   thrust::device_vector<float> weights = thrust::device_vector<float>(compose::parameters);
   thrust::device_vector<float> gradient = thrust::device_vector<float>(compose::parameters);
 
-  template <class Optimizer>
-  std::vector<float> train(Optimizer& optimizer, int rank, cudaStream_t stream) {
+  //! Calls loop(backward pass), from weights of zero.
+  template <class Optimizer, class Loop>
+  std::vector<float> train(Optimizer& optimizer, int rank, cudaStream_t stream, Loop const& loop) {
     constexpr unsigned threads = 256, blocks = (compose::parameters + threads - 1) / threads;
     check(cudaMemsetAsync(weights.data().get(), 0, weights.size() * sizeof(float), stream));
-    for (int step = 0; step < compose::steps; ++step) {
+    loop([&](int step) {
       backward<<<blocks, threads, 0, stream>>>(weights.data().get(), gradient.data().get(), rank,
                                                step);
-      optimizer.step(weights, gradient, {.lr = compose::lr, .weight_decay = compose::weight_decay});
-    }
+    });
     optimizer.synchronize();  // Thrust copies on the default stream, which does not wait for ours
     std::vector<float> result(weights.size());
     thrust::copy(weights.begin(), weights.end(), result.begin());
@@ -64,10 +64,10 @@ struct model {
 };
 
 template <class Rule>
-void run(ncclComm_t trainers_own) {
+void run(ncclComm_t trainers_own, int delay) {
   scape::nccl_communicator_ref comm(trainers_own);  // borrows it, and never destroys it
   scape::cuda_stream const stream;
-  auto const options = compose::options();
+  auto const options = compose::options(delay);
   scape::layout const layout(compose::parameters, comm.size(),
                              scape::layout_options{.balance = options.density});
   model net;
@@ -75,9 +75,15 @@ void run(ncclComm_t trainers_own) {
   compose::composed_adam<Rule, scape::nccl_communicator_ref> composed(
       scape::cuda_context(stream.get(), {}), comm, layout, options.density, options.format);
   try {
-    auto const weights = net.train(composed, comm.rank(), stream.get());
-    compose::compare(Rule::name, comm.rank(), weights,
-                     net.train(library, comm.rank(), stream.get()));
+    auto const weights = net.train(composed, comm.rank(), stream.get(), [&](auto const& pass) {
+      delay > 0 ? compose::train_delayed(composed, net.weights, net.gradient, pass)
+                : compose::train(composed, net.weights, net.gradient, pass);
+    });
+    auto const expected = net.train(library, comm.rank(), stream.get(), [&](auto const& pass) {
+      compose::train(library, net.weights, net.gradient, pass);
+      library.deliver(net.weights);
+    });
+    compose::compare(Rule::name, comm.rank(), weights, expected, delay);
   } catch (std::exception const& error) {
     fail(error);  // before cudaFree waits for a collective that cannot end
   }
@@ -87,8 +93,9 @@ void rank_main(ncclUniqueId id, int rank, int ranks) try {
   check(cudaSetDevice(rank));
   ncclComm_t comm = nullptr;
   check(ncclCommInitRank(&comm, ranks, id, rank));
-  run<scape::adams>(comm);
-  run<scape::adamw>(comm);
+  run<scape::adams>(comm, /*delay=*/0);
+  run<scape::adamw>(comm, /*delay=*/0);
+  run<scape::adamw>(comm, /*delay=*/1);
   check(ncclCommDestroy(comm));
 } catch (std::exception const& error) {
   fail(error);

@@ -5,11 +5,22 @@
 //! AdamS or AdamW from scape's five primitives, with a lag of 1, for any communicator. It gives
 //! bitwise the weights of sparse_optimizer, which adds sparsity warm-up, clipping, skipping of
 //! non-finite steps and checkpoints. The layout has one parameter group and no frozen spans.
+//!
+//! step() waits for the network. A trainer that calls its three parts in this order hides the
+//! transfers, and gets the weights of options.delay = 1:
+//!
+//!     forward pass     beside it, the last step's all-to-all
+//!     update(weights)
+//!     backward pass    beside it, the all-gathers of that step's changes and of the next mask
+//!     deliver()
+//!     send(gradient, arguments)
 
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
+#include <stdexcept>
 #include <vector>
 
 #include <scape/scape.hpp>
@@ -17,6 +28,8 @@
 #include <thrust/device_vector.h>
 #include <scape/scape.cuh>
 #endif
+
+#include "side_stream.hpp"
 
 namespace compose {
 
@@ -70,9 +83,9 @@ class composed_adam {
         mask_words_(static_cast<std::size_t>(mask_ring::storage_words(layout, lag))),
         scratch_(std::max({scape::partitioned_topk_mask_bytes<context>(layout),
                            mask_ring::scratch_bytes(layout),
-                           scape::sparse_reduce_scatter_bytes<context>(layout, full_plan_, format),
-                           scape::single_buffer_moment_rebuild_bytes<context>(layout),
-                           scape::sparse_all_gather_bytes<context>(layout, full_plan_, format)})),
+                           scape::single_buffer_moment_rebuild_bytes<context>(layout)})),
+        messages_(std::max(scape::sparse_reduce_scatter_bytes<context>(layout, full_plan_, format),
+                           scape::sparse_all_gather_bytes<context>(layout, full_plan_, format))),
         masks_(layout, comm.rank(), lag, mask_words_) {
     ctx_.scratch = span<std::byte>(scratch_);
     state_.m = span<float>(m_);
@@ -89,25 +102,40 @@ class composed_adam {
   //! Collective. Takes this rank's own gradient, and updates its copy of all weights.
   void step(span<float> weights, span<float const> gradient,
             scape::group_arguments const& arguments) {
-    auto const& plan = step_ == 0 ? full_plan_ : sparse_plan_;
-    auto const k = static_cast<std::size_t>(plan.counts[static_cast<std::size_t>(comm_.rank())]);
-    auto const sums = span<float>(sums_).first(k), updated = span<float>(updated_).first(k);
+    send(gradient, arguments);
+    update(weights);
+    deliver();
+  }
 
-    // 1. This step's mask was gathered during the forward and backward pass.
+  //! Starts the all-to-all. `gradient` stays as it is until update().
+  void send(span<float const> gradient, scape::group_arguments const& arguments) {
+    if (reducing_ || gathering_) throw std::logic_error("send() before update() and deliver()");
+    // 1. This step's mask was gathered during the backward pass.
     auto const mask = masks_.wait(ctx_, step_);
 
     // 2. The owners receive the sums under the mask. Error feedback keeps everything else.
-    scape::sparse_reduce_scatter(ctx_, comm_, layout_, plan, mask, gradient, residual_,
-                                 schedule_.gradient_coefficient(), sums, format_);
+    reducing_ = scape::sparse_reduce_scatter_start(beside(), comm_, layout_, plan(), mask, gradient,
+                                                   residual_, schedule_.gradient_coefficient(),
+                                                   packed(sums_), format_);
+    schedule_.set(ctx_, arguments);
+    gradient_ = own(gradient);
+  }
+
+  //! Waits for what was sent, if anything, and starts the all-gathers. Until deliver(), the trainer
+  //! may read `weights` but not write them.
+  void update(span<float> weights) {
+    if (!reducing_) return;
+    reducing_->wait(ctx_);
+    reducing_.reset();
 
     // 3. Each owner rebuilds its moments from that one buffer and computes new weights.
-    schedule_.set(ctx_, arguments);
-    scape::single_buffer_moment_rebuild<Rule>(ctx_, schedule_, masks_.local(step_), sums, state_,
-                                              own(gradient), own(weights), updated);
+    scape::single_buffer_moment_rebuild<Rule>(ctx_, schedule_, masks_.local(step_), packed(sums_),
+                                              state_, gradient_, own(weights), packed(updated_));
 
-    // 4. All ranks apply the quantized changes. The owner keeps the quantization error.
-    scape::sparse_all_gather(ctx_, comm_, layout_, plan, mask, updated, weights, format_,
-                             scape::gather_mode::delta, state_.weight_residual);
+    // 4. The quantized changes travel to all ranks. The owner keeps the quantization error.
+    gathering_ = scape::sparse_all_gather_start(
+        beside(), comm_, layout_, plan(), masks_.global(step_), packed(updated_), weights, format_,
+        scape::gather_mode::delta, state_.weight_residual);
 
     // 5. Each owner selects its top-k, overdue coordinates first, and starts gathering that mask.
     ++step_;
@@ -117,13 +145,28 @@ class composed_adam {
     masks_.start(ctx_, comm_, step_, sparse_plan_);
   }
 
-  //! Waits for everything in flight; call it before the optimizer is destroyed.
+  //! Applies the changes in flight, if any, to the weights that update() was given.
+  void deliver() {
+    if (gathering_) gathering_->wait(ctx_);
+    gathering_.reset();
+  }
+
+  //! After step() or deliver(), waits for the rest; call it before the optimizer is destroyed.
   void synchronize() {
     masks_.wait_all(ctx_);
     scape::synchronize(ctx_, comm_);
   }
 
  private:
+  [[nodiscard]] context beside() { return side_.after(ctx_, span<std::byte>(messages_)); }
+  [[nodiscard]] scape::send_plan const& plan() const {
+    return step_ == 0 ? full_plan_ : sparse_plan_;
+  }
+  //! One value for each selected element of this rank's shard.
+  [[nodiscard]] std::span<float> packed(vector<float>& buffer) const {
+    auto const count = plan().counts[static_cast<std::size_t>(comm_.rank())];
+    return span<float>(buffer).first(static_cast<std::size_t>(count));
+  }
   //! This rank's shard of a vector.
   template <class T>
   [[nodiscard]] std::span<T> own(std::span<T> all) const {
@@ -140,10 +183,14 @@ class composed_adam {
   vector<float> residual_, m_, v_, weight_residual_, sums_, updated_;
   vector<std::uint16_t> age_;
   vector<scape::mask_word> mask_words_;
-  vector<std::byte> scratch_;
+  vector<std::byte> scratch_, messages_;  // the latter is the scratch of the collective in flight
   mask_ring masks_;
   scape::moment_state state_;
   std::int64_t step_ = 0;
+  std::span<float const> gradient_;
+  side_stream<context> side_;
+  std::optional<scape::reduce_scatter_handle<Comm>> reducing_;
+  std::optional<scape::all_gather_handle<Comm>> gathering_;
 };
 
 }  // namespace compose

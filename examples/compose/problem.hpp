@@ -20,8 +20,8 @@ inline constexpr std::int64_t parameters = 5000;
 inline constexpr int steps = 40;
 inline constexpr float lr = 3e-2F, weight_decay = 0.01F;
 
-inline scape::sparse_optimizer_options options() {
-  return {.density = 0.1, .ramp_steps = 0, .format = scape::wire::float4};
+inline scape::sparse_optimizer_options options(int delay = 0) {
+  return {.density = 0.1, .ramp_steps = 0, .format = scape::wire::float4, .delay = delay};
 }
 
 //! The noise differs by element, rank and step.
@@ -31,10 +31,34 @@ SCAPE_HOST_DEVICE inline float gradient_of(float weight, unsigned element, int r
   return weight - 1.5F + static_cast<float>(hash >> 16) * 0x1p-16F;
 }
 
+//! backward(step) writes the gradient at the present weights.
+template <class Optimizer, class Vector, class Backward>
+void train(Optimizer& optimizer, Vector& weights, Vector& gradient, Backward const& backward) {
+  for (int step = 0; step < steps; ++step) {
+    backward(step);
+    optimizer.step(weights, gradient, {.lr = lr, .weight_decay = weight_decay});
+  }
+}
+
+//! The same with the parts of composed_adam's step, one step late.
+template <class Composed, class Vector, class Backward>
+void train_delayed(Composed& optimizer, Vector& weights, Vector& gradient,
+                   Backward const& backward) {
+  for (int step = 0; step < steps; ++step) {
+    // A model's forward pass goes here.
+    optimizer.update(weights);
+    backward(step);
+    optimizer.deliver();
+    optimizer.send(gradient, {.lr = lr, .weight_decay = weight_decay});
+  }
+  optimizer.update(weights);
+  optimizer.deliver();
+}
+
 //! Prints the loss on rank 0. Throws if the two optimizers differ by a bit.
 inline void compare(std::string_view rule, int rank, std::span<float const> composed,
-                    std::span<float const> library) {
-  std::string const name(rule);
+                    std::span<float const> library, int delay = 0) {
+  auto const name = std::string(rule) + (delay > 0 ? ", delayed" : "");
   if (std::memcmp(composed.data(), library.data(), composed.size_bytes()) != 0) {
     throw std::runtime_error(name + ": the weights differ from sparse_optimizer's");
   }

@@ -143,6 +143,7 @@ def check_module(module: str, arguments: list[str]) -> Iterator[str]:
     main = ROOT.joinpath(*module.split("."), "__main__.py")
     if main.exists():
         passed_on = [ROOT / "examples/pytorch/train.py"] if "gpt" in arguments else []
+        passed_on += [main.parent / "mpi/main.cpp"] if "mpi" in arguments else []
         yield from missing_flags(module, arguments, read([*main.parent.glob("*.py"), *passed_on]))
     elif module not in EXTERNAL_MODULES:
         yield f"there is no module {module}"

@@ -37,9 +37,7 @@ def exchanges():
         return memoryview(bytearray(source.randbytes(size)))
 
     def start(i):
-        targets = [
-            memoryview(bytearray(len(message(i, peer, rank)))) for peer in range(3)
-        ]
+        targets = [memoryview(bytearray(len(message(i, peer, rank)))) for peer in range(3)]
         return (
             i,
             targets,
@@ -53,9 +51,7 @@ def exchanges():
         transfer.wait()
         assert all(targets[peer] == message(i, peer, rank) for peer in box.peers)
 
-    kept = random.Random(rank).sample(
-        [*map(start, range(4 * mailbox.SLOTS))], 3 * mailbox.SLOTS
-    )
+    kept = random.Random(rank).sample([*map(start, range(4 * mailbox.SLOTS))], 3 * mailbox.SLOTS)
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(finish, kept))
     del kept
@@ -68,10 +64,7 @@ def test_exchanges_of_any_length_end_in_any_order_or_are_dropped(ranks):
 
 
 def distances():
-    for limits, expected in (
-        ((60, 60), mailbox.NEAR_EAGER_BYTES),
-        ((60, 0), mailbox.EAGER_BYTES),
-    ):
+    for limits, expected in (((60, 60), mailbox.NEAR_EAGER_BYTES), ((60, 0), mailbox.EAGER_BYTES)):
         mailbox.NEAR_SECONDS = limits[dist.get_rank()]
         box = mailbox.mailbox_of(dist.new_group())
         box.connect()
@@ -116,9 +109,7 @@ def failure(how, all_have_raised):
         mailbox.mailbox_of(group)._options._timeout = timedelta(seconds=0.2)
     if how == "is late" and odd:
         time.sleep(1)
-    with pytest.raises(
-        RuntimeError, match="another rank is gone or late, or does not make this"
-    ):
+    with pytest.raises(RuntimeError, match="another rank is gone or late, or does not make this"):
         for _ in range(3):
             agree(group, [1] * (1 + (odd and how == "differs")))
     all_have_raised.wait(60)

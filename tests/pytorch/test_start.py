@@ -25,12 +25,8 @@ def connections(ranks_per_node):
         optimizer = ours(model, SPARSE, ranks_per_node=ranks_per_node)
     with logged() as in_steps:
         train(model, optimizer, 6)
-    if (
-        not machine.on_gpu()
-    ):  # on gloo, all kinds share the receives that a group's first posts
-        assert all(
-            mailbox_of(call.arguments["group"])._is_connected for call in in_steps
-        )
+    if not machine.on_gpu():  # on gloo, all kinds share the receives that a group's first posts
+        assert {mailbox_of(call.arguments["group"])._is_connected for call in in_steps} == {True}
         return
     new = {name for name, _ in kinds(in_steps) - kinds(at_start)}
     assert not new
@@ -38,9 +34,7 @@ def connections(ranks_per_node):
 
 
 @pytest.mark.parametrize("count, ranks_per_node", [(2, 1), (4, 2)])
-def test_every_kind_of_collective_has_run_before_the_first_step(
-    ranks, count, ranks_per_node
-):
+def test_every_kind_of_collective_has_run_before_the_first_step(ranks, count, ranks_per_node):
     ranks(count, connections, ranks_per_node)
 
 
@@ -48,17 +42,9 @@ def test_every_kind_of_collective_has_run_before_the_first_step(
 def test_subgroups_inherit_the_settings_of_nccl():
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     assert topology.inherited(options).config.net_name is None
-    options.config.max_ctas, options.config.net_name, options.group_name = (
-        8,
-        "IB",
-        "parent",
-    )
+    options.config.max_ctas, options.config.net_name, options.group_name = 8, "IB", "parent"
     copy = topology.inherited(options)
-    assert (copy.config.max_ctas, copy.config.net_name, copy.group_name) == (
-        8,
-        "IB",
-        "",
-    )
+    assert (copy.config.max_ctas, copy.config.net_name, copy.group_name) == (8, "IB", "")
     assert copy.is_high_priority_stream
 
 
@@ -66,9 +52,7 @@ def kernels():
     if machine.on_gpu():
         assert _core.device_problem() == ""
         return
-    causes = (
-        r"(built with CUDA \d+\.\d.* cannot run on this GPU|installed without CUDA)"
-    )
+    causes = r"(built with CUDA \d+\.\d.* cannot run on this GPU|installed without CUDA)"
     with pytest.raises(ValueError, match=causes + ".*Install scape again"):
         engine.expect_kernels()
 
@@ -96,9 +80,7 @@ def other_threads():
     for call in (lambda: core.read(state, stream), lambda: core.report(stream)):
         ran, gate = [], threading.Lock()
         gate.acquire()
-        thread = threading.Thread(
-            target=lambda ran=ran, gate=gate: ran.append(gate.acquire())
-        )
+        thread = threading.Thread(target=lambda ran=ran, gate=gate: ran.append(gate.acquire()))
         thread.start()
         gate.release()
         assert any(call() and ran for _ in range(100_000))

@@ -18,10 +18,7 @@ from torch import nn
 pytestmark = pytest.mark.gloo_only("NCCL has no mailbox")
 
 BUCKETED = {"overlap_backward": True}, {"residual_dtype": "bfloat16"}
-KINDS = [
-    {"buckets": None},
-    *({**kind, "buckets": count} for kind in BUCKETED for count in (1, 8)),
-]
+KINDS = [{"buckets": None}, *({**kind, "buckets": count} for kind in BUCKETED for count in (1, 8))]
 CASES = [{**kind, "max_grad_norm": norm} for kind in KINDS for norm in (1.0, None)]
 
 
@@ -91,14 +88,9 @@ def record_steps():
     for case, options in enumerate(CASES):
         # Without buckets, values travel beside the flags once those have been slow.
         pause = 0 if options["buckets"] else 0.005
-        mailbox.Transfer.wait = lambda self, pause=pause: (
-            time.sleep(pause),
-            wait(self),
-        )
+        mailbox.Transfer.wait = lambda self, pause=pause: (time.sleep(pause), wait(self))
         model = layers(8)
-        optimizer = scape.SparseAdamW(
-            model.parameters(), ramp_steps=0, model=model, **options
-        )
+        optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model, **options)
         with logged() as calls:
             for step in range(12):
                 model(torch.randn(4, 128)).square().sum().backward()
@@ -115,9 +107,7 @@ def test_a_step_takes_4_one_way_trips_and_3_without_clipping(ranks, count):
     """One of them is the mask's, which a forward pass would hide."""
     marks = replay(ranks(count, record_steps))
     for case, options in enumerate(CASES):
-        audited, *steady = (
-            marks[case, step] - marks[case, step - 1] for step in range(8, 12)
-        )
+        audited, *steady = (marks[case, step] - marks[case, step - 1] for step in range(8, 12))
         assert 2 <= max(steady) <= (4 if options["max_grad_norm"] else 3), options
         assert audited <= max(steady) + 1, options
 
@@ -125,9 +115,7 @@ def test_a_step_takes_4_one_way_trips_and_3_without_clipping(ranks, count):
 def constructors():
     counts = []
     for depth in 2, 20:
-        model = nn.Sequential(
-            layers(depth), *(nn.BatchNorm1d(128) for _ in range(depth))
-        )
+        model = nn.Sequential(layers(depth), *(nn.BatchNorm1d(128) for _ in range(depth)))
         with logged() as calls:
             scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
         counts.append(len(calls))
@@ -143,19 +131,13 @@ def batches():
         torch.manual_seed(seed)
         shapes = (), (0,), (3,), (5, 7), (300,)
         dtypes = torch.bool, torch.bfloat16, torch.int64, torch.complex64
-        return [
-            torch.randint(3, shape).to(dtype).t()
-            for shape in shapes
-            for dtype in dtypes
-        ]
+        return [torch.randint(3, shape).to(dtype).t() for shape in shapes for dtype in dtypes]
 
     own = tensors(dist.get_rank())
     with mock.patch.object(communicator, "BATCH_BYTES", 1000), logged() as calls:
         communicator.Communicator(None, torch.device("cpu")).broadcast_all(own)
     assert all(map(torch.equal, own, tensors(0)))
-    assert len(calls) == 5 and all(
-        call.arguments.get("posted", 0) <= 1000 for call in calls
-    )
+    assert len(calls) == 5 and all(call.arguments.get("posted", 0) <= 1000 for call in calls)
 
 
 def test_tensors_of_any_kind_share_broadcasts_of_bounded_size(ranks):

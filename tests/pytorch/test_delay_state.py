@@ -18,7 +18,7 @@ def eventful(mode, saved=None, first=0, saves=False):
     """Has two overflows at one scale, and a parameter that is frozen for a while."""
     model, scaler = mlp(), scape.GradScaler(machine.device().type, init_scale=64)
     optimizer = ours(model, DELAYED, **mode)
-    parts, states, seen = (optimizer, model, scaler), {}, []
+    parts, states, seen, reports = (optimizer, model, scaler), {}, [], {}
     for part, state in zip(parts, saved or ()):
         part.load_state_dict(state)
     for step in range(first, 9):
@@ -31,6 +31,9 @@ def eventful(mode, saved=None, first=0, saves=False):
         scaler.update()
         optimizer.zero_grad()
         seen.append((flat(model).tolist(), scaler.get_scale(), optimizer.gradient_norm().item()))
+        report = optimizer.report()
+        assert report["step"] == (step if step < DELAYED["ramp_steps"] else step - 1)
+        assert reports.setdefault(report["step"], report) == report
     return seen, states
 
 

@@ -89,6 +89,7 @@ class Delay:
         delivered: the outcome of the last step whose changes are in the weights.
         skipped: the flag that the last call has learned, so each skipped step sets it once.
         overflowed: whether that call tells a loss scaler to lower its scale.
+        sent_bytes, delivered_bytes: what the audits and buffers of those two steps took.
     """
 
     def __init__(self, groups: TailGroups, device: torch.device) -> None:
@@ -100,6 +101,7 @@ class Delay:
         self.control: StepAgreement | None = None
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
+        self.sent_bytes = self.delivered_bytes = 0
         self._started: dict[Communicator, torch.Tensor] = {}
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:
@@ -116,13 +118,14 @@ class Delay:
         started, self._started = self._started, {}
         return started
 
-    def note_undelayed(self, outcome: torch.Tensor) -> None:
+    def note_undelayed(self, outcome: torch.Tensor, received: int) -> None:
+        self.delivered_bytes = received
         self.sent.zero_()
         self.delivered.copy_(outcome)
         self.skipped = self.overflowed = outcome[0] != 0
 
-    def note_delayed(self) -> None:
+    def note_delayed(self, received: int) -> None:
         """Call it between the last tail and this step's. If the last call lowered the scale, its
         own gradient still had the old one, and must not lower it again."""
-        self.skipped = self.sent[0] != 0
+        self.sent_bytes, self.skipped = received, self.sent[0] != 0
         self.overflowed = self.skipped & ~self.overflowed

@@ -173,6 +173,7 @@ class Replica:
             parameter_set.deliver(delay.sent[0] if delay else parameter_set.engine.nonfinite)
         if delay is not None:
             delay.delivered.copy_(delay.sent)
+            delay.delivered_bytes = delay.sent_bytes
             control, delay.control = delay.control, None
             if control is not None:
                 self.audit.note_hyperparameters(control.differences())
@@ -214,8 +215,9 @@ class Replica:
         report = dict(reports[0])
         for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
             report[key] = sum(r[key] for r in reports)
-        report["bytes"] += self.replicas.received
+        report["bytes"] += self.delay.delivered_bytes if self.delay else self.replicas.received
         if self.delay is not None:  # which outlives a change of the limit or of the engines
+            report["step"] = self.calls - (2 if self.in_flight else 1)
             nonfinite, square = self.delay.delivered.tolist()
             report["skipped"], report["gradient_norm"] = nonfinite != 0, math.sqrt(square)
         lengths = [

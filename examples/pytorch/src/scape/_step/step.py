@@ -203,7 +203,7 @@ class _Step:
         replica, delay = self._replica, self.delay
         assert delay is not None
         delay.worker, delay.control = worker, self._control
-        delay.note_delayed()
+        delay.note_delayed(replica.replicas.received)
         memory = (t for s in replica.parameter_sets for t in (s.comm.memory, s.comm.staging))
         worker.share(*self._started.values(), delay.sent, *memory)
         with explain_errors():
@@ -275,7 +275,7 @@ class _Step:
         for parameter_set, held in zip(replica.parameter_sets, self._held):
             parameter_set.update(held(), wait_for_masks=not replica.overlap_masks)
         if replica.delay is not None:
-            replica.delay.note_undelayed(self.engines[0].outcome())
+            replica.delay.note_undelayed(self.engines[0].outcome(), replica.replicas.received)
         if replica.feed is not None:
             replica.feed.select(wait_for_masks=not replica.overlap_masks)
 

@@ -4,19 +4,17 @@
 from __future__ import annotations
 
 from ..convergence.suites import DILOCO, SPARSELOCO, STEEP_RAMP
-from ..step.launcher import LOOPBACK
 
 FAST, SLOW = "1gbit:20ms", "100mbit:100ms"
 SIZE = 60  # million parameters
 COMPUTE_MS = 472  # 6 FLOP per parameter and token, 2^17 tokens per rank, 100 TFLOP/s
-TARGETS = [4.0, 3.8, 3.6]
+TARGETS = [4.0, 3.8, 3.7]
 
 DDP = "method=dense lr=6e-3"
 SCAPE = "lr=6e-3 buckets=3 ramp=0.5"
 SPARSER_SCAPE = f"lr=6e-3 buckets=3 density=0.02 {STEEP_RAMP}"
 # The peers end at a higher loss, so they also get twice the steps.
 RUNS = {
-    LOOPBACK: [DDP],
     FAST: [
         DDP,
         f"{DILOCO} overlap=1 steps=1000,2000",
@@ -24,16 +22,13 @@ RUNS = {
         f"{SCAPE} delay=1",
     ],
     SLOW: [
-        DDP,
-        f"{DILOCO} overlap=1 steps=1000,2000",
-        f"{DILOCO} overlap=8",
-        f"{SPARSELOCO} steps=1000,2000",
+        f"{SPARSELOCO} steps=2000",
         f"{SCAPE} delay=1",
+        f"{DILOCO} overlap=1 steps=2000",
+        f"{DILOCO} overlap=8 steps=1000,2000",
         f"{SPARSER_SCAPE} delay=1",
+        DDP,
     ],
 }
-# These run in full on another link. Here only so many steps are timed.
-SAMPLED = {
-    FAST: {DDP: 24, f"{SPARSELOCO} steps=1000,2000": 80},
-    SLOW: {DDP: 12, f"{DILOCO} overlap=1 steps=1000,2000": 81},
-}
+# This would take over four hours, so only so many steps are timed. The other link gives its losses.
+SAMPLED = {SLOW: {DDP: 60}}

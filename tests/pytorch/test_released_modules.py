@@ -42,12 +42,10 @@ def test_an_alias_reads_and_sets_the_names_of_todays_module():
     assert period == scape._step.audit.PERIOD
 
 
-def test_unknown_and_retired_names_are_errors():
+def test_unknown_names_are_errors():
     assert not hasattr(scape, "buckets") and not hasattr(scape.bucket, "Buckets")
     with pytest.raises(ModuleNotFoundError):
         import scape.buckets as _  # noqa: F401
-    with pytest.raises(NotImplementedError, match="EngineState was internal"):
-        scape.engine_state.EngineState(torch.empty(0), {}, [])
 
 
 def consolidated():

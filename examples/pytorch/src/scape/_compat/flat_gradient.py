@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import weakref
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -28,8 +29,7 @@ class FlatGradient:
             self.watch(i)
 
     def watch(self, i: int) -> None:
-        hook = partial(_move_gradient, weakref.ref(self), i)
-        self.parameters[i].tensor.register_post_accumulate_grad_hook(hook)
+        _watch_gradient(self, "views", i)
 
     def release(self, i: int) -> None:
         """Gives a parameter's gradient memory of its own."""
@@ -52,12 +52,18 @@ class FlatGradient:
         return self.views
 
 
-def _move_gradient(flat: weakref.ref[FlatGradient], i: int, parameter: torch.Tensor) -> None:
+def _watch_gradient(owner: Any, views: str, i: int) -> None:
+    """Moves the gradient of `owner.parameters[i]` into item i of the attribute named `views`."""
+    hook = partial(_move_gradient, weakref.ref(owner), views, i)
+    owner.parameters[i].tensor.register_post_accumulate_grad_hook(hook)
+
+
+def _move_gradient(flat: weakref.ref[Any], views: str, i: int, parameter: torch.Tensor) -> None:
     """Once it has been made, so that there is no second one of the whole model."""
     gradient, owner = parameter.grad, flat()
     if owner is None or gradient is None or gradient.is_sparse or gradient.requires_grad:
         return
-    p, here = owner.parameters[i], owner.views[i]
+    p, here = owner.parameters[i], getattr(owner, views)[i]
     if p.tensor is not parameter or not p.listed:
         return
     if (gradient.device, gradient.dtype, gradient.shape) != (here.device, here.dtype, here.shape):

@@ -4,14 +4,13 @@
 from __future__ import annotations
 
 import math
-import weakref
-from functools import partial
 from typing import Any
 
 import torch
 
 from .._model.parallel import is_distributed, placed_like
 from .._model.parameters import Parameter, local
+from .flat_gradient import _watch_gradient
 
 
 def check_options(group: dict[str, Any]) -> None:
@@ -48,8 +47,7 @@ class FlatParameters:
         if not is_distributed(p.tensor):
             if not p.shared:
                 p.tensor.data = self._weights[i]
-            hook = partial(_move_gradient, weakref.ref(self), i)
-            p.tensor.register_post_accumulate_grad_hook(hook)
+            _watch_gradient(self, "gradients", i)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def replace(self, i: int, tensor: torch.Tensor) -> None:
@@ -142,18 +140,3 @@ class FlatParameters:
             elif local(gradient).data_ptr() != view.data_ptr():
                 view.copy_(local(gradient))
         return [gradient is not None for gradient in gradients]
-
-
-def _move_gradient(flat: weakref.ref[FlatParameters], i: int, parameter: torch.Tensor) -> None:
-    """Once it has been made, so that there is no second one of the whole model."""
-    gradient, owner = parameter.grad, flat()
-    if owner is None or gradient is None or gradient.is_sparse or gradient.requires_grad:
-        return
-    p, here = owner.parameters[i], owner.gradients[i]
-    if p.tensor is not parameter or not p.listed:
-        return
-    if (gradient.device, gradient.dtype, gradient.shape) != (here.device, here.dtype, here.shape):
-        return  # the model was changed
-    if gradient.data_ptr() != here.data_ptr():
-        # A tensor of its own, as `parameter.grad.data` may be replaced.
-        parameter.grad = here.copy_(gradient).detach()

@@ -38,6 +38,8 @@ USING_DECLARATION = re.compile(r"^using [\w:]+::\w+(?:,\s+[\w:]+)*;", re.MULTILI
 COMMENT_OR_STRING = re.compile(r'//.*|"(?:\\.|[^"\\\n])*"')
 # A macro that precedes an #include may configure that header, so its file stays alone.
 MACRO_FOR_HEADER = re.compile(r"^#(?:define|undef) .*^#include", re.MULTILINE | re.DOTALL)
+# So does one that replaces operator new: no namespace can hold that, and it would serve all files.
+GLOBAL_NEW = re.compile(r"^[\w\[].*\boperator new\(", re.MULTILINE)
 
 
 @cache
@@ -105,7 +107,8 @@ def names_in(file: Path) -> tuple[str, frozenset[str]]:
 
 def share_a_name(a: Path, b: Path) -> bool:
     (outer, first), (inner, second) = sorted((names_in(a), names_in(b)))
-    return inner.startswith(outer) and not first.isdisjoint(second)
+    shared = first & second
+    return "main" in shared or (bool(shared) and inner.startswith(outer))  # main is always global
 
 
 def may_clash(a: Path, b: Path) -> bool:
@@ -113,6 +116,10 @@ def may_clash(a: Path, b: Path) -> bool:
     if a in of_b or b in of_a:
         return True
     return any(share_a_name(x, y) for x in of_a - of_b for y in of_b - of_a)
+
+
+def must_be_alone(file: Path) -> bool:
+    return any(pattern.search(text_of(file)) for pattern in (MACRO_FOR_HEADER, GLOBAL_NEW))
 
 
 def may_have_unused_using(file: Path) -> bool:
@@ -125,7 +132,7 @@ def may_have_unused_using(file: Path) -> bool:
 def plan_units(files: list[str]) -> list[list[str]]:
     """Divides files that take the same flags into few units."""
     paths = {file: Path(file).resolve() for file in files}
-    alone = [file for file in files if MACRO_FOR_HEADER.search(text_of(paths[file]))]
+    alone = [file for file in files if must_be_alone(paths[file])]
     last = {file for file in files if may_have_unused_using(paths[file])}
     units: list[list[str]] = []
     for file in sorted(set(files) - set(alone), key=lambda file: (file in last, file)):

@@ -241,7 +241,7 @@ class lagged_mask_allgather {
   };
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-  [[nodiscard]] std::size_t slot(std::int64_t step) const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE std::size_t slot(std::int64_t step) const noexcept {
     return at(step) % at(slots(lag_));
   }
   //! Where the mask of `step` arrives.
@@ -249,8 +249,8 @@ class lagged_mask_allgather {
     auto const words = at(layout_->mask_words());
     return inbox_.empty() ? global(step) : inbox_.subspan(slot(step) * words, words);
   }
-  static void copy_words(detail::caller who, context_type const& ctx,
-                         std::span<mask_word const> from, std::span<mask_word> to) {
+  SCAPE_NOINLINE static void copy_words(detail::caller who, context_type const& ctx,
+                                        std::span<mask_word const> from, std::span<mask_word> to) {
     if (from.data() == to.data()) return;
     runtime::enqueue_copy(who, ctx, to.data(), from.data(), from.size_bytes());
   }

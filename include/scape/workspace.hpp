@@ -71,7 +71,7 @@ class workspace_size {
 //! Hands out aligned pieces of a block, front to back, and what is left of it to a callee.
 class arena {
  public:
-  arena(std::span<std::byte> block, detail::caller who)
+  SCAPE_NOINLINE arena(std::span<std::byte> block, detail::caller who)
       : who_(who), begin_(block.data()), size_(block.size()) {
     auto const address = reinterpret_cast<std::uintptr_t>(begin_);
     auto const misaligned = address % workspace_alignment;
@@ -82,18 +82,18 @@ class arena {
   //! bytes given, when the block is too short.
   template <class T>
   [[nodiscard]] std::span<T> take(std::int64_t count) {
-    auto const bytes = detail::saturated_bytes(count, sizeof(T));
-    if (bytes == 0) return {};
-    return {reinterpret_cast<T*>(take_bytes(bytes)), static_cast<std::size_t>(count)};
+    return {reinterpret_cast<T*>(take_bytes(count, sizeof(T))), static_cast<std::size_t>(count)};
   }
 
-  [[nodiscard]] std::span<std::byte> rest() const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE std::span<std::byte> rest() const noexcept {
     if (used_ >= size_) return {};
     return {begin_ + used_, size_ - used_};
   }
 
  private:
-  SCAPE_NOINLINE std::byte* take_bytes(std::size_t bytes) {
+  SCAPE_NOINLINE std::byte* take_bytes(std::int64_t count, std::size_t element) {
+    auto const bytes = detail::saturated_bytes(count, element);
+    if (bytes == 0) return nullptr;
     if (used_ > size_ || bytes > size_ - used_) refuse(bytes);
     auto* piece = begin_ + used_;
     used_ += detail::align_up(bytes);

@@ -197,8 +197,10 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
   expect(o.beta1 >= 0 && o.beta1 < 1, op, "beta1 is outside [0, 1)");
   expect(o.beta2 >= 0 && o.beta2 < 1, op, "beta2 is outside [0, 1)");
   expect(o.epsilon > 0 && is_finite(o.epsilon), op, "epsilon is not a positive number");
-  expect(o.max_norm >= 0, op,
-         "max_norm is " + std::to_string(o.max_norm) + ", expected 0, for no clipping, or more");
+  expect(o.max_norm >= 0, op, [&] {
+    return concat(
+        {"max_norm is ", std::to_string(o.max_norm), ", expected 0, for no clipping, or more"});
+  });
   expect(o.density >= 0 && o.density <= 1, op,
          [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
   expect(o.ramp_power > 0 && is_finite(o.ramp_power), op, "ramp_power is not a positive number");

@@ -31,10 +31,10 @@ class text_piece {
       out.append(text_, bits_);
     } else if (kind_ == kind::c_string) {
       out += text_;
-    } else if (kind_ == kind::signed_number) {
-      out += std::to_string(static_cast<std::int64_t>(bits_));
     } else {
-      out += std::to_string(bits_);
+      bool const negative = kind_ == kind::signed_number && static_cast<std::int64_t>(bits_) < 0;
+      if (negative) out += '-';
+      out += std::to_string(negative ? 0 - bits_ : bits_);
     }
   }
 

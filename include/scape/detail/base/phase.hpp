@@ -4,6 +4,7 @@
 //! @file
 //! Times the phases of a step and names them for profilers.
 
+#include <scape/config.hpp>
 #include <scape/detail/base/stopwatch.hpp>
 
 namespace scape::detail {
@@ -23,7 +24,7 @@ class phase {
       : range_(name), milliseconds_(&milliseconds) {}
   phase(phase const&) = delete;
   phase& operator=(phase const&) = delete;
-  ~phase() { *milliseconds_ += watch_.lap(); }
+  SCAPE_NOINLINE ~phase() { *milliseconds_ += watch_.lap(); }
 
  private:
   profiler_range<Context> range_;

@@ -170,7 +170,8 @@ class transfer {
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  static void wait_for(std::optional<typename C::handle_type>& handle, context_type const& ctx) {
+  SCAPE_NOINLINE static void wait_for(std::optional<typename C::handle_type>& handle,
+                                      context_type const& ctx) {
     if (!handle) return;
     handle->wait(ctx);
     handle.reset();
@@ -196,7 +197,7 @@ class transfer {
     });
   }
 
-  void count_bytes(std::span<std::int64_t> counts) const {
+  SCAPE_NOINLINE void count_bytes(std::span<std::int64_t> counts) const {
     for (int s = 0; s < who_.size; ++s) {
       counts[at(s)] = message_shape(format_, shards_.length(s), shards_.count(s)).bytes() + trailer;
     }

@@ -52,8 +52,8 @@ inline void expect_blocks(caller who, std::string_view name, std::span<std::byte
     total += count;
   }
   if (std::ssize(buffer) != total) {
-    expect_equal(who, "the number of bytes of " + std::string(name), std::ssize(buffer), total,
-                 "the sum of " + std::string(counts_name));
+    expect_equal(who, concat({"the number of bytes of ", name}), std::ssize(buffer), total,
+                 concat({"the sum of ", counts_name}));
   }
 }
 

@@ -52,7 +52,7 @@ class [[nodiscard]] basic_handle {
   //! Returns when the result is there and the caller's buffers are free again, or will be for the
   //! work on the context's stream from now on. Throws peer_error, or what the backend throws.
   //! Waiting twice is nothing on the host; several streams may wait.
-  void wait(Context const& ctx) const {
+  SCAPE_NOINLINE void wait(Context const& ctx) const {
     if (engine_ == nullptr) return;
     engine_->expect_thread(operation_);
     auto* const engine = engine_;
@@ -80,7 +80,7 @@ class [[nodiscard]] basic_handle {
   }
 
  private:
-  void swap(basic_handle& other) noexcept {
+  SCAPE_NOINLINE void swap(basic_handle& other) noexcept {
     std::swap(engine_, other.engine_);
     std::swap(operation_, other.operation_);
     std::swap(exceptions_, other.exceptions_);

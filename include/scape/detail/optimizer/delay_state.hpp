@@ -111,7 +111,7 @@ class delay_state {
           std::max(steady.bytes(), workspace_size().add<std::byte>(ranks * dense_block).bytes());
     }
   };
-  static std::int64_t largest(send_plan const& plan) noexcept {
+  SCAPE_NOINLINE static std::int64_t largest(send_plan const& plan) noexcept {
     return *std::max_element(plan.counts.begin(), plan.counts.end());
   }
   //! In one shard, by the first delayed step that has a mask.

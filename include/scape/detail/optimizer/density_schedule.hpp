@@ -25,7 +25,7 @@ class density_schedule {
   density_schedule(layout const& l, step_config const& config)
       : layout_(&l), options_(&config.options), dense_until_(config.dense_calls) {}
 
-  void plan(std::int64_t call, send_plan& result) const {
+  SCAPE_NOINLINE void plan(std::int64_t call, send_plan& result) const {
     auto const loaded = call - loaded_from_;
     if (call < dense_until_ || flushes(call)) {
       layout_->plan(1, 0, result);

@@ -61,6 +61,17 @@ template <class Context>
            config.fingerprint}};
 }
 
+//! Throws argument_error for a field that differs on `rank`, with both values if `tell`.
+[[noreturn]] SCAPE_COLD inline void refuse_start(caller who, char const* name, std::size_t rank,
+                                                 bool tell, double here, double there) {
+  std::ostringstream text;
+  text.precision(15);
+  text << "the " << name << " of this rank and of rank " << rank << " differ";
+  if (tell) text << ": " << here << " and " << there;
+  text << "; start all with the same, or load files of the same step";
+  who.fail(text.str());
+}
+
 //! Throws argument_error, naming the field and the rank, if one of `all` differs from `own`.
 SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
                                            std::span<start_record const> all) {
@@ -68,14 +79,8 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
     for (std::size_t i = 0; i < names.size(); ++i) {
       for (std::size_t r = 0; r < all.size(); ++r) {
         auto const here = (own.*values)[i], there = (all[r].*values)[i];
-        expect(here == there, who, [&] {
-          std::ostringstream text;
-          text.precision(15);
-          text << "the " << names[i] << " of this rank and of rank " << r << " differ";
-          if (tell) text << ": " << here << " and " << there;
-          text << "; start all with the same, or load files of the same step";
-          return text.str();
-        });
+        if (here == there) continue;
+        refuse_start(who, names[i], r, tell, static_cast<double>(here), static_cast<double>(there));
       }
     }
   };

@@ -284,13 +284,13 @@ struct optimizer_state {
       order.next = step_phase::failed;
   }
   //! On CUDA it tells of the steps that the device has finished so far.
-  void warn_of_skips() {
+  SCAPE_NOINLINE void warn_of_skips() {
     if (auto const row = skips.take(); row != 0) {
       warn(who(),
-           std::to_string(row) +
-               " steps in a row were skipped, so the weights no longer change. In each, a "
-               "rank's gradient had an Inf or a NaN, or the trainer asked to skip. Check the "
-               "loss, the weights and the loss scale, or go back to a checkpoint");
+           concat({row,
+                   " steps in a row were skipped, so the weights no longer change. In each, a "
+                   "rank's gradient had an Inf or a NaN, or the trainer asked to skip. Check the "
+                   "loss, the weights and the loss scale, or go back to a checkpoint"}));
     }
   }
   //! The context with the scratch memory in which masks are decoded.
@@ -299,11 +299,11 @@ struct optimizer_state {
     return ctx;
   }
   //! Orders the context's work after the delayed step in flight. Throws what that has thrown.
-  void await_delayed(context_type const& ctx) {
+  SCAPE_NOINLINE void await_delayed(context_type const& ctx) {
     if (in_flight()) order.guarded([&] { delay->background.join(who(), ctx); });
   }
   //! Orders the context's work after all that steps run beside it.
-  void join(context_type const& ctx) {
+  SCAPE_NOINLINE void join(context_type const& ctx) {
     await_delayed(ctx);
     if (!intake) return;
     intake->residual.join(who(), ctx);
@@ -391,8 +391,9 @@ struct optimizer_state {
     return *(within.model == nullptr ? &l : within.model);
   }
   //! None without options.buckets.
-  static std::vector<scape::layout> layouts_of(scape::layout const& l, step_config const& config,
-                                               state_placement const& within) {
+  SCAPE_NOINLINE static std::vector<scape::layout> layouts_of(scape::layout const& l,
+                                                              step_config const& config,
+                                                              state_placement const& within) {
     auto const& o = config.options;
     if (o.buckets == 0) return {};
     return detail::bucket_layouts(model_of(l, within), within, o.buckets, o.density);
@@ -410,7 +411,8 @@ struct optimizer_state {
     }
     return result;
   }
-  static std::optional<scape::layout> owners_of(std::span<scape::layout const> layouts) {
+  SCAPE_NOINLINE static std::optional<scape::layout> owners_of(
+      std::span<scape::layout const> layouts) {
     return layouts.empty() ? std::nullopt : std::optional(owners_layout(layouts));
   }
 };

@@ -22,7 +22,7 @@ enum class step_phase : std::uint8_t {
 struct step_order {
   step_phase next = step_phase::idle;
 
-  void expect_next(caller op, step_phase phase) const {
+  SCAPE_NOINLINE void expect_next(caller op, step_phase phase) const {
     expect(next != step_phase::failed, op,
            "an earlier step failed half-way; go on from a saved state");
     expect(next != step_phase::accumulate || phase != step_phase::idle, op,

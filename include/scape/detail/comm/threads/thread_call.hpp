@@ -67,7 +67,8 @@ SCAPE_COLD inline std::string describe_both(int a, thread_call const& first, int
 }
 
 //! "" if the calls agree, otherwise "rank <b> started <call>, rank <a> <call>".
-inline std::string disagreement(int a, thread_call const& first, int b, thread_call const& second) {
+SCAPE_NOINLINE inline std::string disagreement(int a, thread_call const& first, int b,
+                                               thread_call const& second) {
   auto const same_counts = [&] {
     if (first.recv_counts.empty()) {
       return std::equal(first.counts.begin(), first.counts.end(), second.counts.begin(),

@@ -446,11 +446,11 @@ class thread_engine {
     for (int r = 0; r < size(); ++r) {
       if (state(r).started > s.sequence || (any_left && !left(state(r)))) continue;
       if (first < 0 || state(r).started < state(first).started) first = r;
-      names += (absent++ == 0 ? " " : ", ") + std::to_string(r);
+      names += concat({absent++ == 0 ? " " : ", ", r});
     }
-    auto text = (absent == 1 ? "rank" : "ranks") + names +
-                (any_left ? " left without starting " : " did not start ") +
-                describe(s.calls[static_cast<std::size_t>(rank)]) + numbered(s.sequence);
+    auto text = concat({absent == 1 ? "rank" : "ranks", names,
+                        any_left ? " left without starting " : " did not start ",
+                        describe(s.calls[static_cast<std::size_t>(rank)]), numbered(s.sequence)});
     if (!any_left) text += concat({" within ", deadline_.count(), " ms"});
     auto const* const waits = state(first).waits;
     if (waits != nullptr && waits->message != nullptr) return blame_cause(first, rank, text);
@@ -463,11 +463,11 @@ class thread_engine {
     bool const left = has_left(state(peer), message.rank);
     if (!left && !late) return;
     auto const what = describe(message.call.other_side(message.rank)) + numbered(message);
-    auto text = "rank " + std::to_string(peer);
+    auto text = concat({"rank ", peer});
     if (left) {
-      text += " left without starting " + what;
+      text += concat({" left without starting ", what});
     } else if (peer == message.rank) {
-      text += " waits without having started " + what;
+      text += concat({" waits without having started ", what});
     } else {
       text += concat({" did not start ", what, " within ", deadline_.count(), " ms"});
     }

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Imports what released_names.txt lists."""
+"""Imports what released_names.txt lists, and checks the signatures of those modules."""
 
 import functools
 import importlib
 from pathlib import Path
 
+import released_signatures
 import scape
 
 # The suite that has a framework, and its packages.
@@ -36,3 +37,4 @@ def check(suite):
         assert functools.reduce(getattr, path.split(".")[1:], scape) is module
         missing += [f"{path}.{name}" for name in names if not hasattr(module, name)]
     assert not missing, f"add them to _compat/aliases.py: {missing}"
+    released_signatures.check({path for path, _ in own})

@@ -29,10 +29,11 @@ def test_released_names_import_without_any_framework(ranks):
 
 
 def test_an_alias_reads_and_sets_the_names_of_todays_module():
-    from scape.bucket import Bucket
+    from scape.control import Control
 
-    assert Bucket is scape._engine.parameter_set.ParameterSet
-    assert scape.replica_keys.Replica is not scape.sync.Sync is scape._step.replica.Replica
+    assert Control is scape._step.agreement.StepAgreement
+    assert scape.replica_keys.Replica is scape._state.replica_keys.ReplicaKey
+    assert issubclass(scape.sync.Sync, scape._step.replica.Replica)
     assert pickle.loads(b"cscape.groups\nSettings\n.") is scape._model.groups.Settings
     names, period = {}, scape._step.audit.PERIOD
     exec("from scape.sync import *", names)

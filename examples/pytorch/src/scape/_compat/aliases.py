@@ -5,27 +5,36 @@ Each has today's module, and those of its names that are now spelled otherwise o
 are elsewhere. Today's modules are relative to `scape`.
 """
 
+
+def _from(module: str, *names: str) -> dict[str, str]:
+    return {name: f"_compat.{module}:{name}" for name in names}
+
+
 ALIASES: dict[str, tuple[str, dict[str, str]]] = {
-    "scape.adamw_state": ("_state.adamw", {}),
+    "scape.adamw_state": (
+        "_state.adamw",
+        _from("state", "AdamWState", "export_state", "gather_entry")
+        | _from("state", "master_weights", "set_master_weights"),
+    ),
     "scape.arguments": ("_model.arguments", {}),
     "scape.audit": ("_step.audit", {}),
     "scape.backward": (
         "_step.backward",
         {
-            "Observer": "_step.gradient_queue:Observer",
+            **_from("feed", "BackwardHooks", "Observer"),
             "CANNOT_DROP": "_step.gradient_queue:CANNOT_DROP",
         },
     ),
-    "scape.bucket": ("_engine.parameter_set", {"Bucket": "ParameterSet"}),
+    "scape.bucket": ("_engine.parameter_set", _from("bucket", "Bucket", "sort_into_buckets")),
     "scape.communicator": ("_comm.communicator", {}),
     "scape.control": ("_step.agreement", {"Control": "StepAgreement"}),
     "scape.declared": ("_model.plain_sharding", {"Declared": "PlainSharding"}),
-    "scape.engine": ("_engine.engine", {}),
+    "scape.engine": ("_engine.engine", _from("bucket", "Engine")),
     "scape.engine_state": (
         "_state.record",
-        {name: f"_compat.engine_state:{name}" for name in ("EngineState", "compose", "zeros")},
+        _from("engine_state", "EngineState", "compose", "zeros"),
     ),
-    "scape.feed": ("_step.gradient_queue", {"Feed": "GradientQueue"}),
+    "scape.feed": ("_step.gradient_queue", _from("feed", "Feed")),
     "scape.flat_gradient": ("_compat.flat_gradient", {}),
     "scape.gradient_watch": ("_step.gradient_watch", {}),
     "scape.groups": ("_model.groups", {}),
@@ -43,13 +52,10 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.integrations.prepared_optimizer": ("integrations._shared.prepared_optimizer", {}),
     "scape.integrations.pretraining": ("integrations._shared.pretraining", {}),
     "scape.integrations.saving": ("integrations._shared.saving", {}),
-    "scape.integrations.sketch": (
-        "_step.sketch",
-        {"mean_gradient_norm": "_compat.sketch:mean_gradient_norm"},
-    ),
+    "scape.integrations.sketch": ("_step.sketch", _from("sketch", "Sketch", "mean_gradient_norm")),
     "scape.integrations.untrained_models": ("integrations._shared.untrained_models", {}),
-    "scape.joint": ("_step.joint", {}),
-    "scape.listing": ("_step.group_tracker", {"Listing": "GroupTracker"}),
+    "scape.joint": ("_step.joint", _from("sync", "expect_joinable", "optimizers_of")),
+    "scape.listing": ("_step.group_tracker", _from("bucket", "Listing")),
     "scape.local_optimizer": ("_step.local_optimizer", {}),
     "scape.local_state": ("_state.local", {}),
     "scape.loss_scale": ("_step.loss_scale", {}),
@@ -58,7 +64,8 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.optimizer_state": ("_optimizer_state", {}),
     "scape.parallel": (
         "_model.parallel",
-        {"Ranks": "_comm.topology:Ranks", "ranks_of": "_comm.topology:ranks_of"},
+        {"Ranks": "_comm.topology:Ranks", "ranks_of": "_comm.topology:ranks_of"}
+        | _from("groups", "ModelParts"),
     ),
     "scape.parameters": (
         "_model.parameters",
@@ -68,32 +75,35 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
         },
     ),
     "scape.planner": ("_state.dcp", {}),
-    "scape.private_groups": ("_comm.private_groups", {}),
+    "scape.private_groups": ("_comm.private_groups", _from("groups", "PrivateGroups")),
     "scape.rank_files": ("_state.rank_files", {}),
     "scape.rank_local": ("_model.rank_local", {}),
-    "scape.replica_keys": ("_state.replica_keys", {"Replica": "ReplicaKey"}),
-    "scape.saved_state": ("_state.load", {"parse_state": "_compat.engine_state:parse_state"}),
-    "scape.second_optimizer": ("_step.second_optimizer", {}),
+    "scape.replica_keys": (
+        "_state.replica_keys",
+        {"Replica": "ReplicaKey"} | _from("state", "this_replica"),
+    ),
+    "scape.saved_state": (
+        "_state.load",
+        _from("engine_state", "parse_state") | _from("state", "SavedState"),
+    ),
+    "scape.second_optimizer": ("_step.second_optimizer", _from("sync", "SecondOptimizer")),
     "scape.selection": ("_model.selection", {}),
     "scape.sliced_node": ("_compat.sliced_node", {}),
-    "scape.state": (
-        "_state.format",
-        {"SavedState": "_state.load:SavedState", "bucket_key": "record_key"},
-    ),
+    "scape.state": ("_state.format", _from("state", "SavedState", "bucket_key", "own_parts")),
     "scape.state_conversion": (
         "_state.transfer",
         {"Conversion": "_compat.state_conversion:Conversion"},
     ),
-    "scape.state_layout": (
-        "_state.geometry",
-        {name: f"_compat.state_layout:{name}" for name in ("Layout", "Run", "layout_of")},
-    ),
-    "scape.state_names": ("_state.names", {"match_buckets": "match_sets"}),
+    "scape.state_layout": ("_state.geometry", _from("state_layout", "Layout", "Run", "layout_of")),
+    "scape.state_names": ("_state.names", _from("state", "Match", "match_buckets")),
     "scape.state_transfer": ("_compat.state_transfer", {}),
-    "scape.step": ("_step.step", {}),
+    "scape.step": ("_step.step", _from("sync", "Request")),
     "scape.survey": ("_model.inventory", {"Survey": "ModelInventory"}),
-    "scape.sync": ("_step.replica", {"Squares": "_step.step:Squares", "Sync": "Replica"}),
+    "scape.sync": ("_step.replica", {"Squares": "_step.step:Squares"} | _from("sync", "Sync")),
     "scape.tensor_table": ("_model.tensor_table", {}),
-    "scape.topology": ("_comm.topology", {}),
-    "scape.worker": ("_step.worker", {}),
+    "scape.topology": ("_comm.topology", _from("groups", "check_request")),
+    "scape.worker": (
+        "_step.worker",
+        _from("worker", "StreamWorker", "ThreadWorker", "worker_beside"),
+    ),
 }

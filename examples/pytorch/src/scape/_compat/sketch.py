@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The count sketch of 0.3, which estimates the norm of the ranks' mean gradient in one call."""
+"""The count sketch as 0.3 and 0.4 called it: for a whole model, and gradient by gradient."""
 
 from __future__ import annotations
 
@@ -11,7 +11,18 @@ import torch
 import torch.distributed as dist
 
 from .._comm.collectives import sum_over
+from .._model.parameters import Parameter
+from .._model.tensor_table import elements
+from .._step import sketch as current
 from .._step.sketch import BINS, BLOCK
+
+
+class Sketch(current.Sketch):
+    def add_gradient(self, parameter: Parameter, gradient: torch.Tensor) -> None:
+        """For gradients that come one by one, in any order and any number of times. The name
+        decides the offset, among those for which there are signs."""
+        start = random.Random(parameter.name).randrange(BLOCK * BLOCK - gradient.numel())
+        self._add(elements(gradient), start)
 
 
 @functools.cache

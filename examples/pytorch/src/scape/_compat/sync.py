@@ -1,0 +1,94 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The released calls of `scape.sync`, `scape.step`, `scape.joint` and `scape.second_optimizer`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from .._comm.collectives import maximum_over, sum_over
+from .._comm.communicator import Communicator
+from .._comm.private_groups import PrivateGroups
+from .._engine.parameter_set import ParameterSet
+from .._model.groups import Settings
+from .._model.parallel import ModelParts
+from .._model.parameters import Parameter
+from .._optimizer_base import OptimizerBase
+from .._step import joint, second_optimizer
+from .._step.audit import Audit
+from .._step.local_optimizer import LocalOptimizer
+from .._step.replica import Replica
+from .bucket import Bucket
+from .feed import Feed
+
+
+class Sync(Replica):
+    def __init__(
+        self,
+        parameters: list[Parameter],
+        local: LocalOptimizer,
+        replicas: Communicator,
+        parts: ModelParts,
+        audit: Audit,
+        ranks_per_node: int,
+        overlap_masks: bool | None,
+        engine_buckets: int | None,
+        private: PrivateGroups | None,
+        divisor: float,
+    ) -> None:
+        how = ranks_per_node, overlap_masks, engine_buckets, private, divisor
+        super().__init__(parameters, local, replicas, parts, audit, *how, private is not None, None)
+        for each in self.parameter_sets:
+            each.__class__ = Bucket
+        if self.feed is not None:
+            self.feed = Feed(self.parameter_sets, self.feed.parameters, private)
+
+    @property
+    def buckets(self) -> list[ParameterSet]:
+        return self.parameter_sets
+
+    def reduce_within_node(self, values: torch.Tensor, operation: Any) -> None:
+        """Collective, in place."""
+        if self.within is None:
+            return
+        if operation == dist.ReduceOp.SUM:
+            sum_over(self.within, values)
+        elif operation == dist.ReduceOp.MAX:
+            maximum_over(self.within, values)
+        else:
+            raise ValueError(f"scape: operation is {operation}, expected ReduceOp.SUM or MAX")
+
+
+class Request(NamedTuple):
+    sync: Replica
+    settings: Sequence[Settings]
+    resets: int
+
+    @property
+    def replica(self) -> Replica:
+        return self.sync
+
+
+def optimizers_of(value: object, kind: type[OptimizerBase]) -> list[OptimizerBase]:
+    return joint.optimizers_of(value, kind, OptimizerBase._shares_step)
+
+
+def expect_joinable(leader: OptimizerBase, parts: ModelParts) -> None:
+    for other in leader._followers:
+        joint.expect_joinable(leader._as_member(parts), other._as_member(other._replica.parts))
+
+
+class SecondOptimizer(second_optimizer.SecondOptimizer):
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        replicas: Communicator,
+        own: set[torch.Tensor] | None = None,
+        divide_factor: float | None = None,
+    ) -> None:
+        """The defaults are 0.3's: the mean of every gradient."""
+        factor = replicas.size if divide_factor is None else divide_factor
+        super().__init__(optimizer, replicas, set() if own is None else own, factor)

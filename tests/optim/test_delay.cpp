@@ -49,6 +49,17 @@ TEST_CASE("a delayed step and the next backward pass return before a peer has be
   }
 }
 
+// With AVX2 a delayed step moves whole windows as vectors. An owner without delay never does.
+TEST_CASE("a delay changes no bit of shards with many windows") {
+  thread_backend::ranks(2, [](auto& comm) {
+    layout const l(
+        7001, 2,
+        {{"first", 0, 1700}, {"frozen", 1700, 100, span_policy::frozen}, {"last", 1800, 5201}});
+    for (int const count : {0, 3})
+      check_against_serial<thread_backend>(comm, l, variants(count)[0]);
+  });
+}
+
 TEST_CASE("between delayed steps the trainer may use the weights and the communicator") {
   thread_backend::ranks(3, [](auto& comm) {
     for (int const count : {0, 3}) {

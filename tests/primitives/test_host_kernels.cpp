@@ -50,6 +50,34 @@ TEST_CASE("list_bits lists the set bits in order") {
   }
 }
 
+TEST_CASE("compress and expand_add move the selected floats, and keep the bits of the others") {
+  constexpr auto n = detail::window_length;
+  for (double const density : {0.0, 0.01, 0.1, 0.5, 0.95, 1.0}) {
+    random_mask const mask(n, density);
+    std::vector<float> dense(at(n), -0.0F), selected, terms;
+    dense[7] = std::bit_cast<float>(0x7f800001U);  // an addition would quiet it
+    for (auto const i : mask.indices) {
+      selected.push_back(dense[at(i)] = static_cast<float>(i));
+      terms.push_back(static_cast<float>(terms.size()) + 0.5F);
+    }
+    auto sums = dense;
+    for (std::size_t r = 0; r < terms.size(); ++r) sums[at(mask.indices[r])] += terms[r];
+    terms.resize(terms.size() + detail::vector_lanes, 1);
+
+    for (auto* const compress : {portable::compress, simd::compress}) {
+      std::vector<float> packed(terms.size());
+      compress(mask.words.data(), dense.data(), packed.data());
+      packed.resize(selected.size());
+      CHECK(same_bits(packed, selected));
+    }
+    for (auto* const expand_add : {portable::expand_add, simd::expand_add}) {
+      auto got = dense;
+      expand_add(mask.words.data(), terms.data(), got.data());
+      CHECK(same_bits(got, sums));
+    }
+  }
+}
+
 TEST_CASE("bits_above compares every lane") {
   alignas(64) std::int32_t values[64];
   for (int l = 0; l < 64; ++l) values[l] = l * 37 % 64;
@@ -88,8 +116,9 @@ std::vector<float> values_below(std::uint32_t exponent, std::int64_t count) {
 template <class Code>
 void check_codec(std::uint32_t exponent, std::int64_t count) {
   auto const values = values_below(exponent, count);
-  auto const scale = Code::scale_of(detail::magnitude_bits(
-      std::ranges::max(std::span(values).first(at(count)), {}, detail::magnitude_bits)));
+  auto const magnitude = [](float x) { return detail::magnitude_bits(x); };
+  auto const scale = Code::scale_of(
+      magnitude(std::ranges::max(std::span(values).first(at(count)), {}, magnitude)));
   std::vector<std::uint8_t> codes(values.size() * Code::bits / 8);
   std::vector<float> decoded(values.size());
   for (std::size_t i = 0; i < at(count); ++i) {

@@ -9,6 +9,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <type_traits>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/base/backend.hpp>
@@ -94,6 +95,22 @@ void for_each_window(host_context const& ctx, masked_shards const& shards, int s
   }
 }
 
+//! Whether simd::compress() and simd::expand_add() can serve a pointer or a tensor_view.
+template <class Dense>
+concept permutable = simd::permutes_lanes && std::is_same_v < pointee<Dense>,
+float > ;
+
+//! Whether they should, for shard s: its mask touches most cache lines anyway, and a window within
+//! one array has no frozen element, which they would touch too.
+template <permutable Dense>
+[[nodiscard]] bool pays_to_permute(masked_shards const& shards, int s) noexcept {
+  auto const ranges = shards.layout->group_ranges(shards.first + s);
+  auto const is_frozen = [](layout::group_range const& range) { return range.frozen; };
+  return shards.layout->block_length() == 1 && shards.count(s) > shards.length(s) / 16 &&
+         shards.count(s) < shards.length(s) &&
+         (is_tensor_view<Dense> || std::none_of(ranges.begin(), ranges.end(), is_frozen));
+}
+
 //! Calls each(element) for every element, then selected(element, packed index) if its bit is set.
 template <class Selected, class Each = ignore_element>
 void for_each_selected(caller, host_context const& ctx, masked_shards const& shards,
@@ -117,7 +134,16 @@ void gather_selected(caller, host_context const& ctx, masked_shards const& shard
     alignas(64) window_values<pointee<Dense>> room;
     if (w.count > 0) std::copy_n(w.load<pointee<Dense>>(dense, room), w.count, packed + w.packed);
   };
-  windows(ctx, shard.mask, shard.length(0)).for_each(copy, dense);
+  windows const all(ctx, shard.mask, shard.length(0));
+  if constexpr (permutable<Dense>) {
+    auto const compress = [&](window const& w, float const* from) {
+      alignas(64) float room[window_length + vector_lanes];
+      simd::compress(w.words, from, room);
+      std::copy_n(room, w.count, packed + w.packed);
+    };
+    if (pays_to_permute<Dense>(shard, 0)) return all.for_each_whole(dense, compress, copy);
+  }
+  all.for_each(copy, dense);
 }
 
 //! Calls f(shard, address of the bytes after its message) for every shard.

@@ -73,13 +73,20 @@ using portable::bits_above;
 
 #if defined(__AVX2__)
 
+//! Whether compress() and expand_add() are faster than a list of the bits.
+inline constexpr bool permutes_lanes = true;
+
 //! The positions of the set bits of every byte.
 struct byte_positions {
   alignas(16) std::uint16_t of[256][8] = {};
+  //! The inverse: for a set bit, the number of those below it, minus 8; otherwise 0.
+  alignas(8) std::int8_t ranks[256][8] = {};
   constexpr byte_positions() noexcept {
     for (int byte = 0; byte < 256; ++byte) {
       for (std::uint16_t bit = 0, n = 0; bit < 8; ++bit) {
-        if ((byte >> bit & 1) != 0) of[byte][n++] = bit;
+        if ((byte >> bit & 1) == 0) continue;
+        ranks[byte][bit] = static_cast<std::int8_t>(n - 8);
+        of[byte][n++] = bit;
       }
     }
   }
@@ -98,6 +105,38 @@ inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noe
       first = _mm_add_epi16(first, eight);
     }
   }
+}
+
+//! Calls f(byte of the mask, its first float) for a whole window, and prefetches a later one.
+template <class Float, class F>
+SCAPE_ALWAYS_INLINE void for_each_octet(mask_word const* words, Float* dense, F const& f) noexcept {
+  auto const* const bytes = reinterpret_cast<unsigned char const*>(words);
+  auto const ahead = reinterpret_cast<std::uintptr_t>(dense) + 2 * window_length * sizeof(float);
+  for (std::size_t b = 0; b < window_length / 8; b += 2) {  // a cache line
+    prefetch(reinterpret_cast<void const*>(ahead + 8 * b * sizeof(float)));
+    f(bytes[b], dense + 8 * b);
+    f(bytes[b + 1], dense + 8 * b + 8);
+  }
+}
+
+inline void compress(mask_word const* words, float const* dense, float* packed) noexcept {
+  for_each_octet(words, dense, [&packed](unsigned byte, float const* from) {
+    auto const set = _mm_load_si128(reinterpret_cast<__m128i const*>(positions.of[byte]));
+    _mm256_storeu_ps(packed,
+                     _mm256_permutevar8x32_ps(_mm256_loadu_ps(from), _mm256_cvtepu16_epi32(set)));
+    packed += std::popcount(byte);
+  });
+}
+
+inline void expand_add(mask_word const* words, float const* packed, float* dense) noexcept {
+  for_each_octet(words, dense, [&packed](unsigned byte, float* to) {
+    // The permutation reads the low three bits of a rank, and the blend its sign.
+    auto const ranks = _mm256_cvtepi8_epi32(_mm_loadu_si64(positions.ranks[byte]));
+    auto const old = _mm256_loadu_ps(to);
+    auto const sums = _mm256_add_ps(old, _mm256_permutevar8x32_ps(_mm256_loadu_ps(packed), ranks));
+    _mm256_storeu_ps(to, _mm256_blendv_ps(old, sums, _mm256_castsi256_ps(ranks)));
+    packed += std::popcount(byte);
+  });
 }
 
 SCAPE_ALWAYS_INLINE void sum_octets(float const* terms, float* sums) noexcept {
@@ -205,7 +244,10 @@ void dequantize(std::uint8_t const* codes, std::int64_t n, std::uint32_t scale,
 }
 
 #else
+inline constexpr bool permutes_lanes = false;
+using portable::compress;
 using portable::dequantize;
+using portable::expand_add;
 using portable::largest_magnitude;
 using portable::list_bits;
 using portable::quantize;

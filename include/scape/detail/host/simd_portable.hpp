@@ -46,6 +46,22 @@ inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noe
   }
 }
 
+//! Copies those of a whole window of floats whose bits are set to `packed`, side by side. May
+//! overwrite vector_lanes more entries.
+inline void compress(mask_word const* words, float const* dense, float* packed) noexcept {
+  for (std::int64_t i = 0; i < window_length; ++i) {
+    if ((words[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0) *packed++ = dense[i];
+  }
+}
+
+//! Adds packed values to those floats. May read vector_lanes more entries, and store the other
+//! floats of the window unchanged.
+inline void expand_add(mask_word const* words, float const* packed, float* dense) noexcept {
+  for (std::int64_t i = 0; i < window_length; ++i) {
+    if ((words[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0) dense[i] += *packed++;
+  }
+}
+
 //! Bit l of the result is values[l] > least, for 64 values.
 inline mask_word bits_above(std::int32_t const* values, std::int32_t least) noexcept {
   mask_word bits = 0;

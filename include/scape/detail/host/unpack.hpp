@@ -29,6 +29,23 @@ void apply_window(window const& w, std::int64_t begin, std::int64_t packed, floa
   apply_window(w.from_zero(), 0, packed, values, within);
 }
 
+//! Adds a message to floats with vector instructions, if that pays, and returns whether it did.
+//! listed(window) takes the windows that span several tensors, and a shorter last one.
+template <class Codes, permutable Dense, class Listed>
+bool add_by_vectors(host_context const& ctx, masked_shards const& shards, shard_message const& m,
+                    apply_to<Dense> const& sink, Listed const& listed) {
+  // decode() may leave floats in the message, past whose end nothing must be read.
+  if (sink.whole || m.shape.format == wire::float32) return false;
+  if (!pays_to_permute<Dense>(shards, m.shard)) return false;
+  auto const add = [&](window const& w, float* to) {
+    alignas(64) float room[window_length + vector_lanes];
+    simd::expand_add(w.words, decode<Codes>(w, m.shape, m.data, room), to);
+  };
+  windows(ctx, shards.block(m.shard), shards.length(m.shard))
+      .for_each_whole(sink.dense + shards.begin(m.shard), add, listed);
+  return true;
+}
+
 //! Calls sink(element, packed index, value) for every selected element.
 template <class Codes = wire_codes, class Sink>
 void unpack(caller, host_context const& ctx, masked_shards const& shards,
@@ -36,12 +53,16 @@ void unpack(caller, host_context const& ctx, masked_shards const& shards,
   if (is_skipped(shards.skip)) return;
   for_each_message(shards, messages, [&](shard_message const& m) {
     if (messages.omit_own && m.shard == messages.own) return;
-    for_each_window(ctx, shards, m.shard, sink, [&](window const& w) {
+    auto const listed = [&](window const& w) {
       if (w.count == 0) return;
       alignas(64) window_values<> room;
       apply_window(w, shards.begin(m.shard), m.packed + w.packed,
                    decode<Codes>(w, m.shape, m.data, room), sink);
-    });
+    };
+    if constexpr (requires { add_by_vectors<Codes>(ctx, shards, m, sink, listed); }) {
+      if (add_by_vectors<Codes>(ctx, shards, m, sink, listed)) return;
+    }
+    for_each_window(ctx, shards, m.shard, sink, listed);
   });
 }
 

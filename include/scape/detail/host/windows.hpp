@@ -269,6 +269,19 @@ class windows {
       }
     });
   }
+  //! Calls whole(unlisted window, its first element) for the whole windows that lie in one array of
+  //! `dense`, a pointer or a tensor_view, and rest(window) for the others. Skips empty ones.
+  template <class Dense, class Whole, class Rest>
+  void for_each_whole(Dense const& dense, Whole const& whole, Rest const& rest) const {
+    for_each_unlisted([&](window w) {
+      if (w.count == 0) return;
+      auto const part = window_at(dense, w.begin, w.length);
+      if (w.length == window_length && is_contiguous(part)) return whole(w, address_of(part));
+      bit_list set;
+      list(w, set);
+      rest(w);
+    });
+  }
 
  private:
   [[nodiscard]] window at(std::int64_t i, std::int64_t place) const noexcept {

@@ -2,6 +2,8 @@
 """Checkpoints with a delayed step in flight."""
 
 import copy
+import gc
+import warnings
 
 import machine
 import pytest
@@ -111,3 +113,31 @@ def test_the_step_in_flight_reaches_a_job_of_another_shape(ranks, tmp_path, opti
     ranks(2, load, tmp_path, "dcp", {"delay": 1}, expected)
     if options:
         ranks(4, load, tmp_path, "consolidated", {"ranks_per_node": 2}, expected)
+
+
+def warnings_at_the_end(options):
+    def count(end):
+        model = mlp()
+        optimizer = ours(model, DELAYED, **options)
+        first = copy.deepcopy(optimizer.state_dict())
+        for step in range(DELAYED["ramp_steps"] + 2):
+            loss(model, step).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        optimizer._replica.join()  # the tail refers to it
+        end(optimizer, first)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            del optimizer
+            gc.collect()
+        return sum("lack its last step" in str(each.message) for each in caught)
+
+    assert count(lambda optimizer, first: None) == 1
+    assert count(lambda optimizer, first: optimizer.deliver()) == 0
+    assert count(lambda optimizer, first: optimizer.state_dict()) == 0
+    assert count(lambda optimizer, first: optimizer.load_state_dict(first)) == 0
+
+
+@pytest.mark.parametrize("options", [{}, OVERLAP])
+def test_an_optimizer_that_loses_its_step_in_flight_warns(ranks, options):
+    ranks(2, warnings_at_the_end, options)

@@ -19,6 +19,7 @@ def delay_notes(replica: Replica) -> dict[str, Any]:
     if replica.in_flight:
         notes["in_flight"] = [each.in_flight() for each in replica.parameter_sets if each.in_flight]
     if (delay := replica.delay) is not None:
+        delay.note_accounted_for()
         notes["outcomes"] = [delay.sent.tolist(), delay.delivered.tolist()]
         notes["overflowed"] = bool(delay.overflowed)
     return notes
@@ -37,6 +38,7 @@ def restore_delay(
             lists = (sorted(here[j] for j in saved) for saved in notes["in_flight"][saved_set])
             parameter_set.in_flight = partial(Held, *lists)
     if (delay := replica.delay) is not None:
+        delay.note_accounted_for()
         sent, delivered = notes.get("outcomes", (0, 0))
         delay.sent.copy_(delay.sent.new_tensor(sent))
         delay.delivered.copy_(delay.sent.new_tensor(delivered))

@@ -6,6 +6,8 @@ from __future__ import annotations
 
 import atexit
 import copy
+import os
+import warnings
 import weakref
 from contextlib import suppress
 from functools import cache, wraps
@@ -45,6 +47,15 @@ def _end_tails_before_groups() -> None:
         shutdown(group)
 
     setattr(owner, name, after_tails)
+
+
+def _warn_of_lost_step(process: int) -> None:
+    if process == os.getpid():
+        warnings.warn(
+            "scape: an optimizer with delay=1 is gone, and the weights lack its last step; call "
+            "deliver() on all ranks after that step, or save the optimizer's state",
+            stacklevel=1,
+        )
 
 
 class TailGroups:
@@ -103,6 +114,7 @@ class Delay:
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
         self.sent_bytes = self.delivered_bytes = 0
         self._started: dict[Communicator, torch.Tensor] = {}
+        self._warning: weakref.finalize[[int], Delay] | None = None
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:
         """Between the nodes, in place. It is complete after the result's wait()."""
@@ -129,3 +141,10 @@ class Delay:
         own gradient still had the old one, and must not lower it again."""
         self.sent_bytes, self.skipped = received, self.sent[0] != 0
         self.overflowed = self.skipped & ~self.overflowed
+        self._warning = self._warning or weakref.finalize(self, _warn_of_lost_step, os.getpid())
+
+    def note_accounted_for(self) -> None:
+        """The step in flight is delivered, saved or replaced by a load, so no end can lose it."""
+        if self._warning is not None:
+            self._warning.detach()
+            self._warning = None

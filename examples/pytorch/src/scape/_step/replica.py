@@ -172,6 +172,7 @@ class Replica:
         for parameter_set in self.parameter_sets:
             parameter_set.deliver(delay.sent[0] if delay else parameter_set.engine.nonfinite)
         if delay is not None:
+            delay.note_accounted_for()
             delay.delivered.copy_(delay.sent)
             delay.delivered_bytes = delay.sent_bytes
             control, delay.control = delay.control, None

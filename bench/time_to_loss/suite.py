@@ -13,7 +13,7 @@ TARGETS = [4.0, 3.8, 3.7]
 DDP = "method=dense lr=6e-3"
 SCAPE = "lr=6e-3 buckets=3 ramp=0.5"
 SPARSER_SCAPE = f"lr=6e-3 buckets=3 density=0.02 {STEEP_RAMP}"
-# The peers end at a higher loss, so they also get twice the steps.
+# The peers end at a higher loss, so they get up to twice the steps.
 RUNS = {
     FAST: [
         DDP,
@@ -24,8 +24,7 @@ RUNS = {
     SLOW: [
         f"{SPARSELOCO} steps=2000",
         f"{SCAPE} delay=1",
-        f"{DILOCO} overlap=1 steps=2000",
-        f"{DILOCO} overlap=8 steps=1000,2000",
+        f"{DILOCO} overlap=1,8 steps=2000",
         f"{SPARSER_SCAPE} delay=1",
         DDP,
     ],

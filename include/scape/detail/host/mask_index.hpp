@@ -97,8 +97,7 @@ void for_each_window(host_context const& ctx, masked_shards const& shards, int s
 
 //! Whether simd::compress() and simd::expand_add() can serve a pointer or a tensor_view.
 template <class Dense>
-concept permutable = std::is_same_v < pointee<Dense>,
-float > &&simd::permutes_lanes;
+concept permutable = (std::is_same_v<pointee<Dense>, float>)&&simd::permutes_lanes;
 
 //! Whether they should, for shard s: its mask touches most cache lines anyway, and a window within
 //! one array has no frozen element, which they would touch too.

@@ -11,6 +11,7 @@ BEST_BATCH = "batch=64 steps=1000"
 LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 RECIPE = "ramp=0.75 ramp_power=0.5"  # docs/pytorch/start.md
+SPARSE_GPT = f"workload=train_gpt density=0.01 {RECIPE}"
 DELAY_PAIRS = "seed=1,2,3 delay=0,1"
 SCAPE_AT_BEST_BATCH = (
     "seed=1,2 lr=6e-3 method=dense",
@@ -95,6 +96,12 @@ SUITES = {
         f"{BEST_BATCH} lr=6e-3 ramp=0.5",
         f"{BEST_BATCH} lr=6e-3 density=0.01 {STEEP_RAMP}",
         f"workload=train_gpt density=0.1,0.01 {RECIPE}",
+        f"{SPARSE_GPT} lr=7e-3,1.5e-2",
+        f"{SPARSE_GPT} ramp=1 ramp_power=0.35",
+        f"{SPARSE_GPT} wire=ternary ramp_power=0.65",
+        f"{SPARSE_GPT} rule=adams lr=3e-3",
+        f"{SPARSE_GPT} steps=4000",
+        "workload=train_gpt method=dense steps=2000,4000",
     ],
     "one_percent": [
         f"{LONG_RUN} lr=6e-3 method=dense",

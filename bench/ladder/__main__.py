@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds dense training's best rate on models of growing size, and runs scape's recipe at it.
 
-All models together take about 9 CPU-hours. Repeating a command resumes it. See "Model size" in
+The three Llamas take about 6.5 CPU-hours. Repeating a command resumes it. See "Model size" in
 docs/results/convergence.md.
 """
 

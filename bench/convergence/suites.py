@@ -44,9 +44,6 @@ PEER_SEARCH = (
     f"{POWERSGD} matrix_rank=3 lr=2e-3,8e-3",
     f"{POWERSGD} matrix_rank=1 lr=2e-3 seed=1,2",
     f"{POWERSGD} matrix_rank=1 lr=1e-3,4e-3",
-    # Far fewer bytes.
-    f"{SPARSELOCO} interval=15 density=0.03125 lr=4e-3 outer_lr=0.5 seed=1,2",
-    "density=0.002 ramp=0.1 ramp_power=0.65 lr=4e-3 seed=1,2",
 )
 
 # At 0.3 % of the bytes: each method's best setting, then the others that were tried.
@@ -82,6 +79,20 @@ FEWER_BYTES = (
     f"size=2 {FEW_SPARSELOCO} outer_lr=0.35 lr=4e-3",
     f"size=2 {TERNARY} density=0.017 ramp_power=0.14 lr=2e-3",
     f"size=2 {FEW_SCAPE} density=0.009 ramp_power=0.1 lr=1.6e-3",
+)
+
+# The points of docs/results/loss_vs_bytes.svg.
+PLOTTED = (
+    "method=dense lr=6e-3",
+    f"{RECIPE} lr=6e-3 density=0.1,0.01",
+    f"{TERNARY} density=0.012 ramp_power=0.21",
+    f"{TERNARY} density=0.005 ramp_power=0.11 lr=2.5e-3",
+    DILOCO,
+    SPARSELOCO,
+    f"{FEW_SPARSELOCO} outer_lr=0.35",
+    f"{SPARSELOCO} interval=15 density=0.03125 lr=4e-3 outer_lr=0.5",
+    f"{POWERSGD} matrix_rank=3 lr=4e-3",
+    f"{POWERSGD} matrix_rank=1 lr=2e-3",
 )
 
 SUITES = {
@@ -146,7 +157,8 @@ SUITES = {
         f"{LONG_RUN} density=0.01 {STEEP_RAMP} lr=6e-3 {DELAY_PAIRS}",
     ],
     "lost_ranks": [f"{BEST_BATCH} lr=6e-3 ramp=0.5 ranks=8 kill_every=0,100 {DELAY_PAIRS}"],
-    "peers": [f"{BEST_BATCH} {line}" for line in (*SCAPE_AT_BEST_BATCH, *PEER_SEARCH)],
+    "peers": [f"{BEST_BATCH} seed=1,2 {line}" for line in PLOTTED],
+    "peer_search": [f"{BEST_BATCH} {line}" for line in PEER_SEARCH],
     "fewer_bytes": [f"{BEST_BATCH} {line}" for line in FEWER_BYTES],
     "smoke": [
         "steps=10 ranks=16 skew=1",

@@ -44,7 +44,8 @@ def experiment(args: argparse.Namespace) -> int:
     if args.dry_run:
         print_commands(pending, commands, args.sbatch if args.slurm else None)
         if problems:
-            print("A real run would be refused:", flush=True)
+            sys.stdout.flush()
+            print("A real run would be refused:", file=sys.stderr)
             refuse(problems)
         print("A dry run checks neither the GPUs nor the packages.")
         return 0

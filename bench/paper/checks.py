@@ -28,6 +28,10 @@ def check_settings(run: Run) -> Iterator[Refusal]:
             f"{model.name}'s batch of {model.batch} is no multiple of {setup.gpus} GPUs times a "
             f"micro-batch of {model.micro_batch}; change the GPUs or --micro-batch"
         )
+    if run.sparse and run.sparse.ramp_steps > model.steps:
+        yield SettingsError(
+            f"--ramp-steps {run.sparse.ramp_steps} is more than the run's {model.steps} steps"
+        )
     own = {word for word in own_flags(run, stop=1) if word.startswith("--")}
     for word in setup.megatron_flags:
         if (flag := word.partition("=")[0]) in own:

@@ -105,6 +105,7 @@ def test_only_several_nodes_average_densely_within_each(paper):
         ("--gpus-per-node 3", "SettingsError: gpt-345m's batch of 512 is no multiple of 3 GPUs"),
         ("--tiny --gpus-per-node 1", "SettingsError: one GPU has nothing to synchronize"),
         ("--tiny --stop 6", "SettingsError: --stop 6 is not before the last step, 6"),
+        ("--tiny --ramp-steps 7", "SettingsError: --ramp-steps 7 is more than the run's 6 steps"),
         ("--tiny --megatron-flags=--lr=1", "SettingsError: --megatron-flags has --lr,"),
         ("--tiny --slurm --sbatch=-N4", "SlurmError: --sbatch has -N,"),
         ("--tiny --out text.bin/runs", "text.bin is not a writable folder"),

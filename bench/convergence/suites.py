@@ -12,6 +12,7 @@ LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 RECIPE = "ramp=0.75 ramp_power=0.5"  # docs/pytorch/start.md
 SPARSE_GPT = f"workload=train_gpt density=0.01 {RECIPE}"
+SPARSE_MEDIUM = f"epochs=4 batch=64 size=2 steps=2000 density=0.01 {RECIPE} lr=3e-3"
 DELAY_PAIRS = "seed=1,2,3 delay=0,1"
 SCAPE_AT_BEST_BATCH = (
     "seed=1,2 lr=6e-3 method=dense",
@@ -113,6 +114,11 @@ SUITES = {
         f"{SPARSE_GPT} rule=adams lr=3e-3",
         f"{SPARSE_GPT} steps=4000",
         "workload=train_gpt method=dense steps=2000,4000",
+    ],
+    "medium": [
+        f"{SPARSE_MEDIUM} ramp=1 ramp_power=0.4 seed=1,2",
+        f"{SPARSE_MEDIUM} lr=2.1e-3",
+        f"{SPARSE_MEDIUM} rule=adams lr=1.5e-3",
     ],
     "one_percent": [
         f"{LONG_RUN} lr=6e-3 method=dense",

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds dense training's best rate on models of growing size, and runs scape's recipe at it.
 
-The three Llamas take about 6.5 CPU-hours. Repeating a command resumes it. See "Model size" in
-docs/results/convergence.md.
+The three Llamas take about 6.5 CPU-hours. `pretrained` takes 2, and downloads distilgpt2 from
+Hugging Face. Repeating a command resumes it. See "Model size" in docs/results/convergence.md.
 """
 
 from __future__ import annotations

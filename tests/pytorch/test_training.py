@@ -48,6 +48,8 @@ def test_density_1_is_the_dense_optimizer(ranks, count):
 
 def train_sparse(kind: type, wire: str) -> tuple[list[float], list[int], list[float]]:
     width, lr, steps = machine.size((64, 3e-3, 100), emulated=(32, 1.5e-2, 40))
+    if wire == "ternary":  # in a narrow model, the mask and the padding outweigh 2-bit values
+        width = 64
     model = Model(width)
     optimizer = kind(model.parameters(), lr, ramp_steps=steps // 4, wire=wire, model=model)
     losses, received = [], []

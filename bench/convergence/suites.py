@@ -12,18 +12,15 @@ LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 RECIPE = "ramp=0.75 ramp_power=0.5"  # docs/pytorch/start.md
 SPARSE_GPT = f"workload=train_gpt density=0.01 {RECIPE}"
-SPARSE_MEDIUM = f"epochs=4 batch=64 size=2 steps=2000 density=0.01 {RECIPE} lr=3e-3"
+MEDIUM_LLAMA = "epochs=4 batch=64 size=2 steps=2000"  # the second of bench.ladder
+SPARSE_MEDIUM = f"{MEDIUM_LLAMA} density=0.01 {RECIPE} lr=3e-3"
 DELAY_PAIRS = "seed=1,2,3 delay=0,1"
-SCAPE_AT_BEST_BATCH = (
-    "seed=1,2 lr=6e-3 method=dense",
-    "seed=1,2 lr=6e-3 ramp=0.5",
-    f"seed=1,2 lr=6e-3 {STEEP_RAMP} density=0.1,0.02,0.01",
-)
 
 # Each peer's best setting on two seeds, then its neighbours on one.
 DILOCO = "method=diloco bits=4 interval=8 lr=4e-3 outer_lr=0.7 outer_momentum=0.3"
 SPARSELOCO = "method=sparseloco interval=4 density=0.15 lr=8e-3 outer_lr=0.25"
-POWERSGD = "method=powersgd bits=16"
+POWERSGD_RANK_3 = "method=powersgd bits=16 matrix_rank=3 lr=4e-3"
+POWERSGD_RANK_1 = "method=powersgd bits=16 matrix_rank=1 lr=2e-3"
 PEER_SEARCH = (
     f"{DILOCO} seed=1,2",
     f"{DILOCO} lr=2e-3,8e-3",
@@ -41,16 +38,17 @@ PEER_SEARCH = (
     f"{SPARSELOCO} lr=4e-3 outer_lr=0.5",
     f"{SPARSELOCO} interval=2 density=0.06",
     f"{SPARSELOCO} interval=8 density=0.4 lr=6e-3 outer_lr=0.5",
-    f"{POWERSGD} matrix_rank=3 lr=4e-3 seed=1,2",
-    f"{POWERSGD} matrix_rank=3 lr=2e-3,8e-3",
-    f"{POWERSGD} matrix_rank=1 lr=2e-3 seed=1,2",
-    f"{POWERSGD} matrix_rank=1 lr=1e-3,4e-3",
+    f"{POWERSGD_RANK_3} seed=1,2",
+    f"{POWERSGD_RANK_3} lr=2e-3,8e-3",
+    f"{POWERSGD_RANK_1} seed=1,2",
+    f"{POWERSGD_RANK_1} lr=1e-3,4e-3",
 )
 
 # At 0.3 % of the bytes: each method's best setting, then the others that were tried.
 FEW_SPARSELOCO = "method=sparseloco interval=8 density=0.048 lr=6e-3 outer_lr=0.6"
 FEW_SCAPE = "block_length=8 ramp=0.75 lr=2.5e-3"
 TERNARY = "wire=ternary block_length=8 ramp=0.75 lr=3e-3"
+BEST_TERNARY = f"{TERNARY} density=0.012 ramp_power=0.21"
 TWO_BITS = f"method=prototype bits=2 change_bits=2 {RECIPE} lr=4e-3"
 LOCAL_STEPS = "method=prototype bits=2 change_bits=2 ramp=0 outer_lr=1 error_decay=1 lr=4e-3"
 FEWER_BYTES = (
@@ -60,10 +58,9 @@ FEWER_BYTES = (
     f"{FEW_SPARSELOCO} lr=9e-3 outer_lr=0.35",
     f"{FEW_SPARSELOCO} interval=4 density=0.021 outer_lr=0.35",
     f"{FEW_SPARSELOCO} interval=16 density=0.115",
-    f"{TERNARY} density=0.012 ramp_power=0.21 seed=1,2,3",
+    f"{BEST_TERNARY} seed=1,2,3",
     f"{TERNARY} density=0.016 ramp_power=0.14",
     f"{TERNARY} density=0.017 ramp_power=0.14 lr=4e-3",
-    f"{TERNARY} density=0.005 ramp_power=0.11 lr=2.5e-3",
     f"{FEW_SCAPE} density=0.009 ramp_power=0.1 seed=1,2,3",
     f"{FEW_SCAPE} density=0.008 ramp_power=0.14",
     f"{FEW_SCAPE} density=0.005 ramp_power=0.2 lr=2.5e-3,4e-3",
@@ -86,19 +83,21 @@ FEWER_BYTES = (
 PLOTTED = (
     "method=dense lr=6e-3",
     f"{RECIPE} lr=6e-3 density=0.1,0.01",
-    f"{TERNARY} density=0.012 ramp_power=0.21",
+    BEST_TERNARY,
     f"{TERNARY} density=0.005 ramp_power=0.11 lr=2.5e-3",
     DILOCO,
     SPARSELOCO,
     f"{FEW_SPARSELOCO} outer_lr=0.35",
     f"{SPARSELOCO} interval=15 density=0.03125 lr=4e-3 outer_lr=0.5",
-    f"{POWERSGD} matrix_rank=3 lr=4e-3",
-    f"{POWERSGD} matrix_rank=1 lr=2e-3",
+    POWERSGD_RANK_3,
+    POWERSGD_RANK_1,
 )
 
 SUITES = {
     "best_batch": [
-        *(f"{BEST_BATCH} {line}" for line in SCAPE_AT_BEST_BATCH),
+        f"{BEST_BATCH} seed=1,2 lr=6e-3 method=dense",
+        f"{BEST_BATCH} seed=1,2 lr=6e-3 ramp=0.5",
+        f"{BEST_BATCH} seed=1,2 lr=6e-3 {STEEP_RAMP} density=0.1,0.02,0.01",
         f"{BEST_BATCH} seed=1,2 lr=6e-3 {STEEP_RAMP} density=0.01 flush=1",
         "method=dense batch=32 steps=2000 lr=4e-3,6e-3",
         "method=dense batch=128 steps=500 lr=4e-3,8e-3",
@@ -115,7 +114,7 @@ SUITES = {
         f"{SPARSE_GPT} steps=4000",
         "workload=train_gpt method=dense steps=2000,4000",
     ],
-    "medium": [
+    "ladder_medium": [
         f"{SPARSE_MEDIUM} ramp=1 ramp_power=0.4 seed=1,2",
         f"{SPARSE_MEDIUM} lr=2.1e-3",
         f"{SPARSE_MEDIUM} rule=adams lr=1.5e-3",

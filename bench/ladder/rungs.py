@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from ..convergence.settings import Run, parse_runs
 from ..convergence.store import Result
-from ..convergence.suites import RECIPE
+from ..convergence.suites import MEDIUM_LLAMA, RECIPE
 
 DENSITIES = (0.1, 0.01)
 
@@ -56,7 +56,7 @@ class Rung:
 
 RUNGS = {
     "small": Rung("epochs=4 batch=64 size=1 steps=1000", 6e-3, seeds=2),
-    "medium": Rung("epochs=4 batch=64 size=2 steps=2000", 3e-3, seeds=2),
+    "medium": Rung(MEDIUM_LLAMA, 3e-3, seeds=2),
     "large": Rung("epochs=4 batch=64 size=3 steps=3000", 1.5e-3),
     "pretrained": Rung("epochs=1 workload=finetune model=distilbert/distilgpt2 steps=200", 4e-4),
 }

@@ -44,6 +44,11 @@ struct machine {
   [[nodiscard]] double pass(double bytes) const noexcept {
     return 1e3 * bytes / (memory_bandwidth * kernel_efficiency);
   }
+  //! Milliseconds of an all-gather that brings `bytes` to each rank.
+  [[nodiscard]] double gather(network_cost const& over, int ranks, std::int64_t bytes) const {
+    auto const size = static_cast<double>(bytes);
+    return 1e3 * (host ? over.exchange(ranks, size) : over.all_gather(ranks, size));
+  }
 };
 
 //! A step of rank 0, which has as much to do as any. Phases count the time that nothing hides.
@@ -121,7 +126,7 @@ struct step_prediction {
   auto const pass = [&](double bytes) { return on.pass(bytes); };
   auto const shard_pass = [&](double bytes) { return on.shard_slowdown * pass(bytes); };
   auto const travel = [&](std::int64_t bytes) {
-    return bytes == 0 ? 0 : 1e3 * on.network.exchange(ranks, static_cast<double>(bytes));
+    return bytes == 0 ? 0 : on.gather(on.network, ranks, bytes);
   };
   auto const message = static_cast<double>(own), values = static_cast<double>(all);
   auto const keeps_weights = o.master_weights || o.format != scape::wire::float32;
@@ -129,7 +134,7 @@ struct step_prediction {
   if (o.skip_nonfinite) ms.check = pass(on.gradient_bytes * n) + travel(small);
   auto const packing = pass((on.gradient_bytes + 8.125) * n + values);
   auto const sending = own == 0 ? 0 : 1e3 * on.network.all_to_all(ranks, message);
-  auto const rounds = scape::detail::exchange_rounds(layout, o.chunks);
+  auto const rounds = scape::detail::exchange_rounds(layout, o.chunks, on.host);
   ms.reduce_scatter = packing + sending - (1 - 1.0 / rounds) * std::min(packing, sending);
   auto const trip = ranks > on.network.ranks_per_node ? 1e3 * on.network.round_trip / 2 : 0;
   auto const further_trips = on.host ? (rounds - 1) / 2 : rounds - 1;

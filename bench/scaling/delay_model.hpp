@@ -27,9 +27,7 @@ namespace scaling {
   auto between = on.network;
   if (local > 1) between.ranks_per_node = 1;
   auto const peers = ranks / local;
-  auto const gather = [&](std::int64_t bytes) {
-    return 1e3 * between.exchange(peers, static_cast<double>(bytes));
-  };
+  auto const gather = [&](std::int64_t bytes) { return on.gather(between, peers, bytes); };
   auto const message = static_cast<double>(p.bytes.values) / std::max(1, peers - 1);
   side_work beside{ms.rebuild + ms.select, 1e3 * between.all_to_all(peers, message) +
                                                gather(p.bytes.weights + p.bytes.mask)};

@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include <scape/detail/comm/routes.hpp>
 #include <scape/network_cost.hpp>
 
 namespace scaling {
@@ -37,6 +38,14 @@ struct network_cost {
            (ranks > local ? round_trip / 2 : 0) +
            std::max((local - 1) * message * inside.inverse_bandwidth,
                     (ranks - local) * (per_peer + message * link.inverse_bandwidth));
+  }
+  //! scape's all-gather over NCCL, which brings `bytes` to each rank. It sends to all peers at
+  //! once, unless it is long and ranks share a node.
+  [[nodiscard]] double all_gather(int ranks, double bytes) const {
+    if (ranks == 1) return 0;
+    auto const block = bytes / (ranks - 1);
+    bool const is_long = block * ranks > scape::detail::direct_gather_bytes;
+    return is_long && ranks_per_node > 1 ? exchange(ranks, bytes) : all_to_all(ranks, block);
   }
 };
 

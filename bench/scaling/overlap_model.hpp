@@ -25,6 +25,7 @@ struct bucket_costs {
   double norm = 0;        //!< of the sums, with the small all-gather
   side_work update = {};  //!< per bucket, before its part of the forward pass
   side_work select = {};  //!< the top-k and the mask's all-gather, after the last update
+  int group = 1;          //!< buckets that share an all-to-all; `send` has a bucket's part of it
   //! Otherwise a late mask holds up only the side stream.
   bool backward_needs_mask = false;
   //! Otherwise the updates precede the forward pass.
@@ -53,7 +54,8 @@ struct bucket_costs {
   auto const backward_end = backward + buckets * c.add + delay(c.send);
   auto const first_ready = backward / buckets + c.add;
   auto const all_sent = [&](double wait) {
-    return std::max(backward_end + c.send.total(), first_ready + wait + buckets * c.send.total());
+    return std::max(backward_end + c.send.kernels + c.group * c.send.transfers,
+                    c.group * first_ready + wait + buckets * c.send.total());
   };
   ms.reduce_scatter = all_sent(0) - backward;
   auto const late = std::max(0.0, c.select.total() - idle - ms.select - first_ready);
@@ -81,9 +83,7 @@ struct bucket_costs {
 
   auto between = on.network;
   if (local > 1) between.ranks_per_node = 1;
-  auto const gather = [&](std::int64_t bytes) {
-    return 1e3 * between.exchange(peers, static_cast<double>(bytes));
-  };
+  auto const gather = [&](std::int64_t bytes) { return on.gather(between, peers, bytes); };
   // Without a network, predict() gives the times of the kernels.
   auto offline = on;
   offline.network = {};
@@ -109,6 +109,13 @@ struct bucket_costs {
                  .backward_needs_mask = local == 1 && o.lag == 1,
                  .overlap_forward = o.overlap_forward && !on.host};
   if (!c.overlap_forward) c.update.transfers = gather(p.bytes.weights) / buckets;  // they share one
+  if (o.chunks > 0) {
+    c.group = static_cast<int>(share(buckets, o.chunks));
+  } else if (!on.host && one.bytes.values > 0) {
+    c.group = static_cast<int>(std::clamp<std::int64_t>(
+        scape::detail::shared_collective_bytes / one.bytes.values, 1, buckets));
+  }
+  if (!on.host) c.send.transfers = 1e3 * between.all_to_all(peers, c.group * message) / c.group;
   // On the host the all-to-alls share one trip, and without a norm the flags share it too.
   auto const shared_trip = on.host ? 1e3 * between.all_to_all(peers, 0) : 0;
   c.send.transfers -= shared_trip;

@@ -17,11 +17,13 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/base/overlap.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
+#include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/host/mask_codec.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/mask/block_mask.hpp>
 #include <scape/detail/mask/mask_code.hpp>
+#include <scape/detail/mask/sealed_masks.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
@@ -47,12 +49,13 @@ class lagged_mask_allgather {
   //! start(t + lag), until wait(t + lag). Throws argument_error if the lag exceeds max_lag.
   [[nodiscard]] static std::int64_t storage_words(layout const& layout, int lag) {
     auto const compact = compact_storage_words(layout, lag);
-    return compact + slots(lag) * layout.mask_words();
+    return compact + slots(lag) * (layout.mask_words() + seal_words * layout.shards());
   }
   //! About half of that, for callers that are done with the mask of step t at start(t + lag).
   [[nodiscard]] static std::int64_t compact_storage_words(layout const& layout, int lag) {
     detail::expect_at_most("lagged_mask_allgather", "the lag", lag, max_lag);
-    return slots(lag) * (layout.mask_words() + layout.words_per_shard());
+    return slots(lag) *
+           (layout.mask_words() + seal_words * layout.shards() + layout.words_per_shard());
   }
   //! Scratch bytes.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) {
@@ -110,7 +113,7 @@ class lagged_mask_allgather {
   //! to be left alone from start() to wait().
   [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> local(std::int64_t step) const noexcept {
     auto const words = at(layout_->words_per_shard());
-    return storage_.subspan(masks().size() + slot(step) * words, words);
+    return storage_.subspan(at(slots(lag_)) * inbox_words() + slot(step) * words, words);
   }
 
   //! Starts gathering local(step), which has as many bits on every rank as the plan says, into the
@@ -126,11 +129,12 @@ class lagged_mask_allgather {
     bool const in_blocks = plan.whole_blocks && layout_->masks_are_blocks();
     auto const longest = plan_codes(plan.counts, in_blocks);
     auto const bits = in_blocks ? contract(who, ctx, own, scratch) : local(step);
+    auto const stride = longest + (has_room_for_seals(longest) ? seal_words : 0);
     encode_mask(who, detail::with_scratch(ctx, scratch), bits, codes_[at(rank_)],
-                inbox(step).subspan(at(rank_ * longest), at(longest)), own.skip);
+                inbox(step).subspan(at(rank_ * stride), at(longest)), own.skip);
     in_flight_[slot(step)].bits = plan.counts;
     in_flight_[slot(step)].in_blocks = in_blocks;
-    gather(who, ctx, comm, step, longest);
+    gather(who, ctx, comm, step, longest, stride);
   }
   //! The same for masks with any number of bits, which travel uncompressed. Takes no scratch
   //! memory.
@@ -139,11 +143,11 @@ class lagged_mask_allgather {
     auto const own = local(step);
     copy_words(who, ctx, own, inbox(step).subspan(at(rank_) * own.size()));
     in_flight_[slot(step)].bits.clear();
-    gather(who, ctx, comm, step, std::ssize(own));
+    gather(who, ctx, comm, step, std::ssize(own), std::ssize(own));
   }
 
   //! Completes the mask of `step` if it is in flight and returns it. Throws peer_error if one that
-  //! arrived is not what it should be.
+  //! arrived is not what it should be. On CUDA see scape::synchronize; its block has no bits.
   std::span<mask_word const> wait(context_type const& ctx, std::int64_t step) {
     auto& sent = in_flight_[slot(step)];
     auto const all = global(step), own = local(step);
@@ -154,8 +158,9 @@ class lagged_mask_allgather {
     auto const arrived = inbox(step).first(at(sent.words * layout_->shards()));
     // Plain masks are complete as they arrive; codes must not lie where they are decoded to.
     auto const codes = sent.bits.empty() ? all
-                       : inbox_.empty()  ? scratch.take<mask_word>(std::ssize(arrived))
-                                         : arrived;
+                       : inbox_.empty() || is_sealed(sent)
+                           ? scratch.take<mask_word>(std::ssize(arrived))
+                           : arrived;
     bool const in_blocks = !sent.bits.empty() && sent.in_blocks;
     auto const decoded = in_blocks ? scratch.take<mask_word>(blocks_.mask_words()) : all;
     if (!sent.bits.empty() && scratch.rest().size() < mask_index::bytes(*layout_, who.size)) {
@@ -164,7 +169,13 @@ class lagged_mask_allgather {
     auto handle = std::move(*sent.handle);
     sent.handle.reset();
     if (!sent.arrived) handle.wait(ctx);
-    copy_words(who, ctx, arrived, codes);
+    if (!is_sealed(sent)) {
+      copy_words(who, ctx, arrived, codes);
+    } else if constexpr (seal_words > 0) {
+      runtime::for_each_index(who, ctx, std::ssize(codes),
+                              detail::copy_intact_masks{arrived.data(), sent.words, sent.stride,
+                                                        seals(step).data(), codes.data()});
+    }
     if (sent.bits.empty()) return all;
     plan_codes(sent.bits, in_blocks);
     decode_masks(who, detail::with_scratch(ctx, scratch), codes, codes_, decoded);
@@ -184,7 +195,7 @@ class lagged_mask_allgather {
 
   //! Payload bytes that this rank receives of the mask that was last started.
   [[nodiscard]] std::int64_t received_bytes() const noexcept {
-    return counts_.front() * (layout_->shards() - 1);
+    return last_words_ * std::int64_t{sizeof(mask_word)} * (layout_->shards() - 1);
   }
 
   //! Waits for the all-gathers in flight, but leaves decoding to wait(). On CUDA it orders
@@ -232,10 +243,14 @@ class lagged_mask_allgather {
  private:
   using runtime = detail::runtime<context_type>;
   using mask_index = detail::mask_index<context_type>;
+  // The storage has masks(), the seals of each slot, local() of each slot, and inbox_.
+  static constexpr std::int64_t seal_words =
+      detail::seal_bytes<C> / std::int64_t{sizeof(mask_word)};
   struct flight {
-    std::optional<typename C::handle_type> handle;
+    std::optional<detail::sealed_collective<C>> handle;
     std::vector<std::int64_t> bits;  // by shard; none without a plan
     std::int64_t words = 0;          // of each
+    std::int64_t stride = 0;         // more than that if a seal follows each
     bool in_blocks = false;
     bool arrived = false;  // the handle has been waited for
   };
@@ -244,10 +259,25 @@ class lagged_mask_allgather {
   [[nodiscard]] SCAPE_NOINLINE std::size_t slot(std::int64_t step) const noexcept {
     return at(step) % at(slots(lag_));
   }
-  //! Where the mask of `step` arrives.
+  [[nodiscard]] std::size_t inbox_words() const noexcept {
+    return at(layout_->mask_words() + seal_words * layout_->shards());
+  }
+  //! Where the mask of `step` arrives. A single compact slot extends into the room for its seals.
   [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> inbox(std::int64_t step) const noexcept {
-    auto const words = at(layout_->mask_words());
-    return inbox_.empty() ? global(step) : inbox_.subspan(slot(step) * words, words);
+    if (!inbox_.empty()) return inbox_.subspan(slot(step) * inbox_words(), inbox_words());
+    return slots(lag_) == 1 ? storage_.first(inbox_words()) : global(step);
+  }
+  [[nodiscard]] bool has_room_for_seals(std::int64_t words) const noexcept {
+    return words > 0 && (words + seal_words) * layout_->shards() <= std::ssize(inbox(0));
+  }
+  //! For seals that do not lie within the blocks.
+  [[nodiscard]] std::span<detail::seal> seals(std::int64_t step) const noexcept {
+    auto const count = at(seal_words > 0 ? layout_->shards() : 0);
+    auto* const first = reinterpret_cast<detail::seal*>(storage_.data() + masks().size());
+    return {first + slot(step) * count, count};
+  }
+  [[nodiscard]] bool is_sealed(flight const& sent) const noexcept {
+    return seal_words > 0 && sent.words > 0 && layout_->shards() > 1;
   }
   SCAPE_NOINLINE static void copy_words(detail::caller who, context_type const& ctx,
                                         std::span<mask_word const> from, std::span<mask_word> to) {
@@ -301,14 +331,15 @@ class lagged_mask_allgather {
   }
   //! Gathers `words` words of every rank in place; equal counts are fastest.
   void gather(detail::caller who, context_type const& ctx, C& comm, std::int64_t step,
-              std::int64_t words) {
-    std::ranges::fill(counts_, words * std::int64_t{sizeof(mask_word)});
-    auto const all = inbox(step).first(at(words * layout_->shards()));
+              std::int64_t words, std::int64_t stride) {
+    std::ranges::fill(counts_, stride * std::int64_t{sizeof(mask_word)});
+    auto const all = inbox(step).first(at(stride * layout_->shards()));
+    auto const apart = words > 0 && stride == words ? seals(step) : std::span<detail::seal>();
     auto& sent = in_flight_[slot(step)];
-    sent.handle = comm.all_gather(beside_.after(who, ctx),
-                                  std::as_bytes(all.subspan(at(rank_ * words), at(words))),
-                                  std::as_writable_bytes(all), counts_);
-    sent.words = words;
+    sent.handle = std::move(detail::sealed_collective(who, ctx, comm)
+                                .all_gather(std::as_writable_bytes(all), counts_, &beside_, apart));
+    sent.words = last_words_ = words;
+    sent.stride = stride;
     sent.arrived = false;
   }
 
@@ -323,6 +354,7 @@ class lagged_mask_allgather {
   std::vector<flight> in_flight_;
   typename runtime::beside beside_;
   std::vector<std::int64_t> counts_;
+  std::int64_t last_words_ = 0;
 };
 
 }  // namespace scape

@@ -16,7 +16,8 @@ LAYERS = {
     "layout and contexts": "layout tensor_boundaries concepts context/* bitmask/view update_rule "
     "pipeline/* detail/host/background "
     "detail/*/runtime detail/cuda/fault_flags detail/cuda/float16 detail/cuda/launch "
-    "detail/cuda/mapped_memory detail/cuda/nvtx synchronize",
+    "detail/cuda/failure_flag detail/cuda/mapped_memory detail/cuda/nvtx detail/cuda/seal "
+    "synchronize",
     "communicators": "comm/mpi comm/nccl comm/self comm/threads comm/typed_operations "
     "detail/comm/* gather agreement network_cost hierarchy hierarchy/*",
     "masks": "detail/mask/*",

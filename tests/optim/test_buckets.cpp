@@ -30,7 +30,6 @@ TEST_CASE("options that buckets cannot honour are refused") {
     CHECK(refused({.buckets = -1}, "buckets is negative"));
     CHECK(refused({.buckets = max_buckets + 1}, "1025"));
     CHECK(refused({.lag = 0, .buckets = 2}, "a lag of 1 or more"));
-    CHECK(refused({.chunks = 2, .buckets = 2}, "chunks"));
     CHECK(refused({.check_agreement = true, .buckets = 2}, "check_agreement"));
     CHECK(refused({.buckets = 2, .residual_format = wire::float8}, "residual_format"));
     CHECK(refused({.residual_format = wire::bfloat16}, "needs buckets"));

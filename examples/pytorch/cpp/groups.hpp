@@ -14,6 +14,10 @@
 
 #include <scape/detail/embedding.hpp>
 
+#ifdef __CUDACC__
+#include <scape/synchronize.cuh>
+#endif
+
 namespace scape::pytorch {
 
 using address = std::uintptr_t;
@@ -33,10 +37,36 @@ struct process_group {
   std::function<waiter(address send, counts const&, address recv, counts const&)> exchange;
 };
 
+//! On the host a failed collective throws in its wait, so messages need no seals.
+template <class Context>
+struct seal_state {
+  static void expect_intact(process_group const&) noexcept {}
+  static void restart_seals() noexcept {}
+};
+
+#ifdef __CUDACC__
+template <>
+struct seal_state<cuda_context> {
+  //! Makes the optimizer seal its messages: see detail/comm/sealed.hpp.
+  [[nodiscard]] int const* failure_flag() const noexcept { return flag_.get(); }
+  //! Throws peer_error once a kernel has found a bad seal. Does not wait.
+  void expect_intact(process_group const& group) const {
+    if (!flag_.is_raised()) return;
+    throw peer_error("sparse_optimizer", detail::device_failure_flag::bad_seal, -1, group.rank,
+                     group.size);
+  }
+  //! For all ranks at once, with nothing in flight, after they have started different collectives.
+  void restart_seals() { flag_.reset(); }
+
+ private:
+  detail::device_failure_flag flag_{"sparse_optimizer"};
+};
+#endif
+
 //! Ignores the contexts' streams. torch runs each collective on its own stream, after the work that
 //! the step's stream has at that time, which is all that the optimizer's side streams are for.
 template <class Context>
-class group_communicator {
+class group_communicator : public seal_state<Context> {
  public:
   using context_type = Context;
   class handle_type {
@@ -60,13 +90,19 @@ class group_communicator {
 
   handle_type all_gather(Context const&, std::span<std::byte const> send, std::span<std::byte> recv,
                          std::span<std::int64_t const> sizes) {
+    this->expect_intact(*group_);
     return handle_type(group_->all_gather(at(send), at(recv), {sizes.begin(), sizes.end()}));
   }
   handle_type exchange(Context const&, std::span<std::byte const> send,
                        std::span<std::int64_t const> send_sizes, std::span<std::byte> recv,
                        std::span<std::int64_t const> recv_sizes) {
+    this->expect_intact(*group_);
     return handle_type(group_->exchange(at(send), {send_sizes.begin(), send_sizes.end()}, at(recv),
                                         {recv_sizes.begin(), recv_sizes.end()}));
+  }
+  void synchronize(Context const& ctx) const {
+    detail::runtime<Context>::finish("synchronize", ctx);
+    this->expect_intact(*group_);
   }
 
  private:

@@ -22,6 +22,9 @@
 //! every later call throws the same error. Work on the stream behind them runs with whatever is in
 //! the buffers. If this rank's device is lost, the error is a cuda_error, whatever the peers did,
 //! and it ends the communicator too.
+//!
+//! These operations are NCCL's: once a peer has aborted, one may succeed with bytes that nobody
+//! sent. scape's primitives and optimizers checksum their messages, and never use such bytes.
 
 #include <nccl.h>
 
@@ -32,6 +35,7 @@
 #include <deque>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <utility>
@@ -41,13 +45,16 @@
 #include <scape/context/cuda.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/handle.hpp>
+#include <scape/detail/comm/hints.hpp>
 #include <scape/detail/comm/nccl/engine.hpp>
+#include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
 #include <scape/detail/comm/nccl/preconnect.hpp>
 #include <scape/detail/comm/nccl/reductions.hpp>
 #include <scape/detail/comm/nccl/registered_buffer.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
 #include <scape/detail/comm/registration.hpp>
+#include <scape/detail/comm/routes.hpp>
 #include <scape/detail/comm/scattered_exchange.hpp>
 #include <scape/error.hpp>
 
@@ -107,7 +114,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   //! argument_error for invalid options, and nccl_error if NCCL is older than 2.27 or has no memory
   //! for the connections.
   nccl_communicator(ncclUniqueId const& id, int rank, int size, nccl_options const& options = {})
-      : nccl_communicator(std::make_unique<detail::nccl_engine>(id, rank, size, options)) {
+      : nccl_communicator(std::make_unique<detail::nccl_engine>(id, rank, size, options), options) {
     engine_->await_peers();
     if (options.preconnect.value_or(true)) preconnect("nccl_communicator", {this, 1});
   }
@@ -123,8 +130,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     for (int r = 0; r < size; ++r) {
       detail::device_scope const device({"nccl_communicator", r, size},
                                         devices[static_cast<std::size_t>(r)]);
-      ranks.push_back(
-          nccl_communicator(std::make_unique<detail::nccl_engine>(id, r, size, options, siblings)));
+      ranks.push_back(nccl_communicator(
+          std::make_unique<detail::nccl_engine>(id, r, size, options, siblings), options));
     }
     for (auto& rank : ranks) rank.engine_->await_peers();
     if (options.preconnect.value_or(true)) preconnect("nccl_communicator", ranks);
@@ -145,7 +152,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   //! timeout. NCCL cannot cancel a split, so `parent` is unusable after a timeout.
   static nccl_communicator split(ncclComm_t parent, int color, int key,
                                  nccl_options const& options = {}) {
-    nccl_communicator child(std::make_unique<detail::nccl_engine>(parent, color, key, options));
+    nccl_communicator child(std::make_unique<detail::nccl_engine>(parent, color, key, options),
+                            options);
     if (options.preconnect.value_or(true)) preconnect("nccl_communicator::split", {&child, 1});
     return child;
   }
@@ -155,13 +163,13 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   [[nodiscard]] int device() const { return engine().device(); }
   //! Null once an owned communicator is closed or has failed.
   [[nodiscard]] ncclComm_t native_handle() const { return engine().native_handle(); }
-  //! An int for the caller's kernels: 0, and 1 once the host has seen the communicator fail. It is
+  //! An int for the caller's kernels: 0, and 1 once the communicator is known to have failed. It is
   //! in mapped host memory, so read it once per block. The first call allocates it.
   [[nodiscard]] int const* failure_flag() const { return engine().failure_flag(); }
 
   using typed_operations::all_gather;
-  //! See concepts.hpp. Equal counts are one ncclAllGather; unequal ones are grouped sends and
-  //! receives.
+  //! See concepts.hpp. It is grouped sends and receives, or for long equal blocks one
+  //! ncclAllGather: see nccl_options::ring_all_gather.
   nccl_handle all_gather(cuda_context const& ctx, std::span<std::byte const> send,
                          std::span<std::byte> recv, std::span<std::int64_t const> counts) {
     auto const who = engine().name("all_gather");
@@ -212,8 +220,12 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   void close() { engine().close(); }
 
  protected:
-  explicit nccl_communicator(std::unique_ptr<detail::nccl_engine> engine) noexcept
-      : engine_(std::move(engine)), rank_(engine_->rank()), size_(engine_->size()) {}
+  explicit nccl_communicator(std::unique_ptr<detail::nccl_engine> engine,
+                             nccl_options const& options = {}) noexcept
+      : engine_(std::move(engine)),
+        rank_(engine_->rank()),
+        size_(engine_->size()),
+        rings_(options.ring_all_gather) {}
 
   //! Opens the connections of this thread's ranks of one communicator, and waits.
   static void preconnect(char const* operation, std::span<nccl_communicator> ranks) {
@@ -232,7 +244,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     nccl_group group;
     for_each_rank([&](auto r, auto&) { messages[r].start(); });
     group.end();
-    for_each_rank([&](auto r, auto&) { messages[r].finish(); });
+    for_each_rank([&](auto r, auto&) { ranks[r].set_machines(messages[r].finish()); });
   }
 
  private:
@@ -241,6 +253,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   friend struct detail::registration;
   template <class>
   friend struct detail::scattered_exchange;
+  template <class>
+  friend struct detail::hints;
 
   [[nodiscard]] detail::nccl_engine& engine() const {
     detail::expect(engine_ != nullptr, "nccl_communicator", "it has been moved from");
@@ -303,7 +317,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   ncclResult_t enqueue_all_gather(ncclComm_t comm, cudaStream_t stream, std::byte const* own,
                                   std::span<std::byte> all, std::span<std::int64_t const> counts,
                                   std::int64_t unit) const {
-    if (all_equal(counts)) {
+    if (uses_ring(counts, unit)) {
       return ncclAllGather(own, all.data(), all.size() / counts.size(), ncclInt8, comm, stream);
     }
     auto const transfer_block = [&](int from, std::span<std::byte> block) {
@@ -319,7 +333,15 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     return ncclGroupEnd();
   }
 
-  //! The kind of operation whose connections NCCL uses.
+  void set_machines(std::span<std::uint64_t const> machines) {
+    if (!rings_) rings_ = detail::share_a_machine(machines);
+  }
+  [[nodiscard]] bool uses_ring(std::span<std::int64_t const> counts, std::int64_t unit) const {
+    if (size_ == 1) return true;  // NCCL makes it a copy
+    return rings_.value_or(false) && all_equal(counts) &&
+           counts.front() * unit * size_ > detail::direct_gather_bytes;
+  }
+  //! The kind of operation whose first use gets the start-up timeout.
   static detail::call_kind pattern(detail::call_kind kind, std::span<std::int64_t const> counts) {
     bool const pairwise = kind == detail::call_kind::all_gather && !all_equal(counts);
     return pairwise ? detail::call_kind::send : kind;
@@ -345,6 +367,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   std::unique_ptr<detail::nccl_engine> engine_;
   int rank_;
   int size_;
+  std::optional<bool> rings_;
 };
 
 //! A rank that uses a communicator which somebody else, such as a trainer, owns and destroys later.
@@ -356,7 +379,7 @@ class nccl_communicator_ref : public nccl_communicator {
   //! is set: then every rank calls it on a thread of its own, outside any group, and it throws as
   //! an operation does. Throws argument_error if options.config is set.
   explicit nccl_communicator_ref(ncclComm_t comm, nccl_options const& options = {})
-      : nccl_communicator(std::make_unique<detail::nccl_engine>(comm, options)) {
+      : nccl_communicator(std::make_unique<detail::nccl_engine>(comm, options), options) {
     nccl_communicator* const self = this;
     if (options.preconnect.value_or(false)) preconnect("nccl_communicator_ref", {self, 1});
   }
@@ -373,6 +396,15 @@ struct registration<C> {
   }
   [[nodiscard]] static bool contains(nccl_communicator const& comm, void const* address) {
     return comm.engine().is_registered(address);
+  }
+};
+
+template <std::derived_from<nccl_communicator> C>
+struct hints<C> {
+  static void continue_operation(nccl_communicator& comm) { comm.engine().continue_operation(); }
+  [[nodiscard]] static std::uint64_t machine() { return nccl_machine(); }
+  static void set_machines(nccl_communicator& comm, std::span<std::uint64_t const> machines) {
+    comm.set_machines(machines);
   }
 };
 

@@ -70,9 +70,9 @@ template <class T>
 //! one before, whose workspace it takes. `counts` may change after the call, buffers must stay
 //! until wait returns.
 //!
-//! Over NCCL: not within an nccl_group, and the reduce_scatters on one stream. There is no
-//! failure_flag, and a rank that lacks its first phase's result when that fails may still hand on
-//! rubbish in the second: after an error on any rank, load a checkpoint of an earlier step on all.
+//! Over NCCL: not within an nccl_group, and the reduce_scatters on one stream. A rank that lacks
+//! its first phase's result when that fails may still hand on rubbish in the second. scape's
+//! primitives and optimizers detect that; other callers must not use results after an error.
 //!
 //! A failure in one part ends both: now and from every later call there is a peer_error with ranks
 //! of the whole, or what else the part threw. Its peer() is the rank of the own node, or of the own
@@ -250,6 +250,12 @@ class hierarchical_communicator {
     guarded("synchronize", true, [&] { intra_->synchronize(ctx); });
     guarded("synchronize", false, [&] { inter_->synchronize(ctx); });
   }
+
+  //! That of the part between the nodes.
+  [[nodiscard]] int const* failure_flag() const requires requires(Inter& inter) {
+    inter.failure_flag();
+  }
+  { return inter_->failure_flag(); }
 
   //! Ends both parts, if they can be: the peers get an error with this message.
   void abort(std::string const& why) {

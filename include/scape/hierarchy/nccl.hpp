@@ -7,21 +7,17 @@
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
 #include <nccl.h>
-#include <unistd.h>
 
-#include <array>
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
-#include <fstream>
 #include <memory>
+#include <optional>
 #include <span>
-#include <string>
 #include <utility>
 #include <vector>
 
 #include <scape/comm/nccl.hpp>
-#include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/placement.hpp>
 #include <scape/hierarchy.hpp>
 
@@ -29,24 +25,9 @@ namespace scape {
 
 namespace detail {
 
-//! Identifies the machine by NCCL_HOSTID, or else by boot id and host name.
-inline std::uint64_t nccl_machine() {
-  std::string name;
-  if (char const* const given = std::getenv("NCCL_HOSTID")) {
-    name = given;
-  } else {
-    std::getline(std::ifstream("/proc/sys/kernel/random/boot_id"), name);
-    std::array<char, 256> host = {};
-    if (::gethostname(host.data(), host.size() - 1) == 0) name += host.data();
-  }
-  xxh64 hash;
-  hash.add(std::as_bytes(std::span(name)));
-  return hash.value();
-}
-
 inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job, node_claim own) {
-  std::vector<node_claim> claims(static_cast<std::size_t>(who.size), own);
-  std::vector<std::int64_t> const counts(claims.size(), sizeof(own));
+  std::vector<node_claim> claims(static_cast<std::size_t>(who.size));
+  claims[static_cast<std::size_t>(who.rank)] = own;
   cuda_stream const stream;
   cuda_context const ctx(stream.get(), {});
   auto memory = std::make_unique<device_buffer>(claims.size() * sizeof(own));
@@ -58,8 +39,10 @@ inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job,
   };
   copy(all.data(), claims.data());
   try {
-    auto const block = all.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
-    job.all_gather(ctx, block, all, counts).wait(ctx);
+    // A sum with zeros, since an all-gather would make NCCL connect all pairs of the job's ranks.
+    std::span const words(reinterpret_cast<std::int64_t*>(all.data()),
+                          all.size() / sizeof(std::int64_t));
+    job.all_reduce(ctx, std::span<std::int64_t const>(words), words).wait(ctx);
     job.synchronize(ctx);
   } catch (...) {
     // Leaked, because cudaFree would wait until the owner aborts `job`.
@@ -74,19 +57,21 @@ inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job,
 
 //! Collective, from one thread per rank with its device current: splits `job` into nodes of
 //! `ranks_per_node` consecutive ranks, or by default of the ranks of one machine. `job` stays the
-//! caller's and must be idle. `options` apply to both new communicators, which are connected one
-//! after the other. Throws argument_error on all ranks if the nodes are unequal, and otherwise what
+//! caller's and must be idle. `options` apply to both new communicators, unless `between_nodes` has
+//! others for the sparse level, such as another network. The two are connected one after the other.
+//! Throws argument_error on all ranks if the nodes are unequal, and otherwise what
 //! nccl_communicator::split throws.
-[[nodiscard]] inline hierarchy<nccl_communicator> make_hierarchy(ncclComm_t job,
-                                                                 int ranks_per_node = detect_nodes,
-                                                                 nccl_options const& options = {}) {
+[[nodiscard]] inline hierarchy<nccl_communicator> make_hierarchy(
+    ncclComm_t job, int ranks_per_node = detect_nodes, nccl_options const& options = {},
+    std::optional<nccl_options> const& between_nodes = std::nullopt) {
+  auto const sparse = between_nodes.value_or(options);
   nccl_communicator_ref all(
-      job, {.deadline = options.deadline, .startup_deadline = options.startup_deadline});
+      job, {.deadline = sparse.deadline, .startup_deadline = sparse.startup_deadline});
   detail::caller const who{"make_hierarchy", all.rank(), all.size()};
   auto place = detail::place_ranks(
       who, detail::gather_claims(who, all, {detail::nccl_machine(), ranks_per_node}));
   auto within = nccl_communicator::split(job, place.node, place.local_rank, options);
-  auto between = nccl_communicator::split(job, place.local_rank, place.node, options);
+  auto between = nccl_communicator::split(job, place.local_rank, place.node, sparse);
   return {std::move(within), std::move(between), std::move(place.ranks)};
 }
 

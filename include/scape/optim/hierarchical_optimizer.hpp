@@ -61,13 +61,11 @@ class hierarchical_optimizer {
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options,
                                                  int ranks_per_node) {
-    auto const messages = largest(state_type::scratch_bytes, layout, options, ranks_per_node);
-    if (options.buckets > 0) return messages;
-    detail::node_parts const parts{layout.size(), ranks_per_node};
-    auto const least_rows = std::size_t{1024} * static_cast<std::size_t>(ranks_per_node + 1);
+    if (options.buckets > 0)
+      return largest(state_type::scratch_bytes, layout, options, ranks_per_node);
     return workspace_size()
-        .add<float>(parts.row())
-        .add_bytes(std::max({messages, dense::inbox_bytes(parts), least_rows}))
+        .add<float>(detail::node_parts{layout.size(), ranks_per_node}.row())
+        .add_bytes(scratch_beside_mean(layout, options, ranks_per_node))
         .bytes();
   }
   [[nodiscard]] static std::size_t residual_bytes(layout const& layout, int ranks_per_node,
@@ -232,6 +230,12 @@ class hierarchical_optimizer {
     }
     return most;
   }
+  static std::size_t scratch_beside_mean(layout const& whole,
+                                         sparse_optimizer_options const& options, int parts) {
+    auto const least_rows = std::size_t{1024} * static_cast<std::size_t>(parts + 1);
+    return std::max({largest(state_type::scratch_bytes, whole, options, parts),
+                     dense::inbox_bytes({whole.size(), parts}), least_rows});
+  }
   static std::size_t part_storage_bytes(layout const& part, detail::step_config const& config,
                                         detail::state_placement const& within) {
     return config.options.buckets > 0
@@ -263,7 +267,9 @@ class hierarchical_optimizer {
   [[nodiscard]] topology make_topology() {
     auto cut = detail::cut_by_bucket(layout_, own_part(), config_.options.buckets);
     auto const [sums, n, staging] = node_memory_of(layout_, config_.options, cut);
-    return {dense(who(), *ranks_, sums, n, staging, storage_), layout_, std::move(cut)};
+    auto const scratch =
+        staging > 0 ? 0 : scratch_beside_mean(layout_, config_.options, own_part().count);
+    return {dense(who(), *ranks_, sums, n, staging, scratch, storage_), layout_, std::move(cut)};
   }
   [[nodiscard]] state_type& state() noexcept { return detail::internals::of(part_); }
   [[nodiscard]] auto on(detail::caller op, context_type const& ctx) {

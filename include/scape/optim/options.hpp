@@ -47,7 +47,9 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! a step reads and writes once over the bus.
   bool offload_residual = false;
   //! Rounds of the all-to-all, at most one per rank; each travels while the next is packed. Results
-  //! do not depend on it. 0: two rounds from 2^22 parameters on, else one.
+  //! do not depend on it. 0: on the host two rounds from 2^22 parameters on, else one.
+  //! With buckets, the number of all-to-alls that they share. 0: one per bucket, but on CUDA
+  //! neighbours share one while a rank sends at most 1 MiB in it.
   int chunks = 0;
 
   // Initializers depend on the order, so current and deprecated fields alternate from here on. Core

@@ -18,6 +18,7 @@
 #include <scape/detail/collective/collective_checks.hpp>
 #include <scape/detail/collective/trailer.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
+#include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/message/replica.hpp>
 
@@ -49,6 +50,7 @@ struct read_receipt {
   verdict* outcome;
   message_status const* all;
   SCAPE_HOST_DEVICE void operator()(std::int64_t r) const noexcept {
+    if (outcome->bad_seal >= 0) return outcome->raise({fault_kind::undelivered, outcome->bad_seal});
     expect_valid_status(outcome, static_cast<int>(r), all[r]);
   }
 };
@@ -70,6 +72,8 @@ class typed_transfer {
     if constexpr (on_device) {
       outcome_ = scratch_.take<verdict>(1).data();
       receipts_ = scratch_.take<message_status>(who_.size);
+      seals_ = scratch_.take<seal>(2 * std::int64_t{who_.size});
+      alarm_.sender = &outcome_->bad_seal;
     }
     mask_index<context_type>::check(who_, ctx_, shards_, scratch_, outcome_);
     mask_index<context_type>::build(who_, ctx_, shards_, scratch_);
@@ -97,7 +101,7 @@ class typed_transfer {
       sum_own_part(count);
       auto const begin = part_of(total, who_.rank, who_.size).first;
       convert(partial_.data(), count(who_.rank), inbox_.data() + begin);
-      gather_parts(inbox_.first(packed_.size()), begin, count);
+      gather_parts(inbox_.first(packed_.size()), count);
       exchange_receipts();
       convert(inbox_.data(), total, sums);
     });
@@ -107,7 +111,7 @@ class typed_transfer {
     auto const begin = shards_.packed_begin(who_.rank);
     for_each_selected(who_, ctx_, shards_.only(who_.rank),
                       gather_element<T>{vector + shards_.begin(who_.rank), packed_.data() + begin});
-    gather_parts(packed_, begin, [&](int r) { return shards_.count(r); });
+    gather_parts(packed_, [&](int r) { return shards_.count(r); });
     exchange_receipts();
     for_each_selected(who_, ctx_, shards_.unless(failed()),
                       scatter_element<T>{vector, packed_.data()});
@@ -169,27 +173,32 @@ class typed_transfer {
       for (int r = 0; sends && r < who_.size; ++r)
         counts.send[at(r)] = count(r) * std::int64_t{sizeof(T)};
       std::fill_n(counts.recv.begin() + first, senders, own * std::int64_t{sizeof(T)});
-      comm_
-          .exchange(with_scratch(ctx_, scratch_),
-                    std::as_bytes(packed_.first(sends ? packed_.size() : 0)), counts.send,
-                    std::as_writable_bytes(inbox_.first(at(senders * own))), counts.recv)
-          .wait(ctx_);
+      auto const work = with_scratch(ctx_, scratch_);
+      auto const out = std::as_bytes(packed_.first(sends ? packed_.size() : 0));
+      auto const in = std::as_writable_bytes(inbox_.first(at(senders * own)));
+      exchange_with_seals(
+          who_, work, comm_, alarm_, seals_,
+          [&](int r) {
+            return out.subspan(at(block_begin(counts.send, r)), at(counts.send[at(r)]));
+          },
+          [&](int r) {
+            return in.subspan(at(block_begin(counts.recv, r)), at(counts.recv[at(r)]));
+          },
+          [&] { comm_.exchange(work, out, counts.send, in, counts.recv).wait(ctx_); });
       backend::for_each_index(
           who_, ctx_, own, sum_element<T>{inbox_.data(), own, senders, first == 0, partial_.data()},
           failed());
     }
   }
 
-  //! An all-gather in place; this rank's part starts at `begin`.
+  //! An all-gather in place.
   template <class U, class Count>
-  void gather_parts(std::span<U> all, std::int64_t begin, Count const& count) {
+  void gather_parts(std::span<U> all, Count const& count) {
     auto& counts = byte_counts::zeroed(who_.size).recv;
     for (int r = 0; r < who_.size; ++r) counts[at(r)] = count(r) * std::int64_t{sizeof(U)};
-    comm_
-        .all_gather(with_scratch(ctx_, scratch_),
-                    std::as_bytes(all.subspan(at(begin), at(count(who_.rank)))),
-                    std::as_writable_bytes(all), counts)
-        .wait(ctx_);
+    sealed_collective(who_, with_scratch(ctx_, scratch_), comm_, alarm_)
+        .all_gather(std::as_writable_bytes(all), counts, nullptr, seals_.first(seals_.size() / 2))
+        .wait(ctx_, counts);
   }
 
   //! On a device nothing throws in time, so the ranks tell each other whether their values count.
@@ -197,7 +206,7 @@ class typed_transfer {
     if constexpr (on_device) {
       backend::for_each_index(who_, ctx_, who_.size,
                               write_receipt{outcome_, receipts_.data(), who_.rank});
-      gather_parts(receipts_, who_.rank, [](int) { return std::int64_t{1}; });
+      gather_parts(receipts_, [](int) { return std::int64_t{1}; });
       backend::for_each_index(who_, ctx_, who_.size, read_receipt{outcome_, receipts_.data()});
     }
   }
@@ -211,6 +220,8 @@ class typed_transfer {
   std::span<sum_type<T>> partial_;
   verdict* outcome_ = nullptr;
   std::span<message_status> receipts_;
+  std::span<seal> seals_;
+  seal_alarm alarm_;
 };
 
 }  // namespace scape::detail

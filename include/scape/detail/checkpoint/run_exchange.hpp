@@ -11,12 +11,14 @@
 #include <functional>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include <scape/concepts.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/checkpoint/memory_source.hpp>
 #include <scape/detail/comm/gather_values.hpp>
+#include <scape/detail/comm/sealed.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {
@@ -60,7 +62,8 @@ class run_exchange {
     end_ = all.end;
     window_ = std::max<std::int64_t>(
         static_cast<std::int64_t>(round_bytes / traffic.element) / all.peers, 1);
-    auto const bytes = bytes_of(std::min(window_, end_) * all.peers);
+    auto const bytes = at(
+        sealed_size<C>(static_cast<std::int64_t>(bytes_of(std::min(window_, end_)))) * all.peers);
     if (bytes == 0) return;
     auto const needed = workspace_size().add_bytes(bytes).add_bytes(bytes).bytes();
     bool const in_scratch = ctx.scratch.size() >= needed;
@@ -158,9 +161,15 @@ class run_exchange {
   template <class F>
   std::vector<std::byte const*> exchange(std::int64_t first, F const& meanwhile) {
     std::vector<std::int64_t> sent(at(comm_->size())), received(sent);
-    std::size_t out = 0, in = 0;
+    std::size_t out = 0, in = 0, open = 0;
+    auto const end_message = [&] {
+      auto const size = sealed_size<C>(sent[open]);
+      out += at(size - std::exchange(sent[open], size));
+    };
     for_each_in_window(out_, first, [&](reshard_run const& piece) {
       if (stays(piece)) return;
+      if (at(piece.target) != open) end_message();
+      open = at(piece.target);
       auto const bytes = bytes_of(piece.length);
       if (traffic_->read) {
         traffic_->read(piece, send_.data() + out);
@@ -171,15 +180,19 @@ class run_exchange {
       sent[at(piece.target)] += static_cast<std::int64_t>(bytes);
       out += bytes;
     });
+    end_message();
     for_each_in_window(in_, first, [&](reshard_run const& piece) {
       if (stays(piece)) return;
       received[at(holder_of(piece))] += static_cast<std::int64_t>(bytes_of(piece.length));
-      in += bytes_of(piece.length);
     });
-    auto started =
-        comm_->exchange(ctx_, std::as_bytes(send_.first(out)), sent, receive_.first(in), received);
+    for (auto& count : received) {
+      count = sealed_size<C>(count);
+      in += at(count);
+    }
+    sealed_collective started(who_, ctx_, *comm_);
+    started.exchange(send_.first(out), sent, receive_.first(in), received);
     if constexpr (on_host) meanwhile();
-    started.wait(ctx_);
+    started.wait(ctx_, received);
     std::byte const* bytes = receive_.data();
     if constexpr (!on_host) {
       backend::synchronize(who_, ctx_, *comm_);

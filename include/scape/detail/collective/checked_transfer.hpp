@@ -19,6 +19,7 @@
 #include <scape/detail/collective/collective_checks.hpp>
 #include <scape/detail/collective/transfer.hpp>
 #include <scape/detail/message/replica.hpp>
+#include <scape/span.hpp>
 
 namespace scape::detail {
 
@@ -36,8 +37,9 @@ enum class collective : std::uint8_t { reduce_scatter, all_gather, all_reduce };
 template <class Context>
 [[nodiscard]] std::size_t transfer_bytes(caller who, collective kind, layout const& layout,
                                          std::span<std::int64_t const> counts, wire format) {
-  transfer_sizes const sizes({&layout, 0, counts, nullptr}, expect_wire(who, format), trailer_bytes,
-                             0, false);
+  auto const tail = trailer_bytes + (uses_device_memory<Context> ? std::int64_t{sizeof(seal)} : 0);
+  transfer_sizes const sizes({&layout, 0, counts, nullptr}, expect_wire(who, format), tail, 0,
+                             false);
   auto const all = sizes.total, longest = sizes.longest;
   workspace_size size;
   size.add<verdict>(1).add<mask_word>(layout.trained_words());
@@ -67,7 +69,8 @@ class checked_transfer {
         lease_(who_, enough_scratch(call, kind, format)),
         outcome_(scratch_.take<verdict>(1).data()),
         shards_(checked(call)),
-        transfer_(who_, *comm_, shards_, format, signature_of(kind, variant)) {}
+        transfer_(who_, *comm_, shards_, format, seal_alarm{.sender = &outcome_->bad_seal},
+                  signature_of(kind, variant)) {}
 
   //! Packs every shard and starts the all-to-all.
   template <class Source>
@@ -163,7 +166,7 @@ class checked_transfer {
     auto arguments = hash_word(
         static_cast<std::uint64_t>(format_) << 8 | static_cast<std::uint64_t>(kind), variant);
     for (auto const begin : shards_.layout->boundaries()) arguments = hash_word(arguments, begin);
-    return {outcome_, arguments, ++tickets};
+    return {outcome_, arguments, ++tickets, trailer_bytes + seal_bytes<C>};
   }
 
   template <class Steps>

@@ -17,10 +17,10 @@
 namespace scape::detail {
 
 //! The number of rounds for sparse_optimizer_options::chunks. Packing a short vector takes less
-//! time than starting a collective.
-[[nodiscard]] inline int exchange_rounds(layout const& l, int chunks) noexcept {
+//! time than starting a collective. On a stream, each round takes a trip of its own.
+[[nodiscard]] inline int exchange_rounds(layout const& l, int chunks, bool on_host) noexcept {
   constexpr std::int64_t long_vector = 1 << 22;
-  auto const automatic = l.size() >= long_vector ? 2 : 1;
+  auto const automatic = on_host && l.size() >= long_vector ? 2 : 1;
   return std::min(chunks == 0 ? automatic : chunks, l.shards());
 }
 

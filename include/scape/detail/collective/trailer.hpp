@@ -41,6 +41,7 @@ struct signature {
   verdict* outcome;
   std::uint64_t arguments;  //!< a hash of what the host knows of the call
   std::uint32_t ticket;     //!< tells this call from the others of the same rank
+  std::int64_t tail;        //!< bytes from a trailer to the end of its block in an all-to-all
 
   SCAPE_HOST_DEVICE void write(std::byte* at) const noexcept {
     *reinterpret_cast<trailer*>(at) = {outcome->fingerprint + arguments, ticket,
@@ -51,6 +52,7 @@ struct signature {
   }
   //! Compares a peer's trailer with it.
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
+    if (outcome->bad_seal >= 0) return outcome->raise({fault_kind::undelivered, outcome->bad_seal});
     auto const& theirs = *reinterpret_cast<trailer const*>(at);
     expect_valid_status(outcome, peer, theirs.status);
     if (theirs.status == message_status::valid &&
@@ -68,15 +70,14 @@ struct sign_exchange {
   std::int64_t stride;
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte* at) const noexcept {
     own.write(at);
-    if (peer != rank)
-      signature::erase(inbox + (peer < rank ? peer + 1 : peer) * stride - trailer_bytes);
+    if (peer != rank) signature::erase(inbox + (peer < rank ? peer + 1 : peer) * stride - own.tail);
   }
 };
 struct verify_exchange {
   signature own;
   received_messages received;
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte*) const noexcept {
-    own(peer, received.from(peer) + received.bytes - trailer_bytes);
+    own(peer, received.from(peer) + received.bytes - own.tail);
   }
 };
 
@@ -96,7 +97,7 @@ struct verify_gather {
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
     own(peer, at);
     if (exchanged.ranks == 0) return;
-    auto const* const first = exchanged.from(peer) + exchanged.bytes - trailer_bytes;
+    auto const* const first = exchanged.from(peer) + exchanged.bytes - own.tail;
     if (reinterpret_cast<trailer const*>(first)->ticket !=
         reinterpret_cast<trailer const*>(at)->ticket) {
       own.outcome->raise({fault_kind::peer_out_of_order, peer});

@@ -20,6 +20,7 @@
 #include <scape/detail/collective/trailer.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/host/pack.hpp>
 #include <scape/detail/host/reduce.hpp>
 #include <scape/detail/host/runtime.hpp>
@@ -56,13 +57,16 @@ template <communicator C, class Signature = no_signature>
 class transfer {
  public:
   using context_type = typename C::context_type;
+  using side_stream = typename runtime<context_type>::beside;
 
   //! `shards`: all of the layout, after mask_index::build().
-  transfer(caller who, C& comm, masked_shards const& shards, wire format, Signature const& own = {})
+  transfer(caller who, C& comm, masked_shards const& shards, wire format, seal_alarm const& alarm,
+           Signature const& own = {})
       : who_(who),
         comm_(&comm),
         shards_(shards),
         format_(format),
+        alarm_(alarm),
         signature_(own),
         sizes_(shards, format, trailer, who.rank, runtime<context_type>::pads_all_gather) {}
 
@@ -95,8 +99,8 @@ class transfer {
         break;
       }
       bool const beside = overlap.all_beside || !last;
-      handle_ = comm_->exchange(beside ? overlap.beside->after(who_, ctx) : ctx, send, counts.send,
-                                recv, counts.recv);
+      handle_ = std::move(next(ctx).exchange(send, counts.send, recv, counts.recv,
+                                             beside ? overlap.beside : nullptr));
     }
   }
   //! After an error_feedback with only_messages: waits, and packs the same again without it.
@@ -116,12 +120,13 @@ class transfer {
     pack_shards<wire_codes>(ctx, shards_, sent_, source);
   }
   void start_joint_exchange(context_type const& ctx, std::span<std::byte> send,
-                            std::span<std::byte> recv, std::int64_t stride) {
+                            std::span<std::byte> recv, std::int64_t stride,
+                            side_stream const* beside) {
     if (who_.size == 1) return;
     auto& counts = byte_counts::zeroed(who_.size).recv;
     std::ranges::fill(counts, stride);
     counts[at(who_.rank)] = 0;
-    handle_ = comm_->exchange(ctx, send, counts, recv, counts);
+    handle_ = std::move(next(ctx).exchange(send, counts, recv, counts, beside));
   }
   //! Waits for the all-to-all. Returns all ranks' messages for this rank's shard.
   received_messages finish_exchange(context_type const& ctx) {
@@ -151,17 +156,17 @@ class transfer {
 
   //! Where this rank's message has to be in `blocks` before start_gather().
   [[nodiscard]] std::span<std::byte> own_block(std::span<std::byte> blocks) const {
-    return own_block(blocks, gather_counts());
+    auto const counts = gather_counts();
+    return blocks.subspan(at(block_begin(counts, who_.rank)), at(counts[at(who_.rank)]));
   }
   //! Starts the all-gather, in place in sizes().gathered() bytes.
-  void start_gather(context_type const& ctx, std::span<std::byte> blocks) {
+  void start_gather(context_type const& ctx, std::span<std::byte> blocks,
+                    side_stream const* beside = nullptr) {
     gathered_ = {format_, blocks.data(), trailer, who_.rank, nullptr, false, sizes_.stride};
     if constexpr (is_signed) {
       for_each_trailer(who_, ctx, shards_, gathered_, sign_gather{signature_, who_.rank});
     }
-    auto const counts = gather_counts();
-    std::span<std::byte const> const own = own_block(blocks, counts);
-    handle_ = comm_->all_gather(ctx, own, blocks, counts);
+    handle_ = std::move(next(ctx).all_gather(blocks, gather_counts(), beside));
   }
   //! Waits for it. Returns the owners' messages, for unpack().
   message_set finish_gather(context_type const& ctx) {
@@ -183,14 +188,18 @@ class transfer {
 
  private:
   static constexpr bool is_signed = !std::same_as<Signature, no_signature>;
-  static constexpr std::int64_t trailer = is_signed ? trailer_bytes : 0;
+  static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + seal_bytes<C>;
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  SCAPE_NOINLINE static void wait_for(std::optional<typename C::handle_type>& handle,
-                                      context_type const& ctx) {
+  [[nodiscard]] sealed_collective<C> next(context_type const& ctx) const {
+    return {who_, ctx, *comm_, alarm_};
+  }
+  SCAPE_NOINLINE void wait_for(std::optional<sealed_collective<C>>& handle,
+                               context_type const& ctx) const {
     if (!handle) return;
-    handle->wait(ctx);
+    bool const is_gather = seals_messages<C> && gathered_.data != nullptr;
+    handle->wait(ctx, is_gather ? gather_counts() : std::span<std::int64_t const>());
     handle.reset();
   }
 
@@ -219,10 +228,6 @@ class transfer {
       counts[at(s)] = message_shape(format_, shards_.length(s), shards_.count(s)).bytes() + trailer;
     }
   }
-  [[nodiscard]] std::span<std::byte> own_block(std::span<std::byte> blocks,
-                                               std::span<std::int64_t const> counts) const {
-    return blocks.subspan(at(block_begin(counts, who_.rank)), at(counts[at(who_.rank)]));
-  }
   //! Returns the blocks of `ranks` in `buffer`, and sets the counts of the other ranks to 0.
   static std::span<std::byte> keep_only(rank_range ranks, std::span<std::byte> buffer,
                                         std::span<std::int64_t> counts) {
@@ -237,12 +242,13 @@ class transfer {
   C* comm_;
   masked_shards shards_;
   wire format_;
+  seal_alarm alarm_;
   Signature signature_;
   transfer_sizes sizes_;
   message_set sent_ = no_messages;
   received_messages received_ = {};
   message_set gathered_ = no_messages;
-  std::optional<typename C::handle_type> handle_, earlier_;
+  std::optional<sealed_collective<C>> handle_, earlier_;
 };
 
 }  // namespace scape::detail

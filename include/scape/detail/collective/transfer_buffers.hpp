@@ -82,15 +82,16 @@ struct transfer_buffers {
     return {own, all.first(static_cast<std::size_t>(sizes.total - sizes.own)),
             memory.take<std::byte>(sizes.received()), all};
   }
-  //! The most bytes of each buffer without trailers, on any rank and for any mask.
+  //! The most bytes of each buffer with trailers of that size, on any rank and for any mask.
   struct bounds {
     std::int64_t own = 0, others = 0, received = 0, gathered = 0;
   };
-  [[nodiscard]] static bounds most_bytes(layout const& layout, wire format) {
+  [[nodiscard]] static bounds most_bytes(layout const& layout, wire format,
+                                         std::int64_t trailer = 0) {
     std::int64_t all = 0, longest = 0, shortest = std::numeric_limits<std::int64_t>::max();
     for (int p = 0; p < layout.shards(); ++p) {
       auto const n = layout.shard_size(p);
-      auto const size = message_shape(format, n, n).bytes();
+      auto const size = message_shape(format, n, n).bytes() + trailer;
       all += size;
       longest = std::max(longest, size);
       shortest = std::min(shortest, size);
@@ -99,8 +100,9 @@ struct transfer_buffers {
             padded_total(all, longest, layout.shards())};
   }
   //! The most that shared() takes.
-  [[nodiscard]] static std::size_t most_shared_bytes(layout const& layout, wire format) {
-    auto const most = most_bytes(layout, format);
+  [[nodiscard]] static std::size_t most_shared_bytes(layout const& layout, wire format,
+                                                     std::int64_t trailer = 0) {
+    auto const most = most_bytes(layout, format, trailer);
     return workspace_size()
         .add<std::byte>(most.gathered)
         .add<std::byte>(most.received)

@@ -18,6 +18,7 @@
 #include <scape/detail/base/overlap.hpp>
 #include <scape/detail/cuda/float16.cuh>
 #include <scape/detail/cuda/launch.cuh>
+#include <scape/detail/cuda/seal.cuh>
 
 namespace scape::detail {
 

@@ -43,7 +43,8 @@ class framework_node {
 
   template <class T>
   using mean_type = T;
-  static constexpr bool takes_turns = false;  //!< the framework orders its collectives itself
+  static constexpr bool takes_turns = false;     //!< the framework orders its collectives itself
+  static constexpr bool checks_arrival = false;  //!< and checks what they deliver
 
   [[nodiscard]] static std::size_t inbox_bytes(node_parts const&, bool) noexcept { return 0; }
 

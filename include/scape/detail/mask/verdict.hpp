@@ -9,6 +9,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/base/fault.hpp>
+#include <scape/detail/base/hash_word.hpp>
 #include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 
@@ -20,6 +21,7 @@ struct verdict {
   unsigned long long fingerprint = 0;  //!< of the mask; the type that atomicAdd takes
   fault first = {};
   int faults = 0;
+  int bad_seal = -1;              //!< a rank whose message had one
   bool refused = false;           //!< this rank's mask is wrong: nothing is sent
   bool failed = false;            //!< that, or a peer's fault: no output is written
   bool nothing_to_return = true;  //!< false if sent values go back into the residual
@@ -44,15 +46,6 @@ struct verdict {
     nothing_to_return = refused;
   }
 };
-
-//! Hashes a word with its position. Fingerprints add these up, in any order.
-SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::uint64_t hash_word(std::uint64_t word,
-                                                              std::int64_t position) noexcept {
-  auto x = word + 0x9e3779b97f4a7c15U * static_cast<std::uint64_t>(position + 1);
-  x = (x ^ (x >> 30)) * 0xbf58476d1ce4e5b9U;  // the finalizer of splitmix64
-  x = (x ^ (x >> 27)) * 0x94d049bb133111ebU;
-  return x ^ (x >> 31);
-}
 
 //! The bits of word w that a mask may have, in a shard of `length` elements.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE mask_word allowed_bits(mask_word const* trained,

@@ -65,7 +65,6 @@ inline void expect_fit_for_buckets(caller op, step_config const& config) {
   expect(
       config.bounds_staleness && !config.observes, op,
       "buckets need a rule with bounded staleness and without observe(), such as adamw or adams");
-  expect(o.chunks == 0, op, "chunks does not apply to buckets; leave it at 0");
   expect(!o.check_agreement, op, "check_agreement does not work with buckets");
 }
 

@@ -90,7 +90,7 @@ class delay_state {
       workspace_size steady;
       if (config.options.buckets == 0) {
         messages = workspace_size().add<mask_word>(whole.mask_words()).bytes() +
-                   message_bytes<context_type>(whole, format);
+                   message_bytes<C>(whole, format);
         scratch = selection_bytes<C>(whole);
         copies = steady.add<float>(most_selected(whole, config)).bytes();
         return;
@@ -101,8 +101,8 @@ class delay_state {
         auto const residuals = config.residual_type().bytes(k);
         steady.add<float>(k).add_bytes(residuals).add_bytes(residuals);
         steady.add<mask_word>(l.words_per_shard()).add_bytes(mask_index<context_type>::bytes(l, 1));
-        block += message_shape(format, n, k).bytes();
-        dense_block += message_shape(format, n, n).bytes();
+        block += message_shape(format, n, k).bytes() + seal_bytes<C>;
+        dense_block += message_shape(format, n, n).bytes() + seal_bytes<C>;
         hints += most_per_shard(l, &layout::groups);
       }
       auto const ranks = whole.shards();

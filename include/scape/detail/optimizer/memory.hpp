@@ -27,12 +27,12 @@ namespace scape::detail {
 }
 
 //! Of step(): the mask's index, all messages, and what the passes over them take.
-template <class Context>
+template <communicator C>
 [[nodiscard]] SCAPE_COLD std::size_t message_bytes(layout const& l, wire format) {
   workspace_size passes, messages;
-  passes.add_bytes(mask_index<Context>::bytes(l, l.shards()));
+  passes.add_bytes(mask_index<typename C::context_type>::bytes(l, l.shards()));
   passes.add<double>(window_count(l.max_shard_size()));
-  messages.add_bytes(transfer_buffers::most_shared_bytes(l, format));
+  messages.add_bytes(transfer_buffers::most_shared_bytes(l, format, seal_bytes<C>));
   return messages.add_bytes(passes.bytes()).bytes();
 }
 //! Of step(): the top-k, or the coding of a mask.

@@ -13,17 +13,21 @@
 namespace scape::detail {
 
 //! Ends the buckets' transfers, and returns the running step's report with what the host knows once
-//! its update is enqueued. A collective that all buckets have shared has counted its own bytes.
+//! its update is enqueued. An all-gather that all buckets have shared has counted its own bytes.
 template <communicator C>
 [[nodiscard]] step_report end_transfers(optimizer_state<C>& s) noexcept {
   auto report = s.running;
   std::int64_t sent = 0;
   for (auto& b : s.buckets) {
     sent += b.plan.total();
-    if (s.running.bytes.values == 0) report.bytes.values += b.exchange().sizes().received();
+    report.bytes.values += (s.ranks() - 1) * (b.flight.is_padded ? b.exchange().sizes().longest
+                                                                 : b.exchange().sizes().own);
     if (s.running.bytes.weights == 0) report.bytes.weights += b.exchange().sizes().returned();
     b.sent.reset();
   }
+  auto const seals = std::ssize(s.buckets) * (s.ranks() - 1) * seal_bytes<C>;  // are no payload
+  report.bytes.values -= seals;
+  report.bytes.weights -= seals;
   auto const n = s.layout.size();
   report.density = n == 0 ? 0 : static_cast<double>(sent) / static_cast<double>(n);
   report.bytes.parameters = report.bytes.weights;

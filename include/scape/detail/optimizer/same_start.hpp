@@ -15,6 +15,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/error.hpp>
@@ -25,7 +26,9 @@ struct start_record {
   std::array<double, 10> numbers;
   std::array<std::int32_t, 10> settings;
   std::array<std::uint64_t, 6> hashes;
-  std::uint64_t id = 0;                    //!< for the lineage; that of the first rank counts
+  std::uint64_t id = 0;                   //!< for the lineage; that of the first rank counts
+  std::uint64_t machine = 0, unused = 0;  //!< see hints::machine()
+  seal proof = {};
   static constexpr std::size_t masks = 3;  //!< of the hashes
 };
 static_assert(sizeof(start_record) % 16 == 0, "NCCL copies other blocks byte by byte");
@@ -102,17 +105,21 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
 //! context's, has room for the records of all ranks. Returns the first rank's id.
 template <communicator C>
 SCAPE_COLD std::uint64_t expect_same_start(caller who, typename C::context_type const& ctx, C& comm,
-                                           start_record const& own, std::span<std::byte> memory) {
+                                           start_record own, std::span<std::byte> memory) {
   using runtime = runtime<typename C::context_type>;
+  own.machine = hints<C>::machine();
   std::vector<start_record> all(static_cast<std::size_t>(who.size), own);
   std::vector<std::int64_t> const counts(all.size(), sizeof(own));
   memory = memory.first(all.size() * sizeof(own));
   auto const place = memory.subspan(static_cast<std::size_t>(who.rank) * sizeof(own), sizeof(own));
   runtime::copy(who, place.data(), &own, sizeof(own));
-  comm.all_gather(ctx, place, memory, counts).wait(ctx);
+  sealed_collective(who, ctx, comm).all_gather(memory, counts).wait(ctx);
   runtime::synchronize(who, ctx, comm);
   runtime::copy(who, all.data(), memory.data(), memory.size());
   expect_same_records(who, own, all);
+  std::vector<std::uint64_t> machines(all.size());
+  std::ranges::transform(all, machines.begin(), &start_record::machine);
+  hints<C>::set_machines(comm, machines);
   return all[0].id;
 }
 

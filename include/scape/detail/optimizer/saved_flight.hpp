@@ -109,10 +109,11 @@ SCAPE_COLD std::span<indexed_value const> next_loaded_changes(caller op,
   auto const ranks = static_cast<std::size_t>(s.ranks());
   // The same on all ranks, and within what the decoding of a mask takes.
   auto const room = static_cast<std::size_t>(s.sharded().words_per_shard()) * sizeof(mask_word);
-  auto const most = std::max(room, sizeof(start_record)) / sizeof(indexed_value);
+  constexpr auto least = sizeof(start_record) - sizeof(seal);  // of a rank in `exchanged`
+  auto const most = std::max(room, least) / sizeof(indexed_value);
   arena scratch(s.for_masks(ctx).scratch, op);
   auto const all =
-      room > sizeof(start_record)
+      room > least
           ? scratch.take<indexed_value>(static_cast<std::int64_t>(ranks * most))
           : std::span(reinterpret_cast<indexed_value*>(s.arrays.exchanged.data()), ranks * most);
   if (s.loaded.flight.kind == stored_flight::sums) {
@@ -129,7 +130,11 @@ SCAPE_COLD std::span<indexed_value const> next_loaded_changes(caller op,
   runtime::copy(op, own.data(), piece.data(), own.size_bytes());
   std::vector<std::int64_t> const counts(ranks, static_cast<std::int64_t>(own.size_bytes()));
   auto const work = with_scratch(ctx, scratch);
-  s.comm->all_gather(work, std::as_bytes(own), std::as_writable_bytes(all), counts).wait(work);
+  auto const seals = std::as_writable_bytes(s.arrays.exchanged).last(ranks * sizeof(seal));
+  sealed_collective(op, work, *s.comm)
+      .all_gather(std::as_writable_bytes(all), counts, nullptr,
+                  {reinterpret_cast<seal*>(seals.data()), ranks})
+      .wait(work);
   runtime::synchronize(op, ctx, *s.comm);
   bool any_is_full = false;
   for (std::size_t r = 1; r <= ranks; ++r) {

@@ -28,7 +28,6 @@
 #include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/optimizer/arguments.hpp>
-#include <scape/detail/optimizer/arrival_guard.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/delay_state.hpp>
@@ -78,7 +77,7 @@ struct optimizer_state {
                                                  state_placement const& within = {}) {
     if (config.options.buckets > 0) return tensor_intake<C>::scratch_bytes(model_of(l, within));
     auto const& o = config.options;
-    return std::max({o.delay > 0 ? 0 : message_bytes<context_type>(l, o.format),
+    return std::max({o.delay > 0 ? 0 : message_bytes<C>(l, o.format),
                      workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l)});
   }
   //! Returns `config` if it fits the communicator and the layout.
@@ -119,6 +118,9 @@ struct optimizer_state {
       static_cast<void>(loan::of(who(), *comm));
       delay = std::make_unique<delay_state<C>>(who(), layout, buckets_of(layout, bucket_layouts),
                                                config, spare);
+    }
+    if constexpr (seals_messages<C>) {  // its first use may page-lock memory
+      if (ranks() > 1) static_cast<void>(comm->failure_flag());
     }
     arrays.clear<context_type>(who(), sharded());
     masks.clear(who());
@@ -395,8 +397,7 @@ struct optimizer_state {
   double flag_wait_ms = 0;     //!< a running mean: see whole_gradient::check()
   checkpoint_runs runs;
   lineage origin;
-  std::shared_ptr<void> kept;  //!< by a regrouping that has failed
-  arrival_guard<C> guard{*comm};
+  std::shared_ptr<void> kept;      //!< by a regrouping that has failed
   typename runtime::notice skips;  //!< see step_state::notice
 
   typename runtime::beside comm_stream;  //!< for collectives beside the step's kernels

@@ -11,6 +11,7 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/comm/routes.hpp>
 #include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/staged_residual.hpp>
@@ -35,12 +36,21 @@ class tensor_intake {
     typename runtime::marker weights_ready = {};
   };
 
+  //! The buckets from `first` to `last`, which share an all-to-all of padded blocks.
+  struct bucket_group {
+    std::size_t first = 0, last = 0;
+    std::int64_t block = 0;   //!< bytes for each peer
+    std::int64_t packed = 0;  //!< of these
+    std::span<std::byte> out = {}, in = {};
+    std::span<std::byte> free = {};  //!< what `in` leaves of their `incoming`
+  };
+
   SCAPE_COLD static void add_storage(workspace_size& size, layout const& model,
                                      std::span<layout const> layouts, layout const& owners,
                                      step_config const& config) {
     for (auto const& l : layouts) {
       size.add<mask_word>(l.mask_words()).add<std::int64_t>(2 * std::int64_t{l.shards()});
-      size.add_bytes(incoming_bytes(l, config.options.format));
+      size.add_bytes(incoming_bytes(l, config));
     }
     size.add_bytes(slot_bytes(layouts, config)).add_bytes(slot_bytes(layouts, config));
     size.add<bucket_scalars>(1).add<double>(std::ssize(layouts));
@@ -68,15 +78,15 @@ class tensor_intake {
         added(model.spans().size()),
         listed_in(added.size()),
         unsent(buckets.size()) {
-    auto const format = config.options.format;
+    for (std::size_t b = 0; b < buckets.size(); ++b)  // adjacent, for a shared all-to-all
+      memory[b].incoming = take(storage, incoming_bytes(layouts[b], config));
     arena outgoing(pool, op);
     for (std::size_t b = 0; b < buckets.size(); ++b) {
       auto const& l = layouts[b];
       auto& own = memory[b];
       own.mask = storage.take<mask_word>(l.mask_words());
       own.words = storage.take<std::int64_t>(std::ssize(buckets[b].words));
-      own.incoming = take(storage, incoming_bytes(l, format));
-      own.outgoing = outgoing.take<std::byte>(transfer_buffers::most_bytes(l, format).others);
+      own.outgoing = outgoing.take<std::byte>(most_bytes(l, config).others);
       own.gathered = arena(pool.subspan(b % 2 * (pool.size() / 2)), op).rest();
       runtime::copy(op, own.words.data(), buckets[b].words.data(), own.words.size_bytes());
     }
@@ -113,6 +123,7 @@ class tensor_intake {
   std::size_t unreduced = 0;            //!< batches of a node
   std::size_t unsent;                   //!< buckets
   std::size_t unsummed = 0;             //!< buckets
+  bucket_group group;                   //!< of the bucket that was packed last
   step_milliseconds milliseconds;       //!< of adding this step's gradients
   bool marked = false;                  //!< the last update has recorded weights_ready
 
@@ -120,8 +131,14 @@ class tensor_intake {
   static std::span<std::byte> take(arena& storage, std::size_t bytes) {
     return storage.take<std::byte>(static_cast<std::int64_t>(bytes));
   }
-  static std::size_t incoming_bytes(layout const& l, wire format) {
-    auto const most = transfer_buffers::most_bytes(l, format);
+  static transfer_buffers::bounds most_bytes(layout const& l, step_config const& config) {
+    auto most = transfer_buffers::most_bytes(l, config.options.format, seal_bytes<C>);
+    bool const may_pad = uses_device_memory<context_type> || config.options.chunks > 0;
+    if (may_pad) most.others = most.received;
+    return most;
+  }
+  static std::size_t incoming_bytes(layout const& l, step_config const& config) {
+    auto const most = most_bytes(l, config);
     workspace_size size;
     size.add<std::byte>(most.own).add<std::byte>(most.received);
     size.add<double>(window_count(l.max_shard_size()));
@@ -137,8 +154,10 @@ class tensor_intake {
                                            step_config const& config) {
     workspace_size outgoing;
     std::size_t most = lagged_mask_allgather<C>::scratch_bytes(owners);
+    std::int64_t joint = 0;
     for (auto const& l : layouts) {
-      auto const messages = transfer_buffers::most_bytes(l, config.options.format);
+      auto const messages = most_bytes(l, config);
+      if (uses_device_memory<context_type>) joint += messages.own + messages.received;
       outgoing.add<std::byte>(messages.others);
       workspace_size gathered, sums, selection;
       gathered.add<std::byte>(messages.gathered);
@@ -151,7 +170,8 @@ class tensor_intake {
       auto const halves = std::min<std::size_t>(layouts.size(), 2);
       most = std::max({most, halves * gathered.bytes(), sums.bytes(), selection.bytes()});
     }
-    return std::max(most, outgoing.bytes());
+    joint = std::min(joint, shared_collective_bytes);  // see weight_update::joint_blocks()
+    return std::max({most, outgoing.bytes(), static_cast<std::size_t>(joint)});
   }
 };
 

@@ -28,26 +28,22 @@ struct bucket_exchange {
 
   //! Copies and indexes a bucket's part of the step's mask.
   void prepare(std::size_t number) const {
-    auto& b = s.buckets[number];
-    auto const& own = s.intake->memory[number];
-    b.densities.plan(s.call(), b.plan);
-    runtime::for_each_index(
-        op, ctx, std::ssize(own.mask),
-        b.mask_copy(s.masks.ring().global(s.call()), own.words.data(), own.mask.data()));
-    arena memory(own.incoming, op);
-    auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
-      return {memory.take<std::byte>(sizes.own), own.outgoing.first(at(sizes.total - sizes.own)),
-              memory.take<std::byte>(sizes.received()), own.gathered.first(at(sizes.gathered()))};
-    };
-    prepare_exchange(op, ctx, s, b, {&b.scaled.parameters(), 0, b.plan.counts, own.mask.data()},
-                     memory, buffers);
+    prepare(number, s.intake->memory[number].incoming, true);
   }
-  //! Packs it and starts its all-to-all, if `beside` on a stream of its own.
+  //! Prepares and packs a bucket. If it completes its group, starts their all-to-all, if `beside`
+  //! on a stream of its own.
   void send(std::size_t number, bool beside) const {
-    pack(number, [&](bucket<C>& b, residual_pointer residual) {
-      b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, residual,
-                                  {.beside = &s.comm_stream, .all_beside = beside});
-    });
+    auto& group = s.intake->group;
+    if (number + 1 == s.buckets.size() || number < group.first) begin_group(number);
+    if (group.first == group.last) {
+      prepare(number);
+      return send_alone(number, beside);
+    }
+    auto const own =
+        s.intake->memory[number].incoming.size() - at((s.ranks() - 1) * longest_message(number));
+    prepare(number, group.free.first(own), false);
+    group.free = group.free.subspan(own);
+    send_in_group(number, beside);
   }
   //! A delayed step sends all buckets at once. Afterwards the next gradient may be added, if the
   //! step has its copies; `gradients_wait` says that none will be before the step ends.
@@ -56,10 +52,17 @@ struct bucket_exchange {
     phase<context_type> const sending("scape::reduce_scatter",
                                       s.running.milliseconds.reduce_scatter);
     if (!s.delay->has_copies) {
-      for (auto number = s.buckets.size(); number-- > 0;) send(number, false);
+      for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
       return;
     }
-    send_together();
+    auto const block = s.joint_block(), bytes = (s.ranks() - 1) * block;
+    s.intake->group = {0,
+                       s.buckets.size() - 1,
+                       block,
+                       0,
+                       s.delay->blocks.first(at(bytes)),
+                       s.delay->template take<std::byte>(op, bytes)};
+    for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, true);
     if (!gradients_wait) make_shortlists<Rule>(op, ctx, s);
   }
 
@@ -68,7 +71,8 @@ struct bucket_exchange {
     if constexpr (optimizer_state<C>::on_host &&
                   requires(typename C::handle_type & handle) { handle.ready(ctx); }) {
       auto& in = *s.intake;
-      for (auto number = in.unsummed; number > in.unsent; --number) {
+      auto const unstarted = in.unsent > in.group.first ? in.group.last + 1 : in.unsent;
+      for (auto number = in.unsummed; number > unstarted; --number) {
         auto& b = s.buckets[number - 1];
         if (!b.exchange().ready(b.beside_messages(ctx))) return;
         // Without max_norm the sum waits, since that may be set later.
@@ -117,6 +121,51 @@ struct bucket_exchange {
  private:
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
+  void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
+    auto& b = s.buckets[number];
+    auto const& own = s.intake->memory[number];
+    b.densities.plan(s.call(), b.plan);
+    runtime::for_each_index(
+        op, ctx, std::ssize(own.mask),
+        b.mask_copy(s.masks.ring().global(s.call()), own.words.data(), own.mask.data()));
+    arena memory(incoming, op);
+    auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
+      return {memory.take<std::byte>(sizes.own), own.outgoing.first(at(sizes.total - sizes.own)),
+              memory.take<std::byte>(with_inbox ? sizes.received() : 0),
+              own.gathered.first(at(sizes.gathered()))};
+    };
+    prepare_exchange(op, ctx, s, b, {&b.scaled.parameters(), 0, b.plan.counts, own.mask.data()},
+                     memory, buffers);
+  }
+  [[nodiscard]] std::int64_t longest_message(std::size_t number) const {
+    auto& b = s.buckets[number];
+    b.densities.plan(s.call(), b.plan);
+    return transfer_sizes({b.layout, 0, b.plan.counts, nullptr}, s.options().format, seal_bytes<C>,
+                          0, false)
+        .longest;
+  }
+  //! Chooses the buckets that travel with `last`, from the plans alone, so that all ranks agree.
+  //! By default the host sends each alone, since its all-to-alls are in flight together.
+  void begin_group(std::size_t last) const {
+    auto& group = s.intake->group = {last, last};
+    auto const chunks = at(s.options().chunks), count = s.buckets.size();
+    auto const peers = s.ranks() - 1;
+    if (peers == 0 || (chunks == 0 && optimizer_state<C>::on_host)) return;
+    for (group.block = longest_message(last); group.first > 0; --group.first) {
+      auto const block = group.block + longest_message(group.first - 1);
+      bool const joins = chunks == 0 ? peers * block <= shared_collective_bytes
+                                     : (group.first - 1) * chunks / count == last * chunks / count;
+      if (!joins) break;
+      group.block = block;
+    }
+    auto const& low = s.intake->memory[group.first];
+    auto const high = s.intake->memory[last].incoming;
+    std::span const incoming(low.incoming.data(), high.data() + high.size());
+    group.out = {low.outgoing.data(), at(peers * group.block)};
+    group.in = incoming.first(group.out.size());
+    group.free = incoming.subspan(group.out.size());
+  }
+
   //! Calls f(the bucket, its residual), for buckets from the last to the first.
   template <class F>
   void pack(std::size_t number, F const& f) const {
@@ -124,24 +173,27 @@ struct bucket_exchange {
     s.intake->residual.retire(op, ctx, number);
     change_ages(op, ctx, s, s.buckets[number], 1, nullptr);
   }
-  //! One all-to-all of padded blocks, since NCCL would run those of the buckets one after the
-  //! other.
-  void send_together() const {
-    auto const block = s.joint_block(), bytes = (s.ranks() - 1) * block;
-    auto const out = s.delay->blocks.first(at(bytes));
-    auto const in = s.delay->template take<std::byte>(op, bytes);
-    std::size_t first = 0;
-    for (auto number = s.buckets.size(); number-- > 0;) {
-      pack(number, [&](bucket<C>& b, residual_pointer residual) {
-        transfer_buffers const part{
-            b.flight.buffers.own, out.subspan(first), in.subspan(first), {}};
-        b.exchange().pack_strided(b.beside_messages(ctx), part, block, residual);
-        if (s.ranks() > 1) first += at(b.exchange().sizes().longest);
-      });
-    }
-    s.running.bytes.values = bytes;
-    // The last bucket is the first to be waited for.
-    s.buckets.back().exchange().start_joint_exchange(s.comm_stream.after(op, ctx), out, in, block);
+  void send_alone(std::size_t number, bool beside) const {
+    pack(number, [&](bucket<C>& b, residual_pointer residual) {
+      b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, residual,
+                                  {.beside = &s.comm_stream, .all_beside = beside});
+    });
+  }
+  void send_in_group(std::size_t number, bool beside) const {
+    auto& group = s.intake->group;
+    pack(number, [&](bucket<C>& b, residual_pointer residual) {
+      transfer_buffers const part{b.flight.buffers.own,
+                                  group.out.subspan(at(group.packed)),
+                                  group.in.subspan(at(group.packed)),
+                                  {}};
+      b.exchange().pack_strided(b.beside_messages(ctx), part, group.block, residual);
+      b.flight.is_padded = true;
+      if (s.ranks() > 1) group.packed += b.exchange().sizes().longest;
+    });
+    if (number > group.first) return;
+    auto& last = s.buckets[group.last];  // it is the first to be waited for
+    last.exchange().start_joint_exchange(last.beside_messages(ctx), group.out, group.in,
+                                         group.block, beside ? &s.comm_stream : nullptr);
   }
   void sum_next() const {
     auto& in = *s.intake;

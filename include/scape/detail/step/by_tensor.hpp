@@ -200,7 +200,7 @@ class by_tensor {
   void send_batch(std::size_t number) const {
     auto const work = Topology::takes_turns ? in_.side_stream.after(op_, ctx_) : ctx_;
     if (Topology::takes_turns && in_.has_sent()) {
-      auto& last = s_.buckets[in_.unsent];
+      auto& last = s_.buckets[in_.group.last];
       last.exchange().wait(last.beside_messages(work));
     }
     auto const& batch = topology_.batch(number);
@@ -226,7 +226,6 @@ class by_tensor {
     if (Topology::takes_turns) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
   }
   void send(context_type const& work, std::size_t number) const {
-    buckets(work).prepare(number);
     buckets(work).send(number, !Topology::takes_turns);
   }
   void make_progress() const {

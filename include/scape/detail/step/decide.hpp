@@ -7,66 +7,63 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <optional>
 #include <span>
 
 #include <scape/detail/optimizer/state.hpp>
 
 namespace scape::detail {
 
+//! The doubles of a rank's block with one or two terms. A sealed block is aligned to 16 bytes.
+template <communicator C>
+[[nodiscard]] constexpr int terms_stride(int count) noexcept {
+  constexpr std::int64_t size = sizeof(double);
+  return static_cast<int>(sealed_size<C>(count * size) / size);
+}
+
 //! Where this rank writes its `count` terms, in the context's memory.
 template <communicator C>
 [[nodiscard]] double* own_terms(optimizer_state<C> const& s, int count = 1) noexcept {
-  return s.arrays.exchanged.data() + std::ptrdiff_t{s.rank()} * count;
+  return s.arrays.exchanged.data() + std::ptrdiff_t{s.rank()} * terms_stride<C>(count);
 }
 
-//! An all-gather of equal blocks, in place. A rank without peers starts none.
+//! Once it is run, the result writes the totals of the gathered terms. The step runs it in the
+//! first kernel of its next phase.
 template <communicator C>
-class block_gather {
- public:
-  block_gather(C& comm, typename C::context_type const& ctx, std::span<std::byte> all) {
-    if (comm.size() == 1) return;
-    auto const block = all.size() / static_cast<std::size_t>(comm.size());
-    auto const own =
-        std::as_bytes(all).subspan(block * static_cast<std::size_t>(comm.rank()), block);
-    auto& counts = byte_counts::zeroed(comm.size()).recv;
-    std::ranges::fill(counts, std::ssize(own));
-    handle_ = comm.all_gather(ctx, own, all, counts);
-  }
-  void wait(typename C::context_type const& ctx) {
-    if (handle_) handle_->wait(ctx);
-  }
+[[nodiscard]] add_terms totals_of_terms(optimizer_state<C> const& s, double* first,
+                                        double* second = nullptr) noexcept {
+  return {s.arrays.exchanged.data(), s.ranks(), first, second,
+          terms_stride<C>(second == nullptr ? 1 : 2)};
+}
 
- private:
-  std::optional<typename C::handle_type> handle_;
-};
+//! Starts an all-gather of equal blocks, in place. A rank without peers starts none.
+template <communicator C>
+[[nodiscard]] sealed_collective<C> gather_blocks(optimizer_state<C>& s,
+                                                 typename C::context_type const& ctx,
+                                                 std::span<std::byte> all, bool beside = false) {
+  sealed_collective started(s.who(), ctx, *s.comm, alarm_of(s.arrays.state));
+  if (s.ranks() == 1) return started;
+  auto& counts = byte_counts::zeroed(s.ranks()).recv;
+  std::ranges::fill(counts, std::ssize(all) / s.ranks());
+  started.all_gather(all, counts, beside ? &s.comm_stream : nullptr);
+  return started;
+}
 
 //! Starts the all-gather of `count` terms of each rank.
 template <communicator C>
-[[nodiscard]] block_gather<C> start_terms(optimizer_state<C>& s,
-                                          typename C::context_type const& ctx, std::int64_t count) {
+[[nodiscard]] sealed_collective<C> start_terms(optimizer_state<C>& s,
+                                               typename C::context_type const& ctx, int count) {
   s.running.bytes.control += count * std::int64_t{sizeof(double)} * (s.ranks() - 1);
-  auto const all = s.arrays.exchanged.first(static_cast<std::size_t>(count * s.ranks()));
-  return {*s.comm, ctx, std::as_writable_bytes(all)};
+  auto const all = s.arrays.exchanged.first(
+      static_cast<std::size_t>(std::int64_t{terms_stride<C>(count)} * s.ranks()));
+  return gather_blocks(s, ctx, std::as_writable_bytes(all));
 }
 
-//! Likewise, and waits. On a stream, its arrival also proves that of the all-to-all before it.
-template <communicator C>
-void complete_terms(optimizer_state<C>& s, typename C::context_type const& ctx, int count) {
-  auto const all =
-      s.arrays.exchanged.first(static_cast<std::size_t>(std::int64_t{count} * s.ranks()));
-  s.guard.expect_gather(s.who(), ctx, s.arrays.state, std::as_writable_bytes(all));
-  start_terms(s, ctx, count).wait(ctx);
-  s.guard.confirm(s.who(), ctx, s.arrays.state);
-}
-
-//! All-gathers one term of each rank. The result, once it is run, writes their total; the step runs
-//! it in the first kernel of its next phase.
+//! All-gathers one term of each rank, for `total`.
 template <communicator C>
 [[nodiscard]] add_terms gather_terms(optimizer_state<C>& s, typename C::context_type const& ctx,
                                      double* total) {
-  complete_terms(s, ctx, 1);
-  return {s.arrays.exchanged.data(), s.ranks(), total};
+  start_terms(s, ctx, 1).wait(ctx);
+  return totals_of_terms(s, total);
 }
 
 //! Likewise for the sum of `squares`, which measure() writes once the all-to-all has ended, and for
@@ -82,10 +79,10 @@ template <communicator C, class Measure>
       op, ctx,
       write_norm_and_skip{squares.data(), clips ? static_cast<int>(squares.size()) : 0, dropped,
                           own_terms(s, 2)});
-  complete_terms(s, ctx, 2);
+  start_terms(s, ctx, 2).wait(ctx);
   if (!in_turn) measure();
   auto* const state = s.arrays.state;
-  return {s.arrays.exchanged.data(), s.ranks(), &state->squared_norm, &state->nonfinite};
+  return totals_of_terms(s, &state->squared_norm, &state->nonfinite);
 }
 
 //! Runs it at once, for a caller who looks at the totals between the phases of a step.

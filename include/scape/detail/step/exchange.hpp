@@ -19,7 +19,8 @@ void prepare_exchange(caller op, typename C::context_type const& ctx, optimizer_
                       bucket<C>& b, masked_shards shards, arena& memory,
                       Buffers const& buffers_of) {
   mask_index<typename C::context_type>::build(op, ctx, shards, memory);
-  auto& values = b.sent.emplace(s.who(op.operation), *s.comm, shards, s.options().format);
+  auto& values = b.sent.emplace(s.who(op.operation), *s.comm, shards, s.options().format,
+                                alarm_of(s.arrays.state));
   b.flight = {shards, buffers_of(values.sizes()), memory.rest()};
 }
 

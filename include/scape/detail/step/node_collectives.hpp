@@ -14,10 +14,10 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/comm/scattered_exchange.hpp>
+#include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/geometry/node_cut.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/message/residual.hpp>
-#include <scape/detail/optimizer/arrival_guard.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/step/node_mean.hpp>
 #include <scape/hierarchy.hpp>
@@ -33,12 +33,15 @@ class node_collectives {
   template <class>
   using mean_type = float;
   static constexpr bool takes_turns = true;
+  static constexpr bool checks_arrival = seals_messages<C>;
 
   //! `sums`: the type in which n elements of gradients add up, for add_gradient().
   [[nodiscard]] static std::size_t storage_bytes(int ranks, residual_pointer sums, std::int64_t n,
                                                  std::size_t staging) noexcept {
     workspace_size size;
-    size.add<part_norm>(ranks).add<float>(tails_length(ranks));
+    size.add<part_norm>(ranks * norm_stride)
+        .add<seal>(seal_count(ranks))
+        .add<float>(tails_length(ranks));
     return size.add_bytes(sums.bytes(n)).add_bytes(staging).bytes();
   }
   //! The scratch memory of reduce_scatter().
@@ -48,11 +51,14 @@ class node_collectives {
     return workspace_size().add<std::byte>((parts.count - 1) * each).bytes();
   }
 
+  //! `scratch`: the bytes of scratch memory that every rank has, beside the mean.
   node_collectives(caller op, hierarchy<C>& ranks, residual_pointer sums, std::int64_t n,
-                   std::size_t staging, arena& storage)
+                   std::size_t staging, std::size_t scratch, arena& storage)
       : ranks_(&ranks),
         comm_(&ranks.within_node()),
-        norms_(storage.take<part_norm>(size())),
+        scratch_(scratch),
+        norms_(storage.take<part_norm>(size() * norm_stride)),
+        seals_(storage.take<seal>(seal_count(size()))),
         tails_(storage.take<float>(tails_length(size()))),
         sums_{storage.take<std::byte>(static_cast<std::int64_t>(sums.bytes(n))).data(),
               sums.is_float},
@@ -62,6 +68,7 @@ class node_collectives {
         send_blocks_(send_.size()),
         recv_blocks_(send_.size()) {
     backend::clear(op, {sums_.data, sums_.bytes(n)});  // frozen spans stay zero
+    if constexpr (checks_arrival) static_cast<void>(comm_->failure_flag());  // may page-lock memory
   }
 
   [[nodiscard]] int rank() const noexcept { return comm_->rank(); }
@@ -69,6 +76,10 @@ class node_collectives {
 
   //! Before the first reduce_scatter(): the state whose gradients are dropped if one fails.
   void guard_gradients(step_state* state) noexcept { guarded_ = state; }
+  //! In device memory: whether the rows of all_gather() must not be used.
+  [[nodiscard]] bool const* has_failed() const noexcept { return &guarded_->broken; }
+  //! The next all_gather() continues the last one.
+  void continue_gather() { hints<C>::continue_operation(*comm_); }
 
   [[nodiscard]] loan* lender(caller op) const { return loan::of(op, *comm_); }
 
@@ -84,7 +95,8 @@ class node_collectives {
   }
   [[nodiscard]] std::span<std::byte> rows(context_type const& ctx,
                                           std::size_t bytes) const noexcept {
-    return staging(ctx, bytes);
+    auto const all = staging(ctx, bytes);  // equal on all ranks, which cut the rows alike
+    return staging_.empty() ? all.first(std::min(all.size(), scratch_)) : all;
   }
 
   //! The number of chunks in which reduce_scatter() moves a gradient of T.
@@ -114,11 +126,14 @@ class node_collectives {
         send_blocks_[at(peer)] = std::as_bytes(chunk_of(peer));
         recv_blocks_[at(peer)] = std::as_writable_bytes(slot);
       }
-      bool const last = !own.empty() && own.data() + own.size() == gradient + parts[rank()].end;
-      if (last && own.size_bytes() >= marked_blocks::mark_bytes)
-        guard_.expect_exchange(who, ctx, guarded_, std::as_writable_bytes(inbox));
-      on_level(*ranks_, level::within_node, [&] { exchange_blocks(ctx); });
-      if (last) guard_.confirm(who, ctx, guarded_);
+      on_level(*ranks_, level::within_node, [&] {
+        auto work = ctx;
+        work.scratch = {};
+        exchange_with_seals(
+            who, work, *comm_, alarm_of(guarded_), seals_,
+            [&](int peer) { return send_blocks_[at(peer)]; },
+            [&](int peer) { return recv_blocks_[at(peer)]; }, [&] { exchange_blocks(work); });
+      });
       if (!own.empty()) average(who, ctx, own, inbox.data(), length, mean + first);
     }
   }
@@ -128,25 +143,23 @@ class node_collectives {
   void all_gather(caller who, context_type const& ctx, T* values, node_parts const& parts) {
     auto const whole = std::as_writable_bytes(std::span(values, at(parts.size)));
     auto const tail = whole.last(at(parts.tail()) * sizeof(T));
-    gather_blocks(ctx, whole.first(whole.size() - tail.size()));
+    auto const seals = seals_.first(seals_.size() / 2);
+    gather_blocks(who, ctx, whole.first(whole.size() - tail.size()), guarded_, seals);
     if (tail.empty()) return;
     auto const tails = tails_.first(at(size() * padded(parts.tail())));
     auto* const last = tails.last(at(padded(parts.tail()))).data();
     bool const owner = rank() + 1 == size();
     if (owner) backend::enqueue_copy(who, ctx, last, tail.data(), tail.size());
-    gather_blocks(ctx, std::as_writable_bytes(tails));
+    gather_blocks(who, ctx, std::as_writable_bytes(tails), guarded_, seals);
     if (!owner) backend::enqueue_copy(who, ctx, tail.data(), last, tail.size());
   }
 
   //! Hands the sum of the ranks' share.own() to share.take().
   template <class Share>
   void all_reduce(caller who, context_type const& ctx, Share const& share) {
-    backend::run(who, ctx, write_part_norm<Share>{share, norms_.data() + rank()});
-    auto const all = std::as_writable_bytes(norms_);
-    guard_.expect_gather(who, ctx, share.state, all);
-    gather_blocks(ctx, all);
-    guard_.confirm(who, ctx, share.state);
-    backend::run(who, ctx, add_part_norms<Share>{share, norms_.data(), size()});
+    backend::run(who, ctx, write_part_norm<Share>{share, norms_.data() + rank() * norm_stride});
+    gather_blocks(who, ctx, std::as_writable_bytes(norms_), share.state, {});
+    backend::run(who, ctx, add_part_norms<Share>{share, norms_.data(), size(), norm_stride});
   }
 
   //! Collective over the whole job. Throws argument_error on every rank if two differ. Returns the
@@ -165,7 +178,11 @@ class node_collectives {
  private:
   using backend = runtime<context_type>;
   static constexpr bool on_stream = !std::same_as<context_type, host_context>;
+  static constexpr std::int64_t norm_stride = 1 + seal_bytes<C> / std::int64_t{sizeof(part_norm)};
 
+  static std::int64_t seal_count(std::int64_t ranks) noexcept {
+    return checks_arrival ? 2 * ranks : 0;
+  }
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
   //! For a node_parts::tail() of each rank.
@@ -185,8 +202,7 @@ class node_collectives {
   }
 
   //! Sends send_blocks_ and receives recv_blocks_, with all peers at once.
-  void exchange_blocks(context_type ctx) {
-    ctx.scratch = {};
+  void exchange_blocks(context_type const& ctx) {
     if constexpr (has_scattered_exchange<C>) {
       if (size() == 1) return;
       scattered_exchange<C>::start(*comm_, ctx, send_blocks_, recv_blocks_).wait(ctx);
@@ -208,14 +224,18 @@ class node_collectives {
     exchange_pairwise(ctx, shift + 1);
     started.wait(ctx);
   }
-  void gather_blocks(context_type ctx, std::span<std::byte> all) {
+  //! See sealed_collective::all_gather().
+  void gather_blocks(caller who, context_type ctx, std::span<std::byte> all, step_state* state,
+                     std::span<seal> apart) {
     if (all.empty() || size() == 1) return;
     ctx.scratch = {};
     auto const block = all.size() / at(size());
     std::ranges::fill(recv_, static_cast<std::int64_t>(block));
-    auto const own = std::as_bytes(all.subspan(at(comm_->rank()) * block, block));
-    on_level(*ranks_, level::within_node,
-             [&] { comm_->all_gather(ctx, own, all, recv_).wait(ctx); });
+    on_level(*ranks_, level::within_node, [&] {
+      sealed_collective(who, ctx, *comm_, alarm_of(state))
+          .all_gather(all, recv_, nullptr, apart)
+          .wait(ctx);
+    });
   }
 
   //! With 16-byte loads where the gradient is aligned for them.
@@ -237,9 +257,10 @@ class node_collectives {
 
   hierarchy<C>* ranks_;
   C* comm_;
-  arrival_guard<C> guard_{*comm_};
+  std::size_t scratch_;
   step_state* guarded_ = nullptr;
   std::span<part_norm> norms_;
+  std::span<seal> seals_;
   std::span<float> tails_;
   residual_pointer sums_;
   std::span<std::byte> staging_;

@@ -74,6 +74,26 @@ struct copy_staged {
   }
 };
 
+//! Copies 16 bytes of a flat vector per index, with one load where both sides are aligned.
+template <class T>
+struct copy_flat {
+  static constexpr int width = 16 / sizeof(T);
+  T const* from;
+  T* to;
+  std::int64_t length;
+
+  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
+    using pack = element_pack<T, width>;
+    auto const both = reinterpret_cast<std::uintptr_t>(from) | reinterpret_cast<std::uintptr_t>(to);
+    auto const end = (i + 1) * width;
+    if (both % sizeof(pack) == 0 && end <= length) {
+      reinterpret_cast<pack*>(to)[i] = reinterpret_cast<pack const*>(from)[i];
+    } else {
+      for (auto j = i * width; j < end && j < length; ++j) to[j] = from[j];
+    }
+  }
+};
+
 //! What a rank knows of its part and tells its node.
 struct part_norm {
   double squared;
@@ -120,11 +140,12 @@ struct add_part_norms {
   Share share;
   part_norm const* all;
   int ranks;
+  std::int64_t stride;
   SCAPE_HOST_DEVICE void operator()() const {
     part_norm sum = {};
     for (int r = 0; r < ranks; ++r) {
-      sum.squared += all[r].squared;
-      sum.nonfinite += all[r].nonfinite;
+      sum.squared += all[r * stride].squared;
+      sum.nonfinite += all[r * stride].nonfinite;
     }
     share.take(sum);
   }

@@ -134,24 +134,31 @@ class node_topology {
   // After the update.
 
   //! Fills in the other ranks' parts of a batch. `weights` is in the order of the cut.
-  template <class T>
-  void all_gather(caller op, context_type const& ctx, std::size_t b, T* weights) {
-    node_.all_gather(op, ctx, weights + batch(b).begin, batch(b).parts);
-  }
-  template <class T>
-  void all_gather(caller op, context_type const& ctx, std::size_t b, tensor_view<T> weights) {
+  //! A flat vector is gathered in place, unless what arrives has to be checked first.
+  template <class Weights>
+  void all_gather(caller op, context_type const& ctx, std::size_t b, Weights weights) {
+    using T = pointee<Weights>;
     auto const parts = batch(b).parts;
-    if (parts.count == 1) return;
     weights = weights + batch(b).begin;
-    int const own = node_.rank();
-    in_rows<T>(op, ctx, parts, 1, [&](auto const& rest, T* rows, auto chunk, auto first) {
-      copy(op, ctx, read_only(weights), columns(parts[own], first, chunk), rows + chunk[own].begin);
-      node_.all_gather(op, rest, rows, chunk);
-      for (int p = 0; p < parts.count; ++p) {
-        if (p != own)
-          copy(op, ctx, weights, columns(parts[p], first, chunk), rows + chunk[p].begin);
-      }
-    });
+    if constexpr (std::is_pointer_v<Weights> && !Node::checks_arrival) {
+      node_.all_gather(op, ctx, weights, parts);
+    } else if (parts.count > 1) {
+      int const own = node_.rank();
+      in_rows<T>(op, ctx, parts, 1, [&](auto const& rest, T* rows, auto chunk, auto first) {
+        copy(op, ctx, read_only(weights), columns(parts[own], first, chunk),
+             rows + chunk[own].begin);
+        bool const* failed = nullptr;
+        if constexpr (Node::checks_arrival) {
+          failed = node_.has_failed();
+          if (first > 0) node_.continue_gather();
+        }
+        node_.all_gather(op, rest, rows, chunk);
+        for (int p = 0; p < parts.count; ++p) {
+          if (p != own)
+            copy(op, ctx, weights, columns(parts[p], first, chunk), rows + chunk[p].begin, failed);
+        }
+      });
+    }
   }
 
   //! Compares all ranks of the job, and gives them one id; those of one part are only one of each
@@ -209,9 +216,16 @@ class node_topology {
   //! Out of a table of const elements, and into any other.
   template <class T>
   static void copy(caller op, context_type const& ctx, tensor_view<T> const& tensors,
-                   index_range range, std::remove_const_t<T>* row) {
+                   index_range range, std::remove_const_t<T>* row, bool const* skip = nullptr) {
     copy_staged<T> const f{tensors + range.begin, row, range.size()};
-    runtime::for_each_index(op, ctx, (range.size() + f.width - 1) / f.width, f);
+    runtime::for_each_index(op, ctx, (range.size() + f.width - 1) / f.width, f, skip);
+  }
+  template <class T>
+  static void copy(caller op, context_type const& ctx, T* flat, index_range range,
+                   std::remove_const_t<T>* row, bool const* skip = nullptr) {
+    copy_flat<std::remove_const_t<T>> f{flat + range.begin, row, range.size()};
+    if constexpr (!std::is_const_v<T>) f = {row, flat + range.begin, range.size()};
+    runtime::for_each_index(op, ctx, (range.size() + f.width - 1) / f.width, f, skip);
   }
 
   Node node_;

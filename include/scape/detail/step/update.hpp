@@ -69,8 +69,10 @@ struct weight_update {
     std::int64_t total = 0;
     for (auto& b : s.buckets) total += b.exchange().sizes().total;
     auto const block = s.joint_block(), bytes = s.ranks() * block;
+    bool const is_short =
+        !optimizer_state<C>::on_host && s.buckets.size() > 1 && bytes <= shared_collective_bytes;
     bool const fits = s.ranks() > 1 && bytes <= std::ssize(s.intake->pool) &&
-                      padded_total(total, block, s.ranks()) == bytes;
+                      (is_short || padded_total(total, block, s.ranks()) == bytes);
     return s.intake->pool.first(fits ? static_cast<std::size_t>(bytes) : 0);
   }
   template <class Topology>
@@ -78,9 +80,7 @@ struct weight_update {
     rebuild_into(blocks);
     timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
     auto const work = s.buckets[0].beside_messages(ctx);
-    s.guard.expect_gather(op, ctx, s.arrays.state, blocks);
-    block_gather(*s.comm, work, blocks).wait(work);
-    s.guard.confirm(op, ctx, s.arrays.state);
+    gather_blocks(s, work, blocks).wait(work);
     for (std::size_t b = 0; b < s.buckets.size(); ++b) {
       apply_changes<codes>(op, ctx, s, s.buckets[b], weights);
       topology.all_gather(op, ctx, b, weights);
@@ -94,15 +94,12 @@ struct weight_update {
     auto const work = first.beside_messages(ctx);
     if (s.intake) {
       rebuild_into(s.delay->blocks);
-      s.guard.expect_gather(op, ctx, s.arrays.state, s.delay->blocks);
-      block_gather all(*s.comm, s.comm_stream.after(op, work), s.delay->blocks);
+      auto all = gather_blocks(s, work, s.delay->blocks, true);
       meanwhile();
       all.wait(work);
-      s.guard.confirm(op, ctx, s.arrays.state);
     } else {
       rebuild(first);
-      expect_changes(first);
-      first.exchange().start_gather(s.comm_stream.after(op, work), first.flight.buffers.gathered);
+      first.exchange().start_gather(work, first.flight.buffers.gathered, &s.comm_stream);
       meanwhile();
       finish_gather(first);
     }
@@ -149,18 +146,11 @@ struct weight_update {
     if (number == s.buckets.size() || s.ranks() == 1) return;
     auto& b = s.buckets[number];
     auto const work = b.beside_messages(ctx);
-    expect_changes(b);
-    b.exchange().start_gather(s.buckets.size() == 1 ? work : s.comm_stream.after(op, work),
-                              b.flight.buffers.gathered);
+    b.exchange().start_gather(work, b.flight.buffers.gathered,
+                              s.buckets.size() == 1 ? nullptr : &s.comm_stream);
   }
   void finish_gather(bucket<C>& b) const {
     b.flight.changes = b.exchange().finish_gather(b.beside_messages(ctx));
-    s.guard.confirm(op, ctx, s.arrays.state);
-  }
-  void expect_changes(bucket<C>& b) const {
-    if (!arrival_guard<C>::is_needed) return;
-    s.guard.expect_gather(op, ctx, s.arrays.state, b.flight.buffers.gathered,
-                          b.exchange().gather_counts());
   }
 };
 

@@ -61,7 +61,7 @@ struct whole_gradient {
     // The mask and the early messages count in their own phases.
     auto& times = s.running.milliseconds;
     if (early) times.check -= times.mask + times.reduce_scatter;
-    return {s.arrays.exchanged.data(), s.ranks(), &state->nonfinite};
+    return totals_of_terms(s, &state->nonfinite);
   }
 
   //! Adds the gradient to the residual, packs, and starts the all-to-all, unless check() has.
@@ -81,10 +81,7 @@ struct whole_gradient {
     auto* const state = s.arrays.state;
     send(nonfinite);
     finish_exchange<codes>(op, ctx, s, b, state, own_terms(s));
-    if (s.options().max_norm == 0) {
-      s.guard.confirm(op, ctx, state);
-      return {};
-    }
+    if (s.options().max_norm == 0) return {};
     timed const summing("scape::sum", s.running.milliseconds.rebuild);
     return gather_terms(s, b.beside_messages(ctx), &state->squared_norm);
   }
@@ -165,12 +162,8 @@ struct whole_gradient {
   void start(error_feedback<Gradient, grow_older> const& from) const {
     timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
     auto& b = s.buckets[0];
-    auto const rounds = s.delays() ? 1 : exchange_rounds(s.layout, s.options().chunks);
-    if (arrival_guard<C>::is_needed && s.options().max_norm == 0 &&
-        !s.delays()) {  // or terms follow
-      s.guard.expect_exchange(op, ctx, s.arrays.state, b.flight.buffers.received,
-                              b.flight.buffers.others, b.exchange().exchange_counts().send);
-    }
+    auto const rounds =
+        s.delays() ? 1 : exchange_rounds(s.layout, s.options().chunks, optimizer_state<C>::on_host);
     b.exchange().template start_exchange<codes>(b.beside_messages(ctx), b.flight.buffers, from,
                                                 {rounds, &s.comm_stream, s.delays()});
   }

@@ -9,6 +9,7 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/seal.hpp>
 #include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
 
@@ -38,7 +39,7 @@ struct step_state {
   bool dropped = false;  //!< a delayed step: this rank's gradient had an Inf or a NaN
   bool unsent = false;   //!< and so step() has packed nothing
 
-  bool broken = false;  //!< a collective has failed, and the host may not know: see arrival_guard
+  bool broken = false;  //!< a collective has failed, and the host may not know: see alarm_of()
 
   [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient(float clip) const {
     return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
@@ -58,6 +59,12 @@ struct step_state {
   }
 };
 
+//! After a bad seal, this step and all later ones change no weight or moment. The host learns of it
+//! some steps later. `state` is in the context's memory.
+[[nodiscard]] inline seal_alarm alarm_of(step_state* state) noexcept {
+  return {&state->broken, {&state->skipped, &state->stands}};
+}
+
 //! Adds up the ranks' terms in rank order, unless `total` is null. Each rank has one, or with
 //! `second_total` two.
 struct add_terms {
@@ -65,13 +72,14 @@ struct add_terms {
   int ranks = 0;
   double* total = nullptr;
   double* second_total = nullptr;
+  int stride = 1;  //!< from one rank's terms to the next one's
   SCAPE_HOST_DEVICE void operator()() const {
     if (total == nullptr) return;
     double first = 0, second = 0;
     auto const* next = terms;
-    for (int r = 0; r < ranks; ++r) {
-      first += *next++;
-      if (second_total != nullptr) second += *next++;
+    for (int r = 0; r < ranks; ++r, next += stride) {
+      first += next[0];
+      if (second_total != nullptr) second += next[1];
     }
     *total = first;
     if (second_total != nullptr) *second_total = second;

@@ -16,6 +16,7 @@
 #include <atomic>
 #include <chrono>
 #include <cstddef>
+#include <cstdint>
 #include <exception>
 #include <functional>
 #include <future>
@@ -29,8 +30,9 @@
 #include <vector>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/comm/nccl/abort_notice.hpp>
 #include <scape/detail/comm/nccl/config.hpp>
-#include <scape/detail/comm/nccl/failure_flag.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
 #include <scape/detail/comm/nccl/shutdown.hpp>
 #include <scape/detail/comm/nccl/split.hpp>
@@ -38,6 +40,7 @@
 #include <scape/detail/comm/nccl/timeouts.hpp>
 #include <scape/detail/comm/nccl/usage.hpp>
 #include <scape/detail/comm/typed_call.hpp>
+#include <scape/detail/cuda/failure_flag.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -59,6 +62,9 @@ class nccl_engine {
     if (siblings_) last_operation_.emplace(who);
     check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
     fault_flags::instance().forget_undelivered(device_);
+    xxh64 hash;
+    hash.add(std::as_bytes(std::span(&id, 1)));
+    share_aborts(hash.value());
     check_nccl(ncclCommInitRankConfig(&comm_, size, id, rank, &config), who);
   }
 
@@ -122,6 +128,14 @@ class nccl_engine {
     return flag_->get();
   }
 
+  //! Joins the ranks in this process that pass the same name, unless the communicator is borrowed.
+  void share_aborts(std::uint64_t communicator) {
+    std::lock_guard const lock(mutex_);
+    if (owner_ && !aborts_) aborts_ = abort_notice::of(communicator);
+  }
+  //! The next operation does not count among those by which the caller is ahead of the device.
+  void continue_operation() noexcept { continues_ = true; }
+
   //! Returns when all ranks have come.
   void await_peers() {
     await_taken_up(name("nccl_communicator"),
@@ -138,7 +152,7 @@ class nccl_engine {
     // NCCL would take an invalidated capture for a failure of the communicator.
     bool const captured = is_capturing(who, stream);
     await_taken_up(who);  // what an nccl_group has left
-    if (!captured) pace(who, stream);
+    if (!std::exchange(continues_, false) && !captured) pace(who, stream);
     note_use(kind);
     invoke(who, call);
     await_taken_up(who);
@@ -166,7 +180,10 @@ class nccl_engine {
     expect_no_capture(who, stream);
     if (!taken_up(who)) return false;
     auto const work = state_of(cudaStreamQuery, stream);
-    if (work == cudaErrorNotReady) return false;
+    if (work == cudaErrorNotReady) {
+      expect_no_abort(who);
+      return false;
+    }
     check_cuda(work, who, "the work on the stream");
     return taken_up(who);  // a collective that failed has ended too
   } catch (cuda_error const&) {
@@ -180,7 +197,10 @@ class nccl_engine {
   } catch (...) {  // no thread can be started
   }
 
-  void check() { taken_up(name("check")); }
+  void check() {
+    taken_up(name("check"));
+    expect_no_abort(name("check"));
+  }
 
   void synchronize(cudaStream_t stream) {
     synchronize(name("synchronize"), "the work on the stream was not done", stream);
@@ -347,10 +367,21 @@ class nccl_engine {
   void await(caller who, std::string_view late, std::chrono::milliseconds timeout,
              Done const& done) {
     auto const progress = [&] { return std::ranges::count_if(recent_, reached); };
-    if (poll_while_progressing(timeout, done, progress)) return;
-    auto const text = std::string(late) + " within " + std::to_string(timeout.count()) + " ms";
+    auto const ended = [&] {
+      if (done()) return true;
+      expect_no_abort(who);
+      return false;
+    };
+    if (poll_while_progressing(timeout, ended, progress)) return;
+    blame_peer(who, std::string(late) + " within " + std::to_string(timeout.count()) + " ms");
+  }
+  void expect_no_abort(caller who) {
+    auto const peer = aborts_ ? aborts_->aborted_rank() : -1;
+    if (peer >= 0) blame_peer(who, "rank " + std::to_string(peer) + " has aborted", peer);
+  }
+  [[noreturn]] void blame_peer(caller who, std::string const& text, int peer = -1) {
     fail(who,
-         std::make_exception_ptr(peer_error(std::string(who.operation), text, -1, rank_, size_)));
+         std::make_exception_ptr(peer_error(std::string(who.operation), text, peer, rank_, size_)));
   }
 
   //! NCCL may open connections in any call, for example for a new message size.
@@ -365,6 +396,7 @@ class nccl_engine {
     if (*in_use_) return true;  // it was ready when that call or group began
     auto const state = async_state(comm);
     expect_success(who, state);
+    if (flag_ && flag_->is_raised()) blame_peer(who, device_failure_flag::bad_seal);
     return state == ncclSuccess;
   }
 
@@ -424,6 +456,7 @@ class nccl_engine {
     if (failure_ || comm_ == nullptr) return;
     failure_ = failure;
     if (flag_) flag_->raise();  // first, so that kernels after an aborted collective see it
+    if (aborts_) aborts_->post(rank_);
     if (owner_) give_up(ncclCommAbort);
   }
 
@@ -447,6 +480,7 @@ class nccl_engine {
   nccl_timeouts timeouts_;
   nccl_usage in_use_ = std::make_shared<std::atomic<bool>>(false);
   std::shared_ptr<nccl_siblings> siblings_;
+  std::shared_ptr<abort_notice> aborts_;
   std::optional<cuda_event> last_operation_;  // only with siblings
   cudaStream_t last_stream_ = nullptr;
   std::optional<cuda_event> event_{"nccl_communicator"};
@@ -454,6 +488,7 @@ class nccl_engine {
   std::size_t started_ = 0;
   std::size_t startup_ends_ = 0;
   unsigned used_kinds_ = 0;
+  bool continues_ = false;
 };
 
 }  // namespace scape::detail

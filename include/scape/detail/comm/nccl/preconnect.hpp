@@ -3,33 +3,41 @@
 
 //! @file
 //! Makes NCCL open its connections, which it otherwise does at their first use. The first message
-//! to or from a peer opens all channels of that pair, whatever its size.
+//! to or from a peer opens all channels of that pair, whatever its size. The messages tell where
+//! the ranks run.
 
 #include <cuda_runtime_api.h>
 #include <nccl.h>
 
 #include <cstddef>
+#include <cstdint>
 #include <memory>
+#include <random>
+#include <vector>
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/comm/nccl/engine.hpp>
+#include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
 #include <scape/detail/comm/typed_call.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
 
-//! One rank's all-to-all and all-gather of a byte, on a stream of their own. The rank's device is
+//! One rank's tiny all-to-all and all-gather, on a stream of their own. The rank's device is
 //! current in every call. Does not disturb a graph capture on another stream.
 class nccl_preconnect {
  public:
   nccl_preconnect(caller who, nccl_engine& engine) : who_(who), engine_(&engine) {
     relaxed_capture const relaxed;
-    auto const bytes = 2 * static_cast<std::size_t>(who.size);
+    std::random_device random;
+    auto& all = place_->on_host;
+    all.assign(2 * static_cast<std::size_t>(who.size),
+               {nccl_machine(), std::uint64_t{random()} << 32 | random()});
     void* memory = nullptr;
-    check_cuda(cudaMalloc(&memory, bytes), who, "cudaMalloc");
-    place_->memory.reset(static_cast<std::byte*>(memory));
-    check_cuda(cudaMemsetAsync(memory, 0, bytes, place_->stream.get()), who, "cudaMemsetAsync");
+    check_cuda(cudaMalloc(&memory, all.size() * sizeof(greeting)), who, "cudaMalloc");
+    place_->memory.reset(static_cast<greeting*>(memory));
+    copy(memory, all.data());
   }
   nccl_preconnect(nccl_preconnect const&) = delete;
   nccl_preconnect& operator=(nccl_preconnect const&) = delete;
@@ -46,32 +54,50 @@ class nccl_preconnect {
       ncclGroupStart();
       for (int peer = 0; peer < who_.size; ++peer) {
         if (peer == who_.rank) continue;
-        ncclSend(own, 1, ncclInt8, peer, comm, stream);
-        ncclRecv(received + peer, 1, ncclInt8, peer, comm, stream);
+        ncclSend(own, sizeof(greeting), ncclInt8, peer, comm, stream);
+        ncclRecv(received + peer, sizeof(greeting), ncclInt8, peer, comm, stream);
       }
       return ncclGroupEnd();
     });
     engine_->start(who_, call_kind::all_gather, {stream, {}}, [&](ncclComm_t comm) {
-      return ncclAllGather(own, gathered, 1, ncclInt8, comm, stream);
+      return ncclAllGather(own, gathered, sizeof(greeting), ncclInt8, comm, stream);
     });
   }
 
-  //! Waits, within the start-up timeout.
-  void finish() {
+  //! Waits, within the start-up timeout. Returns the machine of each rank.
+  std::vector<std::uint64_t> finish() {
     engine_->synchronize(who_, "1 or more ranks did not connect", place_->stream.get());
     engine_->forget_used_kinds();
     relaxed_capture const relaxed;
+    auto& all = place_->on_host;
+    copy(all.data(), place_->memory.get());
+    engine_->share_aborts(all.front().name);
+    std::vector<std::uint64_t> machines(all.size() / 2);
+    for (std::size_t r = 0; r < machines.size(); ++r) machines[r] = all[r].machine;
     place_.reset();
+    return machines;
   }
 
  private:
+  struct greeting {
+    std::uint64_t machine;
+    std::uint64_t name;  // for the communicator; that of rank 0 counts
+  };
   struct release {
-    void operator()(std::byte* memory) const noexcept { cudaFree(memory); }
+    void operator()(greeting* memory) const noexcept { cudaFree(memory); }
   };
   struct place {
     cuda_stream stream;
-    std::unique_ptr<std::byte, release> memory;
+    std::unique_ptr<greeting, release> memory;
+    std::vector<greeting> on_host;
   };
+
+  void copy(void* to, void const* from) const {
+    auto const bytes = place_->on_host.size() * sizeof(greeting);
+    check_cuda(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, place_->stream.get()), who_,
+               "cudaMemcpyAsync");
+    place_->stream.synchronize();
+  }
 
   caller who_;
   nccl_engine* engine_;

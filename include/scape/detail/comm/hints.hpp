@@ -1,0 +1,23 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What scape tells its own communicators so that they wait less. No result depends on it.
+
+#include <cstdint>
+#include <span>
+
+namespace scape::detail {
+
+//! comm/nccl.hpp specializes it.
+template <class C>
+struct hints {
+  //! The next operation is a part of the last one, so the host need not wait to start it.
+  static void continue_operation(C&) noexcept {}
+  //! Equal for the ranks of one machine.
+  [[nodiscard]] static std::uint64_t machine() noexcept { return 0; }
+  //! Collective, with the machine() of every rank.
+  static void set_machines(C&, std::span<std::uint64_t const>) noexcept {}
+};
+
+}  // namespace scape::detail

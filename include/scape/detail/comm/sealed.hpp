@@ -1,0 +1,187 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The collectives through which all of scape's messages travel. On a communicator with a
+//! failure_flag() they carry seals, which base/seal.hpp explains. On others they are the plain
+//! operations, whose waits throw before a bad message is used.
+//!
+//! A bad seal raises that flag, so the host's next operation or synchronization throws. Kernels
+//! that are enqueued already learn of it through a seal_alarm.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include <scape/concepts.hpp>
+#include <scape/detail/base/seal.hpp>
+#include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/hints.hpp>
+
+namespace scape::detail {
+
+template <class C>
+concept seals_messages = requires(C& comm) {
+  comm.failure_flag();
+};
+
+template <class C>
+inline constexpr std::int64_t seal_bytes = seals_messages<C> ? std::int64_t{sizeof(seal)} : 0;
+
+//! The block for a message of any length.
+template <class C>
+[[nodiscard]] constexpr std::int64_t sealed_size(std::int64_t bytes) noexcept {
+  constexpr std::int64_t unit = sizeof(seal);
+  return seals_messages<C> && bytes > 0 ? (bytes + unit - 1) / unit * unit + unit : bytes;
+}
+
+//! The counts of one seal per rank, valid until this thread's next call.
+[[nodiscard]] inline std::span<std::int64_t const> seal_counts(int ranks) {
+  thread_local std::vector<std::int64_t> counts;
+  counts.assign(static_cast<std::size_t>(ranks), std::int64_t{sizeof(seal)});
+  return counts;
+}
+
+//! One all-gather or all-to-all. Each block that is not empty ends in seal_bytes<C>.
+template <communicator C>
+class sealed_collective {
+ public:
+  using context_type = typename C::context_type;
+  using counts = std::span<std::int64_t const>;
+
+  //! The seals are written on ctx.stream.
+  sealed_collective(caller who, context_type const& ctx, C& comm, seal_alarm const& alarm = {})
+      : who_(who), ctx_(ctx), comm_(&comm), key_{.alarm = alarm} {}
+
+  //! In place. It runs on a stream `beside` the context's, unless that is null. If the blocks have
+  //! no room for seals, `apart` has one for each rank, and these take a second all-gather.
+  template <class Beside = std::nullptr_t>
+  sealed_collective& all_gather(std::span<std::byte> all, counts bytes, Beside beside = nullptr,
+                                std::span<seal> apart = {}) {
+    auto const rank = comm_->rank();
+    auto const own = all.subspan(at(block_begin(bytes, rank)), at(bytes[at(rank)]));
+    apart_ = apart;
+    prepare(all, bytes, [&](auto const& add) {
+      if (!own.empty()) add(message_of(own, rank));
+    });
+    auto const work = context_of(beside);
+    started(comm_->all_gather(work, std::as_bytes(own), all, bytes));
+    if constexpr (seals_messages<C>) {
+      if (key_.failure == nullptr || apart.empty()) return *this;
+      hints<C>::continue_operation(*comm_);
+      seals_ = comm_->all_gather(work, std::as_bytes(apart.subspan(at(rank), 1)),
+                                 std::as_writable_bytes(apart), seal_counts(comm_->size()));
+    }
+    return *this;
+  }
+  //! A rank sends nothing to itself.
+  template <class Beside = std::nullptr_t>
+  sealed_collective& exchange(std::span<std::byte> send, counts sent, std::span<std::byte> recv,
+                              counts received, Beside beside = nullptr) {
+    prepare(recv, received, [&](auto const& add) {
+      for (auto rest = send; auto const count : sent) {
+        if (count > 0) add(message_of(rest.first(at(count)), comm_->rank()));
+        rest = rest.subspan(at(count));
+      }
+    });
+    has_own_block_ = false;
+    started(comm_->exchange(context_of(beside), std::as_bytes(send), sent, recv, received));
+    return *this;
+  }
+
+  //! Once. Needs the bytes by sender again, unless equal blocks came from consecutive peers.
+  void wait(context_type const& ctx, [[maybe_unused]] counts received = {}) {
+    if (handle_) handle_->wait(ctx);
+    if constexpr (seals_messages<C>) {
+      if (seals_) seals_->wait(ctx);
+      if (key_.failure == nullptr) return;
+      check_seals(who_, ctx, key_, [&](auto const& add) {
+        auto rest = inbox_;
+        for (int peer = first_sender_; !rest.empty(); ++peer) {
+          bool const is_own = peer == comm_->rank();
+          if (is_own && !has_own_block_) continue;
+          auto const block = rest.first(at(received.empty() ? block_ : received[at(peer)]));
+          if (!is_own && !block.empty()) add(message_of(block, peer));
+          rest = rest.subspan(block.size());
+        }
+      });
+    }
+  }
+  //! Whether wait() would not have to wait.
+  [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
+
+ private:
+  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
+
+  [[nodiscard]] context_type context_of(std::nullptr_t) const { return ctx_; }
+  [[nodiscard]] context_type context_of(auto const* beside) const {
+    return beside == nullptr ? ctx_ : beside->after(who_, ctx_);
+  }
+  [[nodiscard]] sealed_message message_of(std::span<std::byte> block, int sender) const noexcept {
+    if (apart_.empty()) return sealed_message::in_block(block, sender);
+    return {block.data(), std::ssize(block), &apart_[at(sender)], sender};
+  }
+  template <class Each>
+  void prepare([[maybe_unused]] std::span<std::byte> inbox, [[maybe_unused]] counts received,
+               [[maybe_unused]] Each const& outgoing) {
+    if constexpr (seals_messages<C>) {
+      if (comm_->size() == 1) return;
+      auto const first = std::ranges::find_if(received, [](auto count) { return count > 0; });
+      inbox_ = inbox;
+      first_sender_ = static_cast<int>(first - received.begin());
+      block_ = first == received.end() ? 0 : *first;
+      key_ = write_seals(who_, ctx_, comm_->failure_flag(), key_.alarm, outgoing);
+    }
+  }
+  void started(typename C::handle_type&& handle) {
+    handle_ = std::move(handle);
+    if constexpr (seals_messages<C>) count_sealed(ctx_, key_);
+  }
+
+  caller who_;
+  context_type ctx_;
+  C* comm_;
+  seal_key key_;
+  std::span<std::byte> inbox_;
+  std::span<seal> apart_;
+  std::int64_t block_ = 0;
+  int first_sender_ = 0;
+  bool has_own_block_ = true;
+  std::optional<typename C::handle_type> handle_, seals_;
+};
+
+//! Runs and completes move(), an all-to-all whose blocks have no room for seals. These follow it,
+//! through `memory`, which has two for each rank. sent(peer) and received(peer) give the blocks.
+template <communicator C, class Sent, class Received, class Move>
+void exchange_with_seals([[maybe_unused]] caller who,
+                         [[maybe_unused]] typename C::context_type const& ctx,
+                         [[maybe_unused]] C& comm, [[maybe_unused]] seal_alarm const& alarm,
+                         [[maybe_unused]] std::span<seal> memory, [[maybe_unused]] Sent const& sent,
+                         [[maybe_unused]] Received const& received, Move const& move) {
+  move();
+  if constexpr (seals_messages<C>) {
+    if (comm.size() == 1) return;
+    auto const out = memory.first(memory.size() / 2), in = memory.last(out.size());
+    auto const each = [&](auto const& block_of, seal* seals, bool sends, auto const& add) {
+      for (int peer = 0; peer < comm.size(); ++peer) {
+        if (peer == comm.rank()) continue;
+        std::span<std::byte const> const block = block_of(peer);
+        add(sealed_message{block.data(), std::ssize(block), seals + peer,
+                           sends ? comm.rank() : peer});
+      }
+    };
+    auto const key = write_seals(who, ctx, comm.failure_flag(), alarm,
+                                 [&](auto const& add) { each(sent, out.data(), true, add); });
+    auto const counts = seal_counts(comm.size());
+    hints<C>::continue_operation(comm);
+    comm.exchange(ctx, std::as_bytes(out), counts, std::as_writable_bytes(in), counts).wait(ctx);
+    count_sealed(ctx, key);
+    check_seals(who, ctx, key, [&](auto const& add) { each(received, in.data(), false, add); });
+  }
+}
+
+}  // namespace scape::detail

@@ -106,6 +106,17 @@ std::uint64_t trained_hash(Comm& comm, layout const& l, sparse_optimizer_options
   return scramble(weights, hash_of<char>(r.saved()));
 }
 
+TEST_CASE_TEMPLATE("buckets that share all-to-alls keep their bits", Backend, COMMUNICATORS) {
+  Backend::ranks(Backend::cuda ? 2 : 3, [](auto& comm) {
+    auto const with = [&](int chunks) {
+      return trained_hash<Backend>(comm, model_layout(comm.size()),
+                                   {.ramp_steps = 1, .max_norm = 1, .chunks = chunks, .buckets = 5},
+                                   true);
+    };
+    CHECK(with(3) == with(0));  // groups of one and two; by default of one, or on CUDA of all
+  });
+}
+
 TEST_CASE_TEMPLATE("a flush delivers the whole residual, and the next step is sparse again",
                    Backend, COMMUNICATORS) {
   if (!Backend::has_ranks(2)) return;

@@ -153,7 +153,12 @@ TEST_CASE("a step waits for three trips, for two without clipping, and with a de
   }
   on.compute = 1e-3;  // hides one trip
   CHECK(trips({.max_norm = 1, .delay = 1}) == Approx(2));
-  on.host = false;  // the flags, the second chunk and a delayed mask take their turns
-  CHECK(trips({.max_norm = 1}) == Approx(5));
+  on.host = false;  // the flags, a second chunk and a delayed mask take their turns
+  on.network.way = scaling::route::ring;  // which only ranks that share a node use
+  CHECK(trips({.max_norm = 1}) == Approx(4));
+  CHECK(trips({.max_norm = 1, .chunks = 2}) == Approx(5));
   CHECK(trips({.max_norm = 1, .delay = 1}) == Approx(3));
+  on.compute = 0;  // the mask takes a trip too
+  CHECK(trips({.max_norm = 1, .buckets = 8}) == Approx(4));
+  CHECK(trips({.max_norm = 1, .chunks = 8, .buckets = 8}) == Approx(11));
 }

@@ -16,12 +16,18 @@ function(scape_add_device_test name program labels)
       return()
     endif()
   endif()
+  if(name MATCHES "^nccl_processes")  # an emulator runs these on NVIDIA's NCCL
+    list(APPEND labels nvidia)
+  endif()
   add_test(${name} ${program} ${ARGN})
   set_tests_properties(${name} PROPERTIES
     LABELS "${labels}" TIMEOUT 900 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
   if(name MATCHES "\\.old_driver$")
     set_tests_properties(${name} PROPERTIES
       ENVIRONMENT "CUDA_MODULE_LOADING=EAGER;GPULESS_DRIVER=12020")
+  endif()
+  if(name MATCHES "^nccl_processes")  # hundreds of processes start in the whole sweep
+    set_tests_properties(${name} PROPERTIES TIMEOUT 3600)
   endif()
   if(name MATCHES "^nccl_sparse_")  # the longest tests start first
     set_tests_properties(${name} PROPERTIES COST 1)

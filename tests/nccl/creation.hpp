@@ -90,9 +90,22 @@ TEST_CASE("both levels of a hierarchy are connected and get the config") {
   CHECK(std::ranges::count_if(probe.created, has_limits) == 8);
 }
 
+TEST_CASE("the level between the nodes takes settings of its own") {
+  if (!has_devices(2)) return;
+  auto const job = nccl_communicator::all(std::array{0, 1}, {.preconnect = false});
+  ncclConfig_t const defaults = NCCL_CONFIG_INITIALIZER;
+  nccl_probe const probe;
+  on_devices(2, [&](int r) {
+    CHECK(make_hierarchy(job[at(r)].native_handle(), 1, {.config = defaults}, with_limits())
+              .nodes() == 2);
+  });
+  REQUIRE(probe.created.size() == 4);  // the node's split comes first, and is collective
+  for (std::size_t i = 0; i < 4; ++i) CHECK(has_limits(probe.created[i]) == (i >= 2));
+}
+
 TEST_CASE("a split inherits the settings of a non-blocking parent, and never blocks") {
   nccl_probe probe;
-  probe.groups_in_progress = emulated();
+  probe.groups_in_progress = nccl_is_stand_in();
   nccl_communicator const parent(nccl_unique_id(), 0, 1, with_limits());
   CHECK(has_limits(probe.created.back()));
   nccl_communicator::split(parent.native_handle(), 0, 0).close();
@@ -139,6 +152,8 @@ TEST_CASE("failure: a rank does not connect") {
 
 TEST_CASE("a rank destroys a communicator while its peer waits in the next collective") {
   if (!has_devices(2)) return;
+  if (emulated() && !nccl_is_stand_in())
+    return skip_reasons::get().add("the emulator's cudaFreeHost waits for all devices");
   std::latch started(1);
   on_ranks(2, {}, [&](nccl_communicator& comm, cuda_context const& ctx) {
     device_array<float> const x(4);

@@ -49,7 +49,8 @@ static_assert(!std::is_copy_constructible_v<comm_t> && std::is_nothrow_move_assi
 //! Of tests in which somebody fails. NCCL may need seconds to start on real devices.
 scape::nccl_options short_deadline() {
   char const* milliseconds = std::getenv("SCAPE_TEST_NCCL_DEADLINE_MS");
-  return {.deadline = std::chrono::milliseconds(milliseconds ? std::atoi(milliseconds) : 500)};
+  int const usual = std::getenv("GPULESS_NCCL") == nullptr ? 500 : 10'000;
+  return {.deadline = std::chrono::milliseconds(milliseconds ? std::atoi(milliseconds) : usual)};
 }
 
 scape::nccl_options const relaxed{.deadline = 60s};
@@ -177,15 +178,23 @@ TEST_CASE("operations move the right bytes for every number of ranks") {
   }
 }
 
-TEST_CASE("an all-gather is one ncclAllGather or messages, never a broadcast") {
+TEST_CASE("only a long all-gather of equal blocks uses the ring, and none a broadcast") {
   if (!has_devices(2)) return;
-  nccl_probe probe;
-  on_ranks(2, {.preconnect = false}, [](comm_t& comm, scape::cuda_context const& ctx) {
-    check_all_gather(comm, ctx, {48, 48});
-    check_all_gather(comm, ctx, {48, 7});
-  });
-  CHECK(probe.all_gathers == 4);  // two ranks, in place and out of place
-  CHECK(probe.broadcasts == 0);
+  auto const rings = [](scape::nccl_options const& options) {
+    constexpr auto most = scape::detail::direct_gather_bytes / 2;
+    nccl_probe probe;
+    on_ranks(2, options, [](comm_t& comm, scape::cuda_context const& ctx) {
+      for (auto const& counts :
+           {counts_t{48, 48}, counts_t{most + 16, most + 16}, counts_t{2 * most, 7}})
+        check_all_gather(comm, ctx, counts);
+    });
+    CHECK(probe.broadcasts == 0);
+    return probe.all_gathers - (options.preconnect.value_or(true) ? 2 : 0);
+  };
+  CHECK(rings({}) == 4);  // two ranks of one machine, in place and out of place
+  CHECK(rings({.ring_all_gather = false}) == 0);
+  CHECK(rings({.preconnect = false}) == 0);
+  CHECK(rings({.preconnect = false, .ring_all_gather = true}) == 4);
 }
 
 TEST_CASE("arguments are checked before anything is enqueued") {
@@ -646,8 +655,18 @@ TEST_CASE("failure: another thread aborts while one waits") {
   });
 }
 
+TEST_CASE("failure: an abort ends the first operation of the other ranks of its process") {
+  if (!has_devices(2)) return;
+  on_ranks(2, relaxed, [](comm_t& comm, scape::cuda_context const& ctx) {
+    if (comm.rank() == 0)
+      return check_fails<scape::peer_error>(comm, ctx, [&] { meet(comm, ctx); });
+    std::this_thread::sleep_for(200ms);
+    comm.abort("enough");
+  });
+}
+
 TEST_CASE("failure: ranks disagree about the counts") {
-  if (!emulated()) return skip_reasons::get().add("NCCL on real devices need not detect this");
+  if (!nccl_is_stand_in()) return skip_reasons::get().add("NVIDIA's NCCL need not detect this");
   if (!has_devices(2)) return;
   on_ranks(some_devices(), strict, [](comm_t& comm, scape::cuda_context const& ctx) {
     check_fails<scape::error>(comm, ctx, [&] { meet(comm, ctx, 10 + comm.rank()); });
@@ -708,6 +727,7 @@ TEST_CASE("failure: a trainer's communicator is not aborted") {
     auto const native = make_native(id, r, 2, 0);
     rank_stream const s;
     ref_t ref(native, strict);
+    meet(ref, s.ctx);  // or NCCL would wait for the late rank while it connects, on the host
     if (r == 1) {
       while (!seen) std::this_thread::sleep_for(1ms);
       meet(ref, s.ctx);

@@ -12,91 +12,11 @@
 
 #include <scape/scape.cuh>
 
-#include "support/backends.hpp"
-#include "support/regroup_rig.hpp"
+#include "nccl/failing_nccl.cuh"
 #include "support/sweep.hpp"
 
 namespace scape::testing::regroups {
 namespace {
-
-//! Before collective number `*left` from now, it completes the earlier ones and fails.
-class failing_nccl : public nccl_communicator {
- public:
-  failing_nccl(ncclUniqueId const& id, int rank, int size, int& left)
-      : nccl_communicator(id, rank, size), left_(&left) {}
-
-  // NOLINTBEGIN(bugprone-derived-method-shadowing-base-method): the optimizer has this type
-  nccl_handle all_gather(cuda_context const& ctx, std::span<std::byte const> send,
-                         std::span<std::byte> recv, std::span<std::int64_t const> counts) {
-    count();
-    return nccl_communicator::all_gather(ctx, send, recv, counts);
-  }
-  nccl_handle exchange(cuda_context const& ctx, std::span<std::byte const> send,
-                       std::span<std::int64_t const> send_counts, std::span<std::byte> recv,
-                       std::span<std::int64_t const> recv_counts) {
-    count();
-    return nccl_communicator::exchange(ctx, send, send_counts, recv, recv_counts);
-  }
-  // NOLINTEND(bugprone-derived-method-shadowing-base-method)
-
- private:
-  void count() {
-    if ((*left_)-- != 0) return;
-    cudaDeviceSynchronize();
-    abort("as the test wants it");
-  }
-  int* left_;
-};
-
-//! The communicators of one rank in a job of `nodes` nodes of `width` ranks.
-class job_ids {
- public:
-  job_ids(int nodes, int width) : nodes_(nodes), width_(width), ids_(at(nodes + width + 1)) {}
-  [[nodiscard]] int size() const noexcept { return nodes_ * width_; }
-  [[nodiscard]] failing_nccl all(int rank, int& left) const {
-    return {ids_.back().id, rank, size(), left};
-  }
-  [[nodiscard]] hierarchy<failing_nccl> by_nodes(int rank, int& left) const {
-    int const node = rank / width_, local = rank % width_;
-    return {{ids_[at(node)].id, local, width_, left},
-            {ids_[at(nodes_ + local)].id, node, nodes_, left}};
-  }
-
- private:
-  struct named {  // nvcc 13.0 cannot destroy a vector of an unnamed type
-    ncclUniqueId id = nccl_unique_id();
-  };
-  int nodes_, width_;
-  std::vector<named> ids_;
-};
-
-template <class Ranks>
-struct device_seat {
-  Ranks ranks;
-  delays::trainer<nccl_backend, Ranks> r;
-
-  device_seat(job_ids const& ids, int rank, int& left, sparse_optimizer_options const& o)
-      : ranks(ranks_in(ids, rank, left)), r(ranks, buckets::model_layout(ids.size()), o) {
-    auto const gradient = delays::gradient_at(r.read(), rank, 0);
-    std::ranges::copy(gradient, r.gradient.begin());
-    r.opt.set_arguments({.lr = 0.01F});
-  }
-  //! Waits only at the end.
-  void enqueue_until(std::int64_t end) {
-    while (r.opt.calls() < end) r.enqueue();
-    r.opt.deliver(r.weights);
-    r.opt.synchronize();
-  }
-
- private:
-  static Ranks ranks_in(job_ids const& ids, int rank, int& left) {
-    if constexpr (communicator<Ranks>) {
-      return ids.all(rank, left);
-    } else {
-      return ids.by_nodes(rank, left);
-    }
-  }
-};
 
 constexpr std::int64_t healthy_steps = 2;
 
@@ -116,14 +36,14 @@ void check_losses(sparse_optimizer_options const& o, int nodes, int width) {
   std::atomic<int> collectives = 0;
   job_ids const whole(nodes, width);
   on_devices(whole.size(), [&](int rank) {
-    int left = -1;
-    device_seat<Ranks> s(whole, rank, left, o);
+    mishap planned;
+    device_seat<Ranks> s(whole, rank, planned, o);
     s.enqueue_until(healthy_steps);
     calm.before.add(s.r.opt);
     calm.weights.sees(0, s.r.read());
-    left = -1;
+    planned.left = -1;
     s.enqueue_until(healthy_steps + 1);
-    if (rank == 0) collectives = -1 - left;
+    if (rank == 0) collectives = -1 - planned.left;
     calm.after.add(s.r.opt);
     calm.weights.sees(1, s.r.read());
   });
@@ -138,18 +58,18 @@ void check_losses(sparse_optimizer_options const& o, int nodes, int width) {
     witness weights;
     std::barrier<> ready(first.size()), survivors(second.size());
     on_devices(first.size(), [&](int rank) {
-      int left = -1;
-      auto last = std::make_unique<device_seat<Ranks>>(first, rank, left, o);
+      mishap planned;
+      auto last = std::make_unique<device_seat<Ranks>>(first, rank, planned, o);
       last->enqueue_until(healthy_steps);
       ready.arrive_and_wait();
-      if (rank == 0) left = collective;
+      if (rank == 0) planned.left = collective;
       CHECK_THROWS_AS(last->enqueue_until(healthy_steps + 4), error);
       if (rank < width) last.reset();
       ready.arrive_and_wait();  // managed memory is not freed or allocated beside a collective
       if (rank < width) return;
 
-      device_seat<Ranks> next(second, rank - width, left, o);
-      auto all = meeting.all(rank - width, left);
+      device_seat<Ranks> next(second, rank - width, planned, o);
+      auto all = meeting.all(rank - width, planned);
       survivors.arrive_and_wait();
       auto const result =
           regroup(next.r.opt.context(), all, &next.r.opt, &last->r.opt, last->r.weights);

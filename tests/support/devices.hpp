@@ -7,6 +7,7 @@
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
 
+#include <cstdlib>
 #include <mutex>
 #include <set>
 #include <string>
@@ -22,8 +23,12 @@ inline int devices() {
 
 //! Whether the devices are an emulator's: the runtime offers some without having loaded the driver.
 inline bool emulated() {
+  if (std::getenv("GPULESS_NCCL") != nullptr) return true;  // it then imitates the driver too
   return devices() > 0 && dlopen("libcuda.so.1", RTLD_LAZY | RTLD_NOLOAD) == nullptr;
 }
+
+//! Whether NCCL is the emulator's stand-in, which checks that ranks agree, and not NVIDIA's.
+inline bool nccl_is_stand_in() { return std::getenv("GPULESS_NCCL") == nullptr && emulated(); }
 
 //! Why the running test case left something out. device_main.cpp reports it when the case ends.
 class skip_reasons {

@@ -99,8 +99,9 @@ slow='--parameters 4096 --tokens 1 --density 0.5 --to 4 --buckets 4 --link 8e-6 
 predict hidden $slow --flops 1
 predict exposed $slow --flops 1e300
 [ "$(cell hidden 'SCAPE 50 %' 4 value_bytes)" = 1152 ] || fail "buckets: bytes of values"
+between 287.9 "$(cell hidden 'SCAPE 50 %' 4 all_gather_ms)" 288.1
+between 1151.9 "$(cell hidden 'SCAPE 50 %' 4 reduce_scatter_ms)" 1152.1  # they share an all-to-all
 for phase in reduce_scatter_ms all_gather_ms; do
-  between 287.9 "$(cell hidden 'SCAPE 50 %' 4 $phase)" 288.1
   between 1151.9 "$(cell exposed 'SCAPE 50 %' 4 $phase)" 1152.1
 done
 between 0 "$(cell hidden 'SCAPE 50 %' 4 mask_ms)" 0
@@ -112,10 +113,11 @@ fast='--parameters 1024000000 --memory 1024 --kernel-efficiency 1 --ranks-per-no
 predict in_place $fast --buckets 100
 predict shared $fast --buckets 100 --separate-tensors
 predict free $fast --buckets 100 --separate-tensors --contention 0
-# The sum moves 2.5 bytes; norm, add and pack 24.125 and 0.5 to 0.6 of messages, on an eighth.
-between 5.57 "$(cell in_place 'SCAPE 100 %' 64 reduce_scatter_ms)" 5.6
-between 9.57 "$(cell shared 'SCAPE 100 %' 64 reduce_scatter_ms)" 9.6
-between 4.055 "$(cell free 'SCAPE 100 %' 64 reduce_scatter_ms)" 4.057
+# The sum moves 2.5 bytes and the seals 3.5; norm, add and pack 24.125 and 0.5 to 0.6 of messages,
+# on an eighth.
+between 9.07 "$(cell in_place 'SCAPE 100 %' 64 reduce_scatter_ms)" 9.1
+between 13.07 "$(cell shared 'SCAPE 100 %' 64 reduce_scatter_ms)" 13.1
+between 4.090 "$(cell free 'SCAPE 100 %' 64 reduce_scatter_ms)" 4.092
 
 # Compute hides the round trips of a delayed step, and not those of a dense one.
 predict far --from 2 --to 2 --round-trip 100 --delay 1 --link 1e300

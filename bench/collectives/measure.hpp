@@ -58,7 +58,8 @@ class rank_run {
   }
 
  private:
-  using counted = testing::counting_communicator<std::remove_reference_t<decltype(Backend::comm)>>;
+  using counted =
+      testing::counting_communicator<std::remove_reference_t<decltype(Backend::comm)>, true>;
   using context = typename counted::context_type;
   static constexpr int warm_up_calls = 1;
 

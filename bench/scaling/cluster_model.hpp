@@ -56,8 +56,8 @@ namespace scaling {
   auto const block = static_cast<double>(part * on.gradient_bytes);
   auto const dense = 1e3 * on.network.exchange(local, (local - 1) * block);
   auto const sum = on.pass(local * block + 4 * static_cast<double>(part));
-  p.milliseconds.reduce_scatter += dense + sum;
-  p.milliseconds.all_gather += dense;
+  p.milliseconds.reduce_scatter += dense + sum + on.sealing(2 * (local - 1) * block);
+  p.milliseconds.all_gather += dense + on.sealing(3 * local * block);  // with the staging
   return p;
 }
 

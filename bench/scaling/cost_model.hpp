@@ -44,6 +44,8 @@ struct machine {
   [[nodiscard]] double pass(double bytes) const noexcept {
     return 1e3 * bytes / (memory_bandwidth * kernel_efficiency);
   }
+  //! Likewise for checking a node's dense messages on CUDA. The sparse ones are too short to count.
+  [[nodiscard]] double sealing(double bytes) const noexcept { return host ? 0 : pass(bytes); }
   //! Milliseconds of an all-gather that brings `bytes` to each rank.
   [[nodiscard]] double gather(network_cost const& over, int ranks, std::int64_t bytes) const {
     auto const size = static_cast<double>(bytes);

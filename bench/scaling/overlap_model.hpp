@@ -69,7 +69,7 @@ struct bucket_costs {
 //!     norm, add   g, and g + 8; in a hierarchy on the float sums of the rank's part
 //!     pack        1/8 + 8 s + w d
 //!     hierarchy   g + 4 / local for the node's sum; separate tensors add 2 g into the dense
-//!                 buffer, and 2 g / local + 2 g into and out of the staging buffer
+//!                 buffer; these and CUDA 2 g for staging the weights; CUDA about 3 g for seals
 [[nodiscard]] inline step_prediction predict_buckets(machine const& on, std::int64_t elements,
                                                      int ranks, int local, int buckets,
                                                      scape::layout_options const& shape,
@@ -124,14 +124,13 @@ struct bucket_costs {
     c.add = add_and_pack;
   } else {
     auto const whole = local * g * n, dense = 1e3 * on.network.exchange(local, whole - g * n);
-    c.send.kernels = on.pass(whole + 4 * n) + add_and_pack;
+    c.send.kernels = on.pass(whole + 4 * n) + on.sealing(2 * (whole - g * n)) + add_and_pack;
     c.send.transfers += dense;
     c.norm += 1e3 * on.network.exchange(local, 0);
     c.update.transfers += dense;
-    if (on.separate_tensors) {
-      c.add = on.pass(2 * whole);
-      c.update.kernels += on.pass(2 * g * n + 2 * whole);
-    }
+    c.update.kernels += on.sealing(whole);
+    if (on.separate_tensors || !on.host) c.update.kernels += on.pass(2 * whole);
+    if (on.separate_tensors) c.add = on.pass(2 * whole);
   }
   p.milliseconds = exposed(on, c);
   p.milliseconds.reduce_scatter += shared_trip;

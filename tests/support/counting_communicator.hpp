@@ -9,6 +9,7 @@
 #include <span>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/comm/sealed.hpp>
 
 namespace scape::testing {
 
@@ -19,8 +20,8 @@ struct traffic {
   friend bool operator==(traffic const&, traffic const&) = default;
 };
 
-//! Refers to `comm`.
-template <communicator C>
+//! Refers to `comm`. Unless it is `Sealed`, messages go without seals, so it counts the payload.
+template <communicator C, bool Sealed = false>
 class counting_communicator {
  public:
   using context_type = typename C::context_type;
@@ -48,6 +49,9 @@ class counting_communicator {
     comm.synchronize(on);
   }
   { comm_->synchronize(ctx); }
+  [[nodiscard]] int const* failure_flag() const requires(Sealed&& detail::seals_messages<C>) {
+    return comm_->failure_flag();
+  }
 
   traffic gathers, exchanges;
 

@@ -23,6 +23,8 @@ if(TARGET scape::nccl)
   add_executable(cuda_bench_collectives ../../collectives/nccl.cu)
   target_link_libraries(cuda_bench_collectives PRIVATE collectives_sweep scape::nccl)
   list(APPEND programs cuda_bench_collectives)
+  add_executable(nccl_trips EXCLUDE_FROM_ALL ../../step/nccl/trips.cu)
+  target_link_libraries(nccl_trips PRIVATE scape_development scape::core scape::nccl)
 endif()
 
 # What `bootstrap.sh gpu-bench` builds and runs.

@@ -38,7 +38,8 @@ void single_buffer_moment_rebuild(Context const& ctx, step_plan const& plan,
   detail::runtime<Context>::expect_usable(who, ctx);
   auto const n = layout.shard_size(plan.rank), bytes = plan.messages.shape(plan.rank).bytes();
   constexpr auto advice = "pass what sparse_reduce_scatter returned in this step";
-  detail::expect_equal(who, "the length of the received messages", received.bytes, bytes, advice);
+  detail::expect_equal(who, "the length of the received messages", received.bytes,
+                       plan.messages.block(plan.rank), advice);
   detail::expect_equal(who, "the number of received messages", received.ranks, layout.shards(),
                        advice);
   detail::expect_disjoint(

@@ -47,7 +47,7 @@ void sparse_all_gather(typename C::context_type const& ctx, C& comm, step_plan c
                           {detail::non_null(who, "mask", plan.mask, plan.layout.mask_words())});
   if (comm.size() == 1) return;
   auto const shards = detail::shards_of(plan);
-  detail::transfer<C> transfer(who, comm, shards, plan.format);
+  auto transfer = detail::fused_transfer(who, comm, plan, shards);
   transfer.start_gather(ctx, buffers.all);
   auto messages = transfer.finish_gather(ctx);
   messages.omit_own = true;

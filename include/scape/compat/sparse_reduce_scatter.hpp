@@ -85,8 +85,8 @@ received_messages
                            detail::named_buffer("buffers", buffers.all)},
                           {detail::non_null(who, "gradient", gradient, layout.size()),
                            detail::non_null(who, "mask", plan.mask, layout.mask_words())});
-  detail::transfer<C> transfer(who, comm, detail::indexed(who, ctx, detail::shards_of(plan)),
-                               plan.format);
+  auto transfer =
+      detail::fused_transfer(who, comm, plan, detail::indexed(who, ctx, detail::shards_of(plan)));
   transfer.start_exchange(ctx, {buffers.own, buffers.others, buffers.received, buffers.all},
                           detail::error_feedback<Gradient const*, detail::grow_older>{
                               gradient, residual, 0, plan.coefficient, {age}});

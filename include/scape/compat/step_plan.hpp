@@ -52,14 +52,14 @@ class message_buffers {
  public:
   //! Enough for any mask.
   [[nodiscard]] static std::size_t bytes(layout const& layout, wire format) {
-    return detail::transfer_buffers::most_shared_bytes(layout, format);
+    return detail::transfer_buffers::most_shared_bytes(layout, format, sizeof(detail::seal));
   }
 
   message_buffers() = default;
   message_buffers(arena& memory, detail::messages const& messages, int rank) {
     auto const sizes = messages.all();
     auto const before = detail::messages::total(sizes.first(static_cast<std::size_t>(rank)));
-    own = memory.take<std::byte>(messages.shape(rank).bytes());
+    own = memory.take<std::byte>(messages.block(rank));
     all = memory.take<std::byte>(detail::messages::total(sizes));
     others = all.first(static_cast<std::size_t>(detail::messages::total(messages.to())));
     returned = all.subspan(static_cast<std::size_t>(before),

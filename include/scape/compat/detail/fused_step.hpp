@@ -40,7 +40,18 @@ void expect_fused(caller who, typename C::context_type const& ctx, C const& comm
   expect_equal(who, "the number of bytes for all messages", std::ssize(buffers.all),
                messages::total(plan.messages.all()), advice);
   expect_equal(who, "the number of bytes for the own message", std::ssize(buffers.own),
-               plan.messages.shape(plan.rank).bytes(), advice);
+               plan.messages.block(plan.rank), advice);
+}
+
+//! step_memory does not know the communicator, so on a device it always leaves room for seals. A
+//! bad one skips the rest of the step.
+template <communicator C>
+[[nodiscard]] auto fused_transfer(caller who, C& comm, step_plan const& plan,
+                                  masked_shards const& shards) {
+  constexpr std::int64_t room =
+      runtime<typename C::context_type>::pads_all_gather ? sizeof(seal) : 0;
+  return transfer<C, no_signature, room>(who, comm, shards, plan.format,
+                                         seal_alarm{nullptr, {const_cast<bool*>(plan.skipped)}});
 }
 
 }  // namespace scape::detail

@@ -11,6 +11,7 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/base/seal.hpp>
 #include <scape/detail/message/message_set.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>
@@ -30,7 +31,7 @@ inline std::int64_t pad_blocks(std::span<std::int64_t> counts) noexcept {
 //! The messages with the values of each shard, as one rank sends them. Storage is used again.
 class messages {
  public:
-  //! `padded`: see runtime::pads_all_gather.
+  //! `padded`: see runtime::pads_all_gather. Such messages also have room for a seal.
   messages(layout const& layout, int rank, bool padded = false)
       : rank_(rank),
         padded_(padded),
@@ -48,15 +49,19 @@ class messages {
     }
     for (std::size_t i = 0; i < shapes_.size(); ++i) {
       bool const own = i == static_cast<std::size_t>(rank_);
-      all_[i] = shapes_[i].bytes();
+      all_[i] = block(static_cast<int>(i));
       to_[i] = own ? 0 : all_[i];
-      from_[i] = own ? 0 : shape(rank_).bytes();
+      from_[i] = own ? 0 : block(rank_);
     }
     stride_ = padded_ ? pad_blocks(all_) : 0;
   }
 
   [[nodiscard]] message_shape const& shape(int shard) const noexcept {
     return shapes_[static_cast<std::size_t>(shard)];
+  }
+  //! The bytes of a shard's message and its seal.
+  [[nodiscard]] std::int64_t block(int shard) const noexcept {
+    return shape(shard).bytes() + (padded_ ? std::int64_t{sizeof(seal)} : 0);
   }
   //! Values per shard.
   [[nodiscard]] std::span<std::int64_t const> values() const noexcept { return values_; }

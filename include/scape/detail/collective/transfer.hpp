@@ -53,7 +53,8 @@ struct no_signature {};
 //! memory of every context passed in, so the buffers must lie outside it.
 //!
 //! @tparam Signature  `signature` appends a trailer to each message, and allows one round only
-template <communicator C, class Signature = no_signature>
+//! @tparam SealRoom   bytes after that
+template <communicator C, class Signature = no_signature, std::int64_t SealRoom = seal_bytes<C>>
 class transfer {
  public:
   using context_type = typename C::context_type;
@@ -188,7 +189,7 @@ class transfer {
 
  private:
   static constexpr bool is_signed = !std::same_as<Signature, no_signature>;
-  static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + seal_bytes<C>;
+  static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + SealRoom;
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 

@@ -92,7 +92,9 @@ TEST_CASE_TEMPLATE("at 10 % a node's link carries at most 5 % of dense bf16", B,
       auto const report = r.train_until(2);
       auto const received = link.gathers.bytes + link.exchanges.bytes - before;
       CHECK(link.pending == 1);  // the next mask overlaps with the forward pass
-      CHECK(received == report.bytes.total());
+      // Three seals, and for each small all-gather of 8 bytes a seal and 8 bytes of padding.
+      auto const seals = B::cuda ? 48 + 3 * report.bytes.control : 0;
+      CHECK(received == report.bytes.total() + seals);
       auto const all = r.gathered(received);
       auto const node = std::span(all).subspan(at(ranks.node() * width), at(width));
       // A dense reduce-scatter and all-gather each bring half of the vector from the other node.
@@ -125,8 +127,10 @@ void check_node_mean(hierarchy<level_of<B>>& ranks, std::int64_t n, int offset) 
   arena memory(storage.bytes(), "test");
   auto& comm = ranks.within_node();
   comm.exchanges = {};
-  comm.most_pending = 0;
-  collectives node("test", ranks, {}, 0, 0, memory);
+  comm.most_pending = comm.continued = 0;
+  collectives node("test", ranks, {}, 0, 0, 0, memory);
+  typename B::template vector<detail::step_state> state(1);
+  node.guard_gradients(state.data());
   B::run(collectives::inbox_bytes(parts), [&](auto const& ctx) {
     node.reduce_scatter("test", ctx, std::as_const(gradient).data() + offset, parts, mean.data(),
                         false);
@@ -139,7 +143,7 @@ void check_node_mean(hierarchy<level_of<B>>& ranks, std::int64_t n, int offset) 
                   })));
   // One exchange per chunk on a stream; on the host one per peer, all in flight together.
   int const together = B::cuda ? 1 : job.size() - 1;
-  CHECK(comm.exchanges.calls == together * collectives::template chunks<T>(parts));
+  CHECK(comm.exchanges.calls - comm.continued == together * collectives::template chunks<T>(parts));
   CHECK(comm.most_pending == together);
 }
 

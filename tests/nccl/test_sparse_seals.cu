@@ -23,7 +23,7 @@ namespace {
 
 using namespace regroups;
 
-__global__ void flip_bits(std::byte* byte) { *byte ^= std::byte{0x55}; }
+__global__ void flip_bits(std::byte* byte) { *reinterpret_cast<unsigned char*>(byte) ^= 0x55; }
 
 mishap flips_byte(std::size_t offset = 0) {
   return {-1, [=](cuda_context const& ctx, std::span<std::byte> block) {

@@ -26,8 +26,8 @@ namespace scape::testing {
 
 //! Fails the test if an operation starts before those of the other level have been waited for.
 template <class C>
-struct counted_level : counting_communicator<C> {
-  using base = counting_communicator<C>;
+struct counted_level : counting_communicator<C, true> {
+  using base = counting_communicator<C, true>;
   struct decrement {
     void operator()(int* count) const noexcept { --*count; }
   };
@@ -60,11 +60,23 @@ struct counted_level : counting_communicator<C> {
   C* counted;
   counted_level const* other = nullptr;
   int pending = 0, most_pending = 0;
+  int continued = 0;  //!< operations for which the host never waits
 };
 template <class Backend>
 using level_of = counted_level<typename Backend::communicator>;
 
 }  // namespace scape::testing
+
+template <class C>
+struct scape::detail::hints<scape::testing::counted_level<C>> : hints<C> {
+  static void continue_operation(testing::counted_level<C>& level) {
+    ++level.continued;
+    hints<C>::continue_operation(*level.counted);
+  }
+  static void set_machines(testing::counted_level<C>& level, std::span<std::uint64_t const> all) {
+    hints<C>::set_machines(*level.counted, all);
+  }
+};
 
 template <scape::detail::has_scattered_exchange C>
 struct scape::detail::scattered_exchange<scape::testing::counted_level<C>> {

@@ -41,7 +41,6 @@ struct process_group {
 template <class Context>
 struct seal_state {
   static void expect_intact(process_group const&) noexcept {}
-  static void restart_seals() noexcept {}
 };
 
 #ifdef __CUDACC__
@@ -55,8 +54,6 @@ struct seal_state<cuda_context> {
     throw peer_error("sparse_optimizer", detail::device_failure_flag::bad_seal, -1, group.rank,
                      group.size);
   }
-  //! For all ranks at once, with nothing in flight, after they have started different collectives.
-  void restart_seals() { flag_.reset(); }
 
  private:
   detail::device_failure_flag flag_{"sparse_optimizer"};

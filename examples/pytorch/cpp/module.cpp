@@ -151,6 +151,14 @@ NB_MODULE(_core, m) {
     nb::gil_scoped_acquire const acquire;
     if (PyErr_WarnEx(PyExc_RuntimeWarning, text, 1) < 0) throw nb::python_error();
   };
+  nb::register_exception_translator([](std::exception_ptr const& thrown, void*) {
+    try {
+      std::rethrow_exception(thrown);
+    } catch (scape::peer_error const& error) {
+      nb::object const kind = nb::module_::import_("scape").attr("PeerError");
+      PyErr_SetString(kind.ptr(), error.what());
+    }
+  });
 
   nb::class_<tensor>(m, "Tensor")
       .def(nb::init<std::string, std::int64_t, bool, std::optional<double>>(), "name"_a, "length"_a,
@@ -205,6 +213,7 @@ NB_MODULE(_core, m) {
              return addresses_of(s.nonfinite, s.squared_norm, s.arguments, s.settings, s.steps,
                                  s.divisor);
            })
+      .def("intact", &optimizer::intact)
       .def("shard",
            [](optimizer const& self) {
              auto const s = self.shard();

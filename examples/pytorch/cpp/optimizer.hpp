@@ -60,6 +60,9 @@ class optimizer {
     float* divisor;              //!< of the gradient; written before check()
   };
   [[nodiscard]] virtual shared memory() const = 0;
+  //! Of a bool that tells, in the stream's order, whether all messages so far were intact. If not,
+  //! `nonfinite` and `squared_norm` are undefined.
+  [[nodiscard]] virtual address intact(address stream) = 0;
   //! Where the shards begin, and this rank's state. Some spans may be empty.
   struct shard_state {
     std::span<std::int64_t const> boundaries;
@@ -183,6 +186,7 @@ class optimizer_of final : public optimizer {
     settings_ = memory.take<tensor_settings>(tensor_count()).data();
     steps_ = memory.take<std::int64_t>(tensor_count()).data();
     scalars_ = memory.take<rule_scalars>(tensor_count());
+    intact_ = memory.take<bool>(1).data();
     optimizer_.use_group_scalars(scalars_);
     if (plan_)
       node_ = std::make_unique<node_type>(*plan_, std::move(node.calls), node.sums, memory);
@@ -195,6 +199,11 @@ class optimizer_of final : public optimizer {
             settings_,
             steps_,
             optimizer_->gradient_divisor()};
+  }
+  [[nodiscard]] address intact(address stream) override {
+    detail::runtime<Context>::for_each_index(who(), context_beside(stream), 1,
+                                             read_failure{failure_flag(), intact_});
+    return reinterpret_cast<address>(intact_);
   }
   [[nodiscard]] shard_state shard() const override {
     return {optimizer_.boundaries(),
@@ -388,10 +397,18 @@ class optimizer_of final : public optimizer {
   //! Of the whole tensors.
   [[nodiscard]] layout const& model() const noexcept { return plan_ ? plan_->model : layout_; }
 
+  [[nodiscard]] int const* failure_flag() const noexcept {
+    if constexpr (requires { comm_.failure_flag(); }) {
+      return comm_.failure_flag();
+    } else {
+      return nullptr;
+    }
+  }
   void count_step(Context const& ctx) {
     detail::runtime<Context>::for_each_index(
         who(), ctx, tensor_count(),
-        advance_tensor{settings_, optimizer_->sums().nonfinite, steps_, scalars_.data()});
+        advance_tensor{settings_, optimizer_->sums().nonfinite, steps_, scalars_.data(),
+                       failure_flag()});
   }
   //! Replaces the gradients by this rank's part of the node's mean.
   void average_in_node(address stream) {
@@ -422,7 +439,7 @@ class optimizer_of final : public optimizer {
   [[nodiscard]] std::size_t own_bytes() const {
     workspace_size size;
     size.add<tensor_settings>(tensor_count()).template add<std::int64_t>(tensor_count());
-    size.add<rule_scalars>(tensor_count());
+    size.add<rule_scalars>(tensor_count()).template add<bool>(1);
     if (plan_) node_type::add_storage(size, *plan_);
     return size.bytes();
   }
@@ -519,6 +536,7 @@ class optimizer_of final : public optimizer {
   std::unique_ptr<node_type> node_;
   tensor_settings* settings_ = nullptr;
   std::int64_t* steps_ = nullptr;
+  bool* intact_ = nullptr;
   std::span<rule_scalars> scalars_;
   addresses weights_, gradients_;  // of the step that has begun
 };

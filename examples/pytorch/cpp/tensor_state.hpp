@@ -22,12 +22,23 @@ struct tensor_settings {
   float has_gradient;  //!< on any rank: 1 or 0
 };
 
+//! `failure` is the communicator's flag for a bad seal, or null if it has no seals.
+struct read_failure {
+  int const* failure;
+  bool* intact;
+
+  SCAPE_HOST_DEVICE void operator()(std::int64_t) const {
+    *intact = failure == nullptr || *failure == 0;
+  }
+};
+
 //! Counts a step for tensor i and brings its scalars up to date. All memory starts as zeros.
 struct advance_tensor {
   tensor_settings const* settings;
   double const* nonfinite;
   std::int64_t* steps;
   rule_scalars* scalars;
+  int const* failure;  //!< see read_failure
 
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const {
     auto const wanted = settings[i];
@@ -36,7 +47,8 @@ struct advance_tensor {
       // In place: a temporary would take 4 KB of every CUDA thread's stack.
       new (&now) rule_scalars(wanted.beta1, wanted.beta2, wanted.epsilon);
     }
-    if (*nonfinite == 0 && wanted.has_gradient != 0) ++steps[i];
+    bool const is_taken = *nonfinite == 0 && (failure == nullptr || *failure == 0);
+    if (is_taken && wanted.has_gradient != 0) ++steps[i];
     now.correct(steps[i] > 0 ? steps[i] : 1);
   }
 };

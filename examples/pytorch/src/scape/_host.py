@@ -24,7 +24,9 @@ from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
 from ._comm.standalone import connect as connect
 from ._comm.topology import check_request, ranks_of
+from ._comm.topology import checked_options as checked_options
 from ._comm.topology import group_of_one as group_of_one
+from ._comm.topology import inherited as inherited
 from ._model.rank_local import DDP_LIST as DDP_LIST
 from ._model.rank_local import RankLocal as RankLocal
 from ._model.selection import Entry as Entry

@@ -108,6 +108,7 @@ class OptimizerBase(torch.optim.Optimizer):
         save_mean_residual: bool = False,
         delay: int = 0,
         delay_start: int | None = None,
+        node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -141,6 +142,7 @@ class OptimizerBase(torch.optim.Optimizer):
             check_arguments(self._options, model)
             check_delay(delay, delay_start, lag)
             check_divide_factor(gradient_divide_factor)
+            self._node_options = topology.checked_options("node_pg_options", node_pg_options)
             if not isinstance(save_mean_residual, bool):
                 raise TypeError(
                     f"save_mean_residual is {save_mean_residual!r}, expected True or False"
@@ -245,9 +247,9 @@ class OptimizerBase(torch.optim.Optimizer):
         self._survey, self._node_size = survey, node_size
         private = tail = None
         if self._hooks is not None or self._options["delay"]:
-            private = PrivateGroups(group, self._node_size, survey.device)
+            private = PrivateGroups(group, self._node_size, survey.device, self._node_options)
         if self._options["delay"]:
-            tail = TailGroups(group, self._node_size, parts, survey.device)
+            tail = TailGroups(group, node_size, parts, survey.device, None, self._node_options)
         self._groups = self._groups._replace(private=private, tail=tail)
         own = LocalOptimizer(survey.local, self._rank_local, self._rule, replicas)
         self._start(replicas, parts, own, placeholders=False)
@@ -303,7 +305,7 @@ class OptimizerBase(torch.optim.Optimizer):
         divisor = (self._divide_factor or replicas.size) / replicas.size
         how = self._node_size, overlap_masks, self._buckets, groups.private, divisor
         beside = self._hooks is not None, groups.tail
-        sync = Replica(synced, own, replicas, parts, audit, *how, *beside)
+        sync = Replica(synced, own, replicas, parts, audit, *how, *beside, self._node_options)
         if groups.parts is not None:
             sync.note_regrouped(groups.parts)
         return sync

@@ -318,9 +318,11 @@ class OptimizerWithRanks(OptimizerWithState):
         parts, private, tail = old.parts.with_replicas(group), None, None
         is_beside = self._hooks is not None or self._options["delay"]
         if is_beside or size > 1:  # a node's shared groups would outlive this state
-            attempt.private.append(private := PrivateGroups(group, size, device))
+            attempt.private.append(
+                private := PrivateGroups(group, size, device, self._node_options)
+            )
         if self._options["delay"]:
-            tail = TailGroups(group, size, parts, device, copies[1])
+            tail = TailGroups(group, size, parts, device, copies[1], self._node_options)
             attempt.private.append(tail.replicas)
         if (overlap_masks := self._overlap_masks) is None and not is_beside:
             # NCCL can deadlock beside another group, which a job of one process does not have.

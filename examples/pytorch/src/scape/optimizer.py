@@ -127,6 +127,8 @@ class SparseOptimizer(OptimizerWithRanks):
             not for rank-local parameters or `average_gradients`.
         delay_start: the first delayed step, counted from 0. By default `ramp_steps`, since a delay
             early in a run costs loss.
+        node_pg_options: NCCL's settings for the groups within a node, with `ranks_per_node`. By
+            default they are those of `process_group`, like the timeout. gloo ignores them.
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds

@@ -3,43 +3,61 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from collections.abc import Callable
+from functools import partial, reduce
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from .communicator import Communicator, complete, guarded
+from . import routes
+from .communicator import Communicator
+from .communicator import objects_of as objects_of
 
-T = TypeVar("T")
+MOST_ORDERED_TERMS = 16  # each takes a kernel
+
+
+def _sum(rows: torch.Tensor) -> torch.Tensor:
+    return reduce(torch.add, rows.unbind()) if len(rows) <= MOST_ORDERED_TERMS else rows.sum(0)
+
+
+def _all_reduce(
+    comm: Communicator,
+    values: torch.Tensor,
+    operation: object,
+    of_rows: Callable[[torch.Tensor], torch.Tensor],
+) -> None:
+    """No seal survives NCCL's own reduction, so each rank reduces short messages itself."""
+    if comm.seals and comm.size * values.nbytes <= routes.SHORT_BYTES:
+        values.detach().copy_(of_rows(comm.gather_sealed(values)))
+    else:
+        comm.run(dist.all_reduce, values, operation)
+        comm.confirm()
 
 
 def sum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
-    """In place."""
-    complete(dist.all_reduce, values, group=group, on=values.device)
+    """In place. If it raises, long `values` are undefined."""
+    _all_reduce(Communicator(group, values.device), values, dist.ReduceOp.SUM, _sum)
 
 
 def maximum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
-    """In place."""
-    complete(dist.all_reduce, values, dist.ReduceOp.MAX, group=group, on=values.device)
+    """Like sum_over()."""
+    comm = Communicator(group, values.device)
+    _all_reduce(comm, values, dist.ReduceOp.MAX, partial(torch.amax, dim=0))
 
 
 def reduce_scatter(group: dist.ProcessGroup | None, own: torch.Tensor, whole: torch.Tensor) -> None:
     """Fills `own` with this rank's block of the sum of `whole`."""
-    complete(dist.reduce_scatter_tensor, own, whole, group=group, on=own.device)
+    comm = Communicator(group, own.device)
+    comm.run(dist.reduce_scatter_tensor, own, whole)
+    comm.confirm()
 
 
 def all_gather(group: dist.ProcessGroup | None, whole: torch.Tensor, own: torch.Tensor) -> None:
     """Fills `whole` with every rank's `own`, in the group's order."""
-    complete(dist.all_gather_into_tensor, whole, own, group=group, on=own.device)
-
-
-def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
-    """Every rank's `own`, in the group's order."""
-    every = [own] * dist.get_world_size(group)
-    with guarded(group):
-        dist.all_gather_object(every, own, group)
-    return every
+    comm = Communicator(group, own.device)
+    comm.run(dist.all_gather_into_tensor, whole, own)
+    comm.confirm()
 
 
 def all_to_all(
@@ -49,5 +67,6 @@ def all_to_all(
     message = torch.from_numpy(sent).to(comm.memory.device)
     arrived = comm.memory.new_empty(sum(receive_sizes))
     comm.run(dist.all_to_all_single, arrived, message, receive_sizes, send_sizes)
+    comm.confirm(on_host=True)
     result: np.ndarray = arrived.cpu().numpy()
     return result

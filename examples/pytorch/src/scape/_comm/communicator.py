@@ -7,15 +7,18 @@ import ctypes
 import hashlib
 import itertools
 import os
+import pickle
 import re
 import time
 from functools import partial
-from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence, TypeVar
 
 import torch
 import torch.distributed as dist
 
-from .connections import disconnect, expect_no_error, wait_for_ended
+from . import routes
+from .aborts import abort
+from .connections import backend_of, expect_no_error, is_aborted, starting, wait_for_ended
 from .grouped import Grouping
 from .handlers import handler
 from .journal import Started
@@ -23,7 +26,9 @@ from .heap import off_main_heap
 from .lifeline import PeerError as PeerError
 from .lifeline import job_rank, job_ranks, link_of
 from .mailbox import NOTHING, Mailbox, Transfer, bytes_of, mailbox_of
+from .seals import Sealed, next_number, sealed_bytes
 
+T = TypeVar("T")
 Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
 
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
@@ -33,6 +38,7 @@ _PEER = (
     "another rank is gone or late, or does not make this call, which all have to; regroup "
     "the others, or save their state and start all again"
 )
+_UNSENT = "a collective was aborted on some rank, and what has arrived is not what was sent"
 # torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
 _CAUSES = {
     r"(?i)cuda.*out of memory|failed to cuda (calloc|malloc)": (
@@ -55,7 +61,7 @@ def _explained(rank: int, unknown: str = "a collective has failed on this rank")
     except torch.cuda.OutOfMemoryError:
         raise
     except RuntimeError as error:
-        if str(error).startswith("scape"):
+        if isinstance(error, PeerError) or str(error).startswith("scape"):
             raise
         causes = (cause for pattern, cause in _CAUSES.items() if re.search(pattern, str(error)))
         remote = isinstance(error, (dist.DistNetworkError, dist.DistStoreError))
@@ -105,16 +111,34 @@ def checks_waits(group: dist.ProcessGroup | None, device: torch.device) -> bool:
     return device.type != "cuda" or blocking or link_of(group) is not None
 
 
-def _wait_on_host(backend: Any, work: Any) -> None:
+def _expect_working(group: dist.ProcessGroup | None, device: torch.device) -> None:
+    """Before a start, in which torch would find the error and abort this group alone."""
+    if device.type == "cuda" and checks_waits(group, device):
+        try:
+            expect_no_error(backend_of(group, device))
+        except RuntimeError as error:
+            abort(group or dist.group.WORLD, device, error)
+            raise
+
+
+def _wait_on_host(group: dist.ProcessGroup, work: Any, device: torch.device) -> None:
     """NCCL's kernels may go on waiting after it has seen an error."""
+    backend = backend_of(group, device)
     start, timeout = time.monotonic(), backend.options._timeout.total_seconds()
-    while not work.is_completed():
+    try:
+        if group not in dist.distributed_c10d._world.pg_map and not is_aborted(backend):
+            work.wait()  # destroy_process_group() has completed it
+            return
         expect_no_error(backend)
-        if (waited := time.monotonic() - start) > timeout:
-            disconnect(backend)
-            raise dist.DistNetworkError(f"a collective has timed out after {timeout:g} s")
-        time.sleep(min(waited / 50, 0.002))
-    wait_for_ended(backend, work)
+        while not work.is_completed():
+            expect_no_error(backend)
+            if (waited := time.monotonic() - start) > timeout:
+                raise dist.DistNetworkError(f"a collective has timed out after {timeout:g} s")
+            time.sleep(min(waited / 50, 0.002))
+        wait_for_ended(backend, work)
+    except RuntimeError as error:
+        abort(group, device, error)
+        raise
 
 
 def wait_for(group: dist.ProcessGroup | None, works: Sequence[Any], on: torch.device) -> None:
@@ -122,7 +146,7 @@ def wait_for(group: dist.ProcessGroup | None, works: Sequence[Any], on: torch.de
     link = link_of(group)
     for work in works:
         if on.type == "cuda" and checks_waits(group, on):
-            _wait_on_host((group or dist.group.WORLD)._get_backend(on), work)
+            _wait_on_host(group or dist.group.WORLD, work, on)
         elif link is None or isinstance(work, Transfer):
             work.wait()
         else:
@@ -135,9 +159,13 @@ def complete(
     """Calls one of torch's collectives, and waits as wait_for() does."""
     with guarded(group):
         if link_of(group) is not None or (on.type == "cuda" and checks_waits(group, on)):
-            wait_for(group, [collective(*args, group=group, async_op=True)], on)
+            _expect_working(group, on)
+            with starting(group, on):
+                work = collective(*args, group=group, async_op=True)
+            wait_for(group, [work], on)
         else:
-            collective(*args, group=group)
+            with starting(group, on):
+                collective(*args, group=group)
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
@@ -164,11 +192,14 @@ class Communicator:
         self.staging = self.memory.new_empty(0)  # for all-gathers of unequal blocks
         self.nccl = device.type == "cuda"
         self.checks_waits = checks_waits(group, device)
+        self.seals = self.nccl and self.size > 1
         self.received = 0  # bytes
         self.grouping = Grouping(group, device)
         self.journal: list[Started] | None = None  # gets NCCL's collectives
         self._first: list[dist.Work] = []  # what the next wait() completes
-        self._maxima: list[tuple[Transfer, torch.Tensor, torch.Tensor]] = []  # of any_rank()
+        self._maxima: list[tuple[Any, torch.Tensor | Sealed, torch.Tensor]] = []  # of any_rank()
+        # A Work points to its backend, which must outlive it if a script replaces the default group.
+        self._started_on = group
 
     def _mailbox(self, longest: int = 0) -> Mailbox | None:
         """The group's, if it has one whose slots take `longest` bytes."""
@@ -178,9 +209,10 @@ class Communicator:
     def global_rank(self, rank: int) -> int:
         return dist.get_global_rank(self.group or dist.group.WORLD, rank)
 
-    def connect(self, pairwise: bool) -> None:
+    def connect(self, pairwise: bool, direct: bool = False) -> None:
         """Collective. NCCL allocates buffers when a kind of collective first runs, gigabytes for
-        `pairwise` messages. In the first step, torch's cache would already hold that memory."""
+        `pairwise` messages. In the first step, torch's cache would already hold that memory.
+        `direct` is for a group that crosses the slow link: see routes.py."""
         if self.size == 1:
             return
         if mailbox := self._mailbox():
@@ -197,6 +229,9 @@ class Communicator:
             self.run(dist.reduce_scatter_tensor, arrived[:4], sent)
         self.run(dist.all_gather_into_tensor, arrived, sent[:4])
         self.run(dist.all_reduce, sent)
+        if direct and self.nccl:
+            routes.allow_direct(self.group, self.gather_objects(routes.machine()))
+            self.run(dist.all_to_all, [*arrived.split(4)], [*sent.split(4)])
 
     def run(self, collective: Callable[..., Any], *args: Any) -> None:
         """One of torch's collectives, on this group."""
@@ -220,12 +255,17 @@ class Communicator:
         maxima, self._maxima = self._maxima, []
         self._wait([*(transfer for transfer, _, _ in maxima), *works])
         for _, rows, flags in maxima:
-            flags.copy_(rows.amax(0).view_as(flags))
+            if not isinstance(rows, Sealed):
+                flags.copy_(rows.amax(0).view_as(flags))
+            elif self.checks_waits:
+                flags.copy_(self._verified(rows).values(flags).amax(0))
+            else:  # this rank's own flags do no harm, and the group's next collectives fail
+                flags.copy_(torch.where(rows.is_intact(), rows.values(flags).amax(0), flags))
 
     def _wait(self, works: Sequence[dist.Work]) -> None:
         first, self._first = self._first, []
         with guarded(self.group):
-            wait_for(self.group, [*first, *works], self.memory.device)
+            wait_for(self._started_on, [*first, *works], self.memory.device)
 
     def _complete(self, works: Sequence[dist.Work], blocks: bool) -> bool:
         if not (blocks or all(work.is_completed() for work in works)):
@@ -235,13 +275,18 @@ class Communicator:
 
     def _start(self, collective: Callable[..., dist.Work], *args: Any) -> dist.Work:
         start = partial(collective, *args, group=self.group, async_op=True)
+        if self.nccl:
+            self._started_on = self.group or dist.group.WORLD
         with guarded(self.group):
+            _expect_working(self.group, self.memory.device)
             return self.grouping.start(start) if self.nccl else off_main_heap(start)
 
     def _post(
         self, mailbox: Mailbox, kind: str, sent: list[memoryview], targets: list[memoryview]
     ) -> Transfer:
         transfer = off_main_heap(partial(mailbox.start, kind, sent, targets))
+        if kind == "all_gather":
+            mailbox.release_if_dropped(transfer)
         targets[self.rank][:] = sent[self.rank]
         return transfer
 
@@ -252,6 +297,62 @@ class Communicator:
     def _start_all_gather(self, result: torch.Tensor, own: torch.Tensor) -> dist.Work:
         self._note(Started("all_gather", [own.nbytes], [result.nbytes]))
         return self._start(dist.all_gather_into_tensor, result, own)
+
+    def _start_direct(self, targets: Sequence[torch.Tensor], own: torch.Tensor) -> dist.Work:
+        """Sends `own` to every other rank, and receives their blocks."""
+        sent, targets = [own] * self.size, [*targets]
+        sent[self.rank] = targets[self.rank] = own[:0]
+        self._note(Started("all_to_all", [t.nbytes for t in sent], [t.nbytes for t in targets]))
+        return self._start(dist.all_to_all, targets, sent)
+
+    def _sealed(self, senders: int, size: int, pair: tuple[int, int] | None = None) -> Sealed:
+        return Sealed(senders, size, next_number(self.group, pair), self.memory.device)
+
+    def expect_intact(self, is_intact: torch.Tensor, on_host: bool = False) -> None:
+        """Raises PeerError for a broken seal. Where the host does not wait, the device stops at an
+        assertion instead, so that nothing can read what later kernels would make of the message."""
+        if not (on_host or self.checks_waits):
+            torch._assert_async(is_intact, f"scape: {_UNSENT}")
+        elif not is_intact:
+            with guarded(self.group):
+                if self.checks_waits:
+                    abort(self.group or dist.group.WORLD, self.memory.device, _UNSENT)
+                raise dist.DistNetworkError(_UNSENT)
+
+    def _verified(self, message: Sealed, on_host: bool = False) -> Sealed:
+        self.expect_intact(message.is_intact(), on_host)
+        return message
+
+    def _start_sealed(self, own: torch.Tensor) -> tuple[dist.Work, Sealed]:
+        message = self._sealed(self.size, own.nbytes)
+        message.values(own)[self.rank].copy_(own.detach())
+        message.seal(self.rank)
+        rows = message.rows
+        if routes.is_direct(self.group, rows.nbytes):
+            return self._start_direct(rows.unbind(), rows[self.rank]), message
+        return self._start_all_gather(rows.flatten(), rows[self.rank]), message
+
+    def gather_sealed(self, own: torch.Tensor, on_host: bool = False) -> torch.Tensor:
+        """Over NCCL: every rank's `own`, stacked. `on_host` lets the host wait in any case."""
+        work, message = self._start_sealed(own)
+        self._wait([work])
+        return self._verified(message, on_host).values(own)
+
+    def gather_objects(self, own: Any) -> list[Any]:
+        """Over NCCL. torch's all_gather_object would unpickle whatever an abort has left."""
+        data = bytearray(pickle.dumps(own))
+        sizes = self.gather_sealed(torch.tensor(len(data), device="cpu"), on_host=True).tolist()
+        padded = torch.frombuffer(data.ljust(max(sizes)), dtype=torch.uint8)
+        rows = self.gather_sealed(padded, on_host=True).cpu().numpy()
+        return [pickle.loads(row[:size].tobytes()) for row, size in zip(rows, sizes)]
+
+    def confirm(self, on_host: bool = False) -> None:
+        """Collective. Call it between a collective that has no seal and the use of its result.
+
+        A rank that checks its waits sends this message only if it has not aborted. Any other needs
+        a first round to find that out."""
+        for _ in range(self.seals * (1 if self.checks_waits else 2)):
+            self.gather_sealed(self.memory[:0], on_host)
 
     def exchange(
         self, send: int, send_counts: Sequence[int], recv: int, recv_counts: Sequence[int]
@@ -273,21 +374,23 @@ class Communicator:
 
     def all_gather(self, send: int, recv: int, counts: Sequence[int]) -> Waiter:
         own, result = self.at(send, counts[self.rank]), self.at(recv, sum(counts))
-        if self.nccl and min(counts) != max(counts):
+        is_direct = self.nccl and routes.is_direct(self.group, result.nbytes)
+        if self.nccl and not is_direct and min(counts) != max(counts):
             return self._padded_all_gather(own, result, counts)
         self.received += result.numel() - own.numel()
-        if self.nccl:
+        if self.nccl and not is_direct:
             work = self._start_all_gather(result, own)
             return partial(self._complete, [work])
-        # A longer mask in flight would keep the memory of a deleted optimizer in the mailbox.
-        if mailbox := self._mailbox(max(counts)):
+        if (mailbox := self._mailbox()) and (max(counts) <= mailbox.capacity or mailbox.is_far):
             sent, targets = [bytes_of(own)] * self.size, _split(bytes_of(result), counts)
             return partial(self._complete, [self._post(mailbox, "all_gather", sent, targets)])
 
-        # Twice as fast as gloo's all-gather, which goes through a copy.
         blocks = result.split(list(counts))
         if send != blocks[self.rank].data_ptr():
             blocks[self.rank].copy_(own)
+        if is_direct:
+            return partial(self._complete, [self._start_direct(blocks, own)])
+        # Twice as fast as gloo's all-gather, which goes through a copy.
         works = [
             self._start(dist.broadcast, block, self.global_rank(rank))
             for rank, block in enumerate(blocks)
@@ -319,29 +422,55 @@ class Communicator:
     def send_state(self, state: torch.Tensor, to: int) -> None:
         """Sends bytes in host memory to receive_state(), without a copy of the whole."""
         for piece in (torch.tensor([state.numel()]), *state.split(PIECE_BYTES)):
+            if self.seals:
+                message = self._sealed(1, piece.nbytes, (self.rank, to))
+                message.values(piece).copy_(piece)
+                message.seal(0)
+                piece = message.rows
             self._point_to_point(dist.isend, piece.to(self.memory.device), to)
 
     def receive_state(self, source: int) -> torch.Tensor:
-        length = self.memory.new_empty(1, dtype=torch.int64)
-        self._point_to_point(dist.irecv, length, source)
+        self._receive(length := torch.empty(1, dtype=torch.int64, device="cpu"), source)
         state = torch.empty(int(length), dtype=torch.uint8, device="cpu")
         for piece in state.split(PIECE_BYTES):
-            arrived = self.memory.new_empty(piece.numel()) if self.nccl else piece
-            self._point_to_point(dist.irecv, arrived, source)
-            piece.copy_(arrived)
+            self._receive(piece, source)
         return state
+
+    def _receive(self, piece: torch.Tensor, source: int) -> None:
+        if not self.seals:
+            return self._point_to_point(dist.irecv, piece, source)
+        message = self._sealed(1, piece.nbytes, (source, self.rank))
+        self._point_to_point(dist.irecv, message.rows, source)
+        piece.copy_(self._verified(message, on_host=True).values(piece)[0])
 
     def _point_to_point(self, start: Callable[..., Any], tensor: torch.Tensor, peer: int) -> None:
         """In a batch, because for a plain send NCCL may make and keep a communicator per pair."""
         operation = dist.P2POp(start, tensor, self.global_rank(peer), self.group)
         with guarded(self.group):
-            wait_for(self.group, dist.batch_isend_irecv([operation]), tensor.device)
+            with starting(self.group, tensor.device):
+                works = dist.batch_isend_irecv([operation])
+            wait_for(self.group, works, tensor.device)
 
     def broadcast(self, tensor: torch.Tensor) -> None:
         """From rank 0."""
         whole = tensor.detach().contiguous()
+        if self.seals and self.rank != 0 and tensor.is_contiguous():
+            whole = whole.clone()
         self.run(dist.broadcast, whole, self.global_rank(0))
+        self.confirm(on_host=True)
         tensor.detach().copy_(whole)
+
+    def _broadcast_sealed(self, message: Sealed) -> None:
+        row = message.rows[0]
+        if self.rank == 0:
+            message.seal(0)
+        if self.size * row.nbytes <= routes.SHORT_BYTES and routes.is_direct(self.group, 0):
+            targets = [row] + [row[:0]] * (self.size - 1)
+            self._wait([self._start_direct(targets, targets[self.rank])])
+        else:
+            self.run(dist.broadcast, row, self.global_rank(0))
+        if self.rank != 0:
+            self._verified(message)
 
     def broadcast_all(self, tensors: Iterable[torch.Tensor]) -> None:
         """From rank 0, in few messages of bounded size."""
@@ -367,7 +496,8 @@ class Communicator:
         """From rank 0, in one message."""
         tensors = sorted(tensors, key=lambda t: -t.element_size())  # which keeps each one aligned
         sizes = [t.nbytes for t in tensors]
-        message = self.memory.new_empty(sum(sizes))
+        sealed = self._sealed(1, sum(sizes)) if self.seals else None
+        message = sealed.payloads[0] if sealed else self.memory.new_empty(sum(sizes))
         pieces = [p.view(t.dtype).view(t.shape) for t, p in zip(tensors, message.split(sizes))]
         for tensor, piece in zip(tensors, pieces) if self.rank == 0 else ():
             piece.copy_(tensor.detach())
@@ -375,10 +505,12 @@ class Communicator:
             sent = [bytes_of(message) if self.rank == 0 else NOTHING] * self.size
             targets = [bytes_of(message)] + [NOTHING] * (self.size - 1)
             self._wait([self._post(mailbox, "broadcast", sent, targets)])
+        elif sealed:
+            self._broadcast_sealed(sealed)
         else:
             self.broadcast(message)
         if self.rank != 0:
-            self.received += message.nbytes
+            self.received += sealed.rows.nbytes if sealed else message.nbytes
             for tensor, piece in zip(tensors, pieces):
                 tensor.copy_(piece)
 
@@ -392,20 +524,29 @@ class Communicator:
             targets = _split(bytes_of(rows.flatten()), [flags.nbytes] * self.size)
             self._maxima.append((self._post(mailbox, "maximum", sent, targets), rows, flags))
             return
+        if self.seals:
+            self._maxima.append((*self._start_sealed(flags), flags))
+            return
         self._note(Started("all_reduce", [flags.nbytes], [flags.nbytes]))
         self._first = [self._start(dist.all_reduce, flags, dist.ReduceOp.MAX)]
 
     def bytes_of_maximum(self, flags: torch.Tensor) -> int:
         """What any_rank() receives."""
+        if self.seals:
+            return sealed_bytes(flags.nbytes) * (self.size - 1)
         return int(flags.nbytes) * (self.size - 1 if self._mailbox() else 2)
 
     def same(self, values: Sequence[object]) -> list[bool]:
         """Collective, in one message. For each value, whether all ranks have the same repr()."""
         digests = torch.frombuffer(bytearray().join(map(digest, values)), dtype=torch.uint8)
         bounds = torch.stack([digests, ~digests]).to(self.memory.device)
-        with explain_errors():
-            self.any_rank(bounds)
-        self.wait()
+        if self.seals:
+            self.received += self.bytes_of_maximum(bounds)
+            bounds = self.gather_sealed(bounds, on_host=True).amax(0)
+        else:
+            with explain_errors():
+                self.any_rank(bounds)
+            self.wait()
         largest, complement = bounds.cpu().view(torch.int64)
         return list((largest == ~complement).tolist())
 
@@ -419,6 +560,39 @@ def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> Non
             f"scape: the weights are on {device} and the process group has {backends}; make "
             "the optimizer after moving the model, and use NCCL for GPUs"
         )
+
+
+def _for_objects(group: dist.ProcessGroup | None) -> Communicator | None:
+    """None unless objects would travel between GPUs."""
+    backends = dist.get_backend_config(group)
+    if "cpu:" in backends or "cuda:nccl" not in backends or dist.get_world_size(group) == 1:
+        return None
+    link = link_of(group)
+    device = link.device if link else torch.device("cuda", torch.cuda.current_device())
+    return Communicator(group, device)
+
+
+def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
+    """Every rank's `own`, in the group's order."""
+    if comm := _for_objects(group):
+        return comm.gather_objects(own)
+    every = [own] * dist.get_world_size(group)
+    with guarded(group):
+        dist.all_gather_object(every, own, group)
+    return every
+
+
+def _first_object(group: dist.ProcessGroup | None, own: Any) -> Any:
+    if comm := _for_objects(group):
+        data = torch.frombuffer(bytearray(pickle.dumps(own)), dtype=torch.uint8)
+        size = comm.gather_sealed(torch.tensor(len(data), device="cpu"), on_host=True)[0]
+        data = data if comm.rank == 0 else data.new_empty(int(size))
+        comm.broadcast_together([data])
+        return pickle.loads(data.numpy().tobytes())
+    first = [own]
+    with guarded(group):
+        dist.broadcast_object_list(first, dist.get_global_rank(group or dist.group.WORLD, 0), group)
+    return first[0]
 
 
 def _difference(own: Mapping[str, Any], theirs: Mapping[str, Any], rank: int) -> str | None:
@@ -449,16 +623,10 @@ def expect_agreement(
             (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])
             if same:
                 continue
-        first = dist.get_global_rank(group or dist.group.WORLD, 0)
-        facts: list[Any] = [own if error is None else None]
-        with guarded(group):
-            dist.broadcast_object_list(facts, first, group)
-        if text is None and facts[0] is not None:
-            difference = _difference(own, facts[0], job_ranks(group)[0])
+        facts = _first_object(group, own if error is None else None)
+        if text is None and facts is not None:
+            difference = _difference(own, facts, job_ranks(group)[0])
             text = difference and f"rank {rank}: {difference}"
-        texts: list[str | None] = [None] * dist.get_world_size(group)
-        with guarded(group):
-            dist.all_gather_object(texts, text, group)
-        text = next((found for found in texts if found is not None), None)
+        text = next((found for found in objects_of(group, text) if found is not None), None)
     if text is not None:
         raise ValueError(f"scape, {text}") from error

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Closes gloo's connections and asks NCCL for errors, for which torch has no calls."""
+"""Ends a backend's connections from any thread, and asks NCCL for errors."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import ctypes
 import os
 import threading
 import weakref
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -17,20 +18,96 @@ import torch.distributed as dist
 
 CUT_TAG = 0x5CA9E002  # nothing is ever sent with it
 NCCL_IN_PROGRESS = 7
+START_SECONDS = 2.0  # a start that takes longer waits for a peer, and only the abort ends it
 
-_locks: weakref.WeakKeyDictionary[Any, threading.Lock] = weakref.WeakKeyDictionary()
+
+class _Access:
+    """To one NCCL communicator, which an abort frees."""
+
+    def __init__(self) -> None:
+        self.is_aborted = False
+        self.aborting, self.starting = threading.Lock(), threading.RLock()
 
 
-def _lock_of(backend: Any) -> threading.Lock:
-    """Is held during an abort, which frees the communicator."""
-    return _locks.setdefault(backend, threading.Lock())
+_accesses: weakref.WeakKeyDictionary[Any, _Access] = weakref.WeakKeyDictionary()
+_backends: weakref.WeakKeyDictionary[dist.ProcessGroup, Any] = weakref.WeakKeyDictionary()
+
+
+def _access_to(backend: Any) -> _Access:
+    return _accesses.get(backend) or _accesses.setdefault(backend, _Access())
+
+
+def backend_of(group: dist.ProcessGroup | None, device: torch.device) -> Any:
+    """For a GPU. Keeps torch's Python object, and so what is known of it, as long as the group."""
+    group = group or dist.group.WORLD
+    return _backends.get(group) or _backends.setdefault(group, group._get_backend(device))
+
+
+def is_aborted(backend: Any) -> bool:
+    return _access_to(backend).is_aborted
+
+
+def _expect_open(backend: Any) -> None:
+    if is_aborted(backend):
+        raise dist.DistNetworkError("NCCL's communicator was aborted")
+    # torch's next call would abort this communicator alone: see abort_together().
+    if is_nccl2(type(backend)) and (error := backend.get_error().name) != "SUCCESS":
+        raise dist.DistNetworkError(f"NCCL's communicator has failed: {error}")
+
+
+@contextmanager
+def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
+    """Around the start of a collective. An abort waits for it, and none starts after an abort."""
+    if device.type != "cuda":
+        yield
+        return
+    backend = backend_of(group, device)
+    with _access_to(backend).starting:
+        _expect_open(backend)
+        yield
+
+
+def _abort(backend: Any) -> None:
+    (getattr(backend, "abort", None) or backend._shutdown)()  # the latter before torch 2.6
+
+
+def abort_together(backends: Iterable[Any]) -> None:
+    """Of NCCL, whose abort of one communicator waits for the kernels of all others."""
+    with ExitStack() as held:
+        accesses = {backend: _access_to(backend) for backend in sorted(backends, key=id)}
+        for access in accesses.values():
+            held.enter_context(access.aborting)
+        living = [backend for backend in accesses if not is_aborted(backend)]
+        for access in map(_access_to, living):
+            access.is_aborted = True
+            if access.starting.acquire(timeout=START_SECONDS):
+                access.starting.release()
+        if len(living) < 2 or not all(is_nccl2(type(backend)) for backend in living):
+            run_together([partial(_abort, backend) for backend in living])
+            return
+        # These share a mutex if they are split from one parent, so threads would take turns.
+        _nccl().ncclGroupStart()
+        held.callback(_nccl().ncclGroupEnd)
+        for backend in living:
+            _abort(backend)
+
+
+def run_together(aborts: Sequence[Callable[[], None]]) -> None:
+    threads = [threading.Thread(target=abort) for abort in aborts]
+    with suppress(RuntimeError):  # no thread starts while the interpreter ends
+        for thread in threads[1:]:
+            thread.start()
+    for abort, thread in zip(aborts, threads):
+        if thread.ident is None:
+            abort()
+        else:
+            thread.join()
 
 
 def disconnect(backend: Any) -> None:
     """Makes the other ranks' waits fail. gloo closes all connections when a wait times out."""
     if not isinstance(backend, dist.ProcessGroupGloo):
-        with _lock_of(backend):
-            backend.abort()
+        abort_together([backend])
         return
     for peer in range(backend.size()):
         if peer != backend.rank():
@@ -42,7 +119,9 @@ def disconnect(backend: Any) -> None:
 def wait_for_ended(backend: Any, work: Any) -> None:
     """For an NCCL collective that has ended. If it has failed, its wait aborts the communicator,
     which another thread may be doing already."""
-    with _lock_of(backend):
+    expect_no_error(backend)
+    with _access_to(backend).aborting:
+        _expect_open(backend)
         work.wait()
     expect_no_error(backend)
 
@@ -65,9 +144,10 @@ def expect_no_error(backend: Any) -> None:
 
     A collective that has failed ends like any other. The older backend's waits ask NCCL whether it
     has, and the newer one's do not."""
-    if not is_nccl2(type(backend)):
-        return
-    with _lock_of(backend):
+    with _access_to(backend).aborting:
+        _expect_open(backend)
+        if not is_nccl2(type(backend)):
+            return
         if not (communicator := backend._comm_ptr()):
             raise dist.DistNetworkError("NCCL's communicator was aborted")
         state = ctypes.c_int()

@@ -15,6 +15,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .connections import starting
+
 
 class _Launch:
     """Collectives of one kind. It stands in for the Work of each, and starts them when needed."""
@@ -27,11 +29,13 @@ class _Launch:
     def start(self) -> None:
         starts, self.unstarted = self.unstarted, []
         if len(starts) == 1:
-            self._works = [starts[0]()]
+            with starting(self._group, self._device):
+                self._works = [starts[0]()]
         elif starts:
             # torch has a call of its own for several all-gathers, and then wants no device.
-            device = self._device if starts[0].func is dist.all_to_all_single else None
-            with dist._coalescing_manager(self._group, device, async_ops=True) as manager:
+            device = None if starts[0].func is dist.all_gather_into_tensor else self._device
+            coalescing = dist._coalescing_manager(self._group, device, async_ops=True)
+            with starting(self._group, self._device), coalescing as manager:
                 for start in starts:
                     start()
             self._works = manager.works
@@ -51,6 +55,7 @@ class Grouping:
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._new_launch = partial(_Launch, group, device)
+        self._starting = partial(starting, group, device)
         self._launch: _Launch | None = None
 
     @contextmanager
@@ -67,7 +72,8 @@ class Grouping:
     def start(self, collective: partial[dist.Work]) -> Any:
         """Returns an object with wait() and is_completed()."""
         if (launch := self._launch) is None:
-            return collective()
+            with self._starting():
+                return collective()
         if not launch.unstarted or launch.unstarted[0].func is not collective.func:
             launch.start()
             launch = self._launch = self._new_launch()

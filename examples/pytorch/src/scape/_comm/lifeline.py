@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from .connections import disconnect
+from .connections import disconnect, run_together
 
 Result = TypeVar("Result")
 
@@ -43,15 +43,9 @@ def _serve(jobs: SimpleQueue[Callable[[], Callable[[], None]]]) -> None:
 
 def _close_together(links: Sequence[Link]) -> None:
     """NCCL's abort of one communicator can wait for the kernels of another."""
-    gpus = [threading.Thread(target=link.close) for link in links if link.device.type == "cuda"]
-    with suppress(RuntimeError):  # no thread starts while the interpreter ends
-        for thread in gpus:
-            thread.start()
+    run_together([link.close for link in links if link.device.type == "cuda"])
     for link in links:
         link.close()
-    for thread in gpus:
-        if thread.ident is not None:
-            thread.join()
 
 
 class Lifeline:

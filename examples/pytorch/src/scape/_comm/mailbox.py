@@ -38,6 +38,7 @@ NEAR_SECONDS, NEAR_EAGER_BYTES = 0.002, 1 << 19
 MAX_RANKS = 64  # beyond which a message to every peer costs more than gloo's trees and rings
 SLOT_TAG, DIRECT_TAG = 0x5CA9E000, 0x5CA9E001
 EXIT_TIMEOUT = timedelta(seconds=30)
+POLL_SECONDS = 0.05
 
 # Ends each message in a slot: the exchange's number, and a hash of its kind and the length.
 _SEAL = struct.Struct("<II")
@@ -150,6 +151,7 @@ class Mailbox:
 
     Attributes:
         capacity: of a slot. A longer message goes straight to its target, and takes a trip more.
+        is_far: unless connect() has found all ranks near.
         received: payload bytes of all mailboxes, which torch's dispatcher does not see.
     """
 
@@ -160,7 +162,7 @@ class Mailbox:
         self.link = link
         self._backend, self._options, self._process = backend, backend.options, os.getpid()
         self.peers = [(rank + i) % size for i in range(1, size)]
-        self.capacity = EAGER_BYTES // len(self.peers)
+        self.capacity, self.is_far = EAGER_BYTES // len(self.peers), True
         self.free: list[_Slot] = []
         self._posted = {peer: deque[tuple[_Slot, dist.Work]]() for peer in sorted(self.peers)}
         self._started: dict[int, tuple[weakref.ref[Transfer], _Works]] = {}
@@ -185,7 +187,7 @@ class Mailbox:
             transfer.wait()
             was_slow = time.perf_counter() - begin > NEAR_SECONDS
             if not any(flag[0] for flag in flags):
-                self.capacity = NEAR_EAGER_BYTES // len(self.peers)
+                self.capacity, self.is_far = NEAR_EAGER_BYTES // len(self.peers), False
                 return
 
     def start(
@@ -207,6 +209,26 @@ class Mailbox:
             except RuntimeError as error:
                 transfer.works.error, self._has_lost_a_peer = str(error), True
         return transfer
+
+    def release_if_dropped(self, transfer: Transfer) -> None:
+        """For an all-gather. A long mask in flight would otherwise keep the memory of a deleted
+        optimizer until the group's next exchange."""
+        number, works, marks = transfer.number, transfer.works, transfer.marks
+
+        def release() -> None:
+            end = time.monotonic() + self.timeout().total_seconds()
+            while number in self._started and time.monotonic() < end:
+                if all(mark[0] for mark in marks):
+                    return works.wait(self.timeout(), self.link)
+                time.sleep(POLL_SECONDS)
+
+        def start_thread() -> None:
+            if works.receives and works.error is None and self._process == os.getpid():
+                with suppress(RuntimeError):  # no thread starts while the interpreter ends
+                    threading.Thread(target=release, name="scape-wait", daemon=True).start()
+
+        if marks:
+            weakref.finalize(transfer, start_thread).atexit = False
 
     def forget_until(self, number: int) -> None:
         """All peers have started this exchange, so the dropped ones before it are sure to end."""

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import torch
 import torch.distributed as dist
 
+from .collectives import sum_over
 from .communicator import Communicator, explain_errors
 
 
@@ -44,25 +45,35 @@ class NodeCommunicator(Communicator):
         raise RuntimeError("scape: a node's collective is outside the memory that was lent")
 
     def gather_rows(self, rows: int, row_bytes: int) -> None:
-        with self._timed("all_gather"):
+        with self._dense("all_gather"):
             self.all_gather(rows + self.rank * row_bytes, rows, [row_bytes] * self.size)(True)
 
     def exchange_rows(self, rows: int, inbox: int, row_bytes: int) -> None:
         counts = [row_bytes] * self.size
-        with self._timed("reduce_scatter"):
+        with self._dense("reduce_scatter"):
             self.exchange(rows, counts, inbox, counts)(True)
 
     def average_rows(self, rows: int, mean: int, row_bytes: int) -> None:
         result = self.at(mean, row_bytes).view(self._sums)
         terms = self.at(rows, self.size * row_bytes).view(self._sums)
         self.received += (self.size - 1) * row_bytes
-        with self._timed("reduce_scatter"):
+        with self._dense("reduce_scatter"):
             self.run(dist.reduce_scatter_tensor, result, terms)
         result.div_(self.size)
 
+    def end_step(self, values: torch.Tensor) -> None:
+        """Sums `values`. Unless the host checks its waits, a failure stops the device, so it is
+        enough to confirm all of a step's dense collectives here. The sum is the first round."""
+        sum_over(self.group, values)
+        if self.seals and not self.checks_waits:
+            self.gather_sealed(self.memory)
+
     @contextmanager
-    def _timed(self, kind: str) -> Iterator[None]:
+    def _dense(self, kind: str) -> Iterator[None]:
+        """Times a collective, and confirms it before its result leaves the lent memory."""
         start = time.perf_counter()
         with explain_errors():
             yield
+            if self.checks_waits:
+                self.confirm()
         self.seconds[kind] += time.perf_counter() - start

@@ -7,16 +7,19 @@ import gc
 import weakref
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from . import standalone, topology
-from .collectives import maximum_over
+from .collectives import maximum_over, objects_of
 from .communicator import guarded
+from .connections import abort_together, backend_of
 from .journal import Started, catch_up
 from .lifeline import link_of
 from .mailbox import mailbox_of
+from .seals import restart_numbers
 from .topology import Ranks, ranks_of
 
 
@@ -48,13 +51,11 @@ class _Groups:
 
     def match(self, parent: dist.ProcessGroup) -> None:
         """Collective, for NCCL without nodes. Another optimizer can use them afterwards."""
-        journals: list[list[Started]] = [[]] * parent.size()
         assert self.between is not None
+        journals = objects_of(parent, self.journal if self.begun > self.ended else [])
         with guarded(parent):
-            dist.all_gather_object(
-                journals, self.journal if self.begun > self.ended else [], parent
-            )
             catch_up(journals, self.between, self.device)
+        restart_numbers(self.between)
         self.take_from_user()
 
     def close(self) -> None:
@@ -138,16 +139,23 @@ class PrivateGroups:
         journal: for the collectives that the step starts on `between`.
     """
 
-    def __init__(self, group: dist.ProcessGroup | None, size: int, device: torch.device) -> None:
+    def __init__(
+        self,
+        group: dist.ProcessGroup | None,
+        size: int,
+        device: torch.device,
+        node_options: Any = None,
+    ) -> None:
         """Collective."""
         parent = group or dist.group.WORLD
-        kind = size, topology.options_of(parent, device)._timeout, dist.get_backend(parent)
+        timeout = topology.options_of(parent, device)._timeout
+        kind = size, timeout, dist.get_backend(parent), topology.settings_key(node_options)
         made = _made_for(parent)
         taken = [g.kind != kind or g.live_user() is not None or g.retired for g in made]
         taken = _on_any_rank(taken, parent, device)
         if all(taken):
             within, between = (
-                topology.new_subgroups(parent, size, device)
+                topology.new_subgroups(parent, size, device, node_options)
                 if size > 1
                 else (None, topology.new_part(parent, [ranks_of(parent)], device))
             )
@@ -168,6 +176,10 @@ class PrivateGroups:
         takes them, and they end with this object. A standalone parent stays open."""
         self._groups.close()
 
+    def nccl_backends(self) -> list[Any]:
+        device, groups = self._groups.device, filter(None, (self.within, self.between))
+        return [backend_of(g, device) for g in groups if device.type == "cuda" and g.size() > 1]
+
     def begin_step(self) -> None:
         """Call it before the step's first collective starts, and end_step() after its last has."""
         self._groups.begun += 1
@@ -175,3 +187,10 @@ class PrivateGroups:
 
     def end_step(self) -> None:
         self._groups.ended += 1
+
+
+def close_together(every: list[PrivateGroups]) -> None:
+    """Empties the list. On NCCL, closing one would wait for the others' unmatched collectives."""
+    abort_together(backend for groups in every for backend in groups.nccl_backends())
+    while every:
+        every.pop().close()

@@ -186,6 +186,7 @@ def connect(
     job_ranks: Sequence[int] | None = None,
     job_size: int | None = None,
     lifeline: Lifeline | None = None,
+    options: Any = None,
 ) -> dist.ProcessGroup:
     """Collective. A group over NCCL for a CUDA device, and else over gloo.
 
@@ -196,6 +197,7 @@ def connect(
         job_ranks, job_size: where the group has only some ranks of each replica, their numbers
             among the ranks of all replicas, and the count of those.
         lifeline: lets another thread end the call, and later the group.
+        options: NCCL's, which the group keeps and changes.
 
     Raises:
         PeerError: if a rank does not come.
@@ -215,7 +217,8 @@ def connect(
     # torch wants each member's rank in the default group. The others get numbers beyond its size.
     ranks = [dist.get_world_size() + job_rank for job_rank in job_ranks]
     ranks[rank] = dist.get_rank()
-    return _make(store, rank, ranks, device, timeout, address, job_ranks, job_size, lifeline)
+    job = job_ranks, job_size, lifeline
+    return _make(store, rank, ranks, device, timeout, address, *job, options)
 
 
 def derive(

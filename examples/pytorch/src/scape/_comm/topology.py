@@ -11,7 +11,6 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from datetime import timedelta
 from numbers import Integral
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -40,7 +39,7 @@ _NOT_INHERITED = {
 }
 
 # torch keeps every group until it is destroyed, so optimizers share theirs.
-_subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, timedelta], Subgroups]]
+_subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[object, ...], Subgroups]]
 _subgroups = WeakKeyDictionary()
 # Per default group: how often the ranks of a parent have made groups without the others.
 _made_alone: WeakKeyDictionary[dist.ProcessGroup, Counter[Ranks]] = WeakKeyDictionary()
@@ -163,51 +162,73 @@ def inherited(options: Any) -> Any:
     return copy
 
 
-def _copy_settings(source: object, target: object) -> None:
-    """Copies every writable property that has a value, so also those that a later torch adds."""
+def _settings(source: object) -> Iterator[tuple[str, Any]]:
+    """Every writable property that has a value, so also those that a later torch adds."""
     for name, member in inspect.getmembers(type(source)):
         writable = isinstance(member, property) and member.fset is not None
         if writable and name not in _NOT_INHERITED and (value := getattr(source, name)) is not None:
-            setattr(target, name, value)
+            yield name, value
+
+
+def _copy_settings(source: object, target: object) -> None:
+    for name, value in _settings(source):
+        setattr(target, name, value)
+
+
+def settings_key(options: Any) -> str:
+    """Equal for NCCL options with equal settings."""
+    return "" if options is None else repr([*_settings(options), *_settings(options.config)])
+
+
+def checked_options(name: str, options: object) -> Any:
+    """A copy of a user's NCCL options, or None. Raises TypeError."""
+    if options is not None and not hasattr(options, "is_high_priority_stream"):
+        raise TypeError(f"{name} is {options!r}, expected a ProcessGroupNCCL.Options")
+    return inherited(options)
 
 
 def options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
     return group._get_backend(device).options  # torch has no public getter
 
 
-def new_subgroups(parent: dist.ProcessGroup, size: int, device: torch.device) -> Subgroups:
+def new_subgroups(
+    parent: dist.ProcessGroup, size: int, device: torch.device, node_options: Any = None
+) -> Subgroups:
     """Like subgroups(), but not shared with other optimizers."""
     ranks = ranks_of(parent)
     nodes = [ranks[first : first + size] for first in range(0, len(ranks), size)]
     positions = [ranks[position::size] for position in range(size)]
-    return new_part(parent, nodes, device), new_part(parent, positions, device)
+    return new_part(parent, nodes, device, node_options), new_part(parent, positions, device)
 
 
 def _new_group(
-    parent: dist.ProcessGroup, ranks: Ranks, device: torch.device, **how: bool
+    parent: dist.ProcessGroup, ranks: Ranks, device: torch.device, settings: Any = None, **how: bool
 ) -> dist.ProcessGroup:
     if [*ranks] != sorted(ranks):
         how["sort_ranks"] = False
     options, backend = options_of(parent, device), dist.get_backend(parent)
-    return dist.new_group([*ranks], options._timeout, backend, inherited(options), **how)
+    settings = inherited(settings or options)
+    return dist.new_group([*ranks], options._timeout, backend, settings, **how)
 
 
 def new_part(
-    parent: dist.ProcessGroup, parts: Sequence[Ranks], device: torch.device
+    parent: dist.ProcessGroup, parts: Sequence[Ranks], device: torch.device, settings: Any = None
 ) -> dist.ProcessGroup:
-    """A new group of the one of `parts` that has this rank. Only the ranks of `parent` call it."""
+    """A new group of the one of `parts` that has this rank. Only the ranks of `parent` call it.
+    On a GPU, `settings` replace the parent's NCCL options, except for the timeout."""
     options = options_of(parent, device)
+    settings = settings if settings is not None and device.type == "cuda" else options
     own = next(i for i, ranks in enumerate(parts) if dist.get_rank() in ranks)
     if link_of(parent) is not None:
         members = [dist.get_group_rank(parent, rank) for rank in parts[own]]
-        return standalone.derive(parent, members, options._timeout, inherited(options))
+        return standalone.derive(parent, members, options._timeout, inherited(settings))
     with explain_errors():
         if parent.size() == dist.get_world_size():
-            return [_new_group(parent, ranks, device) for ranks in parts][own]
+            return [_new_group(parent, ranks, device, settings) for ranks in parts][own]
         count = _made_alone.setdefault(dist.group.WORLD, Counter())
         count[ranks_of(parent)] += 1
         with _without_other_ranks(f"scape {ranks_of(parent)} {count[ranks_of(parent)]} {own}"):
-            return _new_group(parent, parts[own], device, use_local_synchronization=True)
+            return _new_group(parent, parts[own], device, settings, use_local_synchronization=True)
 
 
 def subgroup(
@@ -242,12 +263,17 @@ def _without_other_ranks(identity: str) -> Iterator[None]:
             default.bound_device_id = device
 
 
-def subgroups(group: dist.ProcessGroup | None, size: int, device: torch.device) -> Subgroups:
+def subgroups(
+    group: dist.ProcessGroup | None, size: int, device: torch.device, node_options: Any = None
+) -> Subgroups:
     """Collective over `group`. Returns its ranks in this node, and those with this rank's position
-    in each node. Both have the backend, the timeout and the NCCL settings of `group`."""
+    in each node. Both have the backend, the timeout and the NCCL settings of `group`, unless the
+    first gets `node_options`."""
     parent = group or dist.group.WORLD
-    timeout = options_of(parent, device)._timeout
+    # Nodes may have different options, and all ranks must agree on whether to make groups.
+    settings = objects_of(parent, settings_key(node_options)) if device.type == "cuda" else []
+    kind = size, options_of(parent, device)._timeout, *settings
     known = _subgroups.setdefault(parent, {})
-    if (size, timeout) not in known:
-        known[size, timeout] = new_subgroups(parent, size, device)
-    return known[size, timeout]
+    if kind not in known:
+        known[kind] = new_subgroups(parent, size, device, node_options)
+    return known[kind]

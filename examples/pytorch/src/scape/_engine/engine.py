@@ -126,6 +126,10 @@ class Engine:
         """A copy of the skip flag and the squared norm."""
         return torch.cat([self.nonfinite, self.squared_norm])
 
+    def is_intact(self) -> torch.Tensor:
+        """On the device: false after a broken seal, which leaves the outcome undefined."""
+        return self._comm.at(self.core.intact(self.stream()), 1).view(torch.bool)
+
     def set_max_norm(self, max_norm: float) -> None:
         """A delayed step in flight keeps its own."""
         if max_norm != self._options["max_norm"]:

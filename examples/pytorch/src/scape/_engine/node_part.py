@@ -6,7 +6,6 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
-from .._comm.collectives import sum_over
 from .._comm.node import NodeCommunicator
 from .._core import NodeGroup
 from .._model.tensor_table import TensorTable
@@ -66,7 +65,7 @@ class NodePart:
     def end_step(self, density: float) -> None:
         """Collective. Averages the parts' densities, so that report() is local."""
         comm = self._comm
-        sum_over(comm.group, self._density.fill_(density * self._fraction))
+        comm.end_step(self._density.fill_(density * self._fraction))
         self._received, comm.received = comm.received, 0
         self._seconds = dict(comm.seconds)
         comm.seconds.clear()

@@ -74,11 +74,12 @@ class TailGroups:
         parts: ModelParts,
         device: torch.device,
         copies: PrivateParts | None = None,
+        node_options: object = None,
     ) -> None:
         """Collective, also over the groups of `parts` unless it is given their `copies`."""
-        self.replicas = PrivateGroups(group, node_size, device)
+        self.replicas = PrivateGroups(group, node_size, device, node_options)
         for made in filter(None, (self.replicas.within, self.replicas.between)):
-            Communicator(made, device).connect(pairwise=False)
+            Communicator(made, device).connect(pairwise=False, direct=made is self.replicas.between)
         copies = copies or PrivateParts(parts, device)
         self.parts, self.all = copies.parts, [self.replicas, *copies.all]
 

@@ -14,11 +14,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .._comm import standalone, topology
+from .._comm import aborts, standalone, topology
 from .._comm.collectives import maximum_over
 from .._comm.communicator import Communicator, PeerError, expect_agreement
 from .._comm.lifeline import link_of
-from .._comm.private_groups import PrivateGroups
+from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
 from .._engine.parameter_set import ParameterSet, sort_into_buckets
 from .._model.groups import Settings
@@ -84,6 +84,7 @@ class Replica:
         divisor: float,
         overlap_backward: bool,
         tail_groups: TailGroups | None,
+        node_options: object = None,
     ) -> None:
         """`engine_buckets` and `divisor` are ParameterSet's. `overlap_backward` needs `private`
         groups for the engines, and a delay needs `tail_groups` as well."""
@@ -103,8 +104,8 @@ class Replica:
         if private is not None:
             self.within, between = private.within, private.between
         elif ranks_per_node > 1:
-            device = replicas.memory.device
-            self.within, between = topology.subgroups(replicas.group, ranks_per_node, device)
+            nodes = ranks_per_node, replicas.memory.device, node_options
+            self.within, between = topology.subgroups(replicas.group, *nodes)
         one_group = between in (None, dist.group.WORLD) and not parts.groups
         if overlap_masks is None:
             overlap_masks = one_group or private is not None
@@ -121,6 +122,13 @@ class Replica:
             beside = private if overlap_backward else None
             self.feed = GradientQueue(self.parameter_sets, order, beside, self.delay)
         self.comm = self.parameter_sets[0].comm
+        self._to_abort: list[dist.ProcessGroup] = []
+        if replicas.seals and replicas.checks_waits:
+            groups = [replicas.group or dist.group.WORLD, self.within, between]
+            if tail_groups is not None:
+                groups += tail_groups.replicas.within, tail_groups.replicas.between
+            self._to_abort = [*filter(None, groups)]
+            aborts.fail_together(self, self._to_abort)
 
     def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
         """Makes the engines, and gives all ranks rank 0's weights."""
@@ -130,13 +138,13 @@ class Replica:
 
     def start_engines(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
         """Collective."""
-        self.comm.connect(pairwise=True)
+        self.comm.connect(pairwise=True, direct=True)
         if self.within is not None:
             pairwise = {s.node.in_rank_order for s in self.parameter_sets if s.node}
             for kind in sorted(pairwise):
                 Communicator(self.within, self.comm.memory.device).connect(pairwise=kind)
         if self.comm.group is not self.replicas.group:
-            self.replicas.connect(pairwise=False)
+            self.replicas.connect(pairwise=False, direct=self.within is None)
         error = None
         try:
             for parameter_set in self.parameter_sets:
@@ -214,12 +222,15 @@ class Replica:
 
     def note_failure(self, error: Exception | None, close: bool = True) -> None:
         """A regrouped one stops, and with `close` makes the user's group fail too, so that no other
-        rank waits for this one. Otherwise a script may need its groups for a new optimizer."""
+        rank waits for this one. Otherwise a script may need its groups for a new optimizer, but
+        after an `error` on NCCL only their abort ends the kernels that wait."""
         if self._is_stopped:
             return
         if not self.interrupted and error is not None:
             self._failure = str(error)
         self.interrupted = self.has_failed = True
+        for group in self._to_abort if close and error is not None else ():
+            aborts.abort(group, self.comm.memory.device, error)
         if self.regrouped:
             if close and self.comm.checks_waits:
                 standalone.close(self.replicas.group)
@@ -237,12 +248,12 @@ class Replica:
         if self._is_stopped:
             return
         self._is_stopped, delay = True, self.delay
-        engines = self._engines()
+        engines, self._to_abort = self._engines(), []
+        aborts.fail_together(self, ())
         # Otherwise kernels may still wait for a lost rank, or have used what never arrived.
         is_sound = self.comm.checks_waits or not self.has_failed
         if is_sound:
-            while self._own_groups:
-                self._own_groups.pop().close()
+            close_together(self._own_groups)
         if self.feed is not None:
             self.feed.stop()
         has_arrived = False

@@ -236,6 +236,11 @@ class _Step:
         total = first.clone()
         for other in [*flags, *(~square.isfinite() for _, square in self._squares)]:
             total += other
+        for is_intact in self._seals():
+            if self._replica.comm.checks_waits:
+                self._replica.comm.expect_intact(is_intact)
+            else:
+                total.masked_fill_(~is_intact, 1)
         self._sum_within_node(total)
         self.parts.add_within_stage(total)
         return total
@@ -255,6 +260,9 @@ class _Step:
 
     def squared_norm(self) -> torch.Tensor:
         """This stage's term of the whole model's. The stages that share a tensor count it once."""
+        if self._replica.feed is None and self.delay is None:  # else nonfinite() has seen them
+            for is_intact in self._seals():
+                self._replica.comm.expect_intact(is_intact)
         own: Squares = []
         for parameter_set in self._replica.parameter_sets:
             square = parameter_set.engine.squared_norm
@@ -286,6 +294,10 @@ class _Step:
             replica.delay.note_undelayed(self.engines[0].outcome(), replica.replicas.received)
         if replica.feed is not None:
             replica.feed.select(wait_for_masks=not replica.overlap_masks)
+
+    def _seals(self) -> list[torch.Tensor]:
+        """An engine with a broken one stops by itself, but its sums must not reach others."""
+        return [engine.is_intact() for engine in self.engines] if self._replica.comm.seals else []
 
     def _wait_for_control(self) -> None:
         if self._replica.feed is not None and self._replica.delay is None:

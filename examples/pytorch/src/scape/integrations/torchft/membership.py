@@ -66,6 +66,7 @@ class Membership:
         state: small objects with state_dict() and load_state_dict(), such as a scheduler. After a
             change all replicas have the state of one that was furthest.
         address: on which this rank listens. The default is the one that reaches the Lighthouse.
+        pg_options: NCCL's settings for the groups between the replicas. gloo ignores them.
 
     Attributes:
         rank, size: this replica's place among the replicas, and their number; 0 and 1 at first.
@@ -88,8 +89,10 @@ class Membership:
         timeout: float = 60.0,
         state: Iterable[Stateful] = (),
         address: str | None = None,
+        pg_options: dist.ProcessGroupNCCL.Options | None = None,
     ) -> None:
         _check_arguments(optimizer, run, timeout)
+        self._pg_options = _host.checked_options("scape: pg_options", pg_options)
         endpoint = network.endpoint_of(lighthouse)
         self._state = SharedState(state)
         self._address = network.address_towards(*endpoint) if address is None else address
@@ -311,6 +314,7 @@ class Membership:
             job_ranks=[i * width + rank for i in range(replicas) for rank in ranks],
             job_size=replicas * width,
             lifeline=lifeline,
+            options=_host.inherited(self._pg_options),
         )
 
     def _succeeds(self, offer: Offer, error: PeerError | None) -> bool:

@@ -1,0 +1,29 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Aborts an optimizer's NCCL groups when one fails, so that no other rank waits for this one."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable
+
+import torch
+import torch.distributed as dist
+
+from .connections import abort_together, backend_of, is_aborted
+from .lifeline import link_of
+
+_families: weakref.WeakKeyDictionary[object, set[dist.ProcessGroup]] = weakref.WeakKeyDictionary()
+
+
+def fail_together(owner: object, groups: Iterable[dist.ProcessGroup]) -> None:
+    """While `owner` lives, or until its next call."""
+    _families[owner] = set(groups)
+
+
+def abort(group: dist.ProcessGroup, device: torch.device, error: object) -> None:
+    """With the groups that fail together with it, unless it has been closed before."""
+    if (link := link_of(group)) is not None:
+        link.lifeline.cut(f"a collective has failed ({error})")
+    elif not is_aborted(backend_of(group, device)):
+        groups = {group}.union(*(each for each in _families.copy().values() if group in each))
+        abort_together(backend_of(each, device) for each in groups)

@@ -1,0 +1,39 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Chooses between direct sends and NCCL's ring, alike on all ranks of a group.
+
+A ring takes P - 1 one-way trips, and direct sends take one. But a ring enters each machine only
+once, and needs no connection to every peer.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from weakref import WeakKeyDictionary
+
+import torch.distributed as dist
+
+SHORT_BYTES = 256 << 10  # of all ranks' blocks together
+
+_shares_a_machine: WeakKeyDictionary[dist.ProcessGroup, bool] = WeakKeyDictionary()
+
+
+def machine() -> str:
+    """As NCCL tells machines apart."""
+    boot = ""
+    with suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    return os.environ.get("NCCL_HOSTID", socket.gethostname() + boot)
+
+
+def allow_direct(group: dist.ProcessGroup | None, machines: Sequence[str]) -> None:
+    """For a group that has connected all pairs of ranks. Any other keeps the ring."""
+    _shares_a_machine[group or dist.group.WORLD] = len(set(machines)) < len(machines)
+
+
+def is_direct(group: dist.ProcessGroup | None, total_bytes: int) -> bool:
+    shares = _shares_a_machine.get(group or dist.group.WORLD)
+    return shares is not None and (total_bytes <= SHORT_BYTES or not shares)

@@ -1,0 +1,85 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Messages whose receiver can tell, on its device, whether they are what was sent.
+
+An NCCL rank that aborts passes on stale bytes, and its peers' collectives may end without an error.
+So a message arrives in a buffer of its own and ends with a seal: the sum of its checksum, its
+sender and its number on the group. The C++ engine seals its own messages.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from functools import cache
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+
+SEAL_BYTES, ALIGNMENT = 8, 16
+FOLD_WORDS = 1021  # a prime, so that the slots of NCCL's buffers begin in different columns
+
+_counts: WeakKeyDictionary[dist.ProcessGroup, Counter[object]] = WeakKeyDictionary()
+
+
+def next_number(group: dist.ProcessGroup | None, pair: tuple[int, int] | None = None) -> int:
+    """Counts the group's sealed collectives, or the messages from one rank to another, from 1."""
+    counts = _counts.setdefault(group or dist.group.WORLD, Counter())
+    counts[pair] += 1
+    return counts[pair]
+
+
+def restart_numbers(group: dist.ProcessGroup) -> None:
+    """All ranks call it after they have counted differently."""
+    _counts.pop(group, None)
+
+
+def sealed_bytes(size: int) -> int:
+    return -(-(size + SEAL_BYTES) // ALIGNMENT) * ALIGNMENT
+
+
+@cache
+def _factors(device: torch.device) -> torch.Tensor:
+    source = random.Random(0)
+    return torch.tensor([source.getrandbits(63) | 1 for _ in range(2 * FOLD_WORDS)], device=device)
+
+
+def _checksums(words: torch.Tensor) -> torch.Tensor:
+    """Of each row of int64. Long rows are folded first, which bounds the temporary memory."""
+    if (length := words.shape[1]) > FOLD_WORDS:
+        body, rest = words.tensor_split([length - length % FOLD_WORDS], 1)
+        words = body.unflatten(1, (-1, FOLD_WORDS)).sum(1)
+        words[:, : rest.shape[1]] += rest
+    halves = words.view(torch.int32)
+    return (halves * _factors(words.device)[: halves.shape[1]]).sum(1)
+
+
+class Sealed:
+    """One message of `size` bytes from each of `senders`.
+
+    Attributes:
+        rows: what travels, by sender.
+        payloads: the rows without padding and seals.
+    """
+
+    def __init__(self, senders: int, size: int, number: int, device: torch.device) -> None:
+        self.rows = torch.zeros(senders, sealed_bytes(size), dtype=torch.uint8, device=device)
+        self.payloads = self.rows[:, :size]
+        self._words, self._first = self.rows.view(torch.int64), number << 24
+
+    def seal(self, sender: int) -> None:
+        """Call it once the payload is written."""
+        own = self._words[sender : sender + 1]
+        torch.add(_checksums(own[:, :-1]), self._first + sender, out=own[:, -1])
+
+    def is_intact(self) -> torch.Tensor:
+        """A scalar on the device. Any stream that has waited for the rows may ask."""
+        words = self._words
+        if words.is_cuda:
+            words.record_stream(torch.cuda.current_stream(words.device))
+        expected = torch.arange(self._first, self._first + len(words), device=words.device)
+        return (_checksums(words[:, :-1]) + expected == words[:, -1]).all()
+
+    def values(self, like: torch.Tensor) -> torch.Tensor:
+        """The payloads, stacked, each with the shape and dtype of `like`."""
+        return self.rows.view(like.dtype)[:, : like.numel()].view(len(self.rows), *like.shape)

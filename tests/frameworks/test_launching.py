@@ -71,7 +71,7 @@ def test_torchrun_trains_on_two_nodes(flag, start):
 
 
 def test_the_job_resumes_after_a_failure_and_on_fewer_nodes(start, tmp_path):
-    (block,) = manual_blocks(PAGE, "python")
+    (block,) = (block for block in manual_blocks(PAGE, "python") if block.script)
     script, checkpoints = tmp_path / block.script, tmp_path / "checkpoints"
 
     def submit(nodes):

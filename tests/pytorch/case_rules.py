@@ -38,6 +38,8 @@ def pytest_runtest_setup(item):
     mark = item.get_closest_marker("not_emulated")
     if mark and item.get_closest_marker("gpu") and machine.emulated():
         pytest.skip(f"not emulated: {mark.args[0]}")
+    if item.get_closest_marker("nvidia") and machine.emulated() and not os.getenv("GPULESS_NCCL"):
+        pytest.skip("needs NVIDIA's NCCL in GPULESS_NCCL")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -18,6 +18,7 @@ COLLECTIVES = (
     "all_gather",
     "all_gather_into_tensor",
     "all_reduce",
+    "all_to_all",
     "all_to_all_single",
     "broadcast",
     "reduce_scatter_tensor",
@@ -56,6 +57,8 @@ class Call:
         if self.name == "broadcast" and self.arguments["src"] == dist.get_rank():
             return 0
         output = next(iter(self.arguments.values()))
+        if self.name == "all_to_all":  # a direct all-gather or broadcast
+            return sum(block.nbytes for block in output)
         if self.name == "all_gather_into_tensor":
             return int(output.nbytes) // len(self.ranks) * (len(self.ranks) - 1)
         factors = {"all_reduce": 2, "reduce_scatter_tensor": len(self.ranks)}

@@ -11,6 +11,7 @@ from __future__ import annotations
 import datetime
 import io
 import multiprocessing
+import os
 import sys
 import tempfile
 import time
@@ -51,9 +52,15 @@ class Ranks:
 
     def __init__(self, folder: Path, device_type: str = "cpu") -> None:
         self.folder, self.device_type = folder, device_type
+        self.environment: Callable[[int], dict[str, str]] = lambda rank: {}
 
     def __call__(
-        self, count: int, function: Callable[..., Any], *args: Any, may_fail: bool = False
+        self,
+        count: int,
+        function: Callable[..., Any],
+        *args: Any,
+        may_fail: bool = False,
+        grace: float = GRACE_SECONDS,
     ) -> list[Any]:
         nccl = self.device_type == "cuda"
         if nccl:
@@ -69,7 +76,7 @@ class Ranks:
                 process.start()
                 sender.close()
                 processes[receiver] = process
-            answers = self._answers(processes, GRACE_SECONDS if nccl else None)
+            answers = self._answers(processes, grace if nccl else None)
             failed = any(isinstance(answer, Failure) for answer in answers)
             if not failed:
                 for process in processes.values():
@@ -112,6 +119,7 @@ class Ranks:
             sender.send_bytes(data.getvalue())
 
         try:
+            os.environ.update(self.environment(rank))
             machine.use(self.device_type, rank)
             backend = machine.BACKENDS[self.device_type]
             dist.init_process_group(backend, f"file://{store}", TIMEOUT, count, rank)
@@ -141,6 +149,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "gpu: is set on every case on GPUs, for -m",
         "not_emulated(reason): the emulator cannot run the test's case on GPUs",
         "core: CI runs the test's case on emulated GPUs every time, not only in rotation",
+        "nvidia: needs NVIDIA's own NCCL, on which CI runs it every time",
         "slow: a long case or a repeat, which CI runs only in rotation",
     ):
         config.addinivalue_line("markers", mark)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from collective_log import logged
 from reference import SPARSE, mlp, ours, train
 from scape._comm import mailbox
 from scape._comm.communicator import Communicator
@@ -129,6 +130,28 @@ def sockets():
         with suppress(OSError):
             count += str(descriptor.readlink()).startswith("socket")
     return count
+
+
+def long_all_gathers():
+    mailbox.EAGER_BYTES, mailbox.NEAR_SECONDS = 200, 0
+    comm, counts = Communicator(None, torch.device("cpu")), [1000, 10, 3000]
+    comm.connect(pairwise=True)
+    address = comm.allocate(sum(counts))
+    own = comm.memory.split(counts)[comm.rank].fill_(comm.rank).data_ptr()
+    with logged() as calls:
+        comm.all_gather(own, address, counts)(True)
+    assert ["posted" in call.arguments for call in calls] == [True]
+    assert torch.equal(comm.memory, torch.repeat_interleave(torch.tensor(counts)).byte())
+    comm.all_gather(own, address, counts)
+    memory, end = StorageWeakRef(comm.memory.untyped_storage()), time.monotonic() + 60
+    del comm
+    while not memory.expired():
+        assert time.monotonic() < end
+        time.sleep(0.01)
+
+
+def test_a_long_all_gather_is_direct_and_frees_its_memory_if_dropped(ranks):
+    ranks(3, long_all_gathers)
 
 
 def life_cycle():

@@ -11,6 +11,7 @@ import scape
 import torch
 import torch.distributed as dist
 from reference import SPARSE, mlp, ours, train
+from scape._comm import grouped
 from torch import nn
 
 pytestmark = [pytest.mark.gpu_only, pytest.mark.core]
@@ -48,6 +49,7 @@ def trained(device, streams=None, **options):
             sum(term(k, 2 * step) for k in range(len(weights))).backward()
         sum(term(k, 2 * step + 1) for k in range(len(weights))).backward()
         optimizer.step()
+    optimizer.deliver()
     return torch.cat([p.detach().float().flatten() for p in weights]).cpu()
 
 
@@ -77,11 +79,18 @@ def reuses_the_memory_of_gradients():
 
 
 def groups_what_starts_together():
-    """The first pass sends all buckets at its end. Each dtype has an all-gather of its masks."""
-    with mock.patch.object(dist, "_coalescing_manager", wraps=dist._coalescing_manager) as grouped:
+    """Each dtype has an all-gather of its masks. A delayed step sends all dtypes at once."""
+    kinds, start = [], grouped._Launch.start
+
+    def noting(launch):
+        kinds.extend(second.func for second in launch.unstarted[1:2])
+        start(launch)
+
+    with mock.patch.object(grouped._Launch, "start", noting):
         trained(machine.device())
-    devices = [call.args[1] for call in grouped.call_args_list]
-    assert devices.count(None) == 4 and machine.device() in devices
+        assert kinds.count(dist.all_to_all) == 4
+        trained(machine.device(), delay=1, delay_start=3)
+    assert dist.all_to_all_single in kinds
 
 
 def streams():

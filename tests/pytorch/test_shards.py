@@ -15,6 +15,7 @@ import torch.distributed.checkpoint as dcp
 from collective_log import logged
 from conftest import Ranks
 from runs import WAYS, Run
+from scape._comm import routes
 from torch import nn
 
 
@@ -91,6 +92,7 @@ def test_a_state_of_another_density_loads_whole(ranks: Ranks, tmp_path: Path) ->
 
 
 def gather_as_on_nccl() -> None:
+    routes.SHORT_BYTES = 0
     run = Run(density=0.01)
     run.optimizer._replica.parameter_sets[0].comm.nccl = True
     with logged() as calls:
@@ -98,12 +100,13 @@ def gather_as_on_nccl() -> None:
     assert weights == Run(density=0.01).train(0, 5)
     staging = run.optimizer._replica.parameter_sets[0].comm.staging
     assert staging.numel() > 0  # some counts were unequal
-    assert {c.name for c in calls} == {"all_reduce", "all_to_all_single", "all_gather_into_tensor"}
+    flags = [] if machine.on_gpu() else ["all_reduce"]
+    assert {c.name for c in calls} == {*flags, "all_to_all_single", "all_gather_into_tensor"}
     blocks = [c.received() // 2 for c in calls if c.name == "all_gather_into_tensor"]
     assert all(block % 16 == 0 for block in blocks[1:] if block > 8)  # not the start check or sums
 
 
-def test_the_nccl_path_gathers_equal_blocks_without_broadcasts(ranks: Ranks) -> None:
+def test_the_nccl_ring_gathers_equal_blocks_without_broadcasts(ranks: Ranks) -> None:
     ranks(3, gather_as_on_nccl)
 
 
@@ -123,4 +126,5 @@ def exchange_in_rounds() -> int:
 @pytest.mark.parametrize("count", [2, 3])
 def test_a_chunked_all_to_all_delivers_every_element(ranks: Ranks, count: int) -> None:
     # Of two ranks, the second round holds only a rank's own shard.
-    assert ranks(count, exchange_in_rounds) == [count - 1] * count
+    rounds = count - 1 if ranks.device_type == "cpu" else 1  # on NCCL each would take a trip
+    assert ranks(count, exchange_in_rounds) == [rounds] * count

@@ -4,6 +4,11 @@
 function(scape_precompile_standard_headers)
   get_directory_property(targets BUILDSYSTEM_TARGETS)
   foreach(target IN LISTS targets)
+    get_target_property(sources ${target} SOURCES)
+    list(LENGTH sources count)
+    if(count LESS 5)  # precompiling would take longer than it saves
+      continue()
+    endif()
     target_precompile_headers(${target} PRIVATE <algorithm> <atomic> <chrono> <cmath> <functional>
                               <map> <memory> <mutex> <string> <thread> <unordered_map> <vector>)
   endforeach()

@@ -16,8 +16,10 @@ add_library(docs_blocks OBJECT docs/blocks.cpp)
 target_link_libraries(docs_blocks PRIVATE
   scape_development scape::core $<TARGET_NAME_IF_EXISTS:scape::mpi>)
 target_include_directories(docs_blocks PRIVATE ${CMAKE_CURRENT_BINARY_DIR})
+# Nothing calls the blocks, so with -fwhole-program GCC checks them and generates no code.
+target_compile_options(docs_blocks PRIVATE $<$<CXX_COMPILER_ID:GNU>:-fwhole-program>)
 set_source_files_properties(docs/blocks.cpp PROPERTIES
-  COMPILE_OPTIONS "-O0;-Wno-unused;-Wno-sign-conversion")
+  COMPILE_OPTIONS "$<IF:$<CXX_COMPILER_ID:GNU>,-Og,-O0>;-Wno-unused;-Wno-sign-conversion")
 
 scape_dependency(doctest doctest::doctest doctest-dev "the unit tests are")
 

@@ -16,14 +16,14 @@ target_compile_definitions(scape_compat_test INTERFACE SCAPE_NO_DEPRECATION_WARN
 if(SCAPE_SANITIZE STREQUAL thread)
   set(subset tsan)
   set(sanitized sparse_collectives threads checkpoint lagged_mask_allgather sparse_optimizer
-      bounded_staleness two_levels buckets delay compat_communicators compat_collectives)
+      bounded_staleness two_levels buckets delay regroup compat_communicators compat_collectives)
 elseif(SCAPE_SANITIZE)
   set(subset asan)
   set(sanitized sparse_collectives collective_errors moment_rebuild released_checkpoints
       compat_communicators compat_collectives compat_views thread_limits checkpoint
       checkpoint_directory checkpoint_faults float16 lagged_mask_allgather layout mask_code
       own_communicator packed_bitmask partitioned_topk_mask sparse_optimizer bounded_staleness
-      threads two_levels wire workspace xxh64 buckets checkpoint_geometry resharding delay)
+      threads two_levels wire workspace xxh64 buckets checkpoint_geometry resharding delay regroup)
 endif()
 if(NOT SCAPE_TEST_ALL)
   list(FILTER sanitized EXCLUDE REGEX ^compat_)
@@ -51,7 +51,7 @@ macro(scape_add_host_tests mode)
   endforeach()
 endmacro()
 scape_add_host_tests(core primitives optim checkpoint comm)
-scape_add_host_tests(compat compat)
+scape_add_host_tests(compat compat compat/restored)
 
 target_compile_options(test_fast_math PRIVATE -ffast-math)
 if(TARGET test_rotated_adam)
@@ -71,7 +71,8 @@ endif()
 
 if(TEST test_regroup)
   set_tests_properties(test_regroup PROPERTIES TIMEOUT 1200)
-  if(NOT SCAPE_TEST_ALL)  # its sweeps make some thousand jobs
+  # Its sweeps make some thousand jobs. Under a sanitizer, the caller chooses the sample.
+  if(NOT SCAPE_TEST_ALL AND NOT SCAPE_SANITIZE)
     set_property(TEST test_regroup APPEND PROPERTY ENVIRONMENT SCAPE_TEST_SAMPLE=5)
   endif()
 endif()

@@ -1,10 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-if(TARGET scape_doctest_main)
-  scape_add_test(test_restored_checkpoints)
-  target_link_libraries(test_restored_checkpoints PRIVATE scape_test_flags)
-  target_compile_definitions(test_restored_checkpoints PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
-endif()
-
+# host.cmake builds the test for the host.
 if(TARGET scape_device_main AND TARGET scape::nccl)
   add_executable(nccl_restored test_restored_nccl.cu)
   target_link_libraries(nccl_restored PRIVATE scape_device_main scape::nccl)

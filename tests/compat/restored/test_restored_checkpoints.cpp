@@ -18,7 +18,7 @@
 #include "support/raises.hpp"
 #include "support/temporary_folder.hpp"
 
-namespace scape::testing {
+namespace scape::testing::restored {
 namespace {
 
 namespace fs = std::filesystem;
@@ -175,4 +175,4 @@ TEST_CASE("a custom optimizer starts anew after an interrupted first save") {
 }
 
 }  // namespace
-}  // namespace scape::testing
+}  // namespace scape::testing::restored

@@ -4,6 +4,9 @@
 # else under an emulator if its sources are there.
 : "${jobs:?}" "${turn:?}"
 emulator=${SCAPE_CUDA_EMULATOR:-../shared/gpuless}
+# Only the stages for NVIDIA's NCCL pass it on to the emulator.
+named_nccl=${GPULESS_NCCL:-}
+unset GPULESS_NCCL
 
 has_nvcc() {
   command -v nvcc >/dev/null && return
@@ -90,11 +93,12 @@ find_devices() {
   emulated=true verdict='passed under the emulator'
 }
 
-# For the stages that add nothing to cuda_tests on real GPUs.
+# For the stages that add nothing on real GPUs.
 needs_emulator() {
   find_devices || return
   $emulated && return
-  skip 'cuda_tests runs all programs on the GPUs'
+  # shellcheck disable=SC2034 # .ci/run prints it
+  verdict='not needed: other stages run these tests on the GPUs'
   return 1
 }
 
@@ -115,107 +119,164 @@ gpu() (
   gpuless run sh cmake/bootstrap.sh "$1"
 )
 
-# build_for_gpus <targets>
-build_for_gpus() {
+# sources_in <folder> <argument of find>...: the targets of its tests.
+sources_in() {
+  find "tests/$1" -maxdepth 1 -name 'test_*.cu' "${@:2}" -printf '%f ' |
+    sed -E "s/test_([a-z0-9_]+)\.cu/$1_\1/g"
+}
+
+# What cuda_build makes for each stage. The name of a test starts with that of its target.
+declare -A targets_of=(
+  [cuda_optimizer]=nccl_sparse_optimizer
+  [cuda_processes]=nccl_processes
+  [cuda_steps]=$(sources_in nccl -name 'test_sparse_*' -not -name test_sparse_optimizer.cu)
+  [cuda_communicator]=$(sources_in nccl -not -regex '.*/test_\(sparse_.*\|compat_.*\|processes.cu\)')
+  [cuda_kernels]=$(sources_in cuda)
+  [cuda_compose]='compose_nccl cuda_bench_collectives'
+  [cuda_schedules]=$(sources_in nccl -not -name 'test_compat_*' -not -name test_processes.cu)
+  [cuda_compat]='nccl_compat nccl_restored client_c2d1980_nccl'
+  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt c_interface_nccl'
+  [cuda_recovery]='paci_nccl paci_reference regroup_nccl'
+  [cuda_benchmarks]=cuda_benchmarks
+)
+targets_of[cuda_nvidia]="${targets_of[cuda_schedules]} nccl_compat"
+targets_of[cuda_compat_extras]=${targets_of[cuda_compat]}
+
+emulator_build() { find_devices || return 0; }
+
+cuda_build() {
   find_devices || return 0
-  SCAPE_CTEST_OPTIONS='--show-only --tests-regex .' gpu gpu-test "$1"
+  SCAPE_BUILD_ONLY=1 gpu gpu-test "${cuda_targets:?}"
 }
 
-# emulate <targets> <schedule> <devices> <ctest options>: on N devices a test has up to N ranks.
-emulate() {
-  printf '#### %s schedule, %s devices, %s\n' "${@:2}"
+# device_tests <targets> <ctest argument>...: the emulator's many runs do not configure again.
+device_tests() {
+  local command=(ctest --test-dir build/gpu --output-on-failure --no-tests=error
+    --label-regex '^(cuda|nccl|nvidia)$' --tests-regex "^($(xargs <<<"$1" | tr ' ' '|'))" "${@:2}")
+  if $emulated; then
+    gpuless run "${command[@]}" --parallel "$jobs"
+    grep -E '^\[case (partly )?skipped\]' build/gpu/Testing/Temporary/LastTest.log || :
+  else
+    SCAPE_CTEST_OPTIONS=${*:2} gpu gpu-test "$1"
+  fi
+}
+
+# on_stand_in <schedule> <devices> <command>...: with the emulator's own NCCL and all its checks. On
+# N devices a test has up to N ranks.
+on_stand_in() {
+  printf '#### %s schedule, %s devices: %s\n' "$1" "$2" "${*:3}"
   local -x GPULESS_RACECHECK=2 GPULESS_LEAKCHECK=1 GPULESS_STRICT_STAGING=1
-  local -x GPULESS_SCHEDULE=$2 GPULESS_DEVICES=$3 SCAPE_CTEST_OPTIONS=$4
-  # The failure tests provoke what the emulator reports.
-  [ "$4" = '--label-regex failure' ] || local -x GPULESS_ERROR_EXITCODE=9
-  sampled 4 gpu gpu-test "$1"
+  local -x GPULESS_SCHEDULE=$1 GPULESS_DEVICES=$2
+  sampled 4 "${@:3}"
 }
 
-# test_once <targets>: the lazy schedule of the streams shows a forgotten wait every time.
-test_once() {
-  emulate "$1" lazy 4 '--label-exclude failure|example'
-  emulate "$1" lazy 4 '--label-regex failure'
+# with_nccl <library> <command>...: the race and leak checks cannot follow NVIDIA's NCCL.
+with_nccl() {
+  local -x GPULESS_NCCL=${named_nccl:-$1} NCCL_SOCKET_IFNAME=lo GPULESS_SMS=1
+  local -x GPULESS_RACECHECK=0 GPULESS_LEAKCHECK=0
+  [ -f "$GPULESS_NCCL" ] || refuse "NVIDIA's NCCL is not at '$GPULESS_NCCL'; set GPULESS_NCCL"
+  printf '#### on %s: %s\n' "$GPULESS_NCCL" "${*:2}"
+  "${@:2}"
 }
+
+# on_nvidia <devices> <command>...: with the NCCL that the programs were linked against.
+on_nvidia() {
+  local library
+  if $emulated; then
+    library=$(sed -n 's/^NCCL_LIBRARY:[A-Z]*=//p' build/gpu/CMakeCache.txt)
+    GPULESS_DEVICES=$1 with_nccl "${library%/*}/libnccl.so.2" "${@:2}"
+  else
+    "${@:2}"
+  fi
+}
+
+# healthy_tests <targets> [<further label to leave out>]: any report of the emulator fails them.
+healthy_tests() {
+  GPULESS_ERROR_EXITCODE=9 device_tests "$1" --label-exclude "failure|example|nvidia${2:+|$2}"
+}
+
+# failure_tests <targets>: these provoke what the emulator reports. Not every target has some.
+failure_tests() { device_tests "$1" --label-regex failure --label-exclude nvidia --no-tests=ignore; }
+
+# example_tests <targets> <ctest argument>...
+example_tests() { GPULESS_ERROR_EXITCODE=9 device_tests "$@" --label-regex example; }
+
+# test_once <stage>: the lazy schedule of the streams shows a forgotten wait every time.
+test_once() {
+  find_devices || return 0
+  if $emulated; then
+    on_stand_in lazy 4 healthy_tests "${targets_of[$1]}"
+    on_stand_in lazy 4 failure_tests "${targets_of[$1]}"
+  else
+    device_tests "${targets_of[$1]}"
+  fi
+}
+
+cuda_optimizer() { test_once cuda_optimizer; }
+cuda_steps() { test_once cuda_steps; }
+cuda_communicator() { test_once cuda_communicator; }
+cuda_kernels() { test_once cuda_kernels; }
+cuda_compat() { test_once cuda_compat; }
+
+cuda_processes() {
+  find_devices || return 0
+  sampled 24 on_nvidia 4 device_tests nccl_processes --label-regex nvidia
+}
+
+# The tests that otherwise run on the stand-in. In rotation it takes every third of them.
+cuda_nvidia() {
+  needs_emulator || return 0
+  local part=()
+  ${whole:?} || part=(--tests-information "$((${round:?} % 3 + 1)),,3")
+  SCAPE_TEST_NCCL_DEADLINE_MS=10000 sampled 8 on_nvidia 4 \
+    device_tests "${targets_of[cuda_nvidia]}" --label-exclude nvidia "${part[@]}"
+}
+
+# other_schedules <targets>: kernels on one stream depend on neither schedule nor devices.
+other_schedules() {
+  needs_emulator || return 0
+  on_stand_in lazy 1 healthy_tests "$1" cuda
+  on_stand_in eager 2 healthy_tests "$1" cuda
+  on_stand_in "random:$turn" 3 healthy_tests "$1" cuda
+  on_stand_in lazy 8 healthy_tests "$1" cuda
+  on_stand_in eager 4 failure_tests "$1"
+  on_stand_in "random:$turn" 4 failure_tests "$1"
+}
+
+cuda_schedules() { other_schedules "${targets_of[cuda_schedules]}"; }
+cuda_compat_extras() { other_schedules "${targets_of[cuda_compat]}"; }
 
 # smoke_benchmarks <targets>
 smoke_benchmarks() {
   SCAPE_BENCH_ELEMENTS=5000 SCAPE_BENCH_CALLS=1 GPULESS_DEVICES=2 gpu gpu-bench "$1"
 }
 
-# sources_in <folder>: the targets of its tests, except for those of deprecated calls.
-sources_in() {
-  find "tests/$1" -maxdepth 1 -name 'test_*.cu' -not -name '*_compat_*' -printf '%f ' |
-    sed -E "s/test_([a-z_]+)\.cu/$1_\1/g"
-}
-
-nccl_targets=$(sources_in nccl)
-cuda_targets="$(sources_in cuda) $nccl_targets nccl_restored compose_nccl"
-compat_targets='nccl_compat nccl_restored client_c2d1980_nccl'
-example_targets='nccl_multi_gpu compose_nccl overlap_nccl basis_rotation_nccl train_gpt paci_nccl'
-example_targets+=' paci_reference c_interface_nccl regroup_nccl'
-
-cuda_tests_build() { build_for_gpus "$cuda_targets cuda_bench_collectives"; }
-
-cuda_tests() {
+# The public primitives, through the two commands that the manual gives for a GPU node.
+cuda_compose() {
   find_devices || return 0
-  if $emulated; then
-    test_once "$cuda_targets"
-    emulate "$cuda_targets" lazy 2 '--label-regex example'
-  else
-    gpu gpu-test programs
-  fi
-  smoke_benchmarks cuda_bench_collectives
+  GPULESS_ERROR_EXITCODE=9 on_nvidia 2 gpu gpu-test compose_nccl
+  on_nvidia 2 smoke_benchmarks cuda_bench_collectives
 }
 
-# repeat_collectives <targets> <schedule> <devices>: kernels on one stream depend on neither.
-repeat_collectives() { emulate "$@" '--label-exclude cuda|failure|example'; }
-
-# other_schedules <targets>
-other_schedules() {
-  repeat_collectives "$1" lazy 1
-  repeat_collectives "$1" eager 2
-  repeat_collectives "$1" "random:$turn" 3
-  emulate "$1" eager 4 '--label-regex failure'
-  emulate "$1" "random:$turn" 4 '--label-regex failure'
-}
-
-cuda_schedules_build() { build_for_gpus "$nccl_targets"; }
-
-cuda_schedules() {
-  needs_emulator || return 0
-  other_schedules "$nccl_targets"
-  repeat_collectives "$nccl_targets" lazy 8
-}
-
-cuda_compat_build() { build_for_gpus "$compat_targets"; }
-
-# Only the tests of earlier releases' names.
-cuda_compat() {
-  find_devices || return 0
-  if $emulated; then test_once "$compat_targets"; else gpu gpu-test "$compat_targets"; fi
-}
-
-cuda_compat_extras() {
-  needs_emulator || return 0
-  other_schedules "$compat_targets"
-  repeat_collectives "$compat_targets" lazy 8
-}
-
-cuda_examples_build() { build_for_gpus "$example_targets"; }
-
-# An example that is missing from $example_targets is not built, and fails.
+# An example that is missing from $targets_of is not built, and fails.
 cuda_examples() {
-  needs_emulator || return 0
+  find_devices || return 0
+  on_nvidia 4 example_tests "${targets_of[cuda_examples]}" --tests-regex . \
+    --exclude-regex '^(compose|paci|regroup)_nccl'
+}
+
+# The examples in which a rank fails.
+cuda_recovery() {
+  find_devices || return 0
   local schedule
-  emulate "$example_targets" lazy 4 '--label-regex example --tests-regex .'
+  on_nvidia 4 example_tests paci_nccl
+  on_nvidia 4 device_tests regroup_nccl
   for schedule in lazy eager "random:$turn"; do
-    emulate 'paci_nccl regroup_nccl' "$schedule" 4 '--label-regex failure'
+    on_stand_in "$schedule" 4 failure_tests 'paci_nccl regroup_nccl'
   done
 }
 
-cuda_benchmarks_build() { build_for_gpus cuda_benchmarks; }
-
 cuda_benchmarks() {
   find_devices || return 0
-  smoke_benchmarks programs
+  smoke_benchmarks "$(grep -vx cuda_bench_collectives build/gpu/bench/cuda/programs.txt)"
 }

@@ -27,6 +27,8 @@ bootstrap() {
   CXXFLAGS="-Werror $(less_gc)" LDFLAGS=$(fast_linker) sh cmake/bootstrap.sh "$1"
 }
 
+tests_build() { SCAPE_BUILD_ONLY=1 bootstrap test; }
+tests_extras_build() { SCAPE_BUILD_ONLY=1 bootstrap test-all; }
 tests() { bootstrap test; }
 tests_extras() { bootstrap test-all; }
 
@@ -78,6 +80,12 @@ lint() {
 
 lint_changed() { changed_paths | python3 -u .ci/lint.py --jobs "$jobs" --changed; }
 
+# A change in a header can cause findings in files that have not changed.
+lint_slice() {
+  python3 .ci/lint_self_test.py
+  python3 -u .ci/lint.py --jobs "$jobs" --slice $((${round:?} % 12)) 12
+}
+
 # build_tests <preset> <target>...
 build_tests() {
   local flags=(-DSCAPE_WERROR=ON "-DSCAPE_TEST_ALL=${test_all:-OFF}" -DCMAKE_CXX_FLAGS_RELEASE=-O1)
@@ -96,10 +104,7 @@ asan_build() { build_tests asan asan_tests; }
 tsan_build() { build_tests tsan tsan_tests; }
 
 # sanitize asan|tsan
-sanitize() {
-  "$1_build"
-  sampled 10 run_tests "$1" --label-regex "^$1\$"
-}
+sanitize() { sampled 10 run_tests "$1" --label-regex "^$1\$"; }
 
 asan() { sanitize asan; }
 tsan() { sanitize tsan; }
@@ -107,25 +112,21 @@ tsan() { sanitize tsan; }
 # These add the deprecated calls.
 asan_extras_build() { test_all=ON asan_build; }
 tsan_extras_build() { test_all=ON tsan_build; }
-asan_extras() { test_all=ON asan; }
-tsan_extras() { test_all=ON tsan; }
+asan_extras() { asan; }
+tsan_extras() { tsan; }
 
 # The communicator with MPICH: the tests above use Open MPI. Compiled for the oldest machine of the
 # architecture, for which top-k has a path of its own.
 mpich_build() { CXXFLAGS=$(less_gc) build_tests mpich mpich_tests; }
-
-mpich() {
-  mpich_build
-  run_tests mpich --label-regex '^mpich$'
-}
+mpich() { run_tests mpich --label-regex '^mpich$'; }
 
 mpich_extras_build() { test_all=ON mpich_build; }
-mpich_extras() { test_all=ON mpich; }
+mpich_extras() { mpich; }
 
 # Only the host tests of earlier releases' names and programs. The tests stage has them too.
 compat_tests() {
   CXXFLAGS=$(less_gc) build_tests default tests_compat tests/compat/all
-  run_tests default --tests-regex '^test_compat'
+  run_tests default --tests-regex '^test_(compat|restored)'
   run_tests default/tests/compat
 }
 
@@ -137,6 +138,7 @@ build_benchmarks() {
 }
 
 bench_build() { build_benchmarks bench_step collectives_threads; }
+cost_model_build() { build_benchmarks scaling; }
 bench_extras_build() { build_benchmarks all; }
 
 open_mpi=(mpirun.openmpi --allow-run-as-root --oversubscribe --mca btl 'self,vader'
@@ -157,16 +159,15 @@ time_collectives() {
 # A kernel's benchmark and a collective's, to see that they run; the times mean nothing.
 bench() {
   local programs=$PWD/build/bench/bench
-  bench_build
   time_kernels "$programs/bench_step"
   time_collectives "$programs/collectives/collectives_threads"
 }
 
+cost_model() { sh tests/scaling_cli.sh "$PWD/build/bench/bench/scaling/scaling"; }
+
 bench_extras() {
   local benchmark programs=$PWD/build/bench/bench
-  bench_extras_build
   sh tests/network_cli.sh "$programs/network/network" "${open_mpi[@]}"
-  sh tests/scaling_cli.sh "$programs/scaling/scaling"
   rm -rf "$programs/checkpoint/files"
   "$programs/checkpoint/bench_restart" "$programs/checkpoint/files" 20000
   for benchmark in "$programs"/bench_*; do time_kernels "$benchmark"; done

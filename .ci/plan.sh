@@ -2,127 +2,211 @@
 # shellcheck shell=bash
 # Read by .ci/run. Decides which stages a run takes.
 : "${turn:?}"
-slices=13
+cycle=24 # turns; every period divides it
+default_budget=3300
+budget=${SCAPE_CI_BUDGET:-$default_budget}
+[[ $budget =~ ^[1-9][0-9]*$ ]] || refuse "SCAPE_CI_BUDGET must be a positive number, not $budget"
+setup_cost=220 # the tools, torch and the emulator
 
-# Pages whose code blocks are compiled.
-cpp_pages=$(grep -lE '^```(cpp|cmake)' README.md docs/*.md docs/*/*.md | xargs)
-package='examples/pytorch/ tests/pytorch/'
-host_tests='tests/primitives/ tests/optim/ tests/comm/ tests/checkpoint/'
-cuda_tests='tests/cuda/ tests/nccl/ bench/primitives/cuda/ examples/pytorch/cpp/'
-
-# A stage runs when its slice has its turn, or when a changed path starts with one of its paths.
-# A change that no line names, such as one in include/, selects all lines that have paths; "shared"
-# stands for these alone. Stages run in this order. A cost is a rough number of CPU-seconds
-# with the stage's build, for balancing the slices; a run prints the real ones.
+# A stage with the turn i/n runs when turn % n is i, and whenever a changed path starts with one of
+# its patterns. Stages run in this order. A cost is a rough number of CPU-seconds on an AMD EPYC,
+# with the builds that no stage of every turn makes; a run prints the real ones.
 table() {
+  local integrations=examples/pytorch/src/scape/integrations
   cat <<END | sed '/^#/d'
-# stage              slice   cost  paths
-format               always     5
-layers               always     2
-docs                 always     5  README.md CHANGELOG.md CONTRIBUTING.md docs/
-tidy                 7         90  shared
-tests                0        950  $cpp_pages $host_tests tests/mpi/ bench/
-tests_extras         0        700
-package              7         20  shared
-wheel                always   260
-pytorch              always   460  $package
-frameworks           2        140  $package tests/frameworks/ README.md docs/
-megatron             3         45  $package tests/megatron_core/ bench/paper/ docs/results/paper.md
-torchft              4         90  $package tests/torchft/
-torchtitan           4         90  $package tests/torchtitan/
-pytorch_gpu          always   500
-pytorch_gpu_extras   1        340
-pytorch_extras       11       160
-frameworks_extras    2        540
-megatron_extras      3        300
-torchft_extras       11       200
-torchtitan_extras    4        300
-wheel_extras         12       200
-convergence          6        250
-convergence_extras   6        150
-step_timer           6        100
-bench                7         50  bench/ tests/convergence/
-bench_extras         7        250
-asan                 8        420  $host_tests
-asan_extras          8        450
-tsan                 8        350  $host_tests
-tsan_extras          8        300
-mpich_extras         12        80
-cuda_tests           9       1500  $cpp_pages $cuda_tests
-cuda_schedules       9        500
-cuda_compat          10       400
-cuda_compat_extras   10       400
-cuda_examples        5        500
-cuda_benchmarks      7        250
-cuda_headers         3         60  shared
-cuda_headers_extras  3        200
-lint_changed         always    30
-lint                 1       1500  shared
+# stage              turn  cost  patterns
+tests                0/1    580  tests/@(primitives|optim|comm|checkpoint|mpi|compat|headers)/ \
+                                 tests/compile_fail/check.sh tests/docs.sh tests/support/
+format               0/1      5
+layers               0/1      2
+schedule             0/1      3
+tidy                 3/4     60  include/
+package              3/4     15  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
+tests_extras         17/24  500  tests/@(examples|consumer|compat/mpi)/ tests/optim/test_rotated \
+                                 tests/compile_fail/one_error tests/docs/porting.sh \
+                                 tests/mpi/@(c_trainer|killed_training|paci|train) \
+                                 tests/compat/*/@(mpi|nccl|quickstart).cpp
+wheel                0/1    180
+pytorch              0/1    280  tests/pytorch/
+pytorch_gpu          0/1    150
+pytorch_nvidia       0/1    150
+changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
+frameworks           0/2    110  tests/frameworks/!(test_*)$ \
+                                 $integrations/@(_shared|accelerate|lightning|trainer) \
+                                 examples/pytorch/@(paci|finetune) README.md docs/pytorch/ docs/delay
+megatron             1/2     35  tests/megatron_core/!(test_*)$ $integrations/megatron bench/paper/
+torchft              1/2     60  tests/torchft/!(test_*)$ $integrations/torchft docs/pytorch/member
+torchtitan           1/2     80  tests/torchtitan/!(test_*)$ $integrations/torchtitan
+frameworks_gpu       0/4     80
+megatron_gpu         1/4     60
+torchft_gpu          3/4     20
+torchtitan_gpu       3/4     50
+pytorch_gpu_extras   10/24  260
+pytorch_extras       1/24   160
+frameworks_extras    13/24  360
+megatron_extras      1/24   200
+torchft_extras       1/24   130
+torchtitan_extras    14/24  200
+oldest_torch         2/24   290
+wheel_extras         18/24  130
+convergence          4/24   170  tests/convergence/
+convergence_extras   18/24  170  tests/convergence/test_@(convergence_command|time_to_loss)
+step_timer           5/24    80  tests/step_cli.sh
+bench                1/4     35  bench/collectives/ bench/primitives/@(bench_step|support)
+cost_model           14/24   35  tests/scaling_cli.sh bench/scaling/
+bench_extras         21/24  150  tests/network_cli.sh
+asan                 0/4    330
+asan_extras          8/24   390
+tsan                 2/4    280
+tsan_extras          14/24  330
+mpich_extras         9/24    55
+cuda_optimizer       0/1    430  tests/nccl/test_sparse_optimizer
+cuda_processes       0/1    220  tests/nccl/test_processes
+cuda_steps           3/4    200  tests/nccl/test_sparse_!(optimizer).cu
+cuda_communicator    3/4    130  tests/nccl/test_!(sparse_*|compat_*|processes).cu tests/nccl/*.hpp
+cuda_kernels         3/4    130  tests/cuda/test_
+cuda_compose         0/8    140  examples/compose/ bench/collectives/nccl
+cuda_nvidia          22/24  350
+cuda_schedules       5/24   400
+cuda_compat          6/24   270  tests/nccl/test_compat_ tests/compat/*.cu
+cuda_compat_extras   9/24   400
+cuda_examples        21/24  350  tests/nccl/examples/!(paci*).sh tests/examples/c_interface
+cuda_recovery        12/24  200  tests/nccl/examples/paci examples/regroup/
+cuda_benchmarks      20/24  170
+cuda_headers         1/4     40
+cuda_headers_extras  13/24  130
+lint_changed         0/1     20
+lint_slice           0/2    110
+lint                 never 1000  .clang-tidy
 END
 }
 
 # The first stage is left out where the second runs, which does all of it.
-declare -A contained_in=([asan]=asan_extras [tsan]=tsan_extras [lint_changed]=lint)
+declare -A contained_in=([asan]=asan_extras [tsan]=tsan_extras [lint_changed]=lint [lint_slice]=lint)
 
-# Since SCAPE_CI_BASE, committed or not. Prints nothing if that is unset or unknown.
+postponed=()
+declare -A turn_of=() cost_of=() pattern_of=() chosen=()
+
+# A pattern that ends in $ must match the whole path.
+read_table() {
+  local -a row patterns
+  stages=()
+  while read -ra row; do
+    stages+=("${row[0]}") patterns=("${row[@]:3}")
+    patterns=("${patterns[@]/%/*}")
+    turn_of[${row[0]}]=${row[1]} cost_of[${row[0]}]=${row[2]}
+    printf -v "pattern_of[${row[0]}]" '%s|' "${patterns[@]%'$*'}"
+  done < <(table)
+}
+read_table
+
+# Empty if the history does not have it.
+base=$(git merge-base "${SCAPE_CI_BASE:-$(<.ci/base)}" HEAD 2>/dev/null) ||
+  [ -z "${SCAPE_CI_BASE:-}" ] || refuse "SCAPE_CI_BASE=$SCAPE_CI_BASE is no revision of this history"
+
+# Since the base, committed or not. Without a base, every file counts as new.
 changed_paths() {
-  local base
-  base=$(git merge-base "${SCAPE_CI_BASE:-}" HEAD 2>/dev/null) || return 0
-  git diff --name-only --no-renames "$base"
+  if [ -n "$base" ]; then git diff --name-only --no-renames "$base"; else git ls-files; fi
   git ls-files --others --exclude-standard
 }
 
-# starts_with_any <path> <prefixes>
-starts_with_any() {
-  local prefix
-  for prefix in $2; do [[ $1 != "$prefix"* ]] || return 0; done
+# changed_tests paths|pytest
+changed_tests() { changed_paths | python3 -B .ci/changed_tests.py "$1" "${base:-none}"; }
+
+# selects <stage> <path>...
+selects() {
+  local path pattern="@(${pattern_of[$1]})"
+  # shellcheck disable=SC2053 # a pattern
+  for path in "${@:2}"; do [[ -z $path || $path != $pattern ]] || return 0; done
   return 1
 }
 
-# Without a changed path there is no telling what has been tested, so that selects everything too.
-selects_everything() {
-  local path named changed
-  changed=$(changed_paths) named=$(table | awk '{ for (i = 4; i <= NF; i++) print $i }')
-  [ -n "$changed" ] || return 0
-  while read -r path; do starts_with_any "$path" "$named" || return 0; done <<<"$changed"
-  return 1
-}
+is_planned() { [ -n "${chosen[$1]:-}" ]; }
+has_turn() { [[ ${turn_of[$1]} == */* ]] && ((turn % ${turn_of[$1]#*/} == ${turn_of[$1]%/*})); }
 
-# has_changed <prefixes>
-has_changed() {
-  local path
-  while read -r path; do
-    if starts_with_any "$path" "$1"; then return; fi
-  done < <(changed_paths)
-  return 1
-}
-
-# is_chosen default|slice|extras|all <slice> <paths>
-is_chosen() {
-  case $1:$2 in
-    all:* | default:always | default:"$((turn % slices))") ;;
-    default:*) [ -n "$3" ] && { $everything || has_changed "$3"; } ;;
-    slice:*) [ -z "$3" ] && [ "$2" = $((turn % slices)) ] ;;
-    extras:*) [ -z "$3" ] && [ "$2" != always ] ;;
-  esac
-}
-
-# make_plan default|slice|extras|all: sets $planned, and prints it.
-make_plan() {
-  local stage slice cost paths total=0 everything=false selection="changes since ${SCAPE_CI_BASE:-}"
-  local -A chosen=()
-  if selects_everything; then everything=true selection='all paths'; fi
-  while read -r stage slice cost paths; do
-    is_stage "$stage" || refuse "the table names $stage, which is no stage"
-    if is_chosen "$1" "$slice" "$paths"; then chosen[$stage]=1; fi
-  done < <(table)
-  printf '######## %s run: %s; turn %d, so slice %d of %d\n' \
-    "$1" "$selection" "$turn" $((turn % slices)) "$slices"
-  planned=()
-  while read -r stage slice cost paths; do
-    if [ -n "${chosen[$stage]:-}" ] && [ -z "${chosen[${contained_in[$stage]:-none}]:-}" ]; then
-      planned+=("$stage") total=$((total + cost))
+# Sets $planned and $total for the chosen stages.
+add_up() {
+  local stage
+  planned=() total=$setup_cost
+  for stage in "${stages[@]}"; do
+    if is_planned "$stage" && ! is_planned "${contained_in[$stage]:-none}"; then
+      planned+=("$stage") total=$((total + ${cost_of[$stage]}))
     fi
-  done < <(table)
+  done
+}
+
+# The stages of every turn and those of the changes, whatever they cost.
+choose_required() {
+  local stage text paths
+  text=$(changed_tests pytest)
+  cost_of[changed_cases]=$((10 * $(wc -w <<<"$text")))
+  cost_of[lint_changed]=$(changed_paths |
+    awk '/\.(cpp|cu)$/ { s += 15 } /\.(hpp|cuh)$/ { s += 2 } END { print 20 + s }')
+  text=$(changed_tests paths)
+  mapfile -t paths <<<"$text"
+  for stage in "${stages[@]}"; do
+    if [ "${turn_of[$stage]}" = 0/1 ] || selects "$stage" "${paths[@]}"; then chosen[$stage]=1; fi
+  done
+}
+
+# Adds this turn's stages as far as the budget allows, and sets $postponed to the others.
+choose_rotation() {
+  local stage
+  postponed=()
+  for stage in "${stages[@]}"; do
+    if is_planned "$stage" || ! has_turn "$stage"; then continue; fi
+    chosen[$stage]=1
+    add_up
+    if ((total > budget)); then chosen[$stage]='' postponed+=("$stage"); fi
+  done
+}
+
+# make_plan default|slice|extras|all: sets $planned and $postponed, and prints them.
+make_plan() {
+  local stage total
+  chosen=() postponed=()
+  for stage in "${stages[@]}"; do
+    case $1:${turn_of[$stage]} in
+      all:* | extras:*/"$cycle") chosen[$stage]=1 ;;
+      slice:0/1) ;;
+      slice:*) if has_turn "$stage"; then chosen[$stage]=1; fi ;;
+    esac
+  done
+  chosen[changed_cases]=''
+  if [ "$1" = default ]; then
+    [ -n "$base" ] || echo 'WARNING: the commit in .ci/base is unknown, so every file counts as new'
+    choose_required
+    choose_rotation
+  fi
+  add_up
+  printf '######## %s run: turn %d, base %.7s\n' "$1" "$turn" "${base:-unknown}"
   printf '%s\n' "${planned[*]}" "about $total CPU-seconds" | fold -s -w 100
+  print_postponed
+}
+
+print_postponed() {
+  [ "${#postponed[@]}" -gt 0 ] || return 0
+  echo "POSTPONED, since the changes use up the budget. To catch up: bash .ci/run ${postponed[*]}"
+}
+
+# Checks the table: without changes every turn fits the budget, and every test selects a stage.
+schedule() {
+  local stage path total turn
+  read_table
+  for ((turn = 0; turn < cycle; turn++)); do
+    chosen=()
+    for stage in "${stages[@]}"; do
+      is_stage "$stage" || refuse "the table names $stage, which is no stage"
+      if has_turn "$stage"; then chosen[$stage]=1; fi
+    done
+    add_up
+    echo "turn $turn: about $total CPU-seconds"
+    ((total <= default_budget)) || refuse "turn $turn exceeds the budget"
+  done
+  while read -r path; do
+    for stage in "${stages[@]}"; do
+      if selects "$stage" "$path"; then continue 2; fi
+    done
+    refuse "no stage in .ci/plan.sh runs when $path changes"
+  done < <(git ls-files -co --exclude-standard 'tests/*test_*' 'tests/*.sh' ':!tests/fixtures')
 }

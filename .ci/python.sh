@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # shellcheck shell=bash
 # Read by .ci/run. The stages of the package for PyTorch, in a virtual environment of their own.
-: "${jobs:?}" "${turn:?}" "${slices:?}" "${whole:?}"
+: "${jobs:?}" "${turn:?}" "${whole:?}"
 env=$PWD/build/pytorch_env
 suites=(pytorch frameworks megatron_core torchft torchtitan)
 
@@ -39,11 +39,15 @@ needs_suite() {
     skip 'Megatron needs Python 3.12 as python3, or micromamba, when build/pytorch_env is made'
     return 1
   fi
-  case $1 in
-    pytorch) ;;
-    torchtitan) needs_suite frameworks && needs_suite torchft && pip_install --no-deps -r "tests/$1/requirements.txt" ;;
-    *) pip_install -r "tests/$1/requirements.txt" ;;
-  esac || exit
+  # Each list of requirements builds on those before it.
+  local suite options=()
+  [ "$1" != pytorch ] || return 0
+  for suite in "${suites[@]:1}"; do
+    [ "$suite" != megatron_core ] || has_python_3_12 "$env/bin/python" || continue
+    [ "$suite" != torchtitan ] || options=(--no-deps)
+    pip_install "${options[@]}" -r "tests/$suite/requirements.txt" || exit
+    [ "$suite" != "$1" ] || break
+  done
 }
 
 # build_wheel <folder> <argument of build>...: from the source archive, as a release is built.
@@ -72,10 +76,10 @@ wheel_extras() {
   if readelf --dynamic "$folder"/installed/scape/_core*.so | grep libcudart; then return 1; fi
 }
 
-# on_cpus <folder in tests> <marks>
+# on_cpus <folder in tests> <marks> <option of pytest>...
 on_cpus() {
   needs_suite "$1" || return 0
-  CUDA_VISIBLE_DEVICES='' "$env/bin/python" -m pytest --durations=5 -m "$2" "tests/$1"
+  CUDA_VISIBLE_DEVICES='' "$env/bin/python" -m pytest --durations=5 -m "$2" "tests/$1" "${@:3}"
 }
 
 pytorch() { on_cpus pytorch 'not slow'; }
@@ -89,64 +93,129 @@ megatron_extras() { on_cpus megatron_core slow; }
 torchft_extras() { on_cpus torchft slow; }
 torchtitan_extras() { on_cpus torchtitan slow; }
 
-# emulate_suite <schedule> <folder in tests> <slice>: prints its output at the end, in one piece.
-emulate_suite() {
-  local log=build/ci_logs/gpu_cases_$2_${3//[^0-9]/_}.log status=0
-  local -x GPULESS_SCHEDULE=$1 GPULESS_RACECHECK=2 GPULESS_SMS=1 GPULESS_DEVICES=8
-  local -x GPULESS_ERROR_EXITCODE=9 SCAPE_TEST_SLICE=$3 SCAPE_TEST_TIMEOUT=600
+# The oldest release that pyproject.toml allows, on CPUs, with the wheel of the stage above.
+oldest_torch() {
+  needs_torch || return 0
+  local version left_out python=$env/bin/python env=$PWD/build/oldest_torch_env
+  version=$(sed -n 's/^dependencies = .*"torch >=\([0-9.]*\)".*/\1/p' examples/pytorch/pyproject.toml)
+  [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
+  if ! pip_install "torch==${version:?}.*" numpy pytest; then
+    skip "torch $version could not be installed; it takes 5 GB, and Python 3.12 at most"
+    return
+  fi
+  pip_install --no-deps --force-reinstall build/pytorch_wheel/*.whl
+  cat .ci/oldest_torch_exclusions.txt
+  mapfile -t left_out < <(sed -n 's|^test_.*::|--deselect=tests/pytorch/&|p
+    s|^test_|--ignore=tests/pytorch/&|p' .ci/oldest_torch_exclusions.txt)
+  SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow' --rootdir=. "${left_out[@]}"
+}
+
+# Prepares the stage for CUDA tensors, or marks it as skipped and fails.
+needs_torch_devices() {
+  needs_torch && find_devices || return
+  ${emulated:?} || return 0
+  if ! grep -qs "^cuda.* = '13\." "$env"/lib/*/site-packages/torch/version.py; then
+    skip 'the emulator needs a torch for CUDA 13'
+    return 1
+  fi
+  build_emulator "-DGPULESS_TORCH=$env/bin/python" || exit
+}
+
+pytorch_gpu_build() { needs_torch_devices || return 0; }
+
+# gpu_cases <marks> <slice> <path or node ID>...: real GPUs run all slices.
+gpu_cases() {
+  local log=build/ci_logs/gpu_cases.log status=0 command=("$env/bin/python" -m pytest)
+  local -x GPULESS_SMS=1 GPULESS_DEVICES=8 SCAPE_TEST_SLICE=$2 SCAPE_TEST_TIMEOUT=600
+  if $emulated; then command=(gpuless torch "${command[@]}"); else SCAPE_TEST_SLICE=0/1; fi
+  printf '#### %s: %s, slice %s\n' "${3%%/test_*}" "$1" "$SCAPE_TEST_SLICE"
   # shellcheck disable=SC2086 # a list of options
-  gpuless torch "$env/bin/python" -m pytest -m gpu -rfEs --durations=5 "tests/$2" \
-    ${SCAPE_PYTEST_OPTIONS:-} >"$log" 2>&1 || status=$?
-  printf '#### tests/%s, slice %s, %s schedule\n%s\n' "$2" "$3" "$1" "$(<"$log")"
-  # With 5, the slice has no case of this suite.
+  "${command[@]}" -m "$1" -rfEs --durations=5 "${@:3}" ${SCAPE_PYTEST_OPTIONS:-} 2>&1 |
+    tee "$log" || status=$?
+  # With 5, no case was selected.
   [[ $status == [05] ]] && ! grep -q 'no usable GPU' "$log"
 }
 
-# emulate_suites <schedule> <slice>: two at a time, since ranks often wait for each other.
-emulate_suites() {
-  local suite others status=0 ready=()
-  if ! "$env/bin/python" -c 'import torch; exit("cu13" not in torch.__version__)'; then
-    skip 'the emulator needs a torch for CUDA 13'
-    return
+# stand_in_cases <schedule> <slice> <path or node ID>...
+stand_in_cases() {
+  local -x GPULESS_SCHEDULE=$1 GPULESS_RACECHECK=2 GPULESS_ERROR_EXITCODE=9
+  gpu_cases 'gpu and not nvidia' "${@:2}"
+}
+
+# nvidia_cases <marks> <slice> <path or node ID>...: on the NCCL that torch brings.
+nvidia_cases() {
+  with_nccl "$(find "$env"/lib/*/site-packages/nvidia -name libnccl.so.2 -print -quit)" \
+    gpu_cases "$@"
+}
+
+has_nvidia_cases() { grep -qs 'mark\.nvidia' "tests/$1"/*.py; }
+
+# on_gpus <folder in tests> <slices>: the core, and one slice of the other cases.
+on_gpus() {
+  local slice="core+$((${round:?} % $2))/$2"
+  needs_torch_devices && needs_suite "$1" || return 0
+  if $whole; then slice=0/1; fi
+  stand_in_cases lazy "$slice" "tests/$1"
+  if [ "$1" != pytorch ] && has_nvidia_cases "$1"; then
+    nvidia_cases 'gpu and nvidia' 0/1 "tests/$1"
   fi
-  build_emulator "-DGPULESS_TORCH=$env/bin/python"
-  for suite in "${suites[@]}"; do
-    if needs_suite "$suite"; then ready+=("$suite"); fi
+}
+
+pytorch_gpu() { on_gpus pytorch 24; }
+frameworks_gpu() { on_gpus frameworks 12; }
+megatron_gpu() { on_gpus megatron_core 12; }
+torchft_gpu() { on_gpus torchft 6; }
+torchtitan_gpu() { on_gpus torchtitan 12; }
+
+pytorch_nvidia() {
+  needs_torch_devices || return 0
+  has_nvidia_cases pytorch || refuse 'tests/pytorch has no case with the mark nvidia'
+  nvidia_cases 'gpu and nvidia' 0/1 tests/pytorch
+}
+
+# for_suites <command>...: appends each suite's folder.
+for_suites() {
+  local suite
+  needs_torch_devices || return 0
+  for suite in ${SCAPE_CI_SUITES:-${suites[*]}}; do
+    if needs_suite "$suite"; then "$@" "tests/$suite"; fi
   done
-  [ "${#ready[@]}" -eq "${#suites[@]}" ] || verdict="partly $verdict"
-  (
-    for suite in "${ready[@]:1}"; do emulate_suite "$1" "$suite" "$2" || status=1; done
-    exit "$status"
-  ) &
-  others=$!
-  emulate_suite "$1" "${ready[0]}" "$2" || status=1
-  wait "$others" && return "$status"
 }
 
-# The cases on CUDA tensors. Under the emulator they are the core and this turn's slice of the rest.
-pytorch_gpu() {
-  needs_torch && find_devices || return 0
-  if ! ${emulated:?}; then
-    gpu gpu-test pytorch
-  elif $whole; then
-    emulate_suites lazy 0/1
-  else
-    emulate_suites lazy "core+$((turn % slices))/$slices"
-  fi
-}
-
-pytorch_gpu_all() { whole=true pytorch_gpu; }
+pytorch_gpu_all() { for_suites stand_in_cases lazy "${SCAPE_TEST_SLICE:-0/1}"; }
+pytorch_nvidia_all() { for_suites nvidia_cases gpu "${SCAPE_TEST_SLICE:-0/1}"; }
 
 pytorch_gpu_extras() {
-  needs_torch && needs_emulator || return 0
-  emulate_suites "random:$turn" "$((turn % 10))/10"
+  needs_emulator || return 0
+  for_suites stand_in_cases "random:$turn" "$((round % 10))/10"
+}
+
+# Every case of the suites' new and changed tests, whatever its marks and its slice.
+changed_cases() {
+  local suite marks changed ids devices=false
+  changed=$(changed_tests pytest)
+  [ -n "$changed" ] || return 0
+  if needs_torch_devices; then devices=true; fi
+  for suite in "${suites[@]}"; do
+    mapfile -t ids < <(grep "^tests/$suite/" <<<"$changed")
+    if [ "${#ids[@]}" -eq 0 ] || ! needs_suite "$suite"; then continue; fi
+    marks='not gpu'
+    if is_planned "${suite%_core}"; then marks+=' and slow'; fi
+    CUDA_VISIBLE_DEVICES='' "$env/bin/python" -m pytest --durations=5 -m "$marks" "${ids[@]}" ||
+      [ $? -eq 5 ]
+    $devices || continue
+    stand_in_cases lazy 0/1 "${ids[@]}"
+    if has_nvidia_cases "$suite" && ! is_planned "${suite}_nvidia"; then
+      nvidia_cases 'gpu and nvidia' 0/1 "${ids[@]}"
+    fi
+  done
 }
 
 # convergence_smoke <workloads> <marks>: a part of the convergence benchmark's smoke suite, whose
 # losses mean nothing, and of its tests.
 convergence_smoke() {
   local out=build/convergence_smoke
-  needs_torch || return 0
+  needs_suite frameworks || return 0
   if ! pip_install -r bench/convergence/requirements.txt; then
     skip 'bench/convergence/requirements.txt could not be installed'
     return
@@ -162,8 +231,9 @@ convergence_smoke() {
 convergence() { convergence_smoke llama,regression 'not slow'; }
 convergence_extras() { convergence_smoke train_gpt slow; }
 
-# The step timer with every workload. Needs the convergence stage.
+# The step timer with every workload.
 step_timer() {
-  needs_torch || return 0
+  needs_suite frameworks || return 0
+  pip_install -r bench/convergence/requirements.txt
   sh tests/step_cli.sh "$env/bin/python"
 }

@@ -98,6 +98,7 @@ run_tests() {
     -DSCAPE_TEST_ALL="$1" -DSCAPE_MERGE_TESTS=ON -DCMAKE_CXX_FLAGS_RELEASE=-Og \
     ${SCAPE_CMAKE_OPTIONS:-}
   build "$source/build/test"
+  [ "${SCAPE_BUILD_ONLY:-0}" != 1 ] || return 0
   say 'running the tests'
   ctest --test-dir "$source/build/test" --output-on-failure --parallel $((jobs + 1)) ||
     fail 'tests failed'

@@ -90,6 +90,8 @@ list_devices() {
   esac
   architectures=$(printf '%s\n' "$devices" | sed "s/.*, sm_\([0-9]*\),.*/\1$suffix/" | sort -u |
     paste -s -d ';' -)
+  # NVIDIA's NCCL raises the emulated compute capability, which should not cause a second build.
+  if $emulated && [ -n "${GPULESS_NCCL:-}" ]; then architectures=80-virtual; fi
   if ! $emulated && command -v nvidia-smi >/dev/null; then
     { nvidia-smi && nvidia-smi topo -m; } || say 'nvidia-smi failed'
   fi
@@ -135,18 +137,25 @@ summarize_cases() {
 programs_test() {
   # shellcheck disable=SC2086 # a list of targets
   build "$gpu_build" --target ${programs:-cuda_tests}
+  [ "${SCAPE_BUILD_ONLY:-0}" != 1 ] || return 0
   parallel=$jobs
+  set --
   if ! $emulated; then
     # NCCL jobs that share devices can block each other, and NCCL takes seconds to connect.
     parallel=1
     export SCAPE_TEST_NCCL_DEADLINE_MS="${SCAPE_TEST_NCCL_DEADLINE_MS:-20000}"
+  elif [ -n "${GPULESS_NCCL:-}" ]; then
+    export SCAPE_TEST_NCCL_DEADLINE_MS="${SCAPE_TEST_NCCL_DEADLINE_MS:-10000}"
+  else
+    say "nccl_processes is left out: it needs NVIDIA's NCCL, which GPULESS_NCCL names"
+    set -- --exclude-regex '^nccl_processes'
   fi
   say 'running the tests'
   log=$gpu_build/Testing/Temporary/LastTest.log status=0
   rm -f "$log"
   # shellcheck disable=SC2086 # a list of options
   ctest --test-dir "$gpu_build" --output-on-failure --no-tests=error --parallel "$parallel" \
-    --label-regex '^(cuda|nccl)$' \
+    --label-regex '^(cuda|nccl|nvidia)$' "$@" \
     --tests-regex "^($(echo "${programs:-.}" | tr -s ' ' '|'))" \
     ${SCAPE_CTEST_OPTIONS:-} || status=$?
   if grep -qs '^\[case ' "$log"; then summarize_cases "$log"; fi
@@ -246,7 +255,8 @@ install_suite() {
 
 pytorch_test() {
   prepare_pytorch -r "$source/tests/frameworks/requirements.txt"
-  failed=
+  failed='' marks=gpu
+  if $emulated && [ -z "${GPULESS_NCCL:-}" ]; then marks='gpu and not nvidia'; fi
   for suite in pytorch frameworks megatron_core torchft torchtitan; do
     if [ $suite = megatron_core ] && ! "$python" -c 'import sys; exit(sys.version_info < (3, 12))'; then
       say "tests/$suite is skipped: Megatron-Core needs Python 3.12 as python3"
@@ -256,7 +266,7 @@ pytorch_test() {
     status=0
     # shellcheck disable=SC2086 # a list of options
     install_suite $suite &&
-      on_devices "$python" -m pytest -m gpu -rfEs "$source/tests/$suite" ${SCAPE_PYTEST_OPTIONS:-} ||
+      on_devices "$python" -m pytest -m "$marks" -rfEs "$source/tests/$suite" ${SCAPE_PYTEST_OPTIONS:-} ||
       status=$?
     # With 5, the options or the slice have selected nothing in this suite.
     case $status:${SCAPE_PYTEST_OPTIONS:-}${SCAPE_TEST_SLICE:-} in

@@ -115,11 +115,12 @@ TEST_CASE_TEMPLATE("slots depend on the step alone", Backend, COMMUNICATORS) {
   typename Backend::template vector<mask_word> storage(at(masks_type::storage_words(l, 3)));
   masks_type const masks(l, 1, 3, storage);
   CHECK(masks.masks().data() == storage.data());
+  auto const seal_words = Backend::cuda ? 2 * l.shards() : 0;
   for (std::int64_t s = 0; s < 9; ++s) {
     CHECK(masks.global(s).data() == storage.data() + (s % 3) * l.mask_words());
     CHECK(std::ssize(masks.global(s)) == l.mask_words());
     CHECK(masks.local(s).data() ==
-          storage.data() + 3 * l.mask_words() + (s % 3) * l.words_per_shard());
+          storage.data() + 3 * (l.mask_words() + seal_words) + (s % 3) * l.words_per_shard());
     CHECK(std::ssize(masks.local(s)) == l.words_per_shard());
   }
 }
@@ -154,7 +155,8 @@ TEST_CASE_TEMPLATE("wrong uses are refused", Backend, COMMUNICATORS) {
   layout const l(200, 2), one(100, 1);
   typename Backend::template vector<mask_word> storage(at(masks_type::storage_words(l, 1)));
   CHECK(rejects([&] { masks_type(l, 0, -1, storage); }, {"lagged_mask_allgather", "negative"}));
-  CHECK(rejects([&] { masks_type(l, 0, 2, storage); }, {"storage", "10", "20"}));
+  CHECK(rejects([&] { masks_type(l, 0, 2, storage); },
+                {"storage", Backend::cuda ? "18" : "10", Backend::cuda ? "36" : "20"}));
   for (int const rank : {-1, 2}) {
     CHECK(rejects([&] { masks_type(l, rank, 1, storage); }, {"rank", std::to_string(rank), "2"}));
   }

@@ -200,10 +200,10 @@ void check_steps(sparse_optimizer_options const& o, int width) {
       left.add(s.r.opt);
       auto const weights = s.r.read();
       int strange = 0;
-      for (std::size_t j = 0; j < weights.size(); ++j)
-        strange += weights[j] != calm[0][j] && weights[j] != calm[1][j] && weights[j] != calm[2][j]
-                       ? 1
-                       : 0;
+      for (std::size_t j = 0; auto const w : weights) {
+        if (w != calm[0][j] && w != calm[1][j] && w != calm[2][j]) ++strange;
+        ++j;
+      }
       CHECK(strange == 0);
     });
     CHECK(left.restarted_since(calm_moments[whole_steps], &calm_moments[whole_steps + 1]) == 0);

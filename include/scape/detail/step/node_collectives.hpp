@@ -191,8 +191,8 @@ class node_collectives {
   }
 
   //! From each peer. Together they take at most a byte per parameter, and on the host fit a cache.
-  //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 4 all-gathers, that is as
-  //! many operations as nccl_communicator lets the host run ahead.
+  //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 3 all-gathers, that is no
+  //! more operations than nccl_communicator lets the host run ahead.
   static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
     auto const wanted =
         on_stream ? std::max<std::int64_t>((1 << 30) / parts.count, parts.longest() / 6 + 1)

@@ -377,11 +377,11 @@ class nccl_engine {
   }
   void expect_no_abort(caller who) {
     auto const peer = aborts_ ? aborts_->aborted_rank() : -1;
-    if (peer >= 0) blame_peer(who, "rank " + std::to_string(peer) + " has aborted", peer);
+    if (peer >= 0) blame_peer(who, "rank " + std::to_string(peer) + " has aborted");
   }
-  [[noreturn]] void blame_peer(caller who, std::string const& text, int peer = -1) {
+  [[noreturn]] void blame_peer(caller who, std::string const& text) {
     fail(who,
-         std::make_exception_ptr(peer_error(std::string(who.operation), text, peer, rank_, size_)));
+         std::make_exception_ptr(peer_error(std::string(who.operation), text, -1, rank_, size_)));
   }
 
   //! NCCL may open connections in any call, for example for a new message size.

@@ -17,6 +17,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/comm/gather_values.hpp>
+#include <scape/detail/comm/hints.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 
@@ -46,6 +47,7 @@ class hierarchy {
       std::iota(ranks_.begin(), ranks_.end(), 0);
     }
     detail::expect_equal("hierarchy", "the length of ranks", std::ssize(ranks_), size());
+    detail::hints<C>::fail_together(within_, between_);
   }
   hierarchy(hierarchy&&) noexcept = default;
   hierarchy& operator=(hierarchy&&) = delete;

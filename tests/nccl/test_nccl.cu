@@ -665,6 +665,21 @@ TEST_CASE("failure: an abort ends the first operation of the other ranks of its 
   });
 }
 
+TEST_CASE("failure: a wait on one level of a hierarchy ends when the other level fails") {
+  if (nccl_is_stand_in()) return skip_reasons::get().add("the stand-in ends such a wait itself");
+  if (!has_devices(2)) return;
+  on_ranks(2, relaxed, [](comm_t& node, scape::cuda_context const& ctx) {
+    array const x(16), y(32);
+    scape::hierarchy<comm_t> ranks(std::move(node), comm_t(scape::nccl_unique_id(), 0, 1));
+    meet(ranks.within_node(), ctx);
+    if (ranks.rank() == 1) return ranks.abort("enough");
+    check_fails<scape::peer_error>(ranks.within_node(), ctx, [&] {
+      ranks.within_node().all_gather(ctx, x.view(), y.span(), counts_t{16, 16}).wait(ctx);
+      ranks.between_nodes().synchronize(ctx);
+    });
+  });
+}
+
 TEST_CASE("failure: ranks disagree about the counts") {
   if (!nccl_is_stand_in()) return skip_reasons::get().add("NVIDIA's NCCL need not detect this");
   if (!has_devices(2)) return;

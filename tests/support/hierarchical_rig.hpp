@@ -73,6 +73,9 @@ struct scape::detail::hints<scape::testing::counted_level<C>> : hints<C> {
     ++level.continued;
     hints<C>::continue_operation(*level.counted);
   }
+  static void fail_together(testing::counted_level<C>& a, testing::counted_level<C>& b) {
+    hints<C>::fail_together(*a.counted, *b.counted);
+  }
   static void set_machines(testing::counted_level<C>& level, std::span<std::uint64_t const> all) {
     hints<C>::set_machines(*level.counted, all);
   }

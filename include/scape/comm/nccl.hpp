@@ -402,6 +402,10 @@ struct registration<C> {
 template <std::derived_from<nccl_communicator> C>
 struct hints<C> {
   static void continue_operation(nccl_communicator& comm) { comm.engine().continue_operation(); }
+  static void fail_together(nccl_communicator& a, nccl_communicator& b) {
+    a.engine().watch(b.engine());
+    b.engine().watch(a.engine());
+  }
   [[nodiscard]] static std::uint64_t machine() { return nccl_machine(); }
   static void set_machines(nccl_communicator& comm, std::span<std::uint64_t const> machines) {
     comm.set_machines(machines);

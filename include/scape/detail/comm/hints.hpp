@@ -14,6 +14,8 @@ template <class C>
 struct hints {
   //! The next operation is a part of the last one, so the host need not wait to start it.
   static void continue_operation(C&) noexcept {}
+  //! The two share a stream, so a wait on either ends when the other fails.
+  static void fail_together(C&, C&) noexcept {}
   //! Equal for the ranks of one machine.
   [[nodiscard]] static std::uint64_t machine() noexcept { return 0; }
   //! Collective, with the machine() of every rank.

@@ -133,6 +133,8 @@ class nccl_engine {
     std::lock_guard const lock(mutex_);
     if (owner_ && !aborts_) aborts_ = abort_notice::of(communicator);
   }
+  //! Waits also end if `other` fails, whose stuck collective may hold up their stream.
+  void watch(nccl_engine const& other) noexcept { watched_ = other.self_; }
   //! The next operation does not count among those by which the caller is ahead of the device.
   void continue_operation() noexcept { continues_ = true; }
 
@@ -274,6 +276,7 @@ class nccl_engine {
     if (!owner_ || is_closed()) return;
     caller const who = name("close");
     expect(!*in_use_, who, "an nccl_group is open; end it first");
+    watched_.reset();
     await_taken_up(who);
     // A blocking communicator is finalized by ncclCommDestroy, which runs on another thread.
     bool const blocking = nccl_version() < nccl_nonblocking_version;
@@ -370,6 +373,7 @@ class nccl_engine {
     auto const ended = [&] {
       if (done()) return true;
       expect_no_abort(who);
+      check_watched(who);
       return false;
     };
     if (poll_while_progressing(timeout, ended, progress)) return;
@@ -378,6 +382,12 @@ class nccl_engine {
   void expect_no_abort(caller who) {
     auto const peer = aborts_ ? aborts_->aborted_rank() : -1;
     if (peer >= 0) blame_peer(who, "rank " + std::to_string(peer) + " has aborted");
+  }
+  void check_watched(caller who) try {
+    auto const other = watched_.lock();
+    if (other && !(*other)->is_closed()) (*other)->check();
+  } catch (error const&) {
+    fail(who, std::current_exception());
   }
   [[noreturn]] void blame_peer(caller who, std::string const& text) {
     fail(who,
@@ -481,6 +491,8 @@ class nccl_engine {
   nccl_usage in_use_ = std::make_shared<std::atomic<bool>>(false);
   std::shared_ptr<nccl_siblings> siblings_;
   std::shared_ptr<abort_notice> aborts_;
+  std::shared_ptr<nccl_engine*> self_ = std::make_shared<nccl_engine*>(this);
+  std::weak_ptr<nccl_engine*> watched_;
   std::optional<cuda_event> last_operation_;  // only with siblings
   cudaStream_t last_stream_ = nullptr;
   std::optional<cuda_event> event_{"nccl_communicator"};

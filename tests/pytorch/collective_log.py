@@ -47,6 +47,10 @@ class Call:
         self.pending.wait()
         self.pending = None
 
+    @property
+    def works(self) -> list[dist.Work]:
+        return [*filter(None, [self.pending])]
+
     def is_completed(self) -> bool:
         return self.pending is None or self.pending.is_completed()
 

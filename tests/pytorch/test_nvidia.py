@@ -10,6 +10,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 
 import machine
@@ -162,13 +163,19 @@ def abort_in_turn(first, is_dead):
 
 
 def survive(options, where, first, folder, is_dead, all_have_raised):
-    """Rank `first` aborts before the others. With None, all have to notice by themselves."""
+    """Rank `first` aborts before the others. With None, all have to notice by themselves, and
+    with "timeout" that of their groups is short."""
     rank, device = dist.get_rank(), machine.device()
     history, job = history_on_the_host(options), Job(device, **options)
-    if first is not None:
+    if isinstance(first, int):
         abort_in_turn(first, is_dead)
     with pytest.raises(scape.PeerError):
         for step in range(STEPS):
+            if first == "timeout" and step == FATAL_STEP:
+                job.state()
+                dist.barrier()
+                for group in job.optimizer._replica._to_abort:
+                    dist.set_timeout(timedelta(seconds=8), group)
             if rank == VICTIM and step == FATAL_STEP:
                 job.state()
                 die_before(*where, is_dead)
@@ -218,6 +225,10 @@ def test_what_an_aborted_ring_passes_on_is_not_used(ranks, monkeypatch, where):
 
 def test_over_sockets_no_survivor_waits_for_the_timeout(ranks):
     kill(ranks, SOCKETS, DELAYED, (COLLECTIVES, 3), None)
+
+
+def test_a_timeout_ends_the_kernels_of_all_groups(ranks):
+    kill(ranks, SHARED_MEMORY, DELAYED, (COLLECTIVES, 3), "timeout")
 
 
 def in_an_aborted_node(collective, is_dead):

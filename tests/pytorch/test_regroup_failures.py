@@ -189,6 +189,8 @@ def one_point(options: dict[str, Any]) -> None:
 @pytest.mark.gpu_only
 @pytest.mark.parametrize("mode", [pytest.param("flat", marks=pytest.mark.core), "both"])
 def test_a_rank_dies_on_nccl(ranks, capfd, mode):
+    # Over shared memory the survivors would wait for their timeout.
+    ranks.environment = lambda rank: {"NCCL_HOSTID": f"host{rank}"}
     ranks(3, one_point, MODES[mode])
     reports = EMULATOR_REPORT.findall(capfd.readouterr().err)
     assert [report for report in reports if "has called ncclCommAbort" not in report] == []

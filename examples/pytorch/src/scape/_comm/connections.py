@@ -118,8 +118,12 @@ def disconnect(backend: Any) -> None:
 
 def wait_for_ended(backend: Any, work: Any) -> None:
     """For an NCCL collective that has ended. If it has failed, its wait aborts the communicator,
-    which another thread may be doing already."""
+    which another thread may be doing already. On the newer backend that would be without the
+    others, for whose kernels it then waits, so a failed one is not waited for."""
     expect_no_error(backend)
+    for each in getattr(work, "works", [work]) if is_nccl2(type(backend)) else ():
+        if (result := each.get_future_result()).done() and result.value() != 0:
+            raise dist.DistNetworkError("a collective has timed out or failed")
     with _access_to(backend).aborting:
         _expect_open(backend)
         work.wait()

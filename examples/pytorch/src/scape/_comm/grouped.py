@@ -24,13 +24,13 @@ class _Launch:
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._group, self._device = group, device
         self.unstarted: list[partial[dist.Work]] = []
-        self._works: list[dist.Work] = []
+        self.works: list[dist.Work] = []
 
     def start(self) -> None:
         starts, self.unstarted = self.unstarted, []
         if len(starts) == 1:
             with starting(self._group, self._device):
-                self._works = [starts[0]()]
+                self.works = [starts[0]()]
         elif starts:
             # torch has a call of its own for several all-gathers, and then wants no device.
             device = None if starts[0].func is dist.all_gather_into_tensor else self._device
@@ -38,16 +38,16 @@ class _Launch:
             with starting(self._group, self._device), coalescing as manager:
                 for start in starts:
                     start()
-            self._works = manager.works
+            self.works = manager.works
 
     def wait(self) -> None:
         self.start()
-        while self._works:
-            self._works.pop().wait()
+        while self.works:
+            self.works.pop().wait()
 
     def is_completed(self) -> bool:
         self.start()
-        return all(work.is_completed() for work in self._works)
+        return all(work.is_completed() for work in self.works)
 
 
 class Grouping:

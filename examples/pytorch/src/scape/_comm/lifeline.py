@@ -41,13 +41,6 @@ def _serve(jobs: SimpleQueue[Callable[[], Callable[[], None]]]) -> None:
         del answer
 
 
-def _close_together(links: Sequence[Link]) -> None:
-    """NCCL's abort of one communicator can wait for the kernels of another."""
-    run_together([link.close for link in links if link.device.type == "cuda"])
-    for link in links:
-        link.close()
-
-
 class Lifeline:
     """Shared by a standalone group and all groups derived from it, which end together.
 
@@ -80,11 +73,20 @@ class Lifeline:
         with self._lock:
             if self.reason is None:
                 self.reason = reason
-                _close_together([*self._links])
+                # NCCL's abort of one communicator can wait for the kernels of another.
+                run_together([link.close for link in self._gpu_links()])
+                for link in [*self._links]:
+                    link.close()
                 for branch in [*self._branches]:
                     branch.cut(reason)
                 for answers in self._waiting:
                     answers.put(None)
+
+    def _gpu_links(self) -> list[Link]:
+        """With those of its branches."""
+        with self._lock:
+            own = [link for link in self._links if link.device.type == "cuda"]
+            return own + [link for branch in self._branches for link in branch._gpu_links()]
 
     def check(self) -> None:
         if self.reason is not None:

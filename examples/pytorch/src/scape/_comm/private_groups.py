@@ -44,6 +44,12 @@ class _Groups:
         user = self.live_user()
         return self.begun > self.ended and (user is None or user.abandoned_because is not None)
 
+    def nccl_backends(self) -> list[Any]:
+        if self.device.type != "cuda" or self.retired:
+            return []
+        groups = filter(None, (self.within, self.between))
+        return [backend_of(group, self.device) for group in groups if group.size() > 1]
+
     def take_from_user(self) -> None:
         if (user := self.live_user()) is not None:
             user.abandoned_because = user.abandoned_because or "another rank has abandoned a step"
@@ -122,12 +128,15 @@ def end_abandoned(group: dist.ProcessGroup | None, device: torch.device) -> None
     flags = _on_any_rank(
         [g.is_abandoned() for g in made] + [g.retired for g in made], parent, device
     )
+    ending = []
     for groups, abandoned, retired in zip(made, flags, flags[len(made) :]):
         if abandoned and not retired and groups.device.type == "cuda" and groups.within is None:
             groups.match(parent)
         elif abandoned or retired:
-            groups.retire()
-    for groups in filter(_Groups.is_abandoned, every):  # of other ranks than these
+            ending.append(groups)
+    ending += filter(_Groups.is_abandoned, every)  # also of other ranks than these
+    abort_together(backend for groups in ending for backend in groups.nccl_backends())
+    for groups in ending:
         groups.retire()
 
 
@@ -176,10 +185,6 @@ class PrivateGroups:
         takes them, and they end with this object. A standalone parent stays open."""
         self._groups.close()
 
-    def nccl_backends(self) -> list[Any]:
-        device, groups = self._groups.device, filter(None, (self.within, self.between))
-        return [backend_of(g, device) for g in groups if device.type == "cuda" and g.size() > 1]
-
     def begin_step(self) -> None:
         """Call it before the step's first collective starts, and end_step() after its last has."""
         self._groups.begun += 1
@@ -191,6 +196,6 @@ class PrivateGroups:
 
 def close_together(every: list[PrivateGroups]) -> None:
     """Empties the list. On NCCL, closing one would wait for the others' unmatched collectives."""
-    abort_together(backend for groups in every for backend in groups.nccl_backends())
+    abort_together(backend for each in every for backend in each._groups.nccl_backends())
     while every:
         every.pop().close()

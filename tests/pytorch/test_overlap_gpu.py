@@ -10,6 +10,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from collective_log import logged
 from reference import SPARSE, mlp, ours, train
 from scape._comm import grouped
 from torch import nn
@@ -101,6 +102,24 @@ def streams():
 
 def test_streams(ranks):
     ranks(2, streams)
+
+
+def sends_a_large_bucket_early():
+    """The two buckets' messages together just exceed what may share an all-to-all."""
+    weights = [nn.Parameter(torch.ones(rows, 512, device=machine.device())) for rows in (8, 1024)]
+    optimizer = ours(None, params=weights, overlap_backward=True, buckets=2)
+    sum(p.sum() * dist.get_rank() for p in weights).backward()
+    optimizer.step()
+    with logged() as calls:
+        early = []
+        weights[0].register_hook(lambda _: early.extend(call.name for call in calls))
+        sum(p.sum() * dist.get_rank() for p in weights).backward()
+    optimizer.step()
+    assert "all_to_all_single" in early
+
+
+def test_a_large_bucket_is_sent_before_the_last_gradient(ranks):
+    ranks(2, sends_a_large_bucket_early)
 
 
 def frees_its_memory():

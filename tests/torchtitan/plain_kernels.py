@@ -4,6 +4,7 @@ not round float32 to bfloat16, which would magnify the last bits of a weight."""
 
 import torch
 from torchtitan.models.common.attention import VarlenInnerAttention
+from torchtitan.tools import utils
 
 
 def attend(self, q_THK, k_THK, v_THV, *, attention_metadata, scale=None, enable_gqa=False):
@@ -18,4 +19,5 @@ def attend(self, q_THK, k_THK, v_THV, *, attention_metadata, scale=None, enable_
 
 def install():
     VarlenInnerAttention.forward = attend
+    utils.get_cuda_flash_attention_impl = lambda: None  # newer GPUs would need flash_attn
     torch.compiler.set_stance("force_eager")

@@ -198,7 +198,7 @@ class Communicator:
         self.journal: list[Started] | None = None  # gets NCCL's collectives
         self._first: list[dist.Work] = []  # what the next wait() completes
         self._maxima: list[tuple[Any, torch.Tensor | Sealed, torch.Tensor]] = []  # of any_rank()
-        # A Work points to its backend, which must outlive it if a script replaces the default group.
+        # A Work points to its backend, which must outlive a destroyed default group.
         self._started_on = group
 
     def _mailbox(self, longest: int = 0) -> Mailbox | None:

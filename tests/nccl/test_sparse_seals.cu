@@ -145,7 +145,7 @@ TEST_CASE("failure: the public collectives write nothing of a corrupt message") 
         }
         scape::synchronize(ctx, comm);
       });
-      stream.synchronize();
+      CHECK(cudaStreamSynchronize(ctx.stream) == cudaSuccess);  // the call may have thrown early
       if (rank != 0) return;
       CHECK(raises<peer_error>([&] { scape::synchronize(ctx, comm); }, {"[rank 0 of 2]"}));
       CHECK(sums.read() == untouched);

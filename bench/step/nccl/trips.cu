@@ -46,8 +46,10 @@ double waited_ms(scape::nccl_communicator& comm, int buckets, int delay, int com
   std::span const both(reinterpret_cast<float*>(memory.bytes().data()), 2 * n);
   cudaMemsetAsync(both.data(), 0x3c, both.size_bytes(), stream.get());  // about 0.01
   auto const weights = both.first(n), gradient = both.last(n);
-  auto opt = scape::make_optimizer<scape::adamw>(comm, scape::layout(n, comm.size()),
-      {.density = 0.1, .ramp_steps = 0, .max_norm = 1, .buckets = buckets, .delay = delay}, stream.get());
+  auto opt = scape::make_optimizer<scape::adamw>(
+      comm, scape::layout(n, comm.size()),
+      {.density = 0.1, .ramp_steps = 0, .max_norm = 1, .buckets = buckets, .delay = delay},
+      stream.get());
   opt.set_arguments({.lr = 0.01F});
   std::vector<double> times(4);  // of pairs, since ranks may alternate between short and long steps
   scape::detail::stopwatch clock;

@@ -69,7 +69,8 @@ struct bucket_costs {
 //!     norm, add   g, and g + 8; in a hierarchy on the float sums of the rank's part
 //!     pack        1/8 + 8 s + w d
 //!     hierarchy   g + 4 / local for the node's sum; separate tensors add 2 g into the dense
-//!                 buffer; these and CUDA 2 g for staging the weights; CUDA about 3 g for seals
+//!                 buffer. Staging the weights takes 2 g, for separate tensors or on CUDA, where
+//!                 the seals take about 3 g more
 [[nodiscard]] inline step_prediction predict_buckets(machine const& on, std::int64_t elements,
                                                      int ranks, int local, int buckets,
                                                      scape::layout_options const& shape,

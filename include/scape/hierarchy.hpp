@@ -95,6 +95,22 @@ template <class C>
 
 enum class level : bool { within_node, between_nodes };
 
+//! Ends both levels, and throws the error of one of them with the job's rank numbers.
+template <class C>
+[[noreturn]] void fail_level(hierarchy<C>& ranks, level where, peer_error const& e) {
+  bool const within = where == level::within_node;
+  std::string text = within ? "within the node" : "between the nodes";
+  int peer = e.peer();
+  if (peer >= 0) {
+    peer = within ? ranks.rank_of(ranks.node(), peer) : ranks.rank_of(peer, ranks.local_rank());
+    text = "contact with rank " + std::to_string(peer) + " is lost " + text;
+  }
+  text +=
+      std::string("; that level's communicator, which numbers its ranks from 0, says: ") + e.what();
+  ranks.abort(text);
+  throw peer_error("hierarchy", text, peer, ranks.rank(), ranks.size());
+}
+
 //! Returns f(), which communicates on one level. A failure ends both, so that it reaches all ranks
 //! without further timeouts, and a peer_error gets the job's rank numbers. Calls may be nested.
 template <class C, class F>
@@ -105,19 +121,11 @@ decltype(auto) on_level(hierarchy<C>& ranks, level where, F const& f) {
     throw;
   } catch (checkpoint_error const&) {
     throw;
+  } catch (other_level_error const& e) {
+    fail_level(ranks, where == level::within_node ? level::between_nodes : level::within_node, e);
   } catch (peer_error const& e) {
     if (e.operation() == "hierarchy") throw;
-    bool const within = where == level::within_node;
-    std::string text = within ? "within the node" : "between the nodes";
-    int peer = e.peer();
-    if (peer >= 0) {
-      peer = within ? ranks.rank_of(ranks.node(), peer) : ranks.rank_of(peer, ranks.local_rank());
-      text = "contact with rank " + std::to_string(peer) + " is lost " + text;
-    }
-    text += std::string("; that level's communicator, which numbers its ranks from 0, says: ") +
-            e.what();
-    ranks.abort(text);
-    throw peer_error("hierarchy", text, peer, ranks.rank(), ranks.size());
+    fail_level(ranks, where, e);
   } catch (std::exception const& e) {
     ranks.abort(e.what());
     throw;

@@ -147,7 +147,8 @@ class lagged_mask_allgather {
   }
 
   //! Completes the mask of `step` if it is in flight and returns it. Throws peer_error if one that
-  //! arrived is not what it should be. On CUDA see scape::synchronize; its block has no bits.
+  //! arrived is not what it should be. On CUDA that rank's block is cleared instead, and
+  //! scape::synchronize throws.
   std::span<mask_word const> wait(context_type const& ctx, std::int64_t step) {
     auto& sent = in_flight_[slot(step)];
     auto const all = global(step), own = local(step);

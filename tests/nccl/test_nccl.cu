@@ -677,6 +677,11 @@ TEST_CASE("failure: a wait on one level of a hierarchy ends when the other level
       ranks.within_node().all_gather(ctx, x.view(), y.span(), counts_t{16, 16}).wait(ctx);
       ranks.between_nodes().synchronize(ctx);
     });
+    auto const ask_between = [&] {
+      scape::detail::on_level(ranks, scape::detail::level::between_nodes,
+                              [&] { ranks.between_nodes().check(); });
+    };
+    CHECK(raises<scape::peer_error>(ask_between, {"within the node"}));
   });
 }
 

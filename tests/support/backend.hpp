@@ -9,6 +9,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <cstdlib>
 #include <span>
 #include <vector>
 
@@ -16,6 +17,12 @@
 #include <scape/workspace.hpp>
 
 namespace scape::testing {
+
+//! The size of a buffer that NCCL sends from. NVIDIA's reads whole aligned words, which an
+//! emulator's bounds check would report. All other runs keep the exact size.
+inline std::size_t sendable_bytes(std::size_t bytes) {
+  return std::getenv("GPULESS_NCCL") == nullptr ? bytes : (bytes + 3) / 4 * 4;
+}
 
 struct host_backend {
   static constexpr bool cuda = false;

@@ -6,7 +6,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
 #include <new>
 #include <span>
 #include <vector>
@@ -27,9 +26,7 @@ struct managed_allocator {
 
   T* allocate(std::size_t n) {
     void* data = nullptr;
-    // NVIDIA's NCCL reads whole aligned words, which an emulator's bounds check would report.
-    std::size_t const word = std::getenv("GPULESS_NCCL") == nullptr ? 1 : 4;
-    auto const bytes = (n * sizeof(T) + word - 1) / word * word;
+    auto const bytes = sendable_bytes(n * sizeof(T));
     if (cudaMallocManaged(&data, n == 0 ? 1 : bytes) != cudaSuccess) throw std::bad_alloc();
     return static_cast<T*>(data);
   }

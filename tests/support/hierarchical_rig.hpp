@@ -19,6 +19,7 @@
 
 #include <scape/scape.hpp>
 
+#include "backend.hpp"
 #include "counting_communicator.hpp"
 #include "rank_data.hpp"
 
@@ -158,7 +159,7 @@ struct hierarchical_rig {
                    sparse_optimizer_options const& options, int offset = 0)
       : ranks(job),
         weight_memory(at(l.size() + offset) * sizeof(T)),
-        gradient_memory(at(l.size() + offset) * sizeof(G)),
+        gradient_memory(sendable_bytes(at(l.size() + offset) * sizeof(G))),
         weights(reinterpret_cast<T*>(weight_memory.bytes().data()) + offset, at(l.size())),
         gradient(reinterpret_cast<G*>(gradient_memory.bytes().data()) + offset, at(l.size())),
         opt(make(l, options)) {

@@ -251,7 +251,7 @@ class hierarchical_communicator {
     guarded("synchronize", false, [&] { inter_->synchronize(ctx); });
   }
 
-  //! That of the part between the nodes.
+  //! The failure flag of the communicator between the nodes.
   [[nodiscard]] int const* failure_flag() const requires requires(Inter& inter) {
     inter.failure_flag();
   }

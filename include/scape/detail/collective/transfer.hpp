@@ -53,7 +53,7 @@ struct no_signature {};
 //! memory of every context passed in, so the buffers must lie outside it.
 //!
 //! @tparam Signature  `signature` appends a trailer to each message, and allows one round only
-//! @tparam SealRoom   bytes after that
+//! @tparam SealRoom   the bytes for a seal at the end of each message
 template <communicator C, class Signature = no_signature, std::int64_t SealRoom = seal_bytes<C>>
 class transfer {
  public:

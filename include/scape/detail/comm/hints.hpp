@@ -7,7 +7,14 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/error.hpp>
+
 namespace scape::detail {
+
+//! Thrown by a communicator whose partner in fail_together() has lost a peer.
+struct other_level_error : peer_error {
+  explicit other_level_error(peer_error const& cause) : peer_error(cause) {}
+};
 
 //! comm/nccl.hpp specializes it.
 template <class C>

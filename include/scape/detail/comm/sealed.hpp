@@ -32,7 +32,7 @@ concept seals_messages = requires(C& comm) {
 template <class C>
 inline constexpr std::int64_t seal_bytes = seals_messages<C> ? std::int64_t{sizeof(seal)} : 0;
 
-//! The block for a message of any length.
+//! The bytes of a message with its padding and seal. An empty message has neither.
 template <class C>
 [[nodiscard]] constexpr std::int64_t sealed_size(std::int64_t bytes) noexcept {
   constexpr std::int64_t unit = sizeof(seal);
@@ -55,25 +55,24 @@ class sealed_collective {
 
   //! The seals are written on ctx.stream.
   sealed_collective(caller who, context_type const& ctx, C& comm, seal_alarm const& alarm = {})
-      : who_(who), ctx_(ctx), comm_(&comm), key_{.alarm = alarm} {}
+      : who_(who), ctx_(ctx), comm_(&comm), rank_(comm.rank()), key_{.alarm = alarm} {}
 
   //! In place. It runs on a stream `beside` the context's, unless that is null. If the blocks have
   //! no room for seals, `apart` has one for each rank, and these take a second all-gather.
   template <class Beside = std::nullptr_t>
   sealed_collective& all_gather(std::span<std::byte> all, counts bytes, Beside beside = nullptr,
                                 std::span<seal> apart = {}) {
-    auto const rank = comm_->rank();
-    auto const own = all.subspan(at(block_begin(bytes, rank)), at(bytes[at(rank)]));
+    auto const own = all.subspan(at(block_begin(bytes, rank_)), at(bytes[at(rank_)]));
     apart_ = apart;
     prepare(all, bytes, [&](auto const& add) {
-      if (!own.empty()) add(message_of(own, rank));
+      if (!own.empty()) add(message_of(own, rank_));
     });
     auto const work = context_of(beside);
     started(comm_->all_gather(work, std::as_bytes(own), all, bytes));
     if constexpr (seals_messages<C>) {
       if (key_.failure == nullptr || apart.empty()) return *this;
       hints<C>::continue_operation(*comm_);
-      seals_ = comm_->all_gather(work, std::as_bytes(apart.subspan(at(rank), 1)),
+      seals_ = comm_->all_gather(work, std::as_bytes(apart.subspan(at(rank_), 1)),
                                  std::as_writable_bytes(apart), seal_counts(comm_->size()));
     }
     return *this;
@@ -84,7 +83,7 @@ class sealed_collective {
                               counts received, Beside beside = nullptr) {
     prepare(recv, received, [&](auto const& add) {
       for (auto rest = send; auto const count : sent) {
-        if (count > 0) add(message_of(rest.first(at(count)), comm_->rank()));
+        if (count > 0) add(message_of(rest.first(at(count)), rank_));
         rest = rest.subspan(at(count));
       }
     });
@@ -93,7 +92,8 @@ class sealed_collective {
     return *this;
   }
 
-  //! Once. Needs the bytes by sender again, unless equal blocks came from consecutive peers.
+  //! Waits, and enqueues the check of the seals; call it once. `received` has the bytes by sender,
+  //! and may be left out if equal blocks came from consecutive peers.
   void wait(context_type const& ctx, [[maybe_unused]] counts received = {}) {
     if (handle_) handle_->wait(ctx);
     if constexpr (seals_messages<C>) {
@@ -102,7 +102,7 @@ class sealed_collective {
       check_seals(who_, ctx, key_, [&](auto const& add) {
         auto rest = inbox_;
         for (int peer = first_sender_; !rest.empty(); ++peer) {
-          bool const is_own = peer == comm_->rank();
+          bool const is_own = peer == rank_;
           if (is_own && !has_own_block_) continue;
           auto const block = rest.first(at(received.empty() ? block_ : received[at(peer)]));
           if (!is_own && !block.empty()) add(message_of(block, peer));
@@ -144,7 +144,8 @@ class sealed_collective {
 
   caller who_;
   context_type ctx_;
-  C* comm_;
+  C* comm_;  // only for the start, after which the communicator may move
+  int rank_;
   seal_key key_;
   std::span<std::byte> inbox_;
   std::span<seal> apart_;

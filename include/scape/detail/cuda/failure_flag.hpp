@@ -70,7 +70,10 @@ class device_failure_flag {
   static constexpr char const* bad_seal =
       "a message is not what its sender wrote: a rank has aborted, or has made another call";
 
-  explicit device_failure_flag(caller who) : flag_(who) { reset(); }
+  explicit device_failure_flag(caller who) : flag_(who) {
+    std::lock_guard const lock(counts().mutex);
+    counts().by_flag[get()] = 0;
+  }
   device_failure_flag(device_failure_flag const&) = delete;
   device_failure_flag& operator=(device_failure_flag const&) = delete;
   ~device_failure_flag() {
@@ -81,12 +84,6 @@ class device_failure_flag {
   [[nodiscard]] int const* get() const noexcept { return flag_.on_device(); }
   [[nodiscard]] bool is_raised() const noexcept { return flag_.on_host().load() != 0; }
   void raise() noexcept { flag_.on_host().store(1); }
-  //! Lowers it and restarts the count. All ranks call it, with no collective in flight.
-  void reset() {
-    flag_.on_host().store(0);
-    std::lock_guard const lock(counts().mutex);
-    counts().by_flag[get()] = 0;
-  }
 
   //! Adds `started` to the count of a flag, and returns it. It stays 0 for any other int.
   static std::uint64_t count_collectives(int const* flag, unsigned started) {

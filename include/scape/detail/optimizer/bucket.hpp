@@ -27,7 +27,6 @@ struct bucket_in_flight {
   masked_shards shards = {};  //!< indexed
   transfer_buffers buffers = {};
   std::span<std::byte> scratch = {};  //!< what these leave
-  bool is_padded = false;             //!< its messages share an all-to-all with other buckets'
   received_messages received = {};
   float const* sums = nullptr;  //!< see encoded_values
   std::byte* own_changes = nullptr;

@@ -13,19 +13,19 @@
 namespace scape::detail {
 
 //! Ends the buckets' transfers, and returns the running step's report with what the host knows once
-//! its update is enqueued. An all-gather that all buckets have shared has counted its own bytes.
+//! its update is enqueued. The buckets' all-to-alls, and an all-gather that they share, have
+//! counted their own bytes. Seals are not reported.
 template <communicator C>
 [[nodiscard]] step_report end_transfers(optimizer_state<C>& s) noexcept {
   auto report = s.running;
   std::int64_t sent = 0;
   for (auto& b : s.buckets) {
     sent += b.plan.total();
-    report.bytes.values += (s.ranks() - 1) * (b.flight.is_padded ? b.exchange().sizes().longest
-                                                                 : b.exchange().sizes().own);
+    if (!s.intake) report.bytes.values += b.exchange().sizes().received();
     if (s.running.bytes.weights == 0) report.bytes.weights += b.exchange().sizes().returned();
     b.sent.reset();
   }
-  auto const seals = std::ssize(s.buckets) * (s.ranks() - 1) * seal_bytes<C>;  // are no payload
+  auto const seals = std::ssize(s.buckets) * (s.ranks() - 1) * seal_bytes<C>;
   report.bytes.values -= seals;
   report.bytes.weights -= seals;
   auto const n = s.layout.size();

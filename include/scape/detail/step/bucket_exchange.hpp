@@ -124,7 +124,6 @@ struct bucket_exchange {
   void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
     auto& b = s.buckets[number];
     auto const& own = s.intake->memory[number];
-    b.densities.plan(s.call(), b.plan);
     runtime::for_each_index(
         op, ctx, std::ssize(own.mask),
         b.mask_copy(s.masks.ring().global(s.call()), own.words.data(), own.mask.data()));
@@ -138,8 +137,7 @@ struct bucket_exchange {
                      memory, buffers);
   }
   [[nodiscard]] std::int64_t longest_message(std::size_t number) const {
-    auto& b = s.buckets[number];
-    b.densities.plan(s.call(), b.plan);
+    auto const& b = s.buckets[number];
     return transfer_sizes({b.layout, 0, b.plan.counts, nullptr}, s.options().format, seal_bytes<C>,
                           0, false)
         .longest;
@@ -177,6 +175,7 @@ struct bucket_exchange {
     pack(number, [&](bucket<C>& b, residual_pointer residual) {
       b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, residual,
                                   {.beside = &s.comm_stream, .all_beside = beside});
+      s.running.bytes.values += b.exchange().sizes().received();
     });
   }
   void send_in_group(std::size_t number, bool beside) const {
@@ -187,10 +186,10 @@ struct bucket_exchange {
                                   group.in.subspan(at(group.packed)),
                                   {}};
       b.exchange().pack_strided(b.beside_messages(ctx), part, group.block, residual);
-      b.flight.is_padded = true;
       if (s.ranks() > 1) group.packed += b.exchange().sizes().longest;
     });
     if (number > group.first) return;
+    s.running.bytes.values += std::ssize(group.in);
     auto& last = s.buckets[group.last];  // it is the first to be waited for
     last.exchange().start_joint_exchange(last.beside_messages(ctx), group.out, group.in,
                                          group.block, beside ? &s.comm_stream : nullptr);

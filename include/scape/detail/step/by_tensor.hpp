@@ -218,6 +218,7 @@ class by_tensor {
 
   void wait_for_mask() const {
     s_.begin_exchange();
+    for (auto& b : s_.buckets) b.densities.plan(s_.call(), b.plan);
     in_.unsummed = s_.buckets.size();
     timed const waiting("scape::mask", s_.running.milliseconds.mask);
     // The sizes of all messages depend on it.

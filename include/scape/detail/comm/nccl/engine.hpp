@@ -12,7 +12,6 @@
 #include <nccl.h>
 
 #include <algorithm>
-#include <array>
 #include <atomic>
 #include <chrono>
 #include <cstddef>
@@ -31,9 +30,11 @@
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/comm/hints.hpp>
 #include <scape/detail/comm/nccl/abort_notice.hpp>
 #include <scape/detail/comm/nccl/config.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
+#include <scape/detail/comm/nccl/progress.hpp>
 #include <scape/detail/comm/nccl/shutdown.hpp>
 #include <scape/detail/comm/nccl/split.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
@@ -155,7 +156,7 @@ class nccl_engine {
     bool const captured = is_capturing(who, stream);
     await_taken_up(who);  // what an nccl_group has left
     if (!std::exchange(continues_, false) && !captured) pace(who, stream);
-    note_use(kind);
+    progress_.note_use(kind);
     invoke(who, call);
     await_taken_up(who);
     std::lock_guard const lock(mutex_);
@@ -223,13 +224,13 @@ class nccl_engine {
       throw;
     }
     check_cuda(work, who, "the work on the stream");
-    startup_ends_ = 0;
+    progress_.end_startup();
   } catch (cuda_error const&) {
     rethrow_cuda_error();
   }
 
   //! The next operation of each kind gets the start-up timeout again.
-  void forget_used_kinds() noexcept { used_kinds_ = 0; }
+  void forget_used_kinds() noexcept { progress_.forget_used_kinds(); }
 
   //! Local. A refusal does not end the communicator.
   void register_memory(caller who, std::span<std::byte> memory) {
@@ -324,29 +325,18 @@ class nccl_engine {
     expect_success(who, code);
   }
 
-  static bool reached(cuda_event const& event) noexcept {
-    return state_of(cudaEventQuery, event.get()) != cudaErrorNotReady;
-  }
-
   //! Lets the caller get no more than some operations ahead of the device: a full queue would block
   //! it for as long as a peer is gone.
   void pace(caller who, cudaStream_t stream) {
-    auto const& event = recent_[started_++ % recent_.size()];
+    auto const& event = progress_.next_event();
     await(who, "an earlier operation was not done", device_timeout(),
-          [&] { return taken_up(who) && reached(event); });
+          [&] { return taken_up(who) && nccl_progress::reached(event); });
     check_cuda(cudaEventRecord(event.get(), stream), who, "cudaEventRecord");
   }
 
-  //! The first operation of a kind also waits, on the device, for peers that are still connecting
-  //! or compiling PTX. That is over when `pace` has passed it or `synchronize` has returned.
-  void note_use(call_kind kind) noexcept {
-    auto const bit = 1U << static_cast<unsigned>(kind);
-    if ((used_kinds_ & bit) == 0) startup_ends_ = started_ + recent_.size() + 2;
-    used_kinds_ |= bit;
-  }
   [[nodiscard]] std::chrono::milliseconds device_timeout() const noexcept {
-    return started_ < startup_ends_ ? std::max(timeouts_.startup, timeouts_.steady)
-                                    : timeouts_.steady;
+    return progress_.in_startup() ? std::max(timeouts_.startup, timeouts_.steady)
+                                  : timeouts_.steady;
   }
 
   //! NCCL runs a communicator's operations in order, so one event covers all. With the mutex.
@@ -361,7 +351,7 @@ class nccl_engine {
     invoke(who, ncclCommFinalize);
     bool const early = siblings_ && !siblings_->arrive();
     await(who, not_ready, device_timeout(),
-          [&] { return taken_up(who) || (early && reached(*last_operation_)); });
+          [&] { return taken_up(who) || (early && nccl_progress::reached(*last_operation_)); });
     return taken_up(who);
   }
 
@@ -369,7 +359,7 @@ class nccl_engine {
   template <class Done>
   void await(caller who, std::string_view late, std::chrono::milliseconds timeout,
              Done const& done) {
-    auto const progress = [&] { return std::ranges::count_if(recent_, reached); };
+    auto const progress = [&] { return progress_.reached_count(); };
     auto const ended = [&] {
       if (done()) return true;
       expect_no_abort(who);
@@ -386,6 +376,8 @@ class nccl_engine {
   void check_watched(caller who) try {
     auto const other = watched_.lock();
     if (other && !(*other)->is_closed()) (*other)->check();
+  } catch (peer_error const& e) {
+    fail(who, std::make_exception_ptr(other_level_error(e)));
   } catch (error const&) {
     fail(who, std::current_exception());
   }
@@ -437,22 +429,16 @@ class nccl_engine {
     }
   }
 
-  //! cudaSuccess, or the sticky error that a fault has left on this rank's device.
-  [[nodiscard]] cudaError_t device_fault() const noexcept {
-    auto const state = state_of(cudaEventQuery, recent_.front().get());
-    return state == cudaErrorNotReady ? cudaSuccess : state;
-  }
-
   //! In a handler. Ends the communicator if the device has failed, and not for a refused call.
   [[noreturn]] void rethrow_cuda_error() {
-    if (device_fault() != cudaSuccess) end(std::current_exception());
+    if (progress_.device_fault() != cudaSuccess) end(std::current_exception());
     throw;
   }
 
   //! A fault of this rank's device stalls or ends its peers too, so it is the error to report.
   [[noreturn]] void fail(caller who, std::exception_ptr failure) {
     try {
-      check_cuda(device_fault(), who, "this rank's device has failed");
+      check_cuda(progress_.device_fault(), who, "this rank's device has failed");
     } catch (cuda_error const&) {
       failure = std::current_exception();
     }
@@ -496,10 +482,7 @@ class nccl_engine {
   std::optional<cuda_event> last_operation_;  // only with siblings
   cudaStream_t last_stream_ = nullptr;
   std::optional<cuda_event> event_{"nccl_communicator"};
-  std::array<cuda_event, 16> recent_;
-  std::size_t started_ = 0;
-  std::size_t startup_ends_ = 0;
-  unsigned used_kinds_ = 0;
+  nccl_progress progress_;
   bool continues_ = false;
 };
 

@@ -30,9 +30,9 @@ struct nccl_options {
   //! communicator is adopted, and nccl_error if a field is set that the loaded NCCL lacks.
   std::optional<ncclConfig_t> config = std::nullopt;
   //! Whether an all-gather of more than 256 KiB uses NCCL's ring, which crosses each link once but
-  //! takes a trip per rank. Otherwise each rank sends to all peers, in one trip. Equal on all
-  //! ranks. By default it does if two ranks share a machine, which `preconnect` or an optimizer's
-  //! first step finds out. Set it if several machines share one slow link.
+  //! takes a trip per machine. Otherwise each rank sends to all peers, in one trip. Equal on all
+  //! ranks. By default the ring is used if two ranks share a machine, which `preconnect` or an
+  //! optimizer's first step finds out. Set it to true if several machines share one slow link.
   std::optional<bool> ring_all_gather = std::nullopt;
 };
 

@@ -12,10 +12,10 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <random>
 #include <vector>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/base/fresh_id.hpp>
 #include <scape/detail/comm/nccl/engine.hpp>
 #include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
@@ -30,10 +30,8 @@ class nccl_preconnect {
  public:
   nccl_preconnect(caller who, nccl_engine& engine) : who_(who), engine_(&engine) {
     relaxed_capture const relaxed;
-    std::random_device random;
     auto& all = place_->on_host;
-    all.assign(2 * static_cast<std::size_t>(who.size),
-               {nccl_machine(), std::uint64_t{random()} << 32 | random()});
+    all.assign(2 * static_cast<std::size_t>(who.size), {nccl_machine(), fresh_id()});
     void* memory = nullptr;
     check_cuda(cudaMalloc(&memory, all.size() * sizeof(greeting)), who, "cudaMalloc");
     place_->memory.reset(static_cast<greeting*>(memory));

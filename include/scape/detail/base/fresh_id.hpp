@@ -1,0 +1,26 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Unique names for runs and communicators.
+
+#include <chrono>
+#include <cstdint>
+#include <span>
+
+#include <scape/detail/base/xxh64.hpp>
+
+namespace scape::detail {
+
+//! Not 0, and another in each process and call.
+[[nodiscard]] inline std::uint64_t fresh_id() {
+  std::uint64_t seeds[] = {
+      static_cast<std::uint64_t>(std::chrono::system_clock::now().time_since_epoch().count()),
+      static_cast<std::uint64_t>(std::chrono::steady_clock::now().time_since_epoch().count()), 0};
+  seeds[2] = reinterpret_cast<std::uintptr_t>(&seeds);
+  xxh64 hash;
+  hash.add(std::as_bytes(std::span(seeds)));
+  return hash.value() | 1U;
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,56 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Tracks how far the host is ahead of the device in a communicator's operations.
+
+#include <cuda_runtime_api.h>
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+
+#include <scape/context/cuda.hpp>
+#include <scape/detail/comm/nccl/support.hpp>
+#include <scape/detail/comm/typed_call.hpp>
+
+namespace scape::detail {
+
+class nccl_progress {
+ public:
+  static bool reached(cuda_event const& event) noexcept {
+    return state_of(cudaEventQuery, event.get()) != cudaErrorNotReady;
+  }
+
+  //! Counts an operation. Returns the oldest event, to be awaited and then recorded before it.
+  [[nodiscard]] cuda_event const& next_event() noexcept {
+    return recent_[started_++ % recent_.size()];
+  }
+  //! Grows whenever the device reaches another operation.
+  [[nodiscard]] auto reached_count() const { return std::ranges::count_if(recent_, reached); }
+
+  //! The first operation of a kind also waits, on the device, for peers that are still connecting
+  //! or compiling PTX. That is over once its event has been reused, or after end_startup().
+  void note_use(call_kind kind) noexcept {
+    auto const bit = 1U << static_cast<unsigned>(kind);
+    if ((used_kinds_ & bit) == 0) startup_ends_ = started_ + recent_.size() + 2;
+    used_kinds_ |= bit;
+  }
+  [[nodiscard]] bool in_startup() const noexcept { return started_ < startup_ends_; }
+  void end_startup() noexcept { startup_ends_ = 0; }
+  void forget_used_kinds() noexcept { used_kinds_ = 0; }
+
+  //! cudaSuccess, or the sticky error that a fault has left on this rank's device.
+  [[nodiscard]] cudaError_t device_fault() const noexcept {
+    auto const state = state_of(cudaEventQuery, recent_.front().get());
+    return state == cudaErrorNotReady ? cudaSuccess : state;
+  }
+
+ private:
+  std::array<cuda_event, 16> recent_;
+  std::size_t started_ = 0;
+  std::size_t startup_ends_ = 0;
+  unsigned used_kinds_ = 0;
+};
+
+}  // namespace scape::detail

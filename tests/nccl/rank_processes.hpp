@@ -62,10 +62,10 @@ inline std::vector<int> run_processes(std::string const& task, int size, ncclUni
 //! In a rank process: which one it is.
 inline process_rank this_process() {
   process_rank self;
-  char task[128] = {}, path[64] = {};
+  char task[32] = {}, path[64] = {};
   char const* order = std::getenv("SCAPE_TEST_RANK");
   if (order == nullptr ||
-      std::sscanf(order, "%127s %d %d %63s", task, &self.rank, &self.size, path) != 4) {
+      std::sscanf(order, "%31s %d %d %63s", task, &self.rank, &self.size, path) != 4) {
     return self;
   }
   self.task = task;

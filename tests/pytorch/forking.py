@@ -35,6 +35,9 @@ GRACE_SECONDS = 20  # for NCCL's ranks to answer after one has failed, and to en
 
 sys.path.append(str(EXAMPLES))
 torch.set_num_threads(1)  # no threads yet, so that forking is safe
+# torch replaces its thread pool at the first use after a fork, without a lock. Autograd's threads
+# start together, and one that finds no pool aborts the process.
+os.register_at_fork(after_in_child=lambda: torch.set_num_threads(1))
 
 
 class Failure(str):

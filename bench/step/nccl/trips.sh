@@ -1,7 +1,8 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 #
-#   trips.sh RANKS PROGRAM...    as root, with a GPU per rank; PROGRAM is the target nccl_trips
+#   trips.sh RANKS PROGRAM...    as root, with a GPU per rank. PROGRAM is the target nccl_trips,
+#                                or for PyTorch: python bench/step/nccl/trips.py
 #
 # Prints the one-way trips that a step waits for over NCCL's sockets: the slope of its time between
 # two round trips, with each rank on a host of hosts.sh.

@@ -198,6 +198,7 @@ class Communicator:
         self.journal: list[Started] | None = None  # gets NCCL's collectives
         self._first: list[dist.Work] = []  # what the next wait() completes
         self._maxima: list[tuple[Any, torch.Tensor | Sealed, torch.Tensor]] = []  # of any_rank()
+        self._unsent: torch.Tensor | None = None  # flags that wait for an all-gather to carry them
         # A Work points to its backend, which must outlive a destroyed default group.
         self._started_on = group
 
@@ -252,6 +253,8 @@ class Communicator:
         return torch.frombuffer((ctypes.c_char * size).from_address(address), dtype=torch.uint8)
 
     def wait(self, *works: dist.Work) -> None:
+        if self._unsent is not None:
+            self._send_flags_with(self.memory[:0])
         maxima, self._maxima = self._maxima, []
         self._wait([*(transfer for transfer, _, _ in maxima), *works])
         for _, rows, flags in maxima:
@@ -378,6 +381,8 @@ class Communicator:
         if self.nccl and not is_direct and min(counts) != max(counts):
             return self._padded_all_gather(own, result, counts)
         self.received += result.numel() - own.numel()
+        if self._unsent is not None and min(counts) == max(counts):
+            return self._all_gather_with_flags(own, result)
         if self.nccl and not is_direct:
             work = self._start_all_gather(result, own)
             return partial(self._complete, [work])
@@ -397,6 +402,24 @@ class Communicator:
             if block.numel() > 0
         ]
         return partial(self._complete, works)
+
+    def _send_flags_with(self, own: torch.Tensor) -> torch.Tensor:
+        """Returns the rows that hold the ranks' `own` after the next wait()."""
+        flags, self._unsent = self._unsent, None
+        assert flags is not None
+        work, message = self._start_sealed(torch.cat([flags, own]))
+        self._maxima.append((work, message, flags))
+        return message.payloads[:, len(flags) :]
+
+    def _all_gather_with_flags(self, own: torch.Tensor, result: torch.Tensor) -> Waiter:
+        blocks = self._send_flags_with(own)
+
+        def finish(_: bool) -> bool:
+            self.wait()
+            result.view_as(blocks).copy_(blocks)
+            return True
+
+        return finish
 
     def _padded_all_gather(
         self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]
@@ -514,15 +537,21 @@ class Communicator:
             for tensor, piece in zip(tensors, pieces):
                 tensor.copy_(piece)
 
-    def any_rank(self, flags: torch.Tensor) -> None:
+    def any_rank(self, flags: torch.Tensor, defer: bool = False) -> None:
         """Starts to make flags the largest of all ranks', which they are after the next wait().
-        Where a rank is gone, this operation fails on all at once, and not all others do."""
+        Where a rank is gone, this operation fails on all at once, and not all others do.
+
+        NCCL runs a group's messages one after another, a trip each. With `defer`, a vector of
+        bytes travels in the next all_gather(), if there is one before wait()."""
         self.received += self.bytes_of_maximum(flags)
         if mailbox := self._mailbox():
             rows = flags.new_empty(self.size, flags.numel())
             sent = [bytes_of(as_bytes(flags))] * self.size
             targets = _split(bytes_of(rows.flatten()), [flags.nbytes] * self.size)
             self._maxima.append((self._post(mailbox, "maximum", sent, targets), rows, flags))
+            return
+        if self.seals and defer:
+            self._unsent = flags
             return
         if self.seals:
             self._maxima.append((*self._start_sealed(flags), flags))

@@ -381,9 +381,9 @@ class Replica:
         total["shard"] += self.local.nbytes()
         return total
 
-    def start_maximum(self, values: torch.Tensor) -> None:
+    def start_maximum(self, values: torch.Tensor, defer: bool = False) -> None:
         """Over all replicas, in place. It is complete after the next self.comm.wait()."""
-        self.comm.any_rank(values)
+        self.comm.any_rank(values, defer)
         if self.within is not None:
             self.comm.wait()  # two groups must not run at once
             maximum_over(self.within, values)

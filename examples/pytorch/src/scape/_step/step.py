@@ -174,7 +174,10 @@ class _Step:
             replica.comm.memory.device,
             replica.wish(),
         )
-        (delay or replica).start_maximum(control.message)
+        if delay is not None:
+            delay.start_maximum(control.message)
+        else:  # with buckets the densities are compared already, so it can travel with the norm
+            replica.start_maximum(control.message, defer=feed is not None)
         self._started = replica.delay.take_started() if replica.delay else {}
         replica.comm.received += sum(comm.received for comm in self._started)
         if feed is None:

@@ -3,7 +3,7 @@
 # Read by .ci/run. Decides which stages a run takes.
 : "${turn:?}"
 cycle=24 # turns; every period divides it
-default_budget=3300
+default_budget=3600
 budget=${SCAPE_CI_BUDGET:-$default_budget}
 [[ $budget =~ ^[1-9][0-9]*$ ]] || refuse "SCAPE_CI_BUDGET must be a positive number, not $budget"
 setup_cost=220 # the tools, torch and the emulator
@@ -27,9 +27,9 @@ tests_extras         17/24  500  tests/@(examples|consumer|compat/mpi)/ tests/op
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
 wheel                0/1    180
-pytorch              0/1    280  tests/pytorch/
+pytorch              0/1    350  tests/pytorch/
 pytorch_gpu          0/1    150
-pytorch_nvidia       0/1    150
+pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
 frameworks           0/2    110  tests/frameworks/!(test_*)$ \
                                  $integrations/@(_shared|accelerate|lightning|trainer) \
@@ -70,8 +70,8 @@ cuda_nvidia          22/24  350
 cuda_schedules       5/24   400
 cuda_compat          6/24   270  tests/nccl/test_compat_ tests/compat/*.cu
 cuda_compat_extras   9/24   400
-cuda_examples        21/24  350  tests/nccl/examples/!(paci*).sh tests/examples/c_interface
-cuda_recovery        12/24  200  tests/nccl/examples/paci examples/regroup/
+cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/c_interface
+cuda_recovery        12/24  270  tests/nccl/examples/paci examples/regroup/
 cuda_benchmarks      20/24  170
 cuda_headers         1/4     40
 cuda_headers_extras  13/24  130

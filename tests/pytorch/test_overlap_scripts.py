@@ -343,7 +343,9 @@ def with_late_checkpoints():
 def checkpoints_keep_the_overlap():
     model, sent = deep(), []
     optimizer = ours(model, **OVERLAP)
-    model[0][0].weight.register_hook(lambda _: sent.append(all(optimizer._replica.feed.closed[2:])))
+    model[0][0].weight.register_hook(
+        lambda _: sent.append(all(optimizer._replica.queue.closed[2:]))
+    )
     losses = []
     for step in range(3):
         losses.append(reentrant(model[2:], reentrant(model[1], model[0](batch(step)))).sum())

@@ -167,7 +167,7 @@ def watch_sending(folder):
     complete = []
 
     def prepare(trainer):
-        feed = trainer.engine.optim.optimizers.sparse._replica.feed
+        feed = trainer.engine.optim.optimizers.sparse._replica.queue
 
         def observed(k, last, add=feed.add):
             if k == 0:

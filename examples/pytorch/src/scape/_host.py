@@ -157,7 +157,7 @@ def add_gradient(optimizer: SparseOptimizer, parameter: torch.Tensor) -> None:
 
 def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tensor]) -> None:
     """With overlap_backward: nothing more is added to these gradients in this step."""
-    queue = optimizer._replica.feed
+    queue = optimizer._replica.queue
     if queue is not None and queue.in_step:
         queue.close([queue.places[id(p)] for p in parameters])
 
@@ -181,7 +181,7 @@ class NormEstimate:
         self._optimizer = optimizer
         self._freed: Sketch | None = None
         if optimizer.overlap_backward and of_freed:
-            sketch = self._freed = Sketch(optimizer._survey.device)
+            sketch = self._freed = Sketch(optimizer._inventory.device)
             alive = weakref.ref(optimizer)
 
             def observe(*batch: Any) -> None:
@@ -197,14 +197,14 @@ class NormEstimate:
         self._optimizer._follow_listing()
         replica = self._optimizer._replica
         own = replica.local.own_square() if replica.local.parameters else None
-        if replica.feed is None or not replica.in_step:
-            sketch = Sketch(self._optimizer._survey.device)
+        if replica.queue is None or not replica.in_step:
+            sketch = Sketch(self._optimizer._inventory.device)
             sketch.add_tables([parameter_set.table for parameter_set in replica.parameter_sets])
             return sketch.mean_norm(replica.replicas.group, own)
         if self._freed is None:
             return None
         replica.settle()  # the worker fills the sketch
-        return self._freed.mean_norm(replica.replicas.group, own, replica.feed.scale)
+        return self._freed.mean_norm(replica.replicas.group, own, replica.queue.scale)
 
     def close(self) -> None:
         if self._freed is not None:
@@ -231,7 +231,7 @@ def replica_ranks(optimizer: SparseOptimizer) -> tuple[int, ...]:
 
 
 def device_of(optimizer: SparseOptimizer) -> torch.device:
-    return optimizer._survey.device
+    return optimizer._inventory.device
 
 
 def overlaps_masks(optimizer: SparseOptimizer) -> bool:

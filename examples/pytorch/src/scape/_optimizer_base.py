@@ -56,7 +56,7 @@ def on_own_device(method: Method) -> Method:
 
     @wraps(method)
     def guarded(self: OptimizerBase, *args: Any, **kwargs: Any) -> Any:
-        device = self._survey.device
+        device = self._inventory.device
         with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
             try:
                 return method(self, *args, **kwargs)
@@ -152,7 +152,7 @@ class OptimizerBase(torch.optim.Optimizer):
             self._declared = PlainSharding(split, tied, model)
             self._followers = optimizers_of(also_steps, OptimizerBase, OptimizerBase._shares_step)
             if overlap_backward:
-                self._hooks = BackwardHooks(self._feed_for, self._defers)
+                self._hooks = BackwardHooks(self._queue_for, self._defers)
             self._rank_local = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)
@@ -200,23 +200,23 @@ class OptimizerBase(torch.optim.Optimizer):
             for g, values in enumerate(self._settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
             declared, elsewhere = self._declared, self._tensors_of_followers()
-            survey = ModelInventory(self.param_groups, self._rank_local, group, declared, elsewhere)
-            for p in survey.entries:
+            inventory = ModelInventory(self.param_groups, self._rank_local, group, declared, elsewhere)
+            for p in inventory.entries:
                 p.gradient_name = self._gradient_name
-            if self._options["delay"] and survey.local:
+            if self._options["delay"] and inventory.local:
                 raise ValueError(
-                    f"delay cannot train the rank-local {listed([p.name for p in survey.local])}, "
+                    f"delay cannot train the rank-local {listed([p.name for p in inventory.local])}, "
                     "whose update would wait for the gradient norm and the decision to skip; "
                     "give them to an optimizer of their own"
                 )
-            expect_backend(group, survey.device)
-            if survey.device.type == "cuda":
+            expect_backend(group, inventory.device)
+            if inventory.device.type == "cuda":
                 expect_kernels()
-            split = (p.tensor for p in survey.synced if p.split_over())
+            split = (p.tensor for p in inventory.synced if p.split_over())
             topology.check_request(ranks_per_node, any(map(is_distributed, split)), group)
-            facts.update(survey.facts())
+            facts.update(inventory.facts())
             parts = ModelParts(group, self._pipeline_group)
-            parts.include((p.tensor for p in survey.synced), declared.split_groups)
+            parts.include((p.tensor for p in inventory.synced), declared.split_groups)
             declared.check_groups(group, parts.pipeline)
             for other in self._followers:
                 expect_joinable(self._as_member(parts), other._as_member(other._replica.parts))
@@ -232,29 +232,29 @@ class OptimizerBase(torch.optim.Optimizer):
         nodes = {"the number of replicas per node": node_size}  # else copies would drift apart
         delayed = {"the first delayed step": first_delayed_step(self._options)}
         expect_agreement(stages, {"max_grad_norm": self.max_grad_norm, **delayed})
-        expect_agreement(declared.split_groups, {**survey.split_facts(), **nodes, **delayed})
+        expect_agreement(declared.split_groups, {**inventory.split_facts(), **nodes, **delayed})
         for tied in declared.tied_groups:
             options = {**self._options, "buckets": self._buckets, **nodes}
-            expect_agreement([tied], {**survey.tied_facts(tied), **options})
+            expect_agreement([tied], {**inventory.tied_facts(tied), **options})
         for other in self._followers:
             other._leader, other._replica.parts.stage = weakref.ref(self), parts.stage
         if (leader := self._led_by()) is not None:
             parts.stage = leader._replica.parts.stage
 
-        displace_others(self._hooks, (p.tensor for p in survey.entries))
-        end_abandoned(group, survey.device)
-        replicas = Communicator(group, survey.device)
-        self._survey, self._node_size = survey, node_size
+        displace_others(self._hooks, (p.tensor for p in inventory.entries))
+        end_abandoned(group, inventory.device)
+        replicas = Communicator(group, inventory.device)
+        self._inventory, self._node_size = inventory, node_size
         private = tail = None
         if self._hooks is not None or self._options["delay"]:
-            private = PrivateGroups(group, self._node_size, survey.device, self._node_options)
+            private = PrivateGroups(group, self._node_size, inventory.device, self._node_options)
         if self._options["delay"]:
-            tail = TailGroups(group, node_size, parts, survey.device, None, self._node_options)
+            tail = TailGroups(group, node_size, parts, inventory.device, None, self._node_options)
         self._groups = self._groups._replace(private=private, tail=tail)
-        own = LocalOptimizer(survey.local, self._rank_local, self._rule, replicas)
+        own = LocalOptimizer(inventory.local, self._rank_local, self._rule, replicas)
         self._start(replicas, parts, own, placeholders=False)
-        job = torch.tensor(random_id(), device=survey.device)
-        replicas.broadcast_all([job, *map(local, survey.others.values())])
+        job = torch.tensor(random_id(), device=inventory.device)
+        replicas.broadcast_all([job, *map(local, inventory.others.values())])
         self._lineage = Lineage.begin(int(job))
         self._node = self._lineage.job, replicas.rank // node_size  # for good
         self._warn_of_ignored_options()
@@ -297,8 +297,8 @@ class OptimizerBase(torch.optim.Optimizer):
         overlap_masks: bool | None,
     ) -> Replica:
         """Collective. It has no engines yet, and the optimizer does not change."""
-        survey = self._survey
-        synced = with_placeholders(survey.entries, survey.synced) if placeholders else survey.synced
+        inventory = self._inventory
+        synced = with_placeholders(inventory.entries, inventory.synced) if placeholders else inventory.synced
         elsewhere = self._tensors_of_followers()
         audited = parts if groups.parts is None else groups.parts.parts
         audit = Audit(replicas, audited, synced, self._rank_local, self._declared, elsewhere)
@@ -316,11 +316,11 @@ class OptimizerBase(torch.optim.Optimizer):
             for second in self._replica.second:
                 sync.add_second(second)
         if self._hooks is not None:
-            sync.feed.observers = self._gradient_observers
+            sync.queue.observers = self._gradient_observers
         self._replica: Replica = sync
         self._audit, self._groups, self._placeholders = sync.audit, groups, placeholders
         own = sync.local
-        self._parameters = [p for p in (*self._survey.synced, *own.parameters) if not p.placeholder]
+        self._parameters = [p for p in (*self._inventory.synced, *own.parameters) if not p.placeholder]
         self._listing = GroupTracker(self.param_groups, sync.parameter_sets, own.parameters)
 
     def _settings(self) -> list[Settings]:
@@ -328,10 +328,10 @@ class OptimizerBase(torch.optim.Optimizer):
 
     def _watch_parameters(self) -> None:
         if self._hooks is not None and not self._hooks.displaced:
-            self._hooks.watch(self._replica.feed)
+            self._hooks.watch(self._replica.queue)
 
     @on_own_device
-    def _feed_for(self, tensor: torch.Tensor) -> GradientQueue | None:
+    def _queue_for(self, tensor: torch.Tensor) -> GradientQueue | None:
         """Begins a step with the first gradient of a backward pass. None leaves it in `grad`."""
         if self._replica.interrupted:
             return None
@@ -344,7 +344,7 @@ class OptimizerBase(torch.optim.Optimizer):
         self._graphs.check()
         self._replica.begin(self._settings(), self._max_norm(), loss_scale.current())
         self._has_state, self._consolidated = True, None
-        return self._replica.feed
+        return self._replica.queue
 
     @on_own_device
     def _defers(self, error: PeerError) -> bool:
@@ -354,9 +354,9 @@ class OptimizerBase(torch.optim.Optimizer):
 
     def _add_gradient(self, tensor: torch.Tensor) -> None:
         """For an integration with a buffer of its own, once that has a parameter's whole gradient."""
-        feed = self._replica.feed if self._replica.in_step else self._feed_for(tensor)
-        if feed is not None and (k := feed.places.get(id(tensor))) is not None:
-            feed.add(k, last=True)
+        queue = self._replica.queue if self._replica.in_step else self._queue_for(tensor)
+        if queue is not None and (k := queue.places.get(id(tensor))) is not None:
+            queue.add(k, last=True)
 
     def _follow_listing(self) -> None:
         if (unknown := self._listing.follow(self.param_groups)) is not None:

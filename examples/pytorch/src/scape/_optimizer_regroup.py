@@ -21,9 +21,9 @@ from ._optimizer_base import OwnGroups, on_own_device
 from ._optimizer_state import OptimizerWithState
 from ._regroup import transfer
 from ._regroup.admission import admit, all_or_none
-from ._regroup.inheritance import Inheritance, SetNotes, options_of
+from ._regroup.leader_settings import LeaderSettings, SetNotes, options_of
 from ._regroup.lineage import Lineage, random_id
-from ._regroup.roster import Application, Claim, Roster
+from ._regroup.roster import JoinRequest, Claim, Roster
 from ._state.format import KEY
 from ._step.delay import TailGroups
 from ._step.private_parts import PrivateParts
@@ -62,7 +62,7 @@ class _Successor:
     replica: Replica
     groups: OwnGroups
     lineage: Lineage
-    inheritance: Inheritance
+    settings: LeaderSettings
     has_state: bool
     made: list[dist.ProcessGroup]
 
@@ -130,13 +130,13 @@ class OptimizerWithRanks(OptimizerWithState):
             raise
 
     def _change_ranks(self, attempt: _Attempt, leave: bool, run: str | None) -> Regrouping:
-        group, device, obstacle = attempt.group, self._survey.device, self._obstacle()
-        if obstacle is None:
+        group, device, refusal = attempt.group, self._inventory.device, self._refusal()
+        if refusal is None:
             self._come_to_rest()
         for parameter_set in self._replica.parameter_sets:
             parameter_set.table.keep_forms()
         facts = {**self._shared_facts(), "the name of the run": run}
-        own = self._application(leave, obstacle, digest(facts))
+        own = self._join_request(leave, refusal, digest(facts))
         roster = admit(group, self._replica.parts, own, facts, attempt.give_up)
         comm = Communicator(group, device)
         if comm.rank in roster.refused:
@@ -170,8 +170,8 @@ class OptimizerWithRanks(OptimizerWithState):
             raise TypeError(f"scape: process_group is {group!r}, expected a group with this rank")
         if not isinstance(leave, bool):
             raise TypeError(f"scape: leave is {leave!r}, expected True or False")
-        expect_backend(group, self._survey.device)
-        expect_no_capture(self._survey.device)
+        expect_backend(group, self._inventory.device)
+        expect_no_capture(self._inventory.device)
         replica = self._replica
         if replica.has_left:
             return group
@@ -190,7 +190,7 @@ class OptimizerWithRanks(OptimizerWithState):
             )
         return group
 
-    def _obstacle(self) -> str | None:
+    def _refusal(self) -> str | None:
         """What regroup cannot do for this optimizer."""
         if self._shares_step():
             return "optimizers that share a step by also_steps cannot regroup"
@@ -201,7 +201,7 @@ class OptimizerWithRanks(OptimizerWithState):
         if (unknown := self._listing.follow(self.param_groups)) is not None:
             return f"{unknown} is new, or has another shape, dtype or sharding"
         spans = self._replica.parts.spans
-        if name := next((p.name for p in self._survey.synced if spans(p.tensor)), None):
+        if name := next((p.name for p in self._inventory.synced if spans(p.tensor)), None):
             return (
                 f"the device mesh of parameter '{name}' spans the replicas, and cannot change; "
                 "shard over a mesh of one replica"
@@ -238,46 +238,46 @@ class OptimizerWithRanks(OptimizerWithState):
         facts = {**self._option_facts(), "the number of replicas per node": self._node_size}
         facts["the number of parameter groups"] = len(self.param_groups)
         facts["the place within its replica"] = self._replica.parts.position()
-        facts.update(self._survey.facts())
+        facts.update(self._inventory.facts())
         synced = (p for each in self._replica.parameter_sets for p in each.parameters)
         for i, p in enumerate(p for p in synced if not p.placeholder):
             where = f"in group {p.group}" if p.listed else "in no group"
             facts[f"parameter '{p.saved_name}'"] = f"number {i} of the layout, {where}"
         return facts
 
-    def _application(self, leave: bool, obstacle: str | None, facts: bytes) -> Application:
+    def _join_request(self, leave: bool, refusal: str | None, facts: bytes) -> JoinRequest:
         replica, size = self._replica, self._node_size
-        options = [] if obstacle else [*map(options_of, self.param_groups)]
+        options = [] if refusal else [*map(options_of, self.param_groups)]
         sets = [*map(SetNotes.of, replica.parameter_sets)]
-        own = Inheritance(options, self.max_grad_norm, self._placeholders, sets)
+        own = LeaderSettings(options, self.max_grad_norm, self._placeholders, sets)
         states = [(replica, self._lineage, own)] if self._has_state else []
         if (pending := self._pending) is not None:
-            states.append((pending.replica, pending.lineage, pending.inheritance))
+            states.append((pending.replica, pending.lineage, pending.settings))
         claims = [
             Claim(
-                lineage, each.comm.rank, each.comm.size, *((0, 0) if obstacle else each.progress())
+                lineage, each.comm.rank, each.comm.size, *((0, 0) if refusal else each.progress())
             )
             for each, lineage, _ in states
         ]
-        return Application(
+        return JoinRequest(
             nonce=random_id(),
             node=self._node,
             position=replica.replicas.rank % size,
             node_size=size,
             leaves=leave,
             has_failed=replica.has_failed,
-            obstacle=obstacle,
+            refusal=refusal,
             facts=facts,
             is_new=not self._has_state,
             claims=claims,
-            inheritances=[inheritance for _, _, inheritance in states] or [own],
+            settings=[settings for _, _, settings in states] or [own],
         )
 
     def _hand_over(
         self, attempt: _Attempt, roster: Roster, comm: Communicator, contributes: bool
     ) -> tuple[_Successor | None, list[int], int]:
         """Collective among the admitted. Also returns the lost ranks and the bytes received."""
-        parts, device, first = self._replica.parts, self._survey.device, roster.staying[0]
+        parts, device, first = self._replica.parts, self._inventory.device, roster.staying[0]
         stays = comm.rank in roster.staying
         # Only here are all ranks of the replica sure to be in the same place.
         copies = [PrivateParts(parts, device) for _ in range(stays * (1 + self._options["delay"]))]
@@ -311,7 +311,7 @@ class OptimizerWithRanks(OptimizerWithState):
         self, attempt: _Attempt, roster: Roster, comm: Communicator, copies: list[PrivateParts]
     ) -> _Successor:
         """Collective among those who stay. Its engines are fresh."""
-        device, size, old = self._survey.device, self._node_size, self._replica
+        device, size, old = self._inventory.device, self._node_size, self._replica
         group = attempt.subgroup(roster.staying, device)
         made = [*attempt.made]
         _signal(comm, sorted(roster.refused) if comm.rank == roster.staying[0] else [])
@@ -331,24 +331,24 @@ class OptimizerWithRanks(OptimizerWithState):
             )
             overlap_masks = is_safe and size == 1 and not parts.groups
 
-        inheritance = roster.inheritance(old.replicas.rank % size)
+        settings = roster.settings(old.replicas.rank % size)
         groups, replicas = OwnGroups(private, tail, copies[0]), Communicator(group, device)
-        how = groups, inheritance.placeholders, overlap_masks
+        how = groups, settings.placeholders, overlap_masks
         attempt.replica = replica = self._make_replica(replicas, parts, old.local, *how)
-        options = {**self._options, "max_norm": inheritance.max_grad_norm or 0.0}
-        options["keep_weight_residual"] = any(n.weight_residual_kept for n in inheritance.sets)
+        options = {**self._options, "max_norm": settings.max_grad_norm or 0.0}
+        options["keep_weight_residual"] = any(n.weight_residual_kept for n in settings.sets)
         density = self._options["density"]
         replica.start_engines(
-            options, [settings_of(each, density) for each in inheritance.merged(self.param_groups)]
+            options, [settings_of(each, density) for each in settings.merged(self.param_groups)]
         )
         has_state = roster.claim is not None
-        return _Successor(replica, groups, roster.lineage(), inheritance, has_state, made)
+        return _Successor(replica, groups, roster.lineage(), settings, has_state, made)
 
     def _move(
         self, attempt: _Attempt, roster: Roster, new: _Successor | None, old: Replica | None
     ) -> tuple[list[int], int]:
         """Collective among the movers at this rank's position in their nodes."""
-        device, size = self._survey.device, self._node_size
+        device, size = self._inventory.device, self._node_size
         position = self._replica.replicas.rank % size
         if new is None and old is None:
             return [], 0
@@ -360,7 +360,7 @@ class OptimizerWithRanks(OptimizerWithState):
         lost: list[int] = []
         received, replica = 0, None if new is None else new.replica
         if roster.claim is not None:
-            notes = roster.inheritance(position).sets
+            notes = roster.settings(position).sets
             comm = Communicator(group, device)
             lost, received = transfer.move_replica(comm, replica, old, roster.claim, notes)
         elif replica is not None:
@@ -371,7 +371,7 @@ class OptimizerWithRanks(OptimizerWithState):
         tensors = dict(named_tensors(self._rank_local.model))
         untrained = {
             name: tensors.get(name, tensor)
-            for name, tensor in self._survey.others.items()
+            for name, tensor in self._inventory.others.items()
             if roster.has_newcomers or not isinstance(tensor, torch.nn.Parameter)
         }
         if untrained:
@@ -386,11 +386,11 @@ class OptimizerWithRanks(OptimizerWithState):
         _release([made for made in self._made_groups if made is not group])
         self._made_groups, self._process_group = (*kept, *new.made), group
         self._lineage, self._pending, self._has_state = new.lineage, None, new.has_state
-        new.inheritance.set_options(self.param_groups)
-        self.max_grad_norm = new.inheritance.max_grad_norm
+        new.settings.set_options(self.param_groups)
+        self.max_grad_norm = new.settings.max_grad_norm
         replica.audit.succeed(self._audit, replica.calls)
         replica.local.use(replica.replicas)
-        self._use(replica, new.groups, new.inheritance.placeholders)
+        self._use(replica, new.groups, new.settings.placeholders)
         self.state.update(
             {p.tensor: {KEY: 0} for p in self._parameters if not self.state.get(p.tensor)}
         )

@@ -126,9 +126,9 @@ class OptimizerWithState(OptimizerBase):
             return
         self._follow_changes()
         before, sync = dict(vars(self)), self._replica
-        if self._survey.has_unsynced_entries():
+        if self._inventory.has_unsynced_entries():
             first = state_dict[0] if isinstance(state_dict, list) and state_dict else state_dict
-            placeholders = has_placeholders(first, len(self._survey.entries))
+            placeholders = has_placeholders(first, len(self._inventory.entries))
             expect_agreement([sync.replicas.group], {"the state's layout": int(placeholders)})
             if placeholders != self._placeholders:
                 self._start(sync.replicas, sync.parts, sync.local, placeholders)
@@ -170,7 +170,7 @@ class OptimizerWithState(OptimizerBase):
         for group, options in zip(groups, loaded):
             group.update(options)
         # `step` does not count for rank-local parameters, whose moments a rebuild would lose.
-        self._has_state = self._has_state or saved.step > 0 or bool(self._survey.local)
+        self._has_state = self._has_state or saved.step > 0 or bool(self._inventory.local)
         self._removed_entries = 0
         self._audit.restart()
 

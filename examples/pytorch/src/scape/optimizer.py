@@ -224,7 +224,7 @@ class SparseOptimizer(OptimizerWithRanks):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
         in_step = self._replica.in_step and not self._replica.interrupted
-        if self._hooks is not None and in_step and not self._replica.feed.is_abandoned():
+        if self._hooks is not None and in_step and not self._replica.queue.is_abandoned():
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
         for other in self._followers:
@@ -253,7 +253,7 @@ class SparseOptimizer(OptimizerWithRanks):
         self._replica.expect_working()
         optimizers = [opt for opt in (self, *self._followers) if opt._replica.in_flight]
         for optimizer in optimizers:
-            expect_no_capture(self._survey.device)
+            expect_no_capture(self._inventory.device)
             optimizer._replica.settle("deliver()")
             optimizer._follow_listing()
             for parameter_set in optimizer._replica.parameter_sets:
@@ -279,7 +279,7 @@ class SparseOptimizer(OptimizerWithRanks):
             raise RuntimeError(
                 "scape: this optimizer is in another one's also_steps; call flush() of that one"
             )
-        expect_no_capture(self._survey.device)
+        expect_no_capture(self._inventory.device)
         optimizers = [self, *self._followers]
         for optimizer in optimizers:
             optimizer._replica.settle("flush()")
@@ -336,7 +336,7 @@ class SparseOptimizer(OptimizerWithRanks):
 
     def _request_step(self, scaled: bool, lr_scale: float) -> Request:
         self._replica.expect_working()
-        expect_no_capture(self._survey.device)
+        expect_no_capture(self._inventory.device)
         self._replace_overwrite_warning(None)
         self._follow_changes()
         self._listing.expect_frozen()
@@ -356,8 +356,8 @@ class SparseOptimizer(OptimizerWithRanks):
                 "only one can take their gradients; step that one"
             )
         self._hooks.end_passes()
-        self._replica.feed.expect_usable()
-        if scaled and self._replica.in_step and self._replica.feed.scale is None:
+        self._replica.queue.expect_usable()
+        if scaled and self._replica.in_step and self._replica.queue.scale is None:
             raise RuntimeError(
                 "scape: overlap_backward needs the loss scale during the backward pass; use "
                 "scape.GradScaler, and call backward() on what its scale() returns"

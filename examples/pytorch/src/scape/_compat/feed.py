@@ -45,16 +45,16 @@ class _ObservedFeed:
     """A Feed as the queue that today's hooks expect."""
 
     def __init__(self, feed: Feed, observers: list[Observer]) -> None:
-        self._feed, self._observers = feed, observers
+        self._queue, self._observers = feed, observers
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._feed, name)
+        return getattr(self._queue, name)
 
     def add(self, k: int, last: bool) -> None:
-        gradient = self._feed.take(k)
+        gradient = self._queue.take(k)
         for observer in self._observers:
-            observer(self._feed.parameters[k], gradient)
-        self._feed.add(k, gradient, last)
+            observer(self._queue.parameters[k], gradient)
+        self._queue.add(k, gradient, last)
 
     def add_fresh(self, k: int, tensor: torch.Tensor, gradient: torch.Tensor, last: bool) -> None:
         self.add(k, last)
@@ -68,15 +68,15 @@ class BackwardHooks(backward.BackwardHooks):
         self._plain_feed_for, self.observers = weakref.WeakMethod(feed_for), observers
 
     def watch(self, parameters: Iterable[Parameter]) -> None:  # type: ignore[override]
-        feed = self._feed
+        feed = self._queue
         try:
             super().watch(cast(GradientQueue, SimpleNamespace(parameters=parameters)))
         finally:
-            self._feed = feed
+            self._queue = feed
 
     def end_step(self) -> None:
         self.end_passes()
-        self._feed = None
+        self._queue = None
 
     def has_taken(self, tensors: Iterable[torch.Tensor] | int) -> bool:
         """Whether one of the tensors is a parameter of a step that has begun. Today's guards ask

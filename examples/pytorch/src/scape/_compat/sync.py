@@ -43,8 +43,12 @@ class Sync(Replica):
         super().__init__(parameters, local, replicas, parts, audit, *how, private is not None, None)
         for each in self.parameter_sets:
             each.__class__ = Bucket
-        if self.feed is not None:
-            self.feed = Feed(self.parameter_sets, self.feed.parameters, private)
+        if self.queue is not None:
+            self.queue = Feed(self.parameter_sets, self.queue.parameters, private)
+
+    @property
+    def feed(self) -> Any:
+        return self.queue
 
     @property
     def buckets(self) -> list[ParameterSet]:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from .._comm.collectives import objects_of
 from .._comm.communicator import PeerError
 from .._model.parallel import ModelParts
-from .roster import Application, Roster, obstacles, reference
+from .roster import JoinRequest, Roster, refusals, reference
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ def _difference(own: Mapping[str, str], theirs: Mapping[str, str], rank: int) ->
 def admit(
     group: dist.ProcessGroup,
     parts: ModelParts,
-    own: Application,
+    own: JoinRequest,
     facts: Mapping[str, Any],
     give_up: Callable[[], None],
 ) -> Roster:
@@ -63,7 +63,7 @@ def admit(
     own = own.merged(within_replica(parts, own))
     with all_or_none(parts, give_up):
         every = objects_of(group, own)
-        refused = obstacles(every)
+        refused = refusals(every)
         if (model := reference(every, refused)) is not None:
             unlike = [r for r, each in enumerate(every) if each.facts != every[model].facts]
             if unlike := [rank for rank in unlike if rank not in refused]:

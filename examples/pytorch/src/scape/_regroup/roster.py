@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from .. import _core
-from .inheritance import Inheritance
+from .leader_settings import LeaderSettings
 from .lineage import Lineage, derived_id
 
 OF_ANOTHER_RUN = -2  # of choose_states
@@ -35,17 +35,17 @@ class Claim(NamedTuple):
         return furthest._replace(lineage=min(self.lineage, other.lineage, key=lambda x: x.job))
 
 
-class Application(NamedTuple):
+class JoinRequest(NamedTuple):
     """What a rank tells the others.
 
     Attributes:
         nonce: a random id of this call of this replica.
         node: identifies its node for good. `position` is its place among the `node_size` ranks.
-        obstacle: why it cannot take part, if so.
+        refusal: why it cannot take part, if so.
         facts: a digest of what all must share.
         is_new: whether it has neither stepped nor loaded a state.
         claims: its state unless it is new, and then perhaps one that a failed call has made.
-        inheritances: one for each of those, or else one.
+        settings: one for each of those, or else one.
     """
 
     nonce: int
@@ -54,24 +54,24 @@ class Application(NamedTuple):
     node_size: int
     leaves: bool
     has_failed: bool
-    obstacle: str | None
+    refusal: str | None
     facts: bytes
     is_new: bool
     claims: list[Claim]
-    inheritances: list[Inheritance]
+    settings: list[LeaderSettings]
 
-    def merged(self, others: Sequence[Application]) -> Application:
+    def merged(self, others: Sequence[JoinRequest]) -> JoinRequest:
         """With those of all ranks of its replica, so that all their groups decide alike."""
         claims = self.claims
         for other in others:
             claims = [*map(Claim.merged, claims, other.claims)]
-        obstacle = next((other.obstacle for other in others if other.obstacle), None)
+        refusal = next((other.refusal for other in others if other.refusal), None)
         if any(other.leaves != self.leaves for other in others):
-            obstacle = obstacle or "leave differs between the ranks of its replica"
+            refusal = refusal or "leave differs between the ranks of its replica"
         return self._replace(
             nonce=min(other.nonce for other in others),
             has_failed=any(other.has_failed for other in others),
-            obstacle=obstacle,
+            refusal=refusal,
             claims=claims,
         )
 
@@ -84,7 +84,7 @@ class Member(NamedTuple):
     claims: list[Claim]
 
 
-def _members(every: Sequence[Application], refused: Collection[int]) -> list[Member]:
+def _members(every: Sequence[JoinRequest], refused: Collection[int]) -> list[Member]:
     """The whole nodes without a refused rank."""
     found = []
     for first, head in enumerate(every):
@@ -138,9 +138,9 @@ def _loaded_ahead(member: Member, leader: Member) -> int | None:
     return claim.calls if is_ahead and claim.lineage.began_at == claim.calls else None
 
 
-def obstacles(every: Sequence[Application]) -> dict[int, str]:
+def refusals(every: Sequence[JoinRequest]) -> dict[int, str]:
     """Why ranks cannot take part, whatever the others have."""
-    found = {rank: each.obstacle for rank, each in enumerate(every) if each.obstacle}
+    found = {rank: each.refusal for rank, each in enumerate(every) if each.refusal}
     nodes = {rank: member.ranks for member in _members(every, ()) for rank in member.ranks}
     for rank, each in enumerate(every):
         if rank not in nodes:
@@ -154,7 +154,7 @@ def obstacles(every: Sequence[Application]) -> dict[int, str]:
     return found
 
 
-def reference(every: Sequence[Application], refused: Collection[int]) -> int | None:
+def reference(every: Sequence[JoinRequest], refused: Collection[int]) -> int | None:
     """The rank whose model and options count: the leader of a run, or else one of the most."""
     members = _members(every, refused)
     if _running(members):
@@ -174,7 +174,7 @@ class Roster:
         claim: the leader's, or None if nobody has a state.
     """
 
-    def __init__(self, every: Sequence[Application], refused: dict[int, str]) -> None:
+    def __init__(self, every: Sequence[JoinRequest], refused: dict[int, str]) -> None:
         self.every, self.refused = every, dict(refused)
         members = _members(every, refused)
         leader, chosen = _choose(members) if members else (-1, [])
@@ -229,10 +229,10 @@ class Roster:
         jobs = [claim.lineage.job for claim in self.every[rank].claims]
         return jobs.index(self._given[rank]) if rank in self._given else None
 
-    def inheritance(self, position: int) -> Inheritance:
+    def settings(self, position: int) -> LeaderSettings:
         """For the ranks at this position in their nodes."""
         source = self.leader + position
-        return self.every[source].inheritances[self.contribution(source) or 0]
+        return self.every[source].settings[self.contribution(source) or 0]
 
     def lineage(self) -> Lineage:
         """Of the new state."""

@@ -18,7 +18,7 @@ from .._model.storage import absence
 from .._model.tensor_table import elements
 from .._step.audit import fingerprint
 from .._step.replica import Replica
-from .inheritance import SetNotes
+from .leader_settings import SetNotes
 from .roster import Claim
 
 

@@ -43,7 +43,7 @@ def restore_delay(
         delay.sent.copy_(delay.sent.new_tensor(sent))
         delay.delivered.copy_(delay.sent.new_tensor(delivered))
         delay.overflowed = torch.full_like(delay.overflowed, notes.get("overflowed", False))
-        delay.skipped, delay.control = torch.zeros_like(delay.skipped), None
+        delay.skipped, delay.agreement = torch.zeros_like(delay.skipped), None
 
 
 def expect_delivered(replica: Replica, what: str) -> None:

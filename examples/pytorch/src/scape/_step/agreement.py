@@ -23,7 +23,7 @@ class StepAgreement:
         message: what is all-reduced, in place.
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
         moves: likewise, 1 unless it is frozen or its learning rate is 0.
-        wish: 1 if a rank wants other members. Empty for an optimizer that has never regrouped.
+        change_request: 1 if a rank wants other members. Empty for an optimizer that has never regrouped.
     """
 
     def __init__(
@@ -33,14 +33,19 @@ class StepAgreement:
         scalars: tuple[float, int],
         groups: Sequence[Settings],
         device: torch.device,
-        wish: Sequence[bool] = (),
+        change_request: Sequence[bool] = (),
     ) -> None:
         values = array("f", [*scalars, *(x for group in groups for x in group)]).tobytes()
-        data = bytearray([*used, *moves]) + values + values.translate(_COMPLEMENT) + bytes(wish)
+        data = (
+            bytearray([*used, *moves])
+            + values
+            + values.translate(_COMPLEMENT)
+            + bytes(change_request)
+        )
         self.message = torch.frombuffer(data, dtype=torch.uint8).to(device, non_blocking=True)
-        sizes = [len(used), len(moves), len(values), len(values), len(wish)]
-        self.used, self.moves, self._largest, self._complement, self.wish = self.message.split(
-            sizes
+        sizes = [len(used), len(moves), len(values), len(values), len(change_request)]
+        self.used, self.moves, self._largest, self._complement, self.change_request = (
+            self.message.split(sizes)
         )
 
     def differences(self) -> torch.Tensor:

@@ -35,15 +35,15 @@ class BackwardHooks:
 
     def __init__(
         self,
-        feed_for: Callable[[torch.Tensor], GradientQueue | None],
+        queue_for: Callable[[torch.Tensor], GradientQueue | None],
         defers: Callable[[PeerError], bool] | None = None,
     ) -> None:
-        """The optimizer's method `feed_for` begins a step if necessary, or declines a gradient. Its
+        """The optimizer's method `queue_for` begins a step if necessary, or declines a gradient. Its
         method `defers` hears of a failure, and returns whether the step raises it instead."""
-        self._feed_for = weakref.WeakMethod(feed_for)
+        self._queue_for = weakref.WeakMethod(queue_for)
         self._defers = None if defers is None else weakref.WeakMethod(defers)
         self.accumulating, self.displaced = 0, False
-        self._feed: GradientQueue | None = None
+        self._queue: GradientQueue | None = None
         # Tensors are known by their ids, which are faster than their hashes.
         self._hooked: dict[int, tuple[torch.Tensor, RemovableHandle]] = {}
         # Learned from earlier passes.
@@ -58,59 +58,59 @@ class BackwardHooks:
         self._tasks: set[int] = set()
         self._on_nodes: list[RemovableHandle] = []
         weakref.finalize(self, _remove, self._hooked)
-        torch_guards.takers.add(self)
+        torch_guards.consumers.add(self)
         torch_guards.install()
         reentrant.watch_functions()
 
-    def watch(self, feed: GradientQueue) -> None:
+    def watch(self, queue: GradientQueue) -> None:
         """Hooks the parameters whose gradients autograd accumulates, unless they have a hook."""
-        self._feed = feed
-        for p in feed.parameters:
+        self._queue = queue
+        for p in queue.parameters:
             tensor = p.tensor
             if id(tensor) in self._hooked or p.gradient_name != "grad":
                 continue
             if p.listed and tensor.requires_grad:
-                torch_guards.taker_of.pop(id(tensor), None)
+                torch_guards.consumer_of.pop(id(tensor), None)
                 hook = functools.partial(_on_gradient, weakref.ref(self))
                 self._hooked[id(tensor)] = tensor, tensor.register_post_accumulate_grad_hook(hook)
-                torch_guards.taker_of[id(tensor)] = self
+                torch_guards.consumer_of[id(tensor)] = self
                 torch_guards.watch_grad(type(tensor))
 
     def end_passes(self) -> None:
         """Call it before a step. A pass that is still open has failed where no guard saw it."""
-        if self._tasks and self._feed is not None and torch._C._current_graph_task_id() < 0:
-            self._feed.abandon("a backward pass ended early")
+        if self._tasks and self._queue is not None and torch._C._current_graph_task_id() < 0:
+            self._queue.abandon("a backward pass ended early")
         self._forget_pass()
 
     def displace(self) -> None:
         self.displaced = True
-        if self._feed is not None:
-            self._feed.abandon("a newer optimizer has parameters of this one")
+        if self._queue is not None:
+            self._queue.abandon("a newer optimizer has parameters of this one")
         self._forget_pass()
         for key in self._hooked:
-            torch_guards.taker_of.pop(key, None)
+            torch_guards.consumer_of.pop(key, None)
         _remove(self._hooked)
 
     # _torch_guards calls these.
 
     def is_in_step(self, key: int) -> bool:
         """Whether the tensor is a parameter of a step that has begun."""
-        return self._feed is not None and self._feed.in_step and key in self._feed.places
+        return self._queue is not None and self._queue.in_step and key in self._queue.places
 
     def has_taken(self, key: int) -> bool:
-        return self._feed is not None and self._feed.has_taken(key)
+        return self._queue is not None and self._queue.has_taken(key)
 
     def on_cleared(self, key: int, to_none: bool, call: str) -> None:
-        if self._feed is not None:
-            self._feed.clear(key, to_none, call)
+        if self._queue is not None:
+            self._queue.clear(key, to_none, call)
 
     def on_replaced(self, key: int) -> None:
-        if self._feed is not None and self._feed.has_part_of(key):  # else step() refuses it
-            self._feed.clear(key, False, "an assignment to grad")
+        if self._queue is not None and self._queue.has_part_of(key):  # else step() refuses it
+            self._queue.clear(key, False, "an assignment to grad")
 
     def register_before_own(self, key: int, register: Callable[[], Any]) -> Any:
         """A script's hooks come first, as they do before DistributedDataParallel's."""
-        if self._feed is not None and self._feed.has_part_of(key):
+        if self._queue is not None and self._queue.has_part_of(key):
             raise RuntimeError(
                 "scape: with overlap_backward, this hook would not see the micro-batches that have "
                 "run; register it before the step's first backward pass"
@@ -121,51 +121,51 @@ class BackwardHooks:
         return handle
 
     def gradients_taken(self) -> int:
-        return 0 if self._feed is None else self._feed.count
+        return 0 if self._queue is None else self._queue.count
 
     def on_finished_pass(self) -> None:
         if self._tasks:
             self._end_pass()
 
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
-        if self._feed is not None and self._feed.count != taken_before:
+        if self._queue is not None and self._queue.count != taken_before:
             text = str(error).partition("\n")[0]
-            self._feed.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
+            self._queue.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
         if torch._C._current_graph_task_id() < 0:
             self._forget_pass()
 
     # The backward pass runs these.
 
     def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
-        feed, key = self._feed, id(tensor)
+        queue, key = self._queue, id(tensor)
         keeps = len(tensor._post_accumulate_grad_hooks) > 1  # other hooks expect the sum so far
         if keeps and self.accumulating and not self.has_taken(key):
             return
-        if feed is None or not feed.in_step:
-            if (feed_for := self._feed_for()) is None or (feed := feed_for(tensor)) is None:
+        if queue is None or not queue.in_step:
+            if (queue_for := self._queue_for()) is None or (queue := queue_for(tensor)) is None:
                 return
-            self._feed = feed
-        if (k := feed.places.get(key)) is None:
+            self._queue = queue
+        if (k := queue.places.get(key)) is None:
             return
-        if feed.closed[k] or not self._counts:
-            self._expect_welcome(feed, k)
-            self._begin_pass(feed)
+        if queue.closed[k] or not self._counts:
+            self._expect_welcome(queue, k)
+            self._begin_pass(queue)
         if torch._C._current_graph_task_id() not in self._tasks:
             self._await_end()
         self._counts[key] = self._counts.get(key, 0) + 1
         last = not self.accumulating and self._sends_early and self._most.get(key) == 1
         if not (keeps or tensor._backward_hooks):
-            feed.add_fresh(k, tensor, gradient, last)
+            queue.add_fresh(k, tensor, gradient, last)
         elif last or not keeps:
-            feed.add(k, last)
+            queue.add(k, last)
 
-    def _expect_welcome(self, feed: GradientQueue, k: int) -> None:
-        p = feed.parameters[k]
+    def _expect_welcome(self, queue: GradientQueue, k: int) -> None:
+        p = queue.parameters[k]
         try:
-            feed.expect_usable()
-            if feed.closed[k]:
+            queue.expect_usable()
+            if queue.closed[k]:
                 raise RuntimeError(self._too_late(p))
-            if (loss_scale.current() is None) != (feed.scale is None):
+            if (loss_scale.current() is None) != (queue.scale is None):
                 raise RuntimeError(
                     "scape: with overlap_backward, GradScaler must scale all backward passes of a "
                     "step or none"
@@ -187,11 +187,11 @@ class BackwardHooks:
             f"another has taken its place. {CANNOT_DROP}"
         )
 
-    def _begin_pass(self, feed: GradientQueue) -> None:
+    def _begin_pass(self, queue: GradientQueue) -> None:
         self._pending = reentrant.pending()
         self._sends_early = reentrant.suspects(self._pending) in self._graphs
         if not self.accumulating:  # or what gets no gradient would hold back all earlier buckets
-            feed.close([k for k, p in enumerate(feed.parameters) if self._gets_none(p)])
+            queue.close([k for k, p in enumerate(queue.parameters) if self._gets_none(p)])
 
     def _gets_none(self, p: Parameter) -> bool:
         tensor = p.tensor
@@ -227,19 +227,19 @@ class BackwardHooks:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _end_pass(self) -> None:
-        feed, counts = self._feed, self._counts
+        queue, counts = self._queue, self._counts
         self._forget_pass()
-        if feed is None or not feed.in_step:
+        if queue is None or not queue.in_step:
             return
         self._graphs.add(reentrant.suspects(self._pending))
-        if len(counts) < len(feed.places):
-            self._absent.update(feed.places.keys() - counts.keys())
+        if len(counts) < len(queue.places):
+            self._absent.update(queue.places.keys() - counts.keys())
         for key, count in () if counts == self._most else counts.items():
             self._most[key] = max(self._most.get(key, 0), count)
         try:
-            if not (self.accumulating or all(feed.closed)):
-                self._close_all(feed)
-            feed.end_backward()
+            if not (self.accumulating or all(queue.closed)):
+                self._close_all(queue)
+            queue.end_backward()
         except PeerError as error:
             if not self._is_deferred(error):
                 raise
@@ -248,11 +248,11 @@ class BackwardHooks:
         defers = None if self._defers is None else self._defers()
         return defers is not None and defers(error)
 
-    def _close_all(self, feed: GradientQueue) -> None:
-        for k in reversed(feed.places.values()):
-            if not feed.closed[k] and feed.parameters[k].tensor.grad is not None:
-                feed.add(k, last=False)
-        feed.close([k for k, p in enumerate(feed.parameters) if p.tied is None])
+    def _close_all(self, queue: GradientQueue) -> None:
+        for k in reversed(queue.places.values()):
+            if not queue.closed[k] and queue.parameters[k].tensor.grad is not None:
+                queue.add(k, last=False)
+        queue.close([k for k, p in enumerate(queue.parameters) if p.tied is None])
 
     def _forget_pass(self) -> None:
         for handle in self._on_nodes:
@@ -283,10 +283,10 @@ def _remove(hooked: dict[int, tuple[torch.Tensor, RemovableHandle]]) -> None:
 def displace_others(own: BackwardHooks | None, tensors: Iterable[torch.Tensor]) -> None:
     """An earlier optimizer of these parameters would take the gradients of a new one."""
     for tensor in tensors:
-        hooks = torch_guards.taker_of.get(id(tensor))
+        hooks = torch_guards.consumer_of.get(id(tensor))
         if isinstance(hooks, BackwardHooks) and hooks is not own:
             hooks.displace()
 
 
 def any_hooks() -> bool:
-    return bool(torch_guards.takers)
+    return bool(torch_guards.consumers)

@@ -43,7 +43,7 @@ class CompiledGraphs:
         self._tensors = {id(p.tensor): p.tensor for b in parameter_sets for p in b.parameters}
         self._buckets = max((b.engine.buckets for b in parameter_sets), default=0)
         self._checks, self._warned = 0, False
-        self._obstacle = ""  # to the last cut
+        self._refusal = ""  # to the last cut
         self._older: weakref.WeakSet[Any] = weakref.WeakSet()  # nodes, as of a loss that was kept
         for earlier in list(_all):
             if not self._tensors.keys().isdisjoint(earlier._tensors):
@@ -74,7 +74,7 @@ class CompiledGraphs:
     def _cause(self) -> str:
         if not _extend_dynamo():
             return f"scape cannot cut the graphs of torch {torch.__version__}"
-        return self._obstacle or (
+        return self._refusal or (
             "If the model has run compiled before this optimizer was made, call "
             "torch.compiler.reset() after making it"
         )
@@ -157,9 +157,9 @@ def _compile(
     if not needs or not _has_backward(graph):
         return backend(graph, inputs)
 
-    compiled, obstacle = None, "Dynamo found no place to cut the graph"
+    compiled, refusal = None, "Dynamo found no place to cut the graph"
     if (mode := getattr(torch._dynamo.config, "optimize_ddp", True)) not in (True, "ddp_optimizer"):
-        obstacle = f"The graph was not cut because torch._dynamo.config.optimize_ddp is {mode!r}"
+        refusal = f"The graph was not cut because torch._dynamo.config.optimize_ddp is {mode!r}"
     else:
         size = sum(p.nbytes for p in parameters if _is_trained_matrix(p)) / max(needs.values())
         try:
@@ -168,9 +168,9 @@ def _compile(
             raise  # the backend's requests to Dynamo
         except Exception as error:  # a fault of the model or the backend comes again below
             text = str(error).partition("\n")[0]
-            obstacle = f"Dynamo failed to cut the graph ({type(error).__name__}: {text})"
+            refusal = f"Dynamo failed to cut the graph ({type(error).__name__}: {text})"
     for each in needs:
-        each._checks, each._obstacle = _CHECKED_STEPS, obstacle
+        each._checks, each._refusal = _CHECKED_STEPS, refusal
     return backend(graph, inputs) if compiled is None else compiled
 
 

@@ -62,7 +62,7 @@ class TailGroups:
     """Copies of the groups that the model, the node or the engines use while a tail runs.
 
     Attributes:
-        replicas: `between` carries the control messages, and `within` the tail's sums in a node.
+        replicas: `between` carries the agreement messages, and `within` the tail's sums in a node.
         parts: for the tail's sums over the parts of the model.
         all: every copy.
     """
@@ -89,7 +89,7 @@ class Delay:
 
     Attributes:
         worker: runs the tails. Optimizers that share a step use the first one's.
-        control: of the step in flight.
+        agreement: of the step in flight.
         has_arrived: whether the tail of the step in flight has ended, without an error.
         sent: the outcome of the last delayed step, once its tail has ended.
         delivered: the outcome of the last step whose changes are in the weights.
@@ -105,7 +105,7 @@ class Delay:
         if isinstance(self.worker, ThreadWorker):
             _on_threads.add(self.worker)
             _end_tails_before_groups()
-        self.control: StepAgreement | None = None
+        self.agreement: StepAgreement | None = None
         self.has_arrived = False
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)

@@ -304,29 +304,29 @@ class GradientQueue:
 
     def _follow_densities(self, settings: Sequence[Settings]) -> None:
         """Densities decide the sizes of messages, so they change only if all ranks agree."""
-        control = StepAgreement([], [], (0, 0), settings, self._device)
+        agreement = StepAgreement([], [], (0, 0), settings, self._device)
         if self._delay is None:
             comm = self._comm
-            self.worker.submit(partial(self._compare, control), [control.message])
+            self.worker.submit(partial(self._compare, agreement), [agreement.message])
         else:
-            comm = self._delay.start_maximum(control.message)
+            comm = self._delay.start_maximum(agreement.message)
         if changed := [b for b in self._parameter_sets if b.has_other_densities(settings)]:
             self.worker.wait()
             if self._delay is not None:
                 self._delay.worker.wait()
             comm.wait()
-            if all(option != "density" for option, _ in differing(control.differences())):
+            if all(option != "density" for option, _ in differing(agreement.differences())):
                 for parameter_set in changed:
                     parameter_set.engine.set_spans(parameter_set.spans(settings))
 
     # The worker runs these.
 
-    def _compare(self, control: StepAgreement) -> None:
-        self._parameter_sets[0].comm.received = self._comm.bytes_of_maximum(control.message)
+    def _compare(self, agreement: StepAgreement) -> None:
+        self._parameter_sets[0].comm.received = self._comm.bytes_of_maximum(agreement.message)
         for parameter_set in self._parameter_sets[1:]:
             parameter_set.comm.received = 0
         with explain_errors():
-            self._comm.any_rank(control.message)
+            self._comm.any_rank(agreement.message)
 
     def _begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
         for parameter_set in self._parameter_sets:

@@ -60,8 +60,8 @@ class Replica:
     """Its constructor, start(), begin(), set_ramp_steps() and any_rank() are collective.
 
     Attributes:
-        feed: gives the engines their gradients, if they have buckets.
-        comm: the first bucket's, which also carries the control message.
+        queue: gives the engines their gradients, if they have buckets.
+        comm: the first bucket's, which also carries the agreement message.
         calls: the steps taken or skipped, as the engines count them.
         interrupted: whether it has ended, after which the state can only be saved or moved.
         has_failed, has_left: whether that was by a failure, or by regroup(leave=True).
@@ -117,10 +117,10 @@ class Replica:
             for members in sort_into_buckets(parameters, order)
         ]
         self.delay = None if tail_groups is None else Delay(tail_groups, replicas.memory.device)
-        self.feed: GradientQueue | None = None
+        self.queue: GradientQueue | None = None
         if order is not None:
             beside = private if overlap_backward else None
-            self.feed = GradientQueue(self.parameter_sets, order, beside, self.delay)
+            self.queue = GradientQueue(self.parameter_sets, order, beside, self.delay)
         self.comm = self.parameter_sets[0].comm
         self._to_abort: list[dist.ProcessGroup] = []
         if replicas.seals and replicas.checks_waits:
@@ -156,7 +156,7 @@ class Replica:
         if self.within is not None:  # options can be valid for some slices only
             expect_agreement([self.replicas.group], {}, error)
         if (device := self.comm.memory.device).type == "cuda":
-            worker = None if self.feed is None else self.feed.worker
+            worker = None if self.queue is None else self.queue.worker
             stream = torch.cuda.current_stream(device)
             weakref.finalize(self, _release, self.parameter_sets, worker, stream).atexit = False
 
@@ -177,7 +177,7 @@ class Replica:
     @property
     def in_step(self) -> bool:
         """Whether the engines have gradients of a step that is yet to be taken."""
-        return self.feed is not None and self.feed.in_step
+        return self.queue is not None and self.queue.in_step
 
     def settle(self, needs_state: str | None = None) -> None:
         """Waits for the worker; call it before touching an engine. `needs_state` names an
@@ -193,14 +193,14 @@ class Replica:
             raise
 
     def _wait_for_workers(self, needs_state: str | None) -> None:
-        if needs_state and self.feed is not None and self.feed.in_step:
-            self.feed.expect_usable()
+        if needs_state and self.queue is not None and self.queue.in_step:
+            self.queue.expect_usable()
             raise RuntimeError(
                 f"scape: with overlap_backward, {needs_state} is not possible between a backward "
                 "pass and step(), where part of the gradient is on its way; do it after step()"
             )
-        if self.feed is not None:
-            self.feed.worker.wait()
+        if self.queue is not None:
+            self.queue.worker.wait()
         if needs_state:
             self.join()
 
@@ -254,8 +254,8 @@ class Replica:
         is_sound = self.comm.checks_waits or not self.has_failed
         if is_sound:
             close_together(self._own_groups)
-        if self.feed is not None:
-            self.feed.stop()
+        if self.queue is not None:
+            self.queue.stop()
         has_arrived = False
         if delay is not None:
             delay.worker.stop()
@@ -274,13 +274,13 @@ class Replica:
     def _engines(self) -> list[Engine]:
         return [each.engine for each in self.parameter_sets if each.started]
 
-    def wish(self) -> list[bool]:
+    def change_request(self) -> list[bool]:
         """For the step's StepAgreement."""
         return [bool(self.wants_change())] if self.regrouped else []
 
-    def note_agreement(self, control: StepAgreement) -> None:
-        self.audit.note_hyperparameters(control.differences())
-        self.change = control.wish
+    def note_agreement(self, agreement: StepAgreement) -> None:
+        self.audit.note_hyperparameters(agreement.differences())
+        self.change = agreement.change_request
 
     def end_call(self) -> None:
         """Collective within a split replica that has regrouped. If one of its ranks has failed, all
@@ -314,16 +314,16 @@ class Replica:
             delay.note_accounted_for()
             delay.delivered.copy_(delay.sent)
             delay.delivered_bytes = delay.sent_bytes
-            control, delay.control, delay.has_arrived = delay.control, None, False
-            if control is not None:
-                self.note_agreement(control)
+            agreement, delay.agreement, delay.has_arrived = delay.agreement, None, False
+            if agreement is not None:
+                self.note_agreement(agreement)
 
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
     ) -> None:
-        """Lets `feed` take gradients. The step calls it if nothing else has."""
-        if self.feed is not None and not self.feed.in_step:
-            self.feed.begin(settings, max_norm, scale, self.audit.is_next_due())
+        """Lets `queue` take gradients. The step calls it if nothing else has."""
+        if self.queue is not None and not self.queue.in_step:
+            self.queue.begin(settings, max_norm, scale, self.audit.is_next_due())
 
     def set_ramp_steps(self, steps: int) -> None:
         self.settle("a change of the sparsity warm-up")

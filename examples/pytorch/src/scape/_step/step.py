@@ -95,7 +95,7 @@ def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
     """Refuses tensors that are not in memory, before any optimizer of the step has changed."""
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_unchanged()
-        if replica.feed is not None or not alone:  # else collect() comes first, and checks them
+        if replica.queue is not None or not alone:  # else collect() comes first, and checks them
             parameter_set.table.expect_gradients()
     if not flush:
         replica.local.expect_unchanged()
@@ -143,7 +143,7 @@ class _Step:
             max_norm,
             scale,
         )
-        parameter_sets, feed = replica.parameter_sets, replica.feed
+        parameter_sets, queue = replica.parameter_sets, replica.queue
         self._flush, self._others = flush, [] if flush else replica.second
         self._used = self._collect()
         self.engines = [parameter_set.engine for parameter_set in parameter_sets]
@@ -166,40 +166,40 @@ class _Step:
         ]
         others = self._second or replica.local.parameters or replica.parts.groups
         self.shares = bool(others or self._within or len(parameter_sets) > 1 or not alone)
-        self._control = control = StepAgreement(
+        self._agreement = agreement = StepAgreement(
             self._used,
             moves,
             (max_norm, resets),
             settings,
             replica.comm.memory.device,
-            replica.wish(),
+            replica.change_request(),
         )
         if delay is not None:
-            delay.start_maximum(control.message)
+            delay.start_maximum(agreement.message)
         else:  # with buckets the densities are compared already, so it can travel with the norm
-            replica.start_maximum(control.message, defer=feed is not None)
+            replica.start_maximum(agreement.message, defer=queue is not None)
         self._started = replica.delay.take_started() if replica.delay else {}
         replica.comm.received += sum(comm.received for comm in self._started)
-        if feed is None:
-            self._follow_densities(control)
+        if queue is None:
+            self._follow_densities(agreement)
             self._announce_flush()
         else:
-            feed.in_step = False
+            queue.in_step = False
         for parameter_set in parameter_sets:
             parameter_set.set_arguments(settings, scale)
             parameter_set.check(may_send=not self.shares)
-            if feed is not None and delay is None:
+            if queue is not None and delay is None:
                 parameter_set.reduce()  # with buckets, only this tells whether the step is skipped
         if delay is None:
-            self._wait_for_control()  # a rank alone did not
-            replica.note_agreement(control)
+            self._wait_for_agreement()  # a rank alone did not
+            replica.note_agreement(agreement)
 
         self._squares: Squares = [item for s in self._second for item in s.squares(scale).items()]
         if replica.local.parameters:
             self._squares.append(((), replica.local.square(scale)))
         sizes = [len(parameter_set.parameters) for parameter_set in parameter_sets]
         self._flags = list(
-            zip(parameter_sets, control.used.split(sizes), control.moves.split(sizes))
+            zip(parameter_sets, agreement.used.split(sizes), agreement.moves.split(sizes))
         )
         # If all move here, none is still, and the host need not wait for the flags.
         self._held: list[Callable[[], Held]] = [
@@ -212,22 +212,22 @@ class _Step:
         model may go on before that has ended."""
         replica, delay = self._replica, self.delay
         assert delay is not None
-        delay.worker, delay.control, delay.has_arrived = worker, self._control, False
+        delay.worker, delay.agreement, delay.has_arrived = worker, self._agreement, False
         delay.note_delayed(replica.replicas.received)
         memory = (t for s in replica.parameter_sets for t in (s.comm.memory, s.comm.staging))
         worker.share(*self._started.values(), delay.sent, *memory)
         with explain_errors():
             have_copies = [s.hand_over(held) for s, held in zip(replica.parameter_sets, self._held)]
-        if replica.feed is not None:
-            self._wait_until_sent = replica.feed.send_delayed()
+        if replica.queue is not None:
+            self._wait_until_sent = replica.queue.send_delayed()
         return all(have_copies)
 
     def receive(self) -> None:
         """Begins the tail."""
         self._wait_until_sent()
-        self._wait_for_control()
+        self._wait_for_agreement()
         if self._within is not None:
-            maximum_over(self._within, self._control.message)
+            maximum_over(self._within, self._agreement.message)
         for engine in self.engines:
             engine.core.reduce_delayed(engine.stream())
 
@@ -257,13 +257,13 @@ class _Step:
             [0, *(len(parameter_set.parameters) for parameter_set in replica.parameter_sets)]
         )
         for (parameter_set, has, _), first in zip(self._flags, firsts):
-            if replica.feed is None and self.delay is None:
+            if replica.queue is None and self.delay is None:
                 parameter_set.reduce()
             parameter_set.count_step(has, self._used[first : first + len(has)])
 
     def squared_norm(self) -> torch.Tensor:
         """This stage's term of the whole model's. The stages that share a tensor count it once."""
-        if self._replica.feed is None and self.delay is None:  # else nonfinite() has seen them
+        if self._replica.queue is None and self.delay is None:  # else nonfinite() has seen them
             for is_intact in self._seals():
                 self._replica.comm.expect_intact(is_intact)
         own: Squares = []
@@ -286,8 +286,8 @@ class _Step:
                 engine.core.update_delayed(engine.stream())
             self.delay.sent.copy_(self.engines[0].outcome())
             self.delay.has_arrived = True
-            if replica.feed is not None:
-                replica.feed.end_step()
+            if replica.queue is not None:
+                replica.queue.end_step()
             return
         if self._squares:
             self._step_dense()
@@ -295,16 +295,16 @@ class _Step:
             parameter_set.update(held(), wait_for_masks=not replica.overlap_masks)
         if replica.delay is not None:
             replica.delay.note_undelayed(self.engines[0].outcome(), replica.replicas.received)
-        if replica.feed is not None:
-            replica.feed.select(wait_for_masks=not replica.overlap_masks)
+        if replica.queue is not None:
+            replica.queue.select(wait_for_masks=not replica.overlap_masks)
 
     def _seals(self) -> list[torch.Tensor]:
         """An engine with a broken one stops by itself, but its sums must not reach others."""
         return [engine.is_intact() for engine in self.engines] if self._replica.comm.seals else []
 
-    def _wait_for_control(self) -> None:
-        if self._replica.feed is not None and self._replica.delay is None:
-            self._replica.feed.wait_for_densities()
+    def _wait_for_agreement(self) -> None:
+        if self._replica.queue is not None and self._replica.delay is None:
+            self._replica.queue.wait_for_densities()
         for comm in *self._started, self._replica.comm:
             comm.wait()
 
@@ -318,7 +318,7 @@ class _Step:
         replica = self._replica
         if self._flush:
             replica.deliver()
-        if replica.feed is None:
+        if replica.queue is None:
             used = [
                 has for parameter_set in replica.parameter_sets for has in parameter_set.collect()
             ]
@@ -328,7 +328,7 @@ class _Step:
         else:
             replica.begin(self._settings, self._max_norm, self._scale)
             self._announce_flush()
-            used, gradients = replica.feed.finish(self._scale)
+            used, gradients = replica.queue.finish(self._scale)
         replica.replicas.received = 0
         if not self._flush:
             replica.audit.before_step(gradients, any(used) or bool(replica.local.with_gradient()))
@@ -344,12 +344,12 @@ class _Step:
             for parameter_set in self._replica.parameter_sets:
                 parameter_set.engine.core.flush_next(parameter_set.engine.stream())
 
-    def _follow_densities(self, control: StepAgreement) -> None:
+    def _follow_densities(self, agreement: StepAgreement) -> None:
         """Densities decide the sizes of messages, so they change only if all ranks agree."""
         changed = [b for b in self._replica.parameter_sets if b.has_other_densities(self._settings)]
         if changed:
-            self._wait_for_control()
-            if all(option != "density" for option, _ in differing(control.differences())):
+            self._wait_for_agreement()
+            if all(option != "density" for option, _ in differing(agreement.differences())):
                 for parameter_set in changed:
                     parameter_set.engine.set_spans(parameter_set.spans(self._settings))
 

@@ -28,7 +28,7 @@ _LIBRARIES = {
 }
 
 
-class Taker(Protocol):
+class GradientConsumer(Protocol):
     """What takes gradients out of `grad` during the backward pass. Keys are ids of tensors."""
 
     def is_in_step(self, key: int) -> bool: ...
@@ -41,8 +41,10 @@ class Taker(Protocol):
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None: ...
 
 
-takers: weakref.WeakSet[Taker] = weakref.WeakSet()
-taker_of: weakref.WeakValueDictionary[int, Taker] = weakref.WeakValueDictionary()  # by id
+consumers: weakref.WeakSet[GradientConsumer] = weakref.WeakSet()
+consumer_of: weakref.WeakValueDictionary[int, GradientConsumer] = (
+    weakref.WeakValueDictionary()
+)  # by id
 
 
 @functools.cache
@@ -76,7 +78,9 @@ def _never_compile(*functions: Callable[..., Any]) -> None:
 
 
 def _any_in_step(tensors: Iterable[torch.Tensor]) -> bool:
-    return any((taker := taker_of.get(key)) and taker.is_in_step(key) for key in map(id, tensors))
+    return any(
+        (consumer := consumer_of.get(key)) and consumer.is_in_step(key) for key in map(id, tensors)
+    )
 
 
 def _parameters(owner: torch.nn.Module | torch.optim.Optimizer) -> Iterable[torch.Tensor]:
@@ -89,7 +93,7 @@ def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
     modules = {kind.__module__ for kind in type(optimizer).__mro__} - {"torch.optim.optimizer"}
     if not any(module.startswith("torch.optim.") for module in modules):
         return  # it may wrap scape's
-    if taker_of and _any_in_step(_parameters(optimizer)):
+    if consumer_of and _any_in_step(_parameters(optimizer)):
         raise RuntimeError(
             "scape: an optimizer with overlap_backward has taken the gradients of this "
             f"{type(optimizer).__name__}; delete scape's before the backward pass"
@@ -108,50 +112,50 @@ def _clip(clip: Callable[..., Any], parameters: Any, *args: Any, **kwargs: Any) 
 
 def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Autograd runs no final callback after an exception, and compiled autograd none at all."""
-    before = [(weakref.ref(taker), taker.gradients_taken()) for taker in takers]
+    before = [(weakref.ref(consumer), consumer.gradients_taken()) for consumer in consumers]
     try:
         result = run(*args, **kwargs)
     except BaseException as error:
         if torch._C._current_graph_task_id() < 0:
             loss_scale.forget()
-        for taker, taken in before:
-            _report_failure(taker(), error, taken)
+        for consumer, taken in before:
+            _report_failure(consumer(), error, taken)
         raise
-    for each in list(takers) if torch._C._current_graph_task_id() < 0 else ():
+    for each in list(consumers) if torch._C._current_graph_task_id() < 0 else ():
         each.on_finished_pass()
     return result
 
 
-def _report_failure(taker: Taker | None, error: BaseException, taken: int) -> None:
-    """A function of its own, so that the traceback does not keep `taker` alive."""
-    if taker is not None:
-        taker.on_failed_pass(error, taken)
+def _report_failure(consumer: GradientConsumer | None, error: BaseException, taken: int) -> None:
+    """A function of its own, so that the traceback does not keep `consumer` alive."""
+    if consumer is not None:
+        consumer.on_failed_pass(error, taken)
 
 
 def _zero_grad(zero_grad: Callable[..., None], self: Any, set_to_none: bool = True) -> None:
-    if not torch.compiler.is_compiling() or _has_taker(self):
+    if not torch.compiler.is_compiling() or _has_consumer(self):
         _report_cleared(self, set_to_none)
     zero_grad(self, set_to_none)
 
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
-def _has_taker(owner: Any) -> bool:
+def _has_consumer(owner: Any) -> bool:
     """Spares other models a graph break."""
-    return any(id(p) in taker_of for p in _parameters(owner))
+    return any(id(p) in consumer_of for p in _parameters(owner))
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _report_cleared(owner: Any, to_none: bool) -> None:
     call = f"{type(owner).__name__}.zero_grad()"
-    for key in map(id, _parameters(owner)) if taker_of else ():
-        if (taker := taker_of.get(key)) is not None:
-            taker.on_cleared(key, to_none, call)
+    for key in map(id, _parameters(owner)) if consumer_of else ():
+        if (consumer := consumer_of.get(key)) is not None:
+            consumer.on_cleared(key, to_none, call)
 
 
 def _register_hook(register: Callable[..., Any], self: torch.Tensor, hook: Any) -> Any:
-    if (taker := taker_of.get(id(self))) is None:
+    if (consumer := consumer_of.get(id(self))) is None:
         return register(self, hook)
-    return taker.register_before_own(id(self), functools.partial(register, self, hook))
+    return consumer.register_before_own(id(self), functools.partial(register, self, hook))
 
 
 class _WatchedGrad(property):
@@ -183,10 +187,10 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
         nonlocal seen_empty
         grad.__set__(tensor, value)
         key = id(tensor)
-        if value is None and (taker := taker_of.get(key)) is not None:
-            taker.on_cleared(key, True, "setting grad to None")
+        if value is None and (consumer := consumer_of.get(key)) is not None:
+            consumer.on_cleared(key, True, "setting grad to None")
         elif key != seen_empty and _script_misses_gradient(key):  # else it adds by hand
-            taker_of[key].on_replaced(key)
+            consumer_of[key].on_replaced(key)
         seen_empty = 0
 
     _never_compile(read, assign, _script_misses_gradient)
@@ -195,7 +199,7 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
 
 def _script_misses_gradient(key: int) -> bool:
     """Whether the tensor's gradient is taken, and the caller's caller is no known library."""
-    if (taker := taker_of.get(key)) is None or not taker.has_taken(key):
+    if (consumer := consumer_of.get(key)) is None or not consumer.has_taken(key):
         return False
     module = sys._getframe(2).f_globals.get("__name__", "torch")  # code that torch has generated
     return module.partition(".")[0] not in _LIBRARIES

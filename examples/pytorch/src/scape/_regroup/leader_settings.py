@@ -33,7 +33,7 @@ class SetNotes(NamedTuple):
         parameter_set.withheld, engine.has_moved = set(self.withheld), self.has_moved
 
 
-class Inheritance(NamedTuple):
+class LeaderSettings(NamedTuple):
     """Attributes:
     options: of each parameter group, such as the learning rate that a scheduler has set.
     placeholders: whether the layout is that of a loaded state with them.

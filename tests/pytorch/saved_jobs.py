@@ -110,7 +110,7 @@ class Job:
 
     def next_steps(self):
         """Those whose masks are in flight, with gradients that do not depend on the ranks."""
-        for step in range(self.optimizer._options["lag"]):
+        for step in range(self.optimizer._training.options.lag):
             self.step(step)
         report = self.optimizer.report()
         return by_tensor(self.optimizer), (report["step"], report["skipped_steps"])

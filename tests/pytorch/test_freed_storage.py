@@ -262,7 +262,7 @@ def audited():
     optimizer = ours(model, params=trained)
     for way in freed, view_of_freed, emptied:
         for away in (0, 1), (1,):
-            optimizer._audit.restart()
+            optimizer._replica.audit.restart()
             if dist.get_rank() not in away:
                 with no_warning():
                     train(model, optimizer, 1)

@@ -63,7 +63,7 @@ def private_group():
     group = dist.new_group(pg_options=options)
     optimizer = ours(model, process_group=group, overlap_backward=True)
     train(model, optimizer, 1)
-    own = topology.options_of(optimizer._groups.private.between, machine.device())
+    own = topology.options_of(optimizer._replica.groups.private.between, machine.device())
     assert (own.config.max_ctas, own.config.split_share) == (4, 0) and own.is_high_priority_stream
 
 

@@ -110,14 +110,14 @@ def replaced():
     optimizer = ours(model, **OVERLAP)
     train(model, optimizer, 1)
     optimizer.report()
-    group, started = optimizer._groups.private.between, {*threading.enumerate()} - threads
+    group, started = optimizer._replica.groups.private.between, {*threading.enumerate()} - threads
     del optimizer
     for thread in started:
         thread.join(30)
         assert not thread.is_alive()
     loss(model, 0).backward()
     assert model[0].bias.grad is not None
-    assert ours(model, **OVERLAP)._groups.private.between is group
+    assert ours(model, **OVERLAP)._replica.groups.private.between is group
 
 
 def rebuilt_before_the_first_step():

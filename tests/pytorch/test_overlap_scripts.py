@@ -156,14 +156,14 @@ def anew_after_uneven_failures():
         optimizer = ours(model, SPARSE, **OVERLAP)
         train(model, optimizer, 2)
         fail(model, after=layers[dist.get_rank() % 2])
-        abandoned = optimizer._groups.private.between
+        abandoned = optimizer._replica.groups.private.between
         kept += [optimizer] if keeps else []
         del optimizer
         model = deep()
         optimizer = ours(model, SPARSE, **options)
         train(model, optimizer, 2)
         if optimizer.overlap_backward:
-            assert machine.on_gpu() or optimizer._groups.private.between is not abandoned
+            assert machine.on_gpu() or optimizer._replica.groups.private.between is not abandoned
             assert torch.equal(flat(model), flat(twin))
     with pytest.raises(RuntimeError, match="cannot be dropped"):
         kept[0].step()

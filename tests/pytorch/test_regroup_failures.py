@@ -69,7 +69,7 @@ def dies_in_a_step(member: Member, victim: int, point: int, width: int = 1) -> b
     assert fails(member.optimizer.step)
 
     if (result := member.regroup(survivors)) is not None:
-        nodes = width if member.optimizer._node_size > 1 else 1
+        nodes = width if member.optimizer._replica.ranks_per_node > 1 else 1
         assert result.lost == [*range(victim * nodes, (victim + 1) * nodes)]
         assert max(began, reached - 2) <= result.step <= reached + 1
         assert reference.are_freed(member.model.parameters())

@@ -4,6 +4,7 @@
 import pickle
 import re
 import sys
+import warnings
 from importlib import metadata
 from pathlib import Path
 from unittest import mock
@@ -41,6 +42,20 @@ def test_an_alias_reads_and_sets_the_names_of_todays_module():
     with mock.patch("scape.audit.PERIOD", period + 1):
         assert period + 1 == scape._step.audit.PERIOD
     assert period == scape._step.audit.PERIOD
+
+
+@pytest.mark.parametrize(
+    "use", ["import scape.heap", "from scape import heap", "scape.heap", "from scape.heap import *"]
+)
+def test_an_alias_warns_once_and_names_the_script(use):
+    sys.modules.pop("scape.heap", None)
+    vars(scape).pop("heap", None)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        exec(compile(f"{use}\n{use}", "script.py", "exec"), {"scape": scape})
+    (warning,) = caught
+    assert warning.category is DeprecationWarning and "scape.heap" in str(warning.message)
+    assert (warning.filename, warning.lineno) == ("script.py", 1)
 
 
 def test_unknown_names_are_errors():

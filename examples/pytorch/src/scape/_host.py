@@ -32,7 +32,7 @@ from ._model.rank_local import RankLocal as RankLocal
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
-from ._optimizer_regroup import Regrouping as Regrouping
+from ._optimizer.regrouper import Regrouping as Regrouping
 from ._state import adamw, replica_keys
 from ._state import local as local_state
 from ._state import rank_files as rank_files
@@ -78,7 +78,7 @@ def steps_taken(optimizer: SparseOptimizer) -> int:
 
 def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
     """Collective. Keeps the state, and with it the count of steps."""
-    optimizer._set_ramp_steps(steps)
+    optimizer._training.set_ramp_steps(steps)
 
 
 def leave_skipping_to_scaler(optimizer: SparseOptimizer) -> None:
@@ -88,13 +88,13 @@ def leave_skipping_to_scaler(optimizer: SparseOptimizer) -> None:
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:
     """Whether a step sends the whole gradient, unquantized."""
-    dense = all(settings.density == 1 for settings in optimizer._settings())
-    return dense and optimizer._options["wire"] == "float32"
+    dense = all(settings.density == 1 for settings in optimizer._training.settings())
+    return dense and optimizer._training.options.wire == "float32"
 
 
 def warn(optimizer: SparseOptimizer, text: str) -> None:
     """Once per optimizer and text."""
-    optimizer._audit.warn(text)
+    optimizer._replica.audit.warn(text)
 
 
 # The delay
@@ -152,7 +152,7 @@ def reading_gradients(kind: type[SparseOptimizer], attribute: str) -> type[Spars
 
 def add_gradient(optimizer: SparseOptimizer, parameter: torch.Tensor) -> None:
     """With overlap_backward and reading_gradients(): the attribute has the step's whole sum."""
-    optimizer._add_gradient(parameter)
+    optimizer._training.add_gradient(parameter)
 
 
 def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tensor]) -> None:
@@ -164,7 +164,7 @@ def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tenso
 
 def stop_taking_gradients(optimizer: SparseOptimizer) -> None:
     """Removes the hooks of overlap_backward for good."""
-    displace_others(None, (p.tensor for p in optimizer._parameters))
+    displace_others(None, (p.tensor for p in optimizer._training.parameters))
 
 
 def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
@@ -181,7 +181,7 @@ class NormEstimate:
         self._optimizer = optimizer
         self._freed: Sketch | None = None
         if optimizer.overlap_backward and of_freed:
-            sketch = self._freed = Sketch(optimizer._inventory.device)
+            sketch = self._freed = Sketch(optimizer._training.device)
             alive = weakref.ref(optimizer)
 
             def observe(*batch: Any) -> None:
@@ -189,16 +189,16 @@ class NormEstimate:
                     sketch.add_batch(*batch)
 
             self._observe = observe
-            optimizer._gradient_observers.append(observe)
+            optimizer._training.observers.append(observe)
             self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
 
     def __call__(self) -> torch.Tensor | None:
         """Collective. None if the gradients have been freed unseen."""
-        self._optimizer._follow_listing()
+        self._optimizer._training.follow_groups()
         replica = self._optimizer._replica
         own = replica.local.own_square() if replica.local.parameters else None
         if replica.queue is None or not replica.in_step:
-            sketch = Sketch(self._optimizer._inventory.device)
+            sketch = Sketch(self._optimizer._training.device)
             sketch.add_tables([parameter_set.table for parameter_set in replica.parameter_sets])
             return sketch.mean_norm(replica.replicas.group, own)
         if self._freed is None:
@@ -208,7 +208,7 @@ class NormEstimate:
 
     def close(self) -> None:
         if self._freed is not None:
-            self._optimizer._gradient_observers.remove(self._observe)
+            self._optimizer._training.observers.remove(self._observe)
             self._after_step.remove()
             self._freed = None
 
@@ -231,7 +231,7 @@ def replica_ranks(optimizer: SparseOptimizer) -> tuple[int, ...]:
 
 
 def device_of(optimizer: SparseOptimizer) -> torch.device:
-    return optimizer._inventory.device
+    return optimizer._training.device
 
 
 def overlaps_masks(optimizer: SparseOptimizer) -> bool:
@@ -254,7 +254,7 @@ def regroup(
     run: str | None = None,
 ) -> Regrouping:
     """Collective. The optimizer's method, which tells more. Ranks must share the name `run`."""
-    result: Regrouping = optimizer._regroup(group, leave, run)
+    result: Regrouping = optimizer._regrouper.regroup(group, leave, run)
     return result
 
 
@@ -272,7 +272,7 @@ def change_agreed(optimizer: SparseOptimizer) -> bool:
 
 def interrupt(optimizer: SparseOptimizer) -> None:
     """For a failure that was seen elsewhere. Only regroup() and saving work afterwards."""
-    optimizer._interrupt()
+    optimizer._regrouper.interrupt()
 
 
 def failed(optimizer: SparseOptimizer) -> bool:
@@ -285,7 +285,7 @@ def failed(optimizer: SparseOptimizer) -> bool:
 
 def model_of(optimizer: SparseOptimizer) -> torch.nn.Module | None:
     """The argument `model`."""
-    return optimizer._rank_local.model
+    return optimizer._training.rank_local.model
 
 
 def rank_local_tensors(optimizer: SparseOptimizer) -> local_state.Tensors:
@@ -295,12 +295,12 @@ def rank_local_tensors(optimizer: SparseOptimizer) -> local_state.Tensors:
 
 def warn_of_rank_local_shapes(optimizer: SparseOptimizer) -> None:
     """Collective. Warns if they differ, since frameworks load rank 0's model on all ranks."""
-    optimizer._audit.check_rank_local_shapes(rank_local_tensors(optimizer))
+    optimizer._replica.audit.check_rank_local_shapes(rank_local_tensors(optimizer))
 
 
 def stop_broadcasting_buffers(optimizer: SparseOptimizer) -> bool:
     """As broadcast_buffers=False, from now on. Returns whether any have been broadcast."""
-    rank_local = optimizer._rank_local
+    rank_local = optimizer._training.rank_local
     if rank_local.model is None or rank_local.all_buffers:
         return False
     rank_local.all_buffers = True
@@ -311,7 +311,7 @@ def stop_broadcasting_buffers(optimizer: SparseOptimizer) -> bool:
 
 
 def parameter_names(optimizer: SparseOptimizer) -> list[str]:
-    return [p.name for p in optimizer._parameters]
+    return [p.name for p in optimizer._training.parameters]
 
 
 def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
@@ -321,23 +321,23 @@ def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
 
 def saved_residual_bytes(optimizer: SparseOptimizer) -> int:
     """Of all replicas' residuals in a consolidated state, roughly."""
-    copies = 1 if optimizer._saves_mean else replica_count(optimizer)
+    copies = 1 if optimizer._training.options.save_mean_residual else replica_count(optimizer)
     return copies * optimizer.memory()["residual"]
 
 
 def gathered_parts(optimizer: SparseOptimizer) -> dict[str, Any] | None:
     """Collective. On replica 0, the parts of all replicas of this rank's part of the model."""
-    return optimizer._gathered_parts(0)
+    return optimizer._checkpointer.gathered_parts(0)
 
 
 def expect_saveable(optimizer: SparseOptimizer) -> None:
     """Raises what state_dict() would on this rank, without copying the state."""
-    optimizer._expect_saveable()
+    optimizer._checkpointer.expect_saveable()
 
 
 def expect_consolidation(optimizer: SparseOptimizer, to: int) -> None:
     """Raises what consolidate_state_dict() would on this rank."""
-    optimizer._expect_consolidation(to)
+    optimizer._checkpointer.expect_consolidation(to)
 
 
 def adamw_entries(optimizer: SparseOptimizer) -> adamw.Entries:

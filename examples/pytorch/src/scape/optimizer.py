@@ -3,21 +3,31 @@ from __future__ import annotations
 
 import math
 from contextlib import contextmanager
-from typing import Any, Callable, Iterator, NamedTuple, TypeVar
+from typing import Any, Callable, Iterable, Iterator, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
 
+from ._comm.communicator import expect_agreement
+from ._model.options import Options
 from ._model.parameters import hidden_gradients, local
+from ._model.plain_sharding import ByGroup, PlainSharding
+from ._model.rank_local import RankLocal
+from ._model.selection import Entry, entries_of
 from ._model.storage import expect_present
-from ._optimizer_base import on_own_device
-from ._optimizer_regroup import OptimizerWithRanks
+from ._optimizer.checkpointer import Checkpointer
+from ._optimizer.regrouper import Regrouper
+from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
+from ._state.dcp import extend_default_planner
 from ._state.format import Part as Part  # was defined here
 from ._step.audit import listed
 from ._step.gradient_queue import CANNOT_DROP
+from ._step.joint import optimizers_of
+from ._step.life_cycle import Status
+from ._step.replica import Replica
 from ._step.second_optimizer import SecondOptimizer, named_parameters
-from ._step.step import Request, take_step
+from ._step.step import take_step
 from ._step.worker import expect_no_capture
 
 Self = TypeVar("Self", bound="SparseOptimizer")
@@ -36,7 +46,11 @@ def _refuse_step(replaced: torch.optim.Optimizer, *_: object) -> None:
         )
 
 
-class SparseOptimizer(OptimizerWithRanks):
+def _shares_step(optimizer: SparseOptimizer) -> bool:
+    return optimizer._training.shares_step()
+
+
+class SparseOptimizer(torch.optim.Optimizer):
     """In place of DistributedDataParallel and an optimizer: the model is not wrapped, `backward`
     sends nothing unless `overlap_backward` is set, and `step` takes every rank's own gradient and
     leaves equal weights on all.
@@ -132,6 +146,67 @@ class SparseOptimizer(OptimizerWithRanks):
     """
 
     _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
+    _rule: str  # names the C++ update rule
+    _gradient_name = "grad"  # an integration may name its trainer's own buffer
+
+    def __init__(
+        self,
+        params: Iterable[Any],
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.95),
+        eps: float = 1e-8,
+        weight_decay: float = 0.01,
+        *,
+        density: float = 0.1,
+        ramp_steps: int | None = None,
+        ramp_power: float = 1.0,
+        max_grad_norm: float | None = None,
+        wire: str = "float4",
+        process_group: dist.ProcessGroup | None = None,
+        model: torch.nn.Module | None = None,
+        block_length: int = 1,
+        ranks_per_node: int | str = 1,
+        overlap_masks: bool | None = None,
+        pipeline_group: dist.ProcessGroup | None = None,
+        lag: int = 1,
+        offload_residual: bool = False,
+        broadcast_buffers: bool = True,
+        rank_local: Entry | Iterable[Entry] | None = None,
+        overlap_backward: bool = False,
+        buckets: int | None = None,
+        residual_dtype: str | torch.dtype = "float32",
+        split: ByGroup | None = None,
+        tied: ByGroup | None = None,
+        gradient_divide_factor: float | None = None,
+        also_steps: SparseOptimizer | Iterable[SparseOptimizer] | None = None,
+        save_mean_residual: bool = False,
+        delay: int = 0,
+        delay_start: int | None = None,
+        node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
+    ) -> None:
+        if not dist.is_initialized():
+            raise RuntimeError("scape: call torch.distributed.init_process_group first")
+        self.max_grad_norm, self._stepped_by_leader = max_grad_norm, False
+        try:
+            options = Options.of(locals(), self._rule, self._gradient_name)
+            declared = PlainSharding(split, tied, model)
+            self._followers = optimizers_of(also_steps, SparseOptimizer, _shares_step)
+            own = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
+            defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
+            super().__init__(params, defaults)
+        except (TypeError, ValueError) as error:
+            expect_agreement([process_group], {}, error)  # raises here, and in the others' build()
+            raise
+        followers = [other._training for other in self._followers]
+        self._training: Training = Training(self, options, own, declared, followers)
+        self._regrouper = Regrouper(self._training)
+        self._checkpointer = Checkpointer(self._training, self._regrouper.note_loaded)
+        self._training.build(process_group)
+        extend_default_planner()
+
+    @property
+    def _replica(self) -> Replica:
+        return self._training.replica
 
     @classmethod
     def from_optimizer(cls: type[Self], optimizer: torch.optim.AdamW, **options: Any) -> Self:
@@ -160,7 +235,7 @@ class SparseOptimizer(OptimizerWithRanks):
         raise TypeError("scape: an optimizer cannot be copied or pickled; use state_dict()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if hasattr(self, "_replica"):
+        if hasattr(self, "_training"):
             raise RuntimeError("scape: parameters cannot be added; make a new optimizer with them")
         super().add_param_group(param_group)
 
@@ -175,7 +250,7 @@ class SparseOptimizer(OptimizerWithRanks):
         the averaged gradients are not finite, they are set to None, so that `optimizer` skips too.
         On GPUs its step waits for the device to find out.
         """
-        if self._options["delay"]:
+        if self._training.options.delay:
             raise ValueError(
                 "scape: average_gradients() waits for the network in every step, and needs that "
                 "step's norm and decision to skip, so it does not work with delay"
@@ -187,32 +262,32 @@ class SparseOptimizer(OptimizerWithRanks):
             raise ValueError("scape: the gradients of this optimizer are averaged already")
         theirs = [p for group in optimizer.param_groups for p in group["params"]]
         in_both = set(theirs)
-        if both := [p.name for p in self._parameters if p.listed and p.tensor in in_both]:
+        if both := [p.name for p in self._training.parameters if p.listed and p.tensor in in_both]:
             raise ValueError(f"scape: both optimizers have {listed(both)}")
-        if self._declared.names_any(theirs):
+        if self._training.declared.names_any(theirs):
             raise ValueError(
                 "scape: split and tied do not extend to a second optimizer; make its parameters "
                 "DTensors, or leave them to this one"
             )
-        own, replicas = self._rank_local.tensors(theirs), self._replica.replicas
-        model = self._rank_local.model
+        own, replicas = self._training.rank_local.tensors(theirs), self._replica.replicas
+        model = self._training.rank_local.model
         for p, name in named_parameters(optimizer, model).items():
             if p not in own:
                 expect_present(p, name)
         replicas.broadcast_all(local(p) for p in theirs if p not in own)
-        factor = self._divide_factor or replicas.size
+        factor = self._training.options.gradient_divide_factor or replicas.size
         self._replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
 
     @property
     def overlap_backward(self) -> bool:
         """The argument of this name."""
-        return self._hooks is not None
+        return self._training.options.overlap_backward
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """With `overlap_backward`, backward passes inside only accumulate and send nothing. Without
         it no backward pass sends anything, and this has no effect."""
-        hooks = [opt._hooks for opt in (self, *self._followers) if opt._hooks is not None]
+        hooks = [opt._training.hooks for opt in (self, *self._followers) if opt.overlap_backward]
         for each in hooks:
             each.accumulating += 1
         try:
@@ -224,7 +299,7 @@ class SparseOptimizer(OptimizerWithRanks):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
         in_step = self._replica.in_step and not self._replica.interrupted
-        if self._hooks is not None and in_step and not self._replica.queue.is_abandoned():
+        if self.overlap_backward and in_step and not self._replica.queue.is_abandoned():
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
         for other in self._followers:
@@ -248,19 +323,18 @@ class SparseOptimizer(OptimizerWithRanks):
         """With `delay`, applies the changes of the step in flight, also those of `also_steps`: for
         the last evaluation and the final model. Every rank calls it, between steps. Training may go
         on, and its next gradient is taken at the new weights. Without such a step it does nothing."""
-        if self._replica.has_left:
+        if self._replica.status is Status.LEFT:
             return
         self._replica.expect_working()
         optimizers = [opt for opt in (self, *self._followers) if opt._replica.in_flight]
         for optimizer in optimizers:
-            expect_no_capture(self._inventory.device)
+            expect_no_capture(self._training.device)
             optimizer._replica.settle("deliver()")
-            optimizer._follow_listing()
+            optimizer._training.follow_groups()
             for parameter_set in optimizer._replica.parameter_sets:
                 parameter_set.table.expect_unchanged()
         for optimizer in optimizers:
             optimizer._replica.deliver()
-            optimizer._consolidated = None
         if optimizers:
             self._replica.end_call()
 
@@ -275,17 +349,52 @@ class SparseOptimizer(OptimizerWithRanks):
         whole steps at once, and together they overshoot."""
         if not 0 <= lr_scale < math.inf:
             raise ValueError(f"scape: lr_scale is {lr_scale}, expected 0 or more")
-        if self._led_by() is not None:
+        if self._training.leader is not None:
             raise RuntimeError(
                 "scape: this optimizer is in another one's also_steps; call flush() of that one"
             )
-        expect_no_capture(self._inventory.device)
+        expect_no_capture(self._training.device)
         optimizers = [self, *self._followers]
         for optimizer in optimizers:
             optimizer._replica.settle("flush()")
         self.zero_grad()
-        with hidden_gradients([p for optimizer in optimizers for p in optimizer._parameters]):
+        with hidden_gradients([p for opt in optimizers for p in opt._training.parameters]):
             self._step_all(scaled=False, flush=True, lr_scale=lr_scale)
+
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
+        rank; on one that `consolidate_state_dict` chose, the whole state.
+
+        With `save_mean_residual` every rank calls it, unless all have called it or
+        `consolidate_state_dict` since the last step.
+
+        After a PeerError it gives what this rank has left, without communication. See
+        `load_state_dict`."""
+        return self._checkpointer.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any] | list[dict[str, Any]]) -> None:
+        """Restores what `state_dict` gave: this rank's part, or the whole state, which may be of
+        another number of ranks. Tensors are matched by name, so the options for buckets and nodes
+        and the parameters' memory formats may differ. Also takes the state of a
+        torch.optim.AdamW, after which the sparsity warm-up begins anew.
+
+        Every rank calls it, after loading the model's weights, since it restores this rank's own
+        values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
+        go on as they were. The next step or `deliver` applies a delayed step that was in flight.
+
+        A list of several ranks' parts stands for the whole state. It may lack some only if one was
+        saved after a PeerError: the moments of the missing ranks then restart, with a warning, a
+        step in flight is dropped, and all ranks get rank 0's weights."""
+        self._checkpointer.load_state_dict(state_dict)
+
+    def consolidate_state_dict(self, to: int = 0) -> None:
+        """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
+        whole one, until the next step. Every rank calls it."""
+        self._checkpointer.consolidate_state_dict(to)
+
+    def release_consolidated_state(self) -> None:
+        """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
+        self._checkpointer.release_consolidated_state()
 
     def regroup(
         self, process_group: dist.ProcessGroup | None, *, leave: bool = False
@@ -306,15 +415,15 @@ class SparseOptimizer(OptimizerWithRanks):
             ValueError: on a rank with another model, other options or another run. The others warn,
                 and go on without it.
         """
-        result = self._regroup(process_group, leave, None)
+        result = self._regrouper.regroup(process_group, leave, None)
         return _Regrouped(result.step, result.lost)
 
     @torch.compiler.disable  # compiled, it would lose the self of _core's methods
     @torch.no_grad()
     @on_own_device
     def _take_step(self) -> None:
-        found_inf, self._found_inf = self._found_inf, None
-        if self._led_by() is None:
+        found_inf, self._training.found_inf = self._training.found_inf, None
+        if self._training.leader is None:
             self._step_all(found_inf is not None or hasattr(self, "found_inf"))
             for optimizer in self._followers:
                 optimizer._stepped_by_leader = True
@@ -329,46 +438,12 @@ class SparseOptimizer(OptimizerWithRanks):
 
     def _step_all(self, scaled: bool, flush: bool = False, lr_scale: float = 1) -> None:
         optimizers = [self, *self._followers]
-        requests = [optimizer._request_step(scaled, lr_scale) for optimizer in optimizers]
-        take_step(requests, self._max_norm(), getattr(self, "grad_scale", None), flush)
+        requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]
         for optimizer in optimizers:
-            optimizer._removed_entries = 0
-
-    def _request_step(self, scaled: bool, lr_scale: float) -> Request:
-        self._replica.expect_working()
-        expect_no_capture(self._inventory.device)
-        self._replace_overwrite_warning(None)
-        self._follow_changes()
-        self._listing.expect_frozen()
-        settings = [group._replace(lr=group.lr * lr_scale) for group in self._settings()]
-        self._warn_of_ignored_options()
-        if self._hooks is not None:
-            self._expect_usable_gradients(scaled)
-            self._watch_parameters()
-        self._has_state, self._consolidated = True, None
-        return Request(self._replica, settings, self._removed_entries)
-
-    def _expect_usable_gradients(self, scaled: bool) -> None:
-        """For overlap_backward. `scaled` says whether a GradScaler has called the step."""
-        if self._hooks.displaced:
-            raise RuntimeError(
-                "scape: a newer optimizer has parameters of this one, and with overlap_backward "
-                "only one can take their gradients; step that one"
-            )
-        self._hooks.end_passes()
-        self._replica.queue.expect_usable()
-        if scaled and self._replica.in_step and self._replica.queue.scale is None:
-            raise RuntimeError(
-                "scape: overlap_backward needs the loss scale during the backward pass; use "
-                "scape.GradScaler, and call backward() on what its scale() returns"
-            )
-
-    @on_own_device
-    def _set_ramp_steps(self, steps: int) -> None:
-        """Collective. Keeps the state, and with it the count of steps."""
-        if steps != self._options["ramp_steps"]:
-            self._replica.set_ramp_steps(steps)
-            self._options["ramp_steps"] = steps
+            optimizer._checkpointer.forget()
+        take_step(requests, self._training.max_norm(), getattr(self, "grad_scale", None), flush)
+        for optimizer in optimizers:
+            optimizer._training.resets = 0
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
@@ -377,17 +452,18 @@ class SparseOptimizer(OptimizerWithRanks):
         self._replica.expect_working()
         device = self._replica.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
-        if self._hooks is None and not self._replica.delays():
+        if not self.overlap_backward and not self._replica.delays():
             for other in self._followers:
                 other._replica.local.expect_gradients()
                 for bucket in other._replica.parameter_sets:
                     bucket.table.expect_gradients()
-            gradients = (p.grad for p in self._tensors_of_followers() if p.grad is not None)
+            tensors = self._training.tensors_of_followers()
+            gradients = (p.grad for p in tensors if p.grad is not None)
             for gradient in map(local, gradients):
                 flag += ~gradient.to_dense().isfinite().all()
             self._replica.any_rank(flag)
         else:
-            self._found_inf = flag.zero_()
+            self._training.found_inf = flag.zero_()
 
     def gradient_norm(self) -> torch.Tensor:
         """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
@@ -422,10 +498,7 @@ class SparseAdamW(SparseOptimizer):
         AdamW has no place for the error-feedback residual and the master weights, which are left
         out. The moments are float32 and on the CPU; those of DTensors are sharded like them.
         Those of rank-local parameters are this rank's. With `delay`, call `deliver` first."""
-        self._replica.expect_working()
-        self._replica.settle("adamw_state_dict()")
-        self._follow_changes()
-        entries = export_state(self._replica)
+        entries = export_state(self._training.settle("adamw_state_dict()"))
         packed = torch.optim.Optimizer.state_dict(self)["param_groups"]
         state = {
             i: entries[p]

@@ -7,6 +7,7 @@ An alias holds nothing itself: reading or setting an attribute goes to the modul
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Callable
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
@@ -48,6 +49,20 @@ def _place(alias: ModuleType, name: str) -> tuple[ModuleType, str]:
     return import_module(f"scape.{module}") if module else _successor(alias), name
 
 
+def _warn_of_alias(name: str) -> None:
+    """Python shows the warning only if it names the script, behind any frames of the import."""
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__package__") in (__package__, "importlib"):
+        frame = frame.f_back
+    warnings.warn_explicit(
+        f"scape: the module {name} is deprecated; docs/upgrading.md has what to use instead",
+        DeprecationWarning,
+        frame.f_code.co_filename,
+        frame.f_lineno,
+        frame.f_globals.get("__name__", ""),
+    )
+
+
 class _Finder(MetaPathFinder, Loader):
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in ALIASES else None
@@ -57,6 +72,7 @@ class _Finder(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         _successor(module)  # a missing framework is an ImportError of the import statement
+        _warn_of_alias(module.__name__)
 
 
 sys.meta_path.append(_Finder())

@@ -16,7 +16,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
         _from("state", "AdamWState", "export_state", "gather_entry")
         | _from("state", "master_weights", "set_master_weights"),
     ),
-    "scape.arguments": ("_model.arguments", {}),
+    "scape.arguments": ("_model.options", {}),
     "scape.audit": ("_step.audit", {}),
     "scape.backward": (
         "_step.backward",
@@ -60,8 +60,11 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.local_state": ("_state.local", {}),
     "scape.loss_scale": ("_step.loss_scale", {}),
     "scape.node": ("_compat.node", {}),
-    "scape.optimizer_base": ("_optimizer_base", {}),
-    "scape.optimizer_state": ("_optimizer_state", {}),
+    "scape.optimizer_base": ("_optimizer.training", {"OptimizerBase": "optimizer:SparseOptimizer"}),
+    "scape.optimizer_state": (
+        "_optimizer.checkpointer",
+        {"OptimizerWithState": "optimizer:SparseOptimizer"},
+    ),
     "scape.parallel": (
         "_model.parallel",
         {"Ranks": "_comm.topology:Ranks", "ranks_of": "_comm.topology:ranks_of"}

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
@@ -14,13 +15,14 @@ from .._comm.communicator import Communicator
 from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
+from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter
-from .._optimizer_base import OptimizerBase
 from .._step import joint, second_optimizer
 from .._step.audit import Audit
 from .._step.local_optimizer import LocalOptimizer
-from .._step.replica import Replica
+from .._step.replica import OwnGroups, Replica
+from ..optimizer import SparseOptimizer, _shares_step
 from .bucket import Bucket
 from .feed import Feed
 
@@ -39,8 +41,17 @@ class Sync(Replica):
         private: PrivateGroups | None,
         divisor: float,
     ) -> None:
-        how = ranks_per_node, overlap_masks, engine_buckets, private, divisor
-        super().__init__(parameters, local, replicas, parts, audit, *how, private is not None, None)
+        # start() brings the engines' options.
+        defaults = {**(SparseOptimizer.__init__.__kwdefaults__ or {}), "betas": (0, 0), "eps": 0}
+        options = replace(
+            Options.of(defaults, rule="", gradient_name="grad"),
+            overlap_masks=overlap_masks,
+            buckets=engine_buckets,
+            overlap_backward=private is not None,
+            gradient_divide_factor=divisor * replicas.size,
+        )
+        groups = OwnGroups(private)
+        super().__init__(parameters, local, replicas, parts, audit, options, groups, ranks_per_node)
         for each in self.parameter_sets:
             each.__class__ = Bucket
         if self.queue is not None:
@@ -76,13 +87,12 @@ class Request(NamedTuple):
         return self.sync
 
 
-def optimizers_of(value: object, kind: type[OptimizerBase]) -> list[OptimizerBase]:
-    return joint.optimizers_of(value, kind, OptimizerBase._shares_step)
+def optimizers_of(value: object, kind: type[SparseOptimizer]) -> list[SparseOptimizer]:
+    return joint.optimizers_of(value, kind, _shares_step)
 
 
-def expect_joinable(leader: OptimizerBase, parts: ModelParts) -> None:
-    for other in leader._followers:
-        joint.expect_joinable(leader._as_member(parts), other._as_member(other._replica.parts))
+def expect_joinable(leader: SparseOptimizer, parts: ModelParts) -> None:
+    leader._training.expect_joinable(parts)
 
 
 class SecondOptimizer(second_optimizer.SecondOptimizer):

@@ -6,29 +6,7 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple
 
-# Arguments of the optimizer that a group cannot have for itself.
-OPTIMIZER_ONLY = (
-    "also_steps",
-    "block_length",
-    "broadcast_buffers",
-    "buckets",
-    "gradient_divide_factor",
-    "lag",
-    "max_grad_norm",
-    "offload_residual",
-    "overlap_backward",
-    "overlap_masks",
-    "pipeline_group",
-    "process_group",
-    "ramp_power",
-    "ramp_steps",
-    "rank_local",
-    "ranks_per_node",
-    "residual_dtype",
-    "split",
-    "tied",
-    "wire",
-)
+from .options import OPTIMIZER_ONLY, check_density
 
 
 class Settings(NamedTuple):
@@ -41,11 +19,6 @@ class Settings(NamedTuple):
     eps: float
     density: float
     maximize: bool
-
-
-def check_density(density: float) -> None:
-    if not 0 < density <= 1:
-        raise ValueError(f"density is {density}, expected more than 0 and at most 1")
 
 
 def settings_of(group: dict[str, Any], density: float) -> Settings:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from .._comm.collectives import objects_of
 from .._comm.communicator import PeerError
 from .._model.parallel import ModelParts
-from .roster import JoinRequest, Roster, refusals, reference
+from .roster import JoinRequest, Roster, reference, refusals
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ class StepAgreement:
         message: what is all-reduced, in place.
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
         moves: likewise, 1 unless it is frozen or its learning rate is 0.
-        change_request: 1 if a rank wants other members. Empty for an optimizer that has never regrouped.
+        change_request: 1 if a rank wants other members. Empty until the first regroup().
     """
 
     def __init__(
@@ -51,6 +51,10 @@ class StepAgreement:
     def differences(self) -> torch.Tensor:
         """After the all-reduce: per byte of the hyperparameters, 0 if all ranks have the same."""
         return self._largest ^ ~self._complement
+
+    def densities_agree(self) -> bool:
+        """Call it after the all-reduce. Waits for the device."""
+        return all(option != "density" for option, _ in differing(self.differences()))
 
 
 def differing(differences: torch.Tensor) -> list[tuple[str, int | None]]:

@@ -62,7 +62,7 @@ class TailGroups:
     """Copies of the groups that the model, the node or the engines use while a tail runs.
 
     Attributes:
-        replicas: `between` carries the agreement messages, and `within` the tail's sums in a node.
+        replicas: `between` carries the StepAgreements, and `within` the tail's sums in a node.
         parts: for the tail's sums over the parts of the model.
         all: every copy.
     """

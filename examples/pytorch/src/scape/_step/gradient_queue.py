@@ -14,7 +14,7 @@ from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
-from .agreement import StepAgreement, differing
+from .agreement import StepAgreement
 from .audit import checksum
 from .delay import Delay
 from .worker import Job, Worker, expect_no_capture, worker_beside
@@ -315,7 +315,7 @@ class GradientQueue:
             if self._delay is not None:
                 self._delay.worker.wait()
             comm.wait()
-            if all(option != "density" for option, _ in differing(agreement.differences())):
+            if agreement.densities_agree():
                 for parameter_set in changed:
                     parameter_set.engine.set_spans(parameter_set.spans(settings))
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -22,12 +22,14 @@ from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
 from .._engine.parameter_set import ParameterSet, sort_into_buckets
 from .._model.groups import Settings
+from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter, in_forward_order
 from .agreement import StepAgreement
 from .audit import Audit
 from .delay import Delay, TailGroups
 from .gradient_queue import GradientQueue
+from .life_cycle import Status
 from .local_optimizer import LocalOptimizer
 from .private_parts import PrivateParts
 from .second_optimizer import SecondOptimizer
@@ -56,16 +58,21 @@ def _release(
                 parameter_set.engine.core.wait_for_masks(stream.cuda_stream)
 
 
+class OwnGroups(NamedTuple):
+    """The process groups that an optimizer has to itself, where it needs them."""
+
+    private: PrivateGroups | None = None  # for the engines, with overlap_backward or a delay
+    tail: TailGroups | None = None  # with a delay
+    parts: PrivateParts | None = None  # once it has regrouped
+
+
 class Replica:
     """Its constructor, start(), begin(), set_ramp_steps() and any_rank() are collective.
 
     Attributes:
         queue: gives the engines their gradients, if they have buckets.
-        comm: the first bucket's, which also carries the agreement message.
+        comm: the first parameter set's, which also carries the StepAgreement.
         calls: the steps taken or skipped, as the engines count them.
-        interrupted: whether it has ended, after which the state can only be saved or moved.
-        has_failed, has_left: whether that was by a failure, or by regroup(leave=True).
-        regrouped: whether regroup() has made it. Only then does a failure close the user's group.
         step_parts: `parts`, or the private copies of its groups that a regrouped one steps on.
         wants_change: asked in each step of a regrouped one; `change` is the answer of all ranks.
     """
@@ -77,57 +84,49 @@ class Replica:
         replicas: Communicator,
         parts: ModelParts,
         audit: Audit,
+        options: Options,
+        groups: OwnGroups,
         ranks_per_node: int,
-        overlap_masks: bool | None,
-        engine_buckets: int | None,
-        private: PrivateGroups | None,
-        divisor: float,
-        overlap_backward: bool,
-        tail_groups: TailGroups | None,
-        node_options: object = None,
     ) -> None:
-        """`engine_buckets` and `divisor` are ParameterSet's. `overlap_backward` needs `private`
-        groups for the engines, and a delay needs `tail_groups` as well."""
-        self.replicas, self.parts, self.audit = replicas, parts, audit
+        self.replicas, self.parts, self.audit, self.groups = replicas, parts, audit, groups
         self.local, self.ranks_per_node = local, ranks_per_node
-        self.calls = 0
-        self.interrupted = self.has_failed = self.has_left = False
-        self.regrouped = self._is_stopped = False
+        self.status, self.calls = Status.RUNNING, 0
         self._failure = "scape: the optimizer was interrupted; call regroup() with a new group"
-        self.step_parts = parts
+        private, tail, copies = groups
+        self.step_parts = copies.parts if copies else parts
         self.wants_change: Callable[[], bool] = bool
         self.change: torch.Tensor | None = None
-        self._own_groups = [*filter(None, [private]), *(tail_groups.all if tail_groups else ())]
+        self._own_groups = [private] if private else []
+        self._own_groups += [each for made in (tail, copies) if made for each in made.all]
         self.second: list[SecondOptimizer] = []
-        self._private = private  # no other optimizer may take them while a tail runs
-        self.within, between = None, replicas.group
+        self.within, between, device = None, replicas.group, replicas.memory.device
         if private is not None:
             self.within, between = private.within, private.between
         elif ranks_per_node > 1:
-            nodes = ranks_per_node, replicas.memory.device, node_options
-            self.within, between = topology.subgroups(replicas.group, *nodes)
-        one_group = between in (None, dist.group.WORLD) and not parts.groups
-        if overlap_masks is None:
-            overlap_masks = one_group or private is not None
-        self.overlap_masks = overlap_masks
+            self.within, between = topology.subgroups(
+                replicas.group, ranks_per_node, device, options.node_pg_options
+            )
+        is_safe = private is not None or (between in (None, dist.group.WORLD) and not parts.groups)
+        self.overlap_masks = is_safe if options.overlap_masks is None else options.overlap_masks
+        divisor = (options.gradient_divide_factor or replicas.size) / replicas.size
         model = local.rank_local.model
-        order = None if engine_buckets == 0 else in_forward_order(parameters, model)
+        order = None if options.buckets == 0 else in_forward_order(parameters, model)
         self.parameter_sets = [
-            ParameterSet(members, between, self.within, engine_buckets, divisor, parts.meshes)
+            ParameterSet(members, between, self.within, options.buckets, divisor, parts.meshes)
             for members in sort_into_buckets(parameters, order)
         ]
-        self.delay = None if tail_groups is None else Delay(tail_groups, replicas.memory.device)
+        self.delay = None if tail is None else Delay(tail, device)
         self.queue: GradientQueue | None = None
         if order is not None:
-            beside = private if overlap_backward else None
+            beside = private if options.overlap_backward else None
             self.queue = GradientQueue(self.parameter_sets, order, beside, self.delay)
         self.comm = self.parameter_sets[0].comm
         self._to_abort: list[dist.ProcessGroup] = []
         if replicas.seals and replicas.checks_waits:
-            groups = [replicas.group or dist.group.WORLD, self.within, between]
-            if tail_groups is not None:
-                groups += tail_groups.replicas.within, tail_groups.replicas.between
-            self._to_abort = [*filter(None, groups)]
+            used = [replicas.group or dist.group.WORLD, self.within, between]
+            if tail is not None:
+                used += tail.replicas.within, tail.replicas.between
+            self._to_abort = [*filter(None, used)]
             aborts.fail_together(self, self._to_abort)
 
     def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
@@ -160,13 +159,27 @@ class Replica:
             stream = torch.cuda.current_stream(device)
             weakref.finalize(self, _release, self.parameter_sets, worker, stream).atexit = False
 
-    def note_regrouped(self, copies: PrivateParts) -> None:
-        """It takes over the `copies` of its parts' groups."""
-        self.regrouped, self.step_parts = True, copies.parts
-        self._own_groups += copies.all
+    @property
+    def regrouped(self) -> bool:
+        """Whether regroup() has made it. Only then does a failure close the user's group."""
+        return self.groups.parts is not None
+
+    @property
+    def interrupted(self) -> bool:
+        return self.status is not Status.RUNNING
+
+    @property
+    def has_failed(self) -> bool:
+        return self.status in (Status.FAILED, Status.STOPPED_AFTER_FAILURE)
+
+    def succeed(self, old: Replica) -> None:
+        """Takes over what scripts and integrations have registered with `old`."""
+        self.wants_change = old.wants_change
+        for second in old.second:
+            self.add_second(second)
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Of its private groups."""
+        """Sets the timeout of its private groups."""
         for groups in self._own_groups:
             groups.set_timeout(timeout)
 
@@ -210,7 +223,7 @@ class Replica:
             self.delay.worker.wait()
 
     def expect_working(self) -> None:
-        if self.has_left:
+        if self.status is Status.LEFT:
             raise RuntimeError("scape: this rank has left the run; regroup() lets it join again")
         if self.interrupted:
             raise PeerError(self._failure)
@@ -218,17 +231,17 @@ class Replica:
             link.lifeline.check()  # which a rank alone would never do
 
     def note_left(self) -> None:
-        self.has_left = True
+        self.status = self.status.then(Status.LEFT)
 
     def note_failure(self, error: Exception | None, close: bool = True) -> None:
         """A regrouped one stops, and with `close` makes the user's group fail too, so that no other
         rank waits for this one. Otherwise a script may need its groups for a new optimizer, but
         after an `error` on NCCL only their abort ends the kernels that wait."""
-        if self._is_stopped:
+        if self.status not in (Status.RUNNING, Status.FAILED):
             return
         if not self.interrupted and error is not None:
             self._failure = str(error)
-        self.interrupted = self.has_failed = True
+        self.status = self.status.then(Status.FAILED)
         for group in self._to_abort if close and error is not None else ():
             aborts.abort(group, self.comm.memory.device, error)
         if self.regrouped:
@@ -242,12 +255,12 @@ class Replica:
         self.stop()
 
     def stop(self) -> None:
-        """For good, without communication: closes the private groups, ends the workers and
-        interrupts the engines, whose state stays."""
-        self.interrupted = True
-        if self._is_stopped:
+        """Closes the private groups, ends the workers and interrupts the engines, without
+        communication. The engines keep their state."""
+        if self.status not in (Status.RUNNING, Status.FAILED):
             return
-        self._is_stopped, delay = True, self.delay
+        stopped = Status.STOPPED_AFTER_FAILURE if self.has_failed else Status.STOPPED
+        self.status, delay = self.status.then(stopped), self.delay
         engines, self._to_abort = self._engines(), []
         aborts.fail_together(self, ())
         # Otherwise kernels may still wait for a lost rank, or have used what never arrived.
@@ -275,7 +288,7 @@ class Replica:
         return [each.engine for each in self.parameter_sets if each.started]
 
     def change_request(self) -> list[bool]:
-        """For the step's StepAgreement."""
+        """This rank's flag for the StepAgreement, if it may ask for other members."""
         return [bool(self.wants_change())] if self.regrouped else []
 
     def note_agreement(self, agreement: StepAgreement) -> None:
@@ -382,7 +395,7 @@ class Replica:
         return total
 
     def start_maximum(self, values: torch.Tensor, defer: bool = False) -> None:
-        """Over all replicas, in place. It is complete after the next self.comm.wait()."""
+        """Starts an all-reduce over the replicas, in place, which self.comm.wait() completes."""
         self.comm.any_rank(values, defer)
         if self.within is not None:
             self.comm.wait()  # two groups must not run at once

@@ -1,18 +1,107 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Validates the arguments of the optimizer's constructor."""
+"""The optimizer's options and their validation. `SparseOptimizer` documents them."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
 from numbers import Integral, Real
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from .groups import check_density
+from .._comm.topology import checked_options
 
 MOST_BUCKETS = 1024
+
+
+@dataclass(frozen=True)
+class EngineOptions:
+    """The options that each Engine gets."""
+
+    rule: str
+    density: float
+    ramp_steps: int  # -1 if not given
+    ramp_power: float
+    beta1: float
+    beta2: float
+    epsilon: float
+    wire: str
+    block_length: int
+    lag: int
+    offload_residual: bool
+    residual_dtype: str
+    delay: int
+    delay_start: int  # -1 if not given
+    buckets: int | None  # 0 for none, and None for a number that follows the size
+
+
+@dataclass(frozen=True)
+class Options(EngineOptions):
+    """All replicas must have the same, except for those with compare=False."""
+
+    overlap_backward: bool
+    gradient_divide_factor: float | None
+    save_mean_residual: bool
+    ranks_per_node: int | str = field(compare=False)  # a newcomer needs only the same node size
+    overlap_masks: bool | None = field(compare=False)
+    pipeline_group: dist.ProcessGroup | None = field(compare=False)
+    node_pg_options: dist.ProcessGroupNCCL.Options | None = field(compare=False)
+    gradient_name: str = field(compare=False)  # the parameters' attribute with their gradient
+
+    @staticmethod
+    def of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> Options:
+        """Takes each field from the constructor's argument of its name. Raises TypeError or
+        ValueError, on this rank only."""
+        given = {**arguments, "rule": rule, "gradient_name": gradient_name}
+        given.update(
+            {name: -1 for name in ("ramp_steps", "delay_start") if given[name] is None},
+            beta1=given["betas"][0],
+            beta2=given["betas"][1],
+            epsilon=given["eps"],
+            wire=str(given["wire"]),
+            offload_residual=bool(given["offload_residual"]),
+            residual_dtype=str(given["residual_dtype"]).removeprefix("torch."),
+            node_pg_options=checked_options("node_pg_options", given["node_pg_options"]),
+        )
+        check_arguments(given, given["model"])
+        check_delay(given["delay"], arguments["delay_start"], given["lag"])
+        check_divide_factor(factor := given["gradient_divide_factor"])
+        given["gradient_divide_factor"] = factor and float(factor)
+        if not isinstance(saves_mean := given["save_mean_residual"], bool):
+            raise TypeError(f"save_mean_residual is {saves_mean!r}, expected True or False")
+        overlaps, has_own_buffer = given["overlap_backward"], gradient_name != "grad"
+        given["buckets"] = engine_buckets(given["buckets"], overlaps, given, has_own_buffer)
+        return Options(**{f.name: given[f.name] for f in fields(Options)})
+
+    @property
+    def runs_beside_model(self) -> bool:
+        """Whether collectives overlap with the model's, and so need groups of their own."""
+        return self.overlap_backward or bool(self.delay)
+
+    def shared(self) -> dict[str, Any]:
+        return {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
+
+    def for_engine(self, max_norm: float | None = None) -> dict[str, Any]:
+        options = {f.name: getattr(self, f.name) for f in fields(EngineOptions)}
+        return {**options, "max_norm": max_norm or 0.0}
+
+
+_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name"  # fields that are no arguments
+# Arguments of the optimizer that a parameter group cannot have for itself.
+OPTIMIZER_ONLY = (
+    *("also_steps", "broadcast_buffers", "max_grad_norm", "process_group", "rank_local", "split"),
+    "tied",
+    *(f.name for f in fields(Options) if f.name not in ("density", *_DERIVED)),
+)
+
+
+def check_density(density: float) -> None:
+    if not 0 < density <= 1:
+        raise ValueError(f"density is {density}, expected more than 0 and at most 1")
 
 
 def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> None:

@@ -12,23 +12,22 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from ._comm import standalone, topology
-from ._comm.communicator import Communicator, PeerError, digest, expect_backend
-from ._comm.private_groups import PrivateGroups
-from ._model.groups import settings_of
-from ._model.selection import named_tensors
-from ._optimizer_base import OwnGroups, on_own_device
-from ._optimizer_state import OptimizerWithState
-from ._regroup import transfer
-from ._regroup.admission import admit, all_or_none
-from ._regroup.leader_settings import LeaderSettings, SetNotes, options_of
-from ._regroup.lineage import Lineage, random_id
-from ._regroup.roster import JoinRequest, Claim, Roster
-from ._state.format import KEY
-from ._step.delay import TailGroups
-from ._step.private_parts import PrivateParts
-from ._step.replica import Replica
-from ._step.worker import expect_no_capture
+from .._comm import standalone, topology
+from .._comm.communicator import Communicator, PeerError, digest, expect_backend
+from .._comm.private_groups import PrivateGroups
+from .._model.groups import settings_of
+from .._model.selection import named_tensors
+from .._regroup import transfer
+from .._regroup.admission import admit, all_or_none
+from .._regroup.leader_settings import LeaderSettings, SetNotes, options_of
+from .._regroup.lineage import Lineage, random_id
+from .._regroup.roster import Claim, JoinRequest, Roster
+from .._step.delay import TailGroups
+from .._step.life_cycle import Status
+from .._step.private_parts import PrivateParts
+from .._step.replica import OwnGroups, Replica
+from .._step.worker import expect_no_capture
+from .training import Training, on_own_device
 
 
 class Regrouping(NamedTuple):
@@ -60,7 +59,6 @@ class _Successor:
     """A new state, with what the optimizer needs to take it. `made` are groups that end with it."""
 
     replica: Replica
-    groups: OwnGroups
     lineage: Lineage
     settings: LeaderSettings
     has_state: bool
@@ -102,23 +100,31 @@ def _signal(comm: Communicator, ranks: list[int]) -> None:
         comm.send_state(torch.zeros(1, dtype=torch.uint8, device="cpu"), rank)
 
 
-class OptimizerWithRanks(OptimizerWithState):
-    _pending: _Successor | None = None  # was whole when its call failed; others may have taken it
-    _has_failed_in_regroup = False  # which all ranks of a replica leave together
-    _made_groups: tuple[dist.ProcessGroup, ...] = ()
+class Regrouper:
+    def __init__(self, training: Training) -> None:
+        self._training = training
+        # A state that was whole when its call failed. Other ranks may have taken theirs.
+        self._pending: _Successor | None = None
+        self._has_failed_in_regroup = False  # which all ranks of a replica leave together
+        self._made_groups: list[dist.ProcessGroup] = []
 
-    def _load(self, state_dict: dict[str, Any]) -> None:
-        super()._load(state_dict)
-        self._lineage, self._pending = self._lineage.after_load(self._replica.calls), None
+    @property
+    def _replica(self) -> Replica:
+        return self._training.replica
+
+    def note_loaded(self) -> None:
+        """A loaded state begins another run."""
+        self._training.lineage = self._training.lineage.after_load(self._replica.calls)
+        self._pending = None
 
     @on_own_device
-    def _interrupt(self) -> None:
+    def interrupt(self) -> None:
         self._replica.interrupt()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @torch.no_grad()  # type: ignore[untyped-decorator]
     @on_own_device
-    def _regroup(self, group: dist.ProcessGroup | None, leave: bool, run: str | None) -> Regrouping:
+    def regroup(self, group: dist.ProcessGroup | None, leave: bool, run: str | None) -> Regrouping:
         """Collective. `run` is a name that all must share."""
         attempt = _Attempt(self._expect_group(group, leave))
         try:
@@ -130,7 +136,7 @@ class OptimizerWithRanks(OptimizerWithState):
             raise
 
     def _change_ranks(self, attempt: _Attempt, leave: bool, run: str | None) -> Regrouping:
-        group, device, refusal = attempt.group, self._inventory.device, self._refusal()
+        group, device, refusal = attempt.group, self._training.device, self._refusal()
         if refusal is None:
             self._come_to_rest()
         for parameter_set in self._replica.parameter_sets:
@@ -150,18 +156,20 @@ class OptimizerWithRanks(OptimizerWithState):
             warnings.warn(f"scape: regroup goes on without rank {rank}: {reason}", stacklevel=7)
 
         contribution = roster.contribution(comm.rank)
-        if self._pending is not None and contribution == int(self._has_state):
+        if self._pending is not None and contribution == int(self._training.has_state):
             self._take(self._pending)
         self._replica.stop()
-        self.zero_grad()
+        self._training.optimizer.zero_grad()
         new, lost, received = self._hand_over(attempt, roster, comm, contribution is not None)
         if new is None:
             self._replica.note_left()
-            self._has_state, self._pending = False, None
+            self._training.has_state, self._pending = False, None
         else:
             self._take(new)
         step, members = 0 if roster.claim is None else roster.claim.calls, roster.staying
-        place = (None, -1) if new is None else (self._process_group, members.index(comm.rank))
+        place = (
+            (None, -1) if new is None else (new.replica.replicas.group, members.index(comm.rank))
+        )
         return Regrouping(step, lost, roster.leader, members, *place, len(members), received)
 
     def _expect_group(self, group: dist.ProcessGroup | None, leave: bool) -> dist.ProcessGroup:
@@ -170,10 +178,10 @@ class OptimizerWithRanks(OptimizerWithState):
             raise TypeError(f"scape: process_group is {group!r}, expected a group with this rank")
         if not isinstance(leave, bool):
             raise TypeError(f"scape: leave is {leave!r}, expected True or False")
-        expect_backend(group, self._inventory.device)
-        expect_no_capture(self._inventory.device)
+        expect_backend(group, self._training.device)
+        expect_no_capture(self._training.device)
         replica = self._replica
-        if replica.has_left:
+        if replica.status is Status.LEFT:
             return group
         if (replica.interrupted or replica.in_step) and not replica.comm.checks_waits:
             raise RuntimeError(
@@ -191,23 +199,23 @@ class OptimizerWithRanks(OptimizerWithState):
         return group
 
     def _refusal(self) -> str | None:
-        """What regroup cannot do for this optimizer."""
-        if self._shares_step():
+        """Why this optimizer cannot regroup, if so."""
+        if self._training.shares_step():
             return "optimizers that share a step by also_steps cannot regroup"
         if self._replica.second:
             return "regroup cannot move the state of the optimizer given to average_gradients"
-        if self._declared.tied_groups:
+        if self._training.declared.tied_groups:
             return "regroup cannot keep the copies that tied names equal"
-        if (unknown := self._listing.follow(self.param_groups)) is not None:
+        if unknown := self._training.tracker.follow(self._training.optimizer.param_groups):
             return f"{unknown} is new, or has another shape, dtype or sharding"
         spans = self._replica.parts.spans
-        if name := next((p.name for p in self._inventory.synced if spans(p.tensor)), None):
+        if name := next((p.name for p in self._training.inventory.synced if spans(p.tensor)), None):
             return (
                 f"the device mesh of parameter '{name}' spans the replicas, and cannot change; "
                 "shard over a mesh of one replica"
             )
         try:
-            self._settings()
+            self._training.settings()
             for parameter_set in self._replica.parameter_sets:
                 parameter_set.table.expect_unchanged()
         except (RuntimeError, ValueError) as error:
@@ -222,23 +230,23 @@ class OptimizerWithRanks(OptimizerWithState):
         else:
             try:
                 replica.settle("regroup()")
-                self._follow_changes()
+                self._training.follow_changes()
                 replica.deliver()
                 replica.progress()
             except PeerError as error:
                 replica.note_failure(error)
             if any(each.engine.core.failed for each in replica.parameter_sets):
                 replica.note_failure(None)
-            self._consolidated = None
         if replica.interrupted:
             replica.stop()
 
     def _shared_facts(self) -> dict[str, Any]:
         """What a newcomer must have like the others, and does not get from them."""
-        facts = {**self._option_facts(), "the number of replicas per node": self._node_size}
-        facts["the number of parameter groups"] = len(self.param_groups)
+        facts = self._training.option_facts()
+        facts["the number of replicas per node"] = self._training.node_size
+        facts["the number of parameter groups"] = len(self._training.optimizer.param_groups)
         facts["the place within its replica"] = self._replica.parts.position()
-        facts.update(self._inventory.facts())
+        facts.update(self._training.inventory.facts())
         synced = (p for each in self._replica.parameter_sets for p in each.parameters)
         for i, p in enumerate(p for p in synced if not p.placeholder):
             where = f"in group {p.group}" if p.listed else "in no group"
@@ -246,11 +254,11 @@ class OptimizerWithRanks(OptimizerWithState):
         return facts
 
     def _join_request(self, leave: bool, refusal: str | None, facts: bytes) -> JoinRequest:
-        replica, size = self._replica, self._node_size
-        options = [] if refusal else [*map(options_of, self.param_groups)]
+        training, replica, size = self._training, self._replica, self._training.node_size
+        options = [] if refusal else [*map(options_of, training.optimizer.param_groups)]
         sets = [*map(SetNotes.of, replica.parameter_sets)]
-        own = LeaderSettings(options, self.max_grad_norm, self._placeholders, sets)
-        states = [(replica, self._lineage, own)] if self._has_state else []
+        own = LeaderSettings(options, training.optimizer.max_grad_norm, training.placeholders, sets)
+        states = [(replica, training.lineage, own)] if training.has_state else []
         if (pending := self._pending) is not None:
             states.append((pending.replica, pending.lineage, pending.settings))
         claims = [
@@ -261,14 +269,14 @@ class OptimizerWithRanks(OptimizerWithState):
         ]
         return JoinRequest(
             nonce=random_id(),
-            node=self._node,
+            node=self._training.node,
             position=replica.replicas.rank % size,
             node_size=size,
             leaves=leave,
             has_failed=replica.has_failed,
             refusal=refusal,
             facts=facts,
-            is_new=not self._has_state,
+            is_new=not self._training.has_state,
             claims=claims,
             settings=[settings for _, _, settings in states] or [own],
         )
@@ -277,10 +285,11 @@ class OptimizerWithRanks(OptimizerWithState):
         self, attempt: _Attempt, roster: Roster, comm: Communicator, contributes: bool
     ) -> tuple[_Successor | None, list[int], int]:
         """Collective among the admitted. Also returns the lost ranks and the bytes received."""
-        parts, device, first = self._replica.parts, self._inventory.device, roster.staying[0]
+        parts, device, first = self._replica.parts, self._training.device, roster.staying[0]
         stays = comm.rank in roster.staying
         # Only here are all ranks of the replica sure to be in the same place.
-        copies = [PrivateParts(parts, device) for _ in range(stays * (1 + self._options["delay"]))]
+        count = 1 + self._training.options.delay if stays else 0
+        copies = [PrivateParts(parts, device) for _ in range(count)]
         attempt.private += [groups for each in copies for groups in each.all]
         with all_or_none(parts, attempt.give_up):
             new = self._make_successor(attempt, roster, comm, copies) if stays else None
@@ -311,44 +320,40 @@ class OptimizerWithRanks(OptimizerWithState):
         self, attempt: _Attempt, roster: Roster, comm: Communicator, copies: list[PrivateParts]
     ) -> _Successor:
         """Collective among those who stay. Its engines are fresh."""
-        device, size, old = self._inventory.device, self._node_size, self._replica
+        training, old = self._training, self._replica
+        device, size, options = training.device, training.node_size, training.options
         group = attempt.subgroup(roster.staying, device)
         made = [*attempt.made]
         _signal(comm, sorted(roster.refused) if comm.rank == roster.staying[0] else [])
         parts, private, tail = old.parts.with_replicas(group), None, None
-        is_beside = self._hooks is not None or self._options["delay"]
-        if is_beside or size > 1:  # a node's shared groups would outlive this state
-            attempt.private.append(
-                private := PrivateGroups(group, size, device, self._node_options)
-            )
-        if self._options["delay"]:
-            tail = TailGroups(group, size, parts, device, copies[1], self._node_options)
+        if options.runs_beside_model or size > 1:  # a node's shared groups would outlive this state
+            private = PrivateGroups(group, size, device, options.node_pg_options)
+            attempt.private.append(private)
+        if options.delay:
+            tail = TailGroups(group, size, parts, device, copies[1], options.node_pg_options)
             attempt.private.append(tail.replicas)
-        if (overlap_masks := self._overlap_masks) is None and not is_beside:
-            # NCCL can deadlock beside another group, which a job of one process does not have.
-            is_safe = (
-                device.type == "cpu" or dist.get_world_size() == 1 or group is dist.group.WORLD
-            )
-            overlap_masks = is_safe and size == 1 and not parts.groups
 
         settings = roster.settings(old.replicas.rank % size)
         groups, replicas = OwnGroups(private, tail, copies[0]), Communicator(group, device)
-        how = groups, settings.placeholders, overlap_masks
-        attempt.replica = replica = self._make_replica(replicas, parts, old.local, *how)
-        options = {**self._options, "max_norm": settings.max_grad_norm or 0.0}
-        options["keep_weight_residual"] = any(n.weight_residual_kept for n in settings.sets)
-        density = self._options["density"]
-        replica.start_engines(
-            options, [settings_of(each, density) for each in settings.merged(self.param_groups)]
-        )
+        replica = training.make_replica(replicas, parts, old.local, groups, settings.placeholders)
+        attempt.replica = replica
+        if options.overlap_masks is None and not options.runs_beside_model:
+            # NCCL can deadlock beside another group, which a job of one process does not have.
+            is_alone = dist.get_world_size() == 1 or group is dist.group.WORLD
+            is_safe = is_alone or device.type == "cpu"
+            replica.overlap_masks = is_safe and size == 1 and not parts.groups
+        engine = options.for_engine(settings.max_grad_norm)
+        engine["keep_weight_residual"] = any(n.weight_residual_kept for n in settings.sets)
+        param_groups = settings.merged(training.optimizer.param_groups)
+        replica.start_engines(engine, [settings_of(each, options.density) for each in param_groups])
         has_state = roster.claim is not None
-        return _Successor(replica, groups, roster.lineage(), settings, has_state, made)
+        return _Successor(replica, roster.lineage(), settings, has_state, made)
 
     def _move(
         self, attempt: _Attempt, roster: Roster, new: _Successor | None, old: Replica | None
     ) -> tuple[list[int], int]:
         """Collective among the movers at this rank's position in their nodes."""
-        device, size = self._inventory.device, self._node_size
+        device, size = self._training.device, self._training.node_size
         position = self._replica.replicas.rank % size
         if new is None and old is None:
             return [], 0
@@ -368,10 +373,10 @@ class OptimizerWithRanks(OptimizerWithState):
                 parameter_set.broadcast_weights(replica.replicas)
 
         # Survivors have the same frozen parameters, but each forward pass may change buffers.
-        tensors = dict(named_tensors(self._rank_local.model))
+        tensors = dict(named_tensors(self._training.rank_local.model))
         untrained = {
             name: tensors.get(name, tensor)
-            for name, tensor in self._inventory.others.items()
+            for name, tensor in self._training.inventory.others.items()
             if roster.has_newcomers or not isinstance(tensor, torch.nn.Parameter)
         }
         if untrained:
@@ -380,21 +385,17 @@ class OptimizerWithRanks(OptimizerWithState):
         return [node * size + i for node in lost for i in range(size)], received
 
     def _take(self, new: _Successor) -> None:
-        """In the place of the present state, which ends."""
-        replica, group = new.replica, new.replica.replicas.group
-        kept = [made for made in self._made_groups if made is group]
+        """Replaces the present state with `new`."""
+        training, replica, group = self._training, new.replica, new.replica.replicas.group
         _release([made for made in self._made_groups if made is not group])
-        self._made_groups, self._process_group = (*kept, *new.made), group
-        self._lineage, self._pending, self._has_state = new.lineage, None, new.has_state
-        new.settings.set_options(self.param_groups)
-        self.max_grad_norm = new.settings.max_grad_norm
-        replica.audit.succeed(self._audit, replica.calls)
+        self._made_groups = [made for made in self._made_groups if made is group] + new.made
+        training.lineage, self._pending = new.lineage, None
+        new.settings.set_options(training.optimizer.param_groups)
+        training.optimizer.max_grad_norm = new.settings.max_grad_norm
+        replica.succeed(self._replica)
+        replica.audit.succeed(self._replica.audit, replica.calls)
         replica.local.use(replica.replicas)
-        self._use(replica, new.groups, new.settings.placeholders)
-        self.state.update(
-            {p.tensor: {KEY: 0} for p in self._parameters if not self.state.get(p.tensor)}
-        )
-        self._removed_entries, self._consolidated, self._found_inf = 0, None, None
-        if self._hooks is not None:
-            self._hooks.end_passes()
-        self._watch_parameters()
+        training.use(replica, new.settings.placeholders)
+        if training.hooks is not None:
+            training.hooks.end_passes()
+        training.attach(new.has_state)

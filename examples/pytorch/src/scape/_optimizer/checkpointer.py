@@ -1,0 +1,224 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Saves and loads an optimizer's state. _state/format.py has the format."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from .._comm.communicator import PeerError, expect_agreement
+from .._model.groups import settings_of
+from .._regroup.transfer import equalize_copies
+from .._state import rank_files
+from .._state.adamw import AdamWState, is_adamw_state
+from .._state.failed import FailedState
+from .._state.format import (
+    KEY,
+    Part,
+    expect_describable,
+    find_parts,
+    gather_parts,
+    has_failed,
+    has_placeholders,
+    merged,
+    own_parts,
+    plain_options,
+)
+from .._state.load import SavedState
+from .._state.local import OverwriteWarning
+from .._step.replica import Replica
+from .training import Training, on_own_device
+
+
+class Checkpointer:
+    """SparseOptimizer's methods of the same names document these.
+
+    What a collective save has gathered is kept until the state changes, so that it does not matter
+    which ranks ask for it again."""
+
+    def __init__(self, training: Training, on_load: Callable[[], None]) -> None:
+        self._training, self._on_load = training, on_load
+        self._overwrite_warning: OverwriteWarning | None = None
+        self._clear_cache()
+
+    @property
+    def _replica(self) -> Replica:
+        return self._training.replica
+
+    def forget(self) -> None:
+        """Frees what the last save and the last load have left, before a step or a load."""
+        self._clear_cache()
+        if self._overwrite_warning is not None:
+            self._overwrite_warning.remove()
+            self._overwrite_warning = None
+
+    def _clear_cache(self, revision: object = None) -> None:
+        self._revision = revision
+        self._consolidated: dict[str, Any] = {}
+        self._residual_means: list[Any] = []
+
+    def _drop_stale_cache(self) -> None:
+        if self._revision != (revision := self._training.revision()):
+            self._clear_cache(revision)
+
+    @on_own_device
+    def consolidate_state_dict(self, to: int) -> None:
+        replica = self._training.settle("consolidate_state_dict()")
+        self.expect_consolidation(to)
+        self.release_consolidated_state()
+        self._consolidated = gather_parts(self._own_parts(), replica.replicas, to) or {}
+
+    @on_own_device
+    def gathered_parts(self, to: int) -> dict[str, Any] | None:
+        """Collective. On replica `to`, all replicas' parts of this rank's part of the model."""
+        replica = self._training.settle("saving a checkpoint")
+        return gather_parts(self._own_parts(), replica.replicas, to)
+
+    def expect_consolidation(self, to: int) -> None:
+        size = self._replica.replicas.size
+        if self._replica.parts.meshes:
+            raise RuntimeError(
+                "scape: these ranks have different parts of the model, which one file cannot hold; "
+                "use torch.distributed.checkpoint"
+            )
+        if not 0 <= to < size:
+            raise ValueError(f"scape: to is {to}, expected a rank from 0 to {size - 1}")
+
+    @on_own_device
+    def expect_saveable(self) -> None:
+        """Raises what state_dict() would on this rank, without copying the state."""
+        expect_describable(self._training.settle("saving a checkpoint"))
+
+    def release_consolidated_state(self) -> None:
+        self._consolidated = {}
+
+    @on_own_device
+    def state_dict(self) -> dict[str, Any]:
+        parts = self._parts_to_save()
+        packed = torch.optim.Optimizer.state_dict(self._training.optimizer)
+        indices = sorted(i for i in packed["state"] if isinstance(i, int))
+        state: dict[int, Any] = {i: {KEY: torch.tensor(0, device="cpu")} for i in indices}
+        state[indices[0]][KEY] = parts
+        return {"state": state, "param_groups": packed["param_groups"]}
+
+    def _parts_to_save(self) -> dict[str, Any]:
+        if not self._replica.interrupted:
+            try:
+                self._replica.settle("state_dict()")
+                self._training.follow_changes()
+                self._drop_stale_cache()
+                own = dict if self._replica.replicas.size == 1 else Part
+                return {**self._consolidated} if self._consolidated else own(self._own_parts())
+            except PeerError as error:  # of the masks or the step in flight, or of the mean
+                self._replica.interrupt(error)
+                warnings.warn(f"{error}; state_dict() gives a failed step's state", stacklevel=5)
+        self._replica.settle()
+        return self._own_parts()
+
+    @on_own_device
+    def load_state_dict(self, state_dict: dict[str, Any] | list[dict[str, Any]]) -> None:
+        training = self._training
+        replica = training.settle("load_state_dict()")
+        group, had_placeholders = replica.replicas.group, training.placeholders
+        if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
+            rank_files.load(training.optimizer, state_dict, group)
+            return
+        if training.inventory.has_unsynced_entries():
+            first = state_dict[0] if isinstance(state_dict, list) and state_dict else state_dict
+            placeholders = has_placeholders(first, len(training.inventory.entries))
+            expect_agreement([group], {"the state's layout": int(placeholders)})
+            if placeholders != had_placeholders:
+                training.change_layout(placeholders)
+        try:
+            self._restore(*self._validate(state_dict))
+        except ValueError:
+            training.use(replica, had_placeholders)
+            raise
+
+    def _validate(self, state_dict: Any) -> tuple[SavedState | AdamWState, list[dict[str, Any]]]:
+        """Collective, and changes nothing. Also returns the options of the parameter groups."""
+        optimizer, options = self._training.optimizer, self._training.options
+        groups, state, error = optimizer.param_groups, optimizer.state, None
+        facts: dict[str, Any] = {}
+        try:
+            if isinstance(state_dict, list):
+                state_dict = merged(state_dict, self._replica)
+            saved = self._read(state_dict or {})
+            packed = self._own_groups(state_dict["param_groups"], saved.groups)
+            torch.optim.Optimizer.load_state_dict(optimizer, {"state": {}, "param_groups": packed})
+            loaded = [{**old, **new} for old, new in zip(groups, optimizer.param_groups)]
+            for group in loaded:
+                settings_of(group, options.density)
+            facts["the state"] = "AdamW's" if isinstance(saved, AdamWState) else "scape's"
+            facts["whether the state is of a failed step"] = isinstance(saved, FailedState)
+            facts["the step of the state"] = saved.step
+        except Exception as e:  # the others are to hear of it, whatever it is
+            error = e
+        optimizer.param_groups, optimizer.state = groups, state
+        everyone = [self._replica.replicas.group, *self._replica.parts.groups]
+        expect_agreement(everyone, facts, error)
+        if isinstance(saved, SavedState):
+            try:
+                saved.read(options.beta1)
+            except Exception as e:
+                error = e
+            expect_agreement(everyone, {}, error)
+        return saved, loaded
+
+    def _restore(self, saved: SavedState | AdamWState, loaded: list[dict[str, Any]]) -> None:
+        training = self._training
+        self.forget()
+        self._overwrite_warning = saved.restore()
+        for adopt in equalize_copies(self._replica) if isinstance(saved, FailedState) else ():
+            adopt()
+        for group, options in zip(training.optimizer.param_groups, loaded):
+            group.update(options)
+        # `step` does not count for rank-local parameters, whose moments a rebuild would lose.
+        training.has_state |= saved.step > 0 or bool(training.inventory.local)
+        training.resets = 0
+        self._replica.audit.restart()
+        self._on_load()
+
+    def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
+        if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
+            if (parts := find_parts(state_dict["state"])) is not None:
+                return (FailedState if has_failed(parts) else SavedState)(parts, self._replica)
+            if is_adamw_state(state_dict):
+                return AdamWState(state_dict, self._training.optimizer.param_groups, self._replica)
+            entries = state_dict["state"].values()
+            if any(isinstance(entry, dict) and KEY in entry for entry in entries):
+                name = self._training.parameters[0].name
+                raise ValueError(
+                    f"the state lacks the entry of '{name}', which holds it; "
+                    "set_state_dict leaves out frozen parameters, so freeze that one after loading"
+                )
+        raise ValueError("this is not a state of scape's optimizers or of torch.optim.AdamW")
+
+    def _own_groups(
+        self, given: list[dict[str, Any]], own: list[dict[str, Any]] | None
+    ) -> list[dict[str, Any]]:
+        """torch.distributed.checkpoint keeps one value per key, so `given` may mix the groups of
+        several pipeline stages. Those that this rank saved with its part are `own`."""
+        if own is None or not self._replica.parts.has_other_stages():
+            return given
+        groups, present = [], self._training.optimizer.param_groups
+        for g, (current, theirs, ours) in enumerate(zip(present, given, own)):
+            ours = {k: tuple(v) if k == "betas" else v for k, v in ours.items()}
+            groups.append({**theirs, **ours, "params": range(len(current["params"]))})
+            replaced = plain_options(theirs) != plain_options(groups[-1])
+            if replaced and self._replica.parts.stage is None:
+                self._replica.audit.warn(
+                    f"the state's options of group {g} are not those that this rank saved, and are "
+                    "taken for another pipeline stage's; to change options, set them after loading"
+                )
+        return groups if len(given) == len(own) == len(present) else given
+
+    def _own_parts(self) -> dict[str, Any]:
+        training = self._training
+        self._drop_stale_cache()
+        means = self._residual_means if training.options.save_mean_residual else None
+        groups = training.optimizer.param_groups
+        return own_parts(self._replica, groups, training.placeholders, means)

@@ -1,0 +1,390 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Builds a Replica from an optimizer's groups, and follows a script's changes to them."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+
+from .._comm import topology
+from .._comm.communicator import Communicator, PeerError, expect_agreement, expect_backend
+from .._comm.private_groups import PrivateGroups, end_abandoned
+from .._engine.engine import expect_kernels, first_delayed_step
+from .._model.groups import Settings, settings_of, unsupported
+from .._model.inventory import ModelInventory
+from .._model.options import Options
+from .._model.parallel import ModelParts, is_distributed
+from .._model.parameters import local, with_placeholders
+from .._model.plain_sharding import PlainSharding
+from .._model.rank_local import RankLocal
+from .._regroup.lineage import Lineage, random_id
+from .._state.format import KEY
+from .._step import loss_scale
+from .._step.audit import Audit, listed
+from .._step.backward import BackwardHooks, displace_others
+from .._step.compiled_graphs import CompiledGraphs
+from .._step.delay import TailGroups
+from .._step.gradient_queue import GradientQueue, Observer
+from .._step.group_tracker import GroupTracker
+from .._step.joint import Member, expect_joinable
+from .._step.local_optimizer import LocalOptimizer
+from .._step.replica import OwnGroups, Replica
+from .._step.step import Request
+from .._step.worker import expect_no_capture
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def on_own_device(method: Method) -> Method:
+    """For methods of a Training, or of an object that holds one. Kernels and NCCL use the current
+    GPU, which a script may have changed. A PeerError marks the replica as failed."""
+
+    @wraps(method)
+    def guarded(self: Any, *args: Any, **kwargs: Any) -> Any:
+        training: Training = getattr(self, "_training", self)
+        device = training.device
+        with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
+            try:
+                return method(self, *args, **kwargs)
+            except PeerError as error:
+                training.replica.note_failure(error)
+                raise
+
+    return cast(Method, guarded)
+
+
+class Training:
+    """What an optimizer trains, and the Replica that does it now. build() makes the first.
+
+    Attributes:
+        followers: those of the optimizers in `also_steps`.
+        has_state: false until a step or a load, so that a rebuild loses nothing.
+        resets: how many entries a script has removed from `opt.state` since the last step.
+        placeholders: whether the layout is that of a loaded state with placeholders.
+        found_inf: the flag of a GradScaler, if the next step has to write it.
+        node: identifies this rank's node across changes of ranks.
+    """
+
+    replica: Replica
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        options: Options,
+        rank_local: RankLocal,
+        declared: PlainSharding,
+        followers: list[Training],
+    ) -> None:
+        self._optimizer = weakref.ref(optimizer)  # so that `del` frees its memory and its hooks
+        self.options, self.rank_local, self.declared = options, rank_local, declared
+        self.followers = followers
+        self._leader: Callable[[], Training | None] = lambda: None
+        self._edits = 0  # of `opt.state`, in all steps
+        self.observers: list[Observer] = []
+        self.hooks: BackwardHooks | None = None
+        if options.overlap_backward:
+            self.hooks = BackwardHooks(self._queue_for, self._defers)
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """Has what scripts may replace: `param_groups`, `state` and `max_grad_norm`."""
+        return self._optimizer()
+
+    @property
+    def leader(self) -> Training | None:
+        """That of the optimizer which has this one in `also_steps`."""
+        leader = self._leader()
+        return leader if leader and leader.optimizer is not None else None
+
+    def shares_step(self) -> bool:
+        return bool(self.followers or self.leader)
+
+    def revision(self) -> object:
+        """Changes whenever the state does, except by a load."""
+        return weakref.ref(self.replica), self.replica.calls, self.replica.in_flight, self._edits
+
+    def settings(self) -> list[Settings]:
+        return [settings_of(group, self.options.density) for group in self.optimizer.param_groups]
+
+    def max_norm(self) -> float:
+        return float((self.leader or self).optimizer.max_grad_norm or 0)
+
+    def tensors_of_followers(self) -> set[torch.Tensor]:
+        groups = (group for other in self.followers for group in other.optimizer.param_groups)
+        return {p for group in groups for p in group["params"]}
+
+    def option_facts(self) -> dict[str, Any]:
+        """The constructor's arguments that all replicas must share for good."""
+        return {
+            **self.options.shared(),
+            "the number of optimizers in also_steps": len(self.followers),
+            "broadcast_buffers": not self.rank_local.all_buffers,
+        }
+
+    def expect_joinable(self, parts: ModelParts) -> None:
+        for other in self.followers:
+            expect_joinable(self._as_member(parts), other._as_member(other.replica.parts))
+
+    def _as_member(self, parts: ModelParts) -> Member:
+        start = first_delayed_step(self.options.for_engine())
+        return Member(parts, self.options.overlap_backward, self.optimizer.max_grad_norm, start)
+
+    # Making a replica
+
+    def build(self, group: dist.ProcessGroup | None, old: Replica | None = None) -> None:
+        """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
+        inventory, parts = self._agree_between_replicas(group)
+        self.node_size = size = self._agree_within_replica(group, inventory, parts)
+        for other in self.followers:
+            other._leader, other.replica.parts.stage = weakref.ref(self), parts.stage
+        if self.leader is not None:
+            parts.stage = self.leader.replica.parts.stage
+
+        options, device = self.options, inventory.device
+        displace_others(self.hooks, (p.tensor for p in inventory.entries))
+        end_abandoned(group, device)
+        self.inventory, self.device = inventory, device
+        replicas, private, tail = Communicator(group, device), None, None
+        if options.runs_beside_model:
+            private = PrivateGroups(group, size, device, options.node_pg_options)
+        if options.delay:
+            tail = TailGroups(group, size, parts, device, None, options.node_pg_options)
+        groups = OwnGroups(private, tail, old.groups.parts if old else None)
+        own = LocalOptimizer(inventory.local, self.rank_local, options.rule, replicas)
+        self._start(self.make_replica(replicas, parts, own, groups, False), old, False)
+
+        job = torch.tensor(random_id(), device=device)
+        replicas.broadcast_all([job, *map(local, inventory.others.values())])
+        self.lineage = Lineage.begin(int(job))
+        self.node = self.lineage.job, replicas.rank // size
+        self._warn_of_ignored_options()
+        if unknown := self.rank_local.unknown_marks():
+            self.replica.audit.warn(
+                f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
+                "buffer and has no effect; rank_local also takes modules and patterns"
+            )
+        hooked = options.overlap_backward and options.gradient_name == "grad"
+        self._graphs = CompiledGraphs(self.replica.parameter_sets, overlap=hooked)
+        self.optimizer.state.clear()
+        self.attach(has_state=False)
+
+    def _agree_between_replicas(
+        self, group: dist.ProcessGroup | None
+    ) -> tuple[ModelInventory, ModelParts]:
+        options, declared, error = self.options, self.declared, None
+        facts = {**self.option_facts(), "max_grad_norm": self.optimizer.max_grad_norm or 0.0}
+        facts["ranks_per_node"] = options.ranks_per_node
+        try:
+            for g, values in enumerate(self.settings()):
+                facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
+            groups, elsewhere = self.optimizer.param_groups, self.tensors_of_followers()
+            inventory = ModelInventory(groups, self.rank_local, group, declared, elsewhere)
+            for p in inventory.entries:
+                p.gradient_name = options.gradient_name
+            if options.delay and (names := [p.name for p in inventory.local]):
+                raise ValueError(
+                    f"delay cannot train the rank-local {listed(names)}, whose update would wait "
+                    "for the gradient norm and the decision to skip; give them to an optimizer of "
+                    "their own"
+                )
+            expect_backend(group, inventory.device)
+            if inventory.device.type == "cuda":
+                expect_kernels()
+            split = (p.tensor for p in inventory.synced if p.split_over())
+            topology.check_request(options.ranks_per_node, any(map(is_distributed, split)), group)
+            facts.update(inventory.facts())
+            parts = ModelParts(group, options.pipeline_group)
+            parts.include((p.tensor for p in inventory.synced), declared.split_groups)
+            declared.check_groups(group, parts.pipeline)
+            self.expect_joinable(parts)
+        except (TypeError, ValueError) as e:
+            error = e
+        expect_agreement([group], facts, error)
+        return inventory, parts
+
+    def _agree_within_replica(
+        self, group: dist.ProcessGroup | None, inventory: ModelInventory, parts: ModelParts
+    ) -> int:
+        """Returns the number of replicas per node."""
+        declared, engine, error = self.declared, self.options.for_engine(), None
+        stages = [] if parts.pipeline is None else [parts.pipeline]
+        try:
+            node_size = topology.node_size(self.options.ranks_per_node, group)
+        except ValueError as e:
+            error = e
+        expect_agreement([*declared.split_groups, *stages], {}, error)
+        nodes = {"the number of replicas per node": node_size}  # else copies would drift apart
+        delayed = {"the first delayed step": first_delayed_step(engine)}
+        expect_agreement(stages, {"max_grad_norm": self.optimizer.max_grad_norm, **delayed})
+        expect_agreement(declared.split_groups, {**inventory.split_facts(), **nodes, **delayed})
+        for tied in declared.tied_groups:
+            expect_agreement([tied], {**inventory.tied_facts(tied), **engine, **nodes})
+        return node_size
+
+    def make_replica(
+        self,
+        replicas: Communicator,
+        parts: ModelParts,
+        own: LocalOptimizer,
+        groups: OwnGroups,
+        placeholders: bool,
+    ) -> Replica:
+        """Collective. The result has no engines yet, and is not in use."""
+        synced = self.inventory.synced
+        if placeholders:
+            synced = with_placeholders(self.inventory.entries, synced)
+        audited = parts if groups.parts is None else groups.parts.parts
+        elsewhere = self.tensors_of_followers()
+        audit = Audit(replicas, audited, synced, self.rank_local, self.declared, elsewhere)
+        return Replica(synced, own, replicas, parts, audit, self.options, groups, self.node_size)
+
+    def change_layout(self, placeholders: bool) -> None:
+        """Collective. The new replica has the state before the first step."""
+        old = self.replica
+        new = self.make_replica(old.replicas, old.parts, old.local, old.groups, placeholders)
+        self._start(new, old, placeholders)
+
+    def _start(self, new: Replica, old: Replica | None, placeholders: bool) -> None:
+        if self.followers and self.options.overlap_masks is None and new.groups.private is None:
+            new.overlap_masks = False  # the followers' groups are used next
+        if old is not None:
+            old.settle("loading a state")
+            new.succeed(old)
+            if old.regrouped:
+                new.overlap_masks = old.overlap_masks
+        new.start(self.options.for_engine(self.optimizer.max_grad_norm), self.settings())
+        self.use(new, placeholders)
+
+    def use(self, replica: Replica, placeholders: bool) -> None:
+        self.replica, self.placeholders, own = replica, placeholders, replica.local.parameters
+        if replica.queue is not None:
+            replica.queue.observers = self.observers
+        self.parameters = [p for p in (*self.inventory.synced, *own) if not p.placeholder]
+        self.tracker = GroupTracker(self.optimizer.param_groups, replica.parameter_sets, own)
+
+    def attach(self, has_state: bool) -> None:
+        """Gives each parameter its hook and its entry in `opt.state`. The moments are sharded, so
+        the entries hold nothing, but removing one resets the parameter."""
+        self.has_state, self.resets, state = has_state, 0, self.optimizer.state
+        self.found_inf: torch.Tensor | None = None
+        state.update({p.tensor: {KEY: 0} for p in self.parameters if not state.get(p.tensor)})
+        if self.hooks is not None and self.replica.queue is not None and not self.hooks.displaced:
+            self.hooks.watch(self.replica.queue)
+
+    # Following the script
+
+    def follow_groups(self) -> None:
+        """Follows changes to the groups' lists of parameters."""
+        if (unknown := self.tracker.follow(self.optimizer.param_groups)) is not None:
+            if self.has_state:
+                raise RuntimeError(
+                    f"scape: {unknown} is new, or has another shape, dtype or sharding; make a new "
+                    "optimizer with it"
+                )
+            self.build(self.replica.replicas.group, self.replica)
+
+    def follow_changes(self) -> None:
+        """Like follow_groups(), and resets the parameters whose entries have left `opt.state`."""
+        self.follow_groups()
+        replica, state = self.replica, self.optimizer.state
+        for parameter_set in replica.parameter_sets:
+            for i, p in enumerate(parameter_set.parameters):
+                if p.listed and not state.get(p.tensor):
+                    state[p.tensor] = {KEY: 0}
+                    replica.settle(f"removing the entry of '{p.name}' from opt.state")
+                    parameter_set.forget(i)
+                    self.resets += 1
+                    self._edits += 1
+        for p in replica.local.parameters:
+            if p.listed and not state.get(p.tensor):
+                replica.local.load(p, {})
+                state[p.tensor] = {KEY: 0}
+                self._edits += 1
+
+    def settle(self, call: str) -> Replica:
+        """Brings the state up to date for `call`, which needs a running replica between steps."""
+        self.replica.expect_working()
+        self.replica.settle(call)
+        self.follow_changes()
+        return self.replica
+
+    @on_own_device
+    def set_ramp_steps(self, steps: int) -> None:
+        """Collective. Keeps the state, and with it the count of steps."""
+        if steps != self.options.ramp_steps:
+            self.replica.set_ramp_steps(steps)
+            self.options = replace(self.options, ramp_steps=steps)
+
+    def _warn_of_ignored_options(self) -> None:
+        warn, parts = self.replica.audit.warn, self.replica.parts
+        for g, group in enumerate(self.optimizer.param_groups):
+            for option in unsupported(group):
+                names = listed([p.name for p in self.parameters if p.group == g])
+                warn(f"group {g} ({names}) is trained without its {option}")
+        if self.optimizer.max_grad_norm and parts.stage is None and parts.has_other_stages():
+            warn(
+                "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "
+                "hold other pipeline stages of this model, pass pipeline_group"
+            )
+
+    # Beginning a step
+
+    @on_own_device
+    def _queue_for(self, tensor: torch.Tensor) -> GradientQueue | None:
+        """Begins a step with the first gradient of a backward pass. None leaves it in `grad`."""
+        if (optimizer := self.optimizer) is None or self.replica.interrupted:
+            return None
+        if not self.has_state and self.tracker.follow(optimizer.param_groups) is not None:
+            return None  # step() builds the optimizer anew, which changes weights
+        self.follow_changes()
+        if not any(p.tensor is tensor and p.listed for p in self.parameters):
+            return None
+        self.tracker.expect_frozen()
+        self._graphs.check()
+        self.replica.begin(self.settings(), self.max_norm(), loss_scale.current())
+        self.has_state = True
+        return self.replica.queue
+
+    @on_own_device
+    def _defers(self, error: PeerError) -> bool:
+        """Other ranks of the replica would wait for a backward pass that has raised."""
+        self.replica.note_failure(error)
+        return self.replica.regrouped
+
+    def add_gradient(self, tensor: torch.Tensor) -> None:
+        """For a trainer with a buffer of its own, once that has a parameter's whole gradient."""
+        queue = self.replica.queue if self.replica.in_step else self._queue_for(tensor)
+        if queue is not None and (k := queue.places.get(id(tensor))) is not None:
+            queue.add(k, last=True)
+
+    def request_step(self, scaled: bool, lr_scale: float) -> Request:
+        """Raises if a step cannot be taken. `scaled` says whether a GradScaler has called it."""
+        self.replica.expect_working()
+        expect_no_capture(self.device)
+        self.follow_changes()
+        self.tracker.expect_frozen()
+        settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
+        self._warn_of_ignored_options()
+        if self.hooks is not None and (queue := self.replica.queue) is not None:
+            if self.hooks.displaced:
+                raise RuntimeError(
+                    "scape: a newer optimizer has parameters of this one, and with "
+                    "overlap_backward only one can take their gradients; step that one"
+                )
+            self.hooks.end_passes()
+            queue.expect_usable()
+            if scaled and queue.in_step and queue.scale is None:
+                raise RuntimeError(
+                    "scape: overlap_backward needs the loss scale during the backward pass; use "
+                    "scape.GradScaler, and call backward() on what its scale() returns"
+                )
+            self.hooks.watch(queue)
+        self.has_state = True
+        return Request(self.replica, settings, self.resets)

@@ -93,7 +93,7 @@ def is_lossless(optimizer: SparseOptimizer) -> bool:
 
 
 def warn(optimizer: SparseOptimizer, text: str) -> None:
-    """Once per optimizer and text."""
+    """Warns once per optimizer and text."""
     optimizer._replica.audit.warn(text)
 
 
@@ -174,7 +174,7 @@ def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
 
 
 class NormEstimate:
-    """Of the ranks' mean gradient before the step, from a count sketch. Not for delayed steps."""
+    """Estimates the mean gradient's norm before an undelayed step, from a count sketch."""
 
     def __init__(self, optimizer: SparseOptimizer, of_freed: bool) -> None:
         """With overlap_backward, `of_freed` costs a pass over each gradient before it is freed."""
@@ -226,7 +226,7 @@ def replica_count(optimizer: SparseOptimizer) -> int:
 
 
 def replica_ranks(optimizer: SparseOptimizer) -> tuple[int, ...]:
-    """Those of its process group, in the default group."""
+    """The ranks of its process group, as numbered in the default group."""
     return ranks_of(optimizer._replica.replicas.group)
 
 
@@ -240,7 +240,7 @@ def overlaps_masks(optimizer: SparseOptimizer) -> bool:
 
 
 def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
-    """Of the groups that overlap_backward, delay and regroup have made for this optimizer."""
+    """Sets the timeout of the groups that overlap_backward, delay and regroup have made."""
     optimizer._replica.set_timeout(timeout)
 
 
@@ -253,7 +253,7 @@ def regroup(
     leave: bool = False,
     run: str | None = None,
 ) -> Regrouping:
-    """Collective. The optimizer's method, which tells more. Ranks must share the name `run`."""
+    """Collective. Like optimizer.regroup(), with more results. Ranks must share the name `run`."""
     result: Regrouping = optimizer._regrouper.regroup(group, leave, run)
     return result
 
@@ -271,7 +271,7 @@ def change_agreed(optimizer: SparseOptimizer) -> bool:
 
 
 def interrupt(optimizer: SparseOptimizer) -> None:
-    """For a failure that was seen elsewhere. Only regroup() and saving work afterwards."""
+    """Reports a failure that was seen elsewhere. Only regroup() and saving work afterwards."""
     optimizer._regrouper.interrupt()
 
 
@@ -289,7 +289,7 @@ def model_of(optimizer: SparseOptimizer) -> torch.nn.Module | None:
 
 
 def rank_local_tensors(optimizer: SparseOptimizer) -> local_state.Tensors:
-    """Those that the optimizer's state holds, by name."""
+    """The rank-local tensors that the optimizer's state holds, by name."""
     return local_state.saved_tensors(optimizer._replica.local)
 
 
@@ -320,7 +320,7 @@ def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
 
 
 def saved_residual_bytes(optimizer: SparseOptimizer) -> int:
-    """Of all replicas' residuals in a consolidated state, roughly."""
+    """The rough size of all replicas' residuals in a consolidated state."""
     copies = 1 if optimizer._training.options.save_mean_residual else replica_count(optimizer)
     return copies * optimizer.memory()["residual"]
 
@@ -346,7 +346,7 @@ def adamw_entries(optimizer: SparseOptimizer) -> adamw.Entries:
 
 
 def master_weights(optimizer: SparseOptimizer) -> dict[torch.Tensor, torch.Tensor]:
-    """Collective. Of the plain 16-bit parameters, in float32 on the CPU."""
+    """Collective. The master weights of the plain 16-bit parameters, in float32 on the CPU."""
     return adamw.master_weights(optimizer._replica)
 
 

@@ -36,7 +36,6 @@ class EngineOptions:
     residual_dtype: str
     delay: int
     delay_start: int  # -1 if not given
-    buckets: int | None  # 0 for none, and None for a number that follows the size
 
 
 @dataclass(frozen=True)
@@ -44,6 +43,7 @@ class Options(EngineOptions):
     """All replicas must have the same, except for those with compare=False."""
 
     overlap_backward: bool
+    buckets: int | None  # 0 for none, and None for a number that follows the size
     gradient_divide_factor: float | None
     save_mean_residual: bool
     ranks_per_node: int | str = field(compare=False)  # a newcomer needs only the same node size

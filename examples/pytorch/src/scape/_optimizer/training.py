@@ -225,7 +225,8 @@ class Training:
         expect_agreement(stages, {"max_grad_norm": self.optimizer.max_grad_norm, **delayed})
         expect_agreement(declared.split_groups, {**inventory.split_facts(), **nodes, **delayed})
         for tied in declared.tied_groups:
-            expect_agreement([tied], {**inventory.tied_facts(tied), **engine, **nodes})
+            options = {**engine, "buckets": self.options.buckets, **nodes}
+            expect_agreement([tied], {**inventory.tied_facts(tied), **options})
         return node_size
 
     def make_replica(

@@ -13,7 +13,7 @@ from .._state.format import plain_options
 
 
 class SetNotes(NamedTuple):
-    """Of one ParameterSet and its Engine, by their attributes."""
+    """Copies of the attributes of one ParameterSet and its Engine."""
 
     steps: list[int]
     withheld: set[int]
@@ -27,16 +27,18 @@ class SetNotes(NamedTuple):
         return SetNotes(steps, withheld, engine.has_moved, engine.weight_residual_kept)
 
     def restore(self, parameter_set: ParameterSet) -> None:
-        """All but `weight_residual_kept`, which an engine needs when it is made."""
+        """Sets all but `weight_residual_kept`, which an engine needs when it is made."""
         engine = parameter_set.engine
         engine.steps.copy_(torch.tensor(self.steps, device="cpu"))
         parameter_set.withheld, engine.has_moved = set(self.withheld), self.has_moved
 
 
 class LeaderSettings(NamedTuple):
-    """Attributes:
-    options: of each parameter group, such as the learning rate that a scheduler has set.
-    placeholders: whether the layout is that of a loaded state with them.
+    """Each rank offers its own, and all adopt the leader's.
+
+    Attributes:
+        options: of each parameter group, such as the learning rate that a scheduler has set.
+        placeholders: whether the layout is that of a loaded state with them.
     """
 
     options: list[dict[str, Any]]
@@ -45,14 +47,14 @@ class LeaderSettings(NamedTuple):
     sets: list[SetNotes]
 
     def merged(self, groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Copies of an optimizer's groups with these options. No density is a value too."""
+        """Copies of an optimizer's groups with these options. An absent density stays absent."""
         return [
             {**{k: v for k, v in group.items() if k != "density"}, **options}
             for group, options in zip(groups, self.options)
         ]
 
     def set_options(self, groups: Sequence[dict[str, Any]]) -> None:
-        """In place, also in tensors, which schedulers and compiled steps refer to."""
+        """Writes in place, since schedulers and compiled steps refer to groups and tensors."""
         for group, options in zip(groups, self.options):
             if "density" not in options:
                 group.pop("density", None)
@@ -64,7 +66,7 @@ class LeaderSettings(NamedTuple):
 
 
 def options_of(group: dict[str, Any]) -> dict[str, Any]:
-    """The plain ones, without the names of its parameters."""
+    """A parameter group's plain options, without the names of its parameters."""
     options = {**plain_options(group), "betas": tuple(map(float, group["betas"]))}
     options.pop("param_names", None)
     return options

@@ -114,7 +114,7 @@ class Delay:
         self._warning: weakref.finalize[[int], Delay] | None = None
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:
-        """Between the nodes, in place. It is complete after the result's wait()."""
+        """Starts an all-reduce between the nodes, in place, which the result's wait() completes."""
         comm = Communicator(self.groups.replicas.between, self._device)
         comm.journal = self.groups.replicas.journal
         with explain_errors():

@@ -66,7 +66,7 @@ class GradientQueue:
         """With `groups`, the buckets' own, it works beside the model and frees the gradients."""
         self._parameter_sets, self.parameters, self._groups = parameter_sets, parameters, groups
         self._device, self._delay = parameter_sets[0].table.device, delay
-        # Those on which a step that is abandoned may leave collectives unmatched.
+        # The groups on which a step that is abandoned may leave collectives unmatched.
         self._in_use = [] if groups is None else [groups]
         if groups is not None and delay is not None:
             self._in_use.append(delay.groups.replicas)
@@ -176,7 +176,7 @@ class GradientQueue:
         return self.in_step and key in self._used
 
     def has_part_of(self, key: int) -> bool:
-        """Likewise, and more may come."""
+        """Whether it has one, and more may come."""
         return self.has_taken(key) and key in self.places and not self.closed[self.places[key]]
 
     def clear(self, key: int, to_none: bool, call: str) -> None:
@@ -202,7 +202,7 @@ class GradientQueue:
                 free_gradient(p.tensor)
 
     def stop(self) -> None:
-        """For good. Drops the gradients that the engines do not have yet."""
+        """Ends the worker, and drops the gradients that the engines do not have yet."""
         self.worker.stop()
         self.in_step, self._batch, self._audited = False, {}, []
 
@@ -232,7 +232,7 @@ class GradientQueue:
         if self._turn >= 0:
             self._add_remaining(self.scale if scale is None else None)
         self.worker.wait()
-        if self._has_nodes or self._comm.nccl:  # where groups take turns
+        if self._has_nodes or self._comm.nccl:  # two groups must not run at once
             self.wait_for_densities()
         had = self._had = self._used | self._zeroed
         self._zeroed = set()
@@ -253,7 +253,7 @@ class GradientQueue:
             self.worker.wait()
 
     def send_delayed(self) -> Job:
-        """In place of select(). Returns what the step's tail has to call first."""
+        """A delayed step calls it in place of select(). The tail first calls the result."""
         self.worker.submit(self._send_delayed)
         return self.worker.mark()
 
@@ -334,7 +334,7 @@ class GradientQueue:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _add_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
-        """Then closes each of `firsts` with the parameters after it."""
+        """Adds gradients to the residual, then sends the buckets that begin at `firsts`."""
         for observer in self.observers if batch else ():
             observer(self.parameters, batch)
         if self._audit and self._groups is None:

@@ -166,6 +166,8 @@ TEST_CASE("what cannot be honoured is refused") {
     CHECK(refused({.ramp_steps = 2, .density_ramp_steps = 3}, "only ramp_steps"));
     CHECK(refused({.density_ramp_steps = -1}, "density_ramp_steps"));
     CHECK(refused({.tau_max = 0.5F}, "tau_max"));
+    CHECK(refused({.legacy_recipe = true, .buckets = 2}, "buckets do not work with deprecated"));
+    CHECK(refused({.legacy_recipe = true, .delay = 1}, "delay does not work with deprecated"));
     // NOLINTNEXTLINE(clang-analyzer-optin.core.EnumCastOutOfRange): the input under test
     CHECK(refused({.ramp_steps = 0, .statistic = statistic_kind{9}}, "statistic"));
     CHECK(rejects([] { return adam_options(options{.max_norm = 1}); }, {"sparse_optimizer"}));

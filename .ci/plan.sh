@@ -33,10 +33,13 @@ pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
 frameworks           0/2    110  tests/frameworks/!(test_*)$ \
                                  $integrations/@(_shared|accelerate|lightning|trainer) \
-                                 examples/pytorch/@(paci|finetune) README.md docs/pytorch/ docs/delay
-megatron             1/2     35  tests/megatron_core/!(test_*)$ $integrations/megatron bench/paper/
+                                 examples/pytorch/@(paci|finetune) README.md docs/pytorch/ docs/delay \
+                                 docs/combinations
+megatron             1/2     35  tests/megatron_core/!(test_*)$ $integrations/megatron bench/paper/ \
+                                 docs/combinations
 torchft              1/2     60  tests/torchft/!(test_*)$ $integrations/torchft docs/pytorch/member
-torchtitan           1/2     80  tests/torchtitan/!(test_*)$ $integrations/torchtitan
+torchtitan           1/2     80  tests/torchtitan/!(test_*)$ $integrations/torchtitan \
+                                 docs/combinations
 frameworks_gpu       0/4     80
 megatron_gpu         1/4     60
 torchft_gpu          3/4     20

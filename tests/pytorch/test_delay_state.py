@@ -141,3 +141,31 @@ def warnings_at_the_end(options):
 @pytest.mark.parametrize("options", [{}, OVERLAP])
 def test_an_optimizer_that_loses_its_step_in_flight_warns(ranks, options):
     ranks(2, warnings_at_the_end, options)
+
+
+def forgets_what_it_consolidated():
+    model = mlp()
+    optimizer = ours(model, DELAYED, delay_start=0)
+
+    def step():
+        loss(model, 0).backward()
+        optimizer.step()
+
+    def is_whole():
+        return {"0", "1"} <= optimizer.state_dict()["state"][0]["scape"].keys()
+
+    def load():
+        optimizer.load_state_dict(optimizer.state_dict())
+
+    for change in step, optimizer.deliver, load, optimizer.state.popitem, optimizer.flush:
+        optimizer.consolidate_state_dict()
+        with pytest.raises(ValueError, match="not a state"):
+            optimizer.load_state_dict({})
+        assert is_whole() == (dist.get_rank() == 0)
+        change()
+        assert not is_whole(), change
+
+
+@pytest.mark.gloo_only("bookkeeping on the host")
+def test_a_consolidated_state_lasts_until_the_state_changes(ranks):
+    ranks(2, forgets_what_it_consolidated)

@@ -71,7 +71,9 @@ def test_a_scheduler_may_change_the_betas(ranks):
 
 
 def ignored_options():
-    for option, value in ("amsgrad", True), ("decoupled_weight_decay", False), ("wire", "float8"):
+    arguments = {*scape.SparseAdamW.__init__.__kwdefaults__} - {"density", "model"}
+    assert arguments == {*scape._model.options.OPTIMIZER_ONLY}
+    for option, value in ("amsgrad", True), ("decoupled_weight_decay", False), ("delay", 1):
         model = mlp()
         with one_warning("group 0 ('0.weight', '0.bias')", option):
             train(model, ours(model, params=groups(model, **{option: value})), 3)

@@ -251,7 +251,7 @@ class sparse_optimizer {
   void set_max_norm(float max_norm) {
     auto const op = state_.who("sparse_optimizer::set_max_norm");
     using enum detail::step_phase;
-    if (state_.order.next != accumulate && state_.order.next != select)
+    if (!state_.order.is_at(accumulate) && !state_.order.is_at(select))
       state_.order.expect_next(op, idle);
     auto changed = state_.config.options;
     changed.max_norm = max_norm;

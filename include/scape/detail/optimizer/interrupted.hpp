@@ -62,7 +62,7 @@ progress halt(caller op, optimizer_state<C>& s, typename C::context_type const& 
   s.drain(op, ctx);
   step_state now;
   optimizer_state<C>::runtime::copy(op, &now, s.arrays.state, sizeof(now));
-  if (now.broken || s.order.next != step_phase::idle) s.order.next = step_phase::failed;
+  if (now.broken || !s.order.is_at(step_phase::idle)) s.order.fail();
   return {now.steps, now.skipped_steps};
 }
 

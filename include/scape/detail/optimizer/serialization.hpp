@@ -64,7 +64,7 @@ template <communicator C>
 template <communicator C>
 void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const op = s.who("sparse_optimizer::load");
-  s.order.next = step_phase::failed;  // until all of it is here
+  s.order.fail();  // until all of it is here
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
@@ -72,7 +72,7 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.next_loaded = next_loaded_changes<C>;
   s.origin = {};
   s.kept = nullptr;
-  s.order.next = step_phase::idle;
+  s.order.recover();
 }
 
 //! Once a load has succeeded.

@@ -175,12 +175,12 @@ struct optimizer_state {
     return delay && slots.calls() >= config.delay_start();
   }
   [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
-  [[nodiscard]] bool has_failed() const noexcept { return order.next == step_phase::failed; }
+  [[nodiscard]] bool has_failed() const noexcept { return order.is_at(step_phase::failed); }
   //! See delay_state::front.
   [[nodiscard]] step_state* front() const noexcept { return delay ? delay->front : arrays.state; }
   //! From the first add_gradient() until the update.
   [[nodiscard]] bool within_step() const noexcept {
-    return intake && (order.next == step_phase::accumulate || order.next == step_phase::update);
+    return intake && (order.is_at(step_phase::accumulate) || order.is_at(step_phase::update));
   }
   //! Whether a step is counted after its top-k. Counting it before the update saves a launch.
   [[nodiscard]] bool counts_last() const noexcept {
@@ -231,7 +231,7 @@ struct optimizer_state {
 
   //! Throws argument_error unless the next step can still become a flush, or cease to be one.
   void expect_flush_settable(caller op, bool wanted) const {
-    expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.next == step_phase::idle,
+    expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.is_at(step_phase::idle),
            op, "flush has changed within a step; set it before the step's first gradient");
   }
   void set_flush(bool wanted) {
@@ -283,9 +283,9 @@ struct optimizer_state {
       b.sent.reset();
     }
     // Within a step the masks take the memory of its messages.
-    if (!masks.ring().drain(for_masks(ctx), *comm) || order.next == step_phase::update ||
+    if (!masks.ring().drain(for_masks(ctx), *comm) || order.is_at(step_phase::update) ||
         within_step())
-      order.next = step_phase::failed;
+      order.fail();
   }
   //! On CUDA it tells of the steps that the device has finished so far.
   SCAPE_NOINLINE void warn_of_skips() {
@@ -323,7 +323,7 @@ struct optimizer_state {
   }
   void synchronize(context_type const& ctx) {
     join(ctx);
-    bool const has_messages = order.next == step_phase::update || (intake && intake->has_sent());
+    bool const has_messages = order.is_at(step_phase::update) || (intake && intake->has_sent());
     if (!has_messages && masks.ring().in_flight()) {  // which lie where masks are decoded
       expect_scratch(who(), ctx.scratch.size(), needed_scratch);
       order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
@@ -339,7 +339,7 @@ struct optimizer_state {
     } catch (argument_error const&) {
       throw;
     } catch (error const&) {
-      order.next = step_phase::failed;
+      order.fail();
       throw;
     }
   }

@@ -2,9 +2,15 @@
 #pragma once
 
 //! @file
-//! Which phase of a step may come next.
+//! Which phase of a step may come next:
+//!
+//!     step()           idle -> exchange -> update -> idle
+//!     add_gradient()   idle -> accumulate -> update -> select -> idle
+//!
+//! A delayed step returns to idle in place of the update.
 
 #include <cstdint>
+#include <utility>
 
 #include <scape/error.hpp>
 
@@ -19,30 +25,46 @@ enum class step_phase : std::uint8_t {
   failed,  //!< also while a phase runs; only save(), load() and regroup() go on
 };
 
-struct step_order {
-  step_phase next = step_phase::idle;
-
+class step_order {
+ public:
+  [[nodiscard]] bool is_at(step_phase phase) const noexcept { return next_ == phase; }
   SCAPE_NOINLINE void expect_next(caller op, step_phase phase) const {
-    expect(next != step_phase::failed, op,
+    expect(next_ != step_phase::failed, op,
            "an earlier step failed half-way, or the state has moved to another optimizer; regroup, "
            "or go on from a saved state");
-    expect(next != step_phase::accumulate || phase != step_phase::idle, op,
+    expect(next_ != step_phase::accumulate || phase != step_phase::idle, op,
            "gradients were added and may be sent already; finish the step first");
-    expect(next == phase, op, "a step is check(), reduce() and update(), in this order");
+    expect(next_ == phase, op, "a step is check(), reduce() and update(), in this order");
   }
-  //! Begins a phase, which sets `next` when it is done.
+
+  //! Begins a phase. The step counts as failed until the phase's end_...() is called.
   void begin(caller op, step_phase phase) {
     expect_next(op, phase);
-    next = step_phase::failed;
+    fail();
   }
+  //! Begins to add gradients, and returns whether they are the step's first.
+  [[nodiscard]] bool begin_adding() noexcept {
+    return std::exchange(next_, step_phase::failed) == step_phase::idle;
+  }
+  void end_adding() noexcept { next_ = step_phase::accumulate; }
+  void end_check() noexcept { next_ = step_phase::exchange; }
+  void end_exchange() noexcept { next_ = step_phase::update; }
+  void end_update() noexcept { next_ = step_phase::select; }
+  void end_step() noexcept { next_ = step_phase::idle; }
+
+  void fail() noexcept { next_ = step_phase::failed; }
+  //! A load or a regrouping has made the state whole.
+  void recover() noexcept { next_ = step_phase::idle; }
   //! Calls f. If it throws, the step has failed.
   template <class F>
   void guarded(F const& f) {
-    auto const before = next;
-    next = step_phase::failed;
+    auto const before = std::exchange(next_, step_phase::failed);
     f();
-    next = before;
+    next_ = before;
   }
+
+ private:
+  step_phase next_ = step_phase::idle;
 };
 
 }  // namespace scape::detail

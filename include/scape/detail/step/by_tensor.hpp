@@ -129,13 +129,13 @@ class by_tensor {
            [&] { return "tensor '" + span.name + "' is listed twice; add one gradient per call"; });
   }
   void expect_open() const {
-    if (s_.order.next != step_phase::accumulate) return s_.expect_ready(op_, ctx_);
+    if (!s_.order.is_at(step_phase::accumulate)) return s_.expect_ready(op_, ctx_);
     expect_scratch(op_, ctx_.scratch.size(), s_.needed_scratch);
   }
   //! Begins the step unless it has begun, and calls f.
   template <class F>
   void within_step(F const& f) const {
-    if (std::exchange(s_.order.next, step_phase::failed) == step_phase::idle) {
+    if (s_.order.begin_adding()) {
       // The last step's top-k reads the residual, or a copy of it.
       s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
       std::ranges::fill(in_.added, 0);
@@ -145,7 +145,7 @@ class by_tensor {
       in_.residual.begin_step(op_, ctx_);
     }
     f();
-    s_.order.next = step_phase::accumulate;
+    s_.order.end_adding();
   }
 
   template <class T>

@@ -90,7 +90,7 @@ struct optimizer_step {
     auto const front = whole(gradient);
     auto nonfinite = front.check(may_send);
     if (front.needs_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
-    s.order.next = step_phase::exchange;
+    s.order.end_check();
     return nonfinite;
   }
   //! Returns the sum that gives the squared norm of the mean gradient.
@@ -100,7 +100,7 @@ struct optimizer_step {
     abandon_on_failure const guard{s};
     auto norm = whole(gradient).exchange(nonfinite);
     if (s.options().max_norm > 0) norm = topology.sum_norms(op, ctx, s, norm);
-    s.order.next = step_phase::update;
+    s.order.end_exchange();
     return norm;
   }
   template <class Weights, class Gradient, class Then>
@@ -139,7 +139,7 @@ struct optimizer_step {
     tensors().finish();
     auto const sums = buckets(ctx).finish_exchanges(&s.intake->scalars->nonfinite);
     add_now(s, ctx, topology.sum_norms(op, ctx, s, sums));
-    s.order.next = step_phase::update;
+    s.order.end_exchange();
   }
   template <class Weights>
   void update(Weights const& weights) const {
@@ -163,11 +163,11 @@ struct optimizer_step {
     by_bucket ? changes.in_turn(topology) : changes.together(topology, blocks);
     in.unsent = s.buckets.size();
     s.report = end_transfers(s);
-    s.order.next = step_phase::select;
+    s.order.end_update();
   }
   //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `beside`.
   step_report const& select(bool beside) const {
-    if (s.order.next != step_phase::select) return s.report;
+    if (!s.order.is_at(step_phase::select)) return s.report;
     s.order.begin(op, step_phase::select);
     beside = beside && !runtime::is_capturing(op, ctx);
     return select(beside ? s.intake->side_stream.after(op, ctx) : ctx, [&](auto const& work) {
@@ -276,7 +276,7 @@ struct optimizer_step {
   struct abandon_on_failure {
     optimizer_state<C>& s;
     ~abandon_on_failure() {
-      if (s.order.next == step_phase::failed) s.buckets[0].sent.reset();
+      if (s.order.is_at(step_phase::failed)) s.buckets[0].sent.reset();
     }
   };
 
@@ -325,7 +325,7 @@ struct optimizer_step {
     copy_for_update(op, ctx, s, weights.data());
     s.delay->in_flight = true;
     s.slots.count_step(false);
-    s.order.next = step_phase::idle;
+    s.order.end_step();
   }
   //! Starts the rest of a delayed step. A flush delivers its own changes too.
   template <bool Buckets, class Sender, class Weights, class Gradient>
@@ -363,7 +363,7 @@ struct optimizer_step {
     s.report.bytes.mask += s.masks.ring().received_bytes();
     report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
     s.slots.count_step(capturing);
-    s.order.next = step_phase::idle;
+    s.order.end_step();
     s.warn_of_skips();
     return s.report;
   }

@@ -110,7 +110,7 @@ class checkpoint_directory {
     } catch (checkpoint_error const&) {
       throw;
     } catch (error const&) {
-      state.order.next = detail::step_phase::failed;
+      state.order.fail();
       throw;
     }
   }
@@ -581,7 +581,7 @@ class checkpoint_directory {
     } else {
       auto free = ctx;  // between reduce() and update(), the scratch memory holds messages
       auto const& state = detail::internals::of(optimizer);
-      if (state.order.next == detail::step_phase::update) free.scratch = {};
+      if (state.order.is_at(detail::step_phase::update)) free.scratch = {};
       ranks = detail::gather_values(who, free, *state.comm, ranks);
     }
     for (auto const& rank : ranks) {

@@ -132,7 +132,7 @@ class embedded_optimizer {
   // For a caller that regroups several optimizers together: see detail/regroup/.
 
   [[nodiscard]] bool has_failed() const noexcept { return state().has_failed(); }
-  void interrupt() noexcept { state().order.next = step_phase::failed; }
+  void interrupt() noexcept { state().order.fail(); }
   [[nodiscard]] progress halt(context_type const& ctx) {
     return detail::halt(state().who("regroup"), state(), ctx);
   }

@@ -35,8 +35,8 @@ struct move_ends {
 
 template <communicator C>
 void expect_new(caller op, optimizer_state<C> const& next) {
-  expect(next.order.next == step_phase::idle && next.slots.calls() == 0 && !next.slots.started(),
-         op, "the next optimizer has been used; make a new one for each attempt");
+  expect(next.order.is_at(step_phase::idle) && next.slots.calls() == 0 && !next.slots.started(), op,
+         "the next optimizer has been used; make a new one for each attempt");
 }
 
 //! The weights of `n` that a state vouches for.
@@ -66,7 +66,7 @@ moved_state move_state(caller op, typename C::context_type const& ctx, C& comm,
   if (next != nullptr) {
     loader.emplace(loader_of(*next, ctx));
     if (optimizer_state<C>::on_host) loader->set_in_place();
-    next->order.next = step_phase::failed;
+    next->order.fail();
   }
   moved_state result;
   if (reached) {
@@ -81,12 +81,12 @@ moved_state move_state(caller op, typename C::context_type const& ctx, C& comm,
     source.load(true);
     result = {source.lost(), source.received_bytes()};
   }
-  if (own.last != nullptr) own.last->order.next = step_phase::failed;
+  if (own.last != nullptr) own.last->order.fail();
   result.received_bytes += weight_transfer(op, ctx, comm, weights)
                                .run(offer, next != nullptr ? next->where.runs : run_list{});
   if (next == nullptr) return result;
   if (reached && loader) restore_state(*next, *loader);
-  next->order.next = step_phase::idle;
+  next->order.recover();
   return result;
 }
 

@@ -191,7 +191,7 @@ class regrouping {
         copy.copy_to_host(op_);
         kept().pending = kept_state{claim_of(*next, reached), std::move(copy)};
       }
-      next->order.next = step_phase::failed;
+      next->order.fail();
       throw;
     }
   }

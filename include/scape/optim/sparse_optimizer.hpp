@@ -399,10 +399,12 @@ class sparse_optimizer {
                    sparse_optimizer_options const& options, std::span<std::byte> storage,
                    std::span<std::byte> residual, detail::state_placement const& within)
       : policy_(std::move(hooks)),
-        state_(comm, std::move(layout),
-               configure({"sparse_optimizer", comm.rank(), comm.size()}, options), within,
-               arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
-               arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
+        state_(
+            comm, std::move(layout),
+            state_type::checked(comm, layout,
+                                configure({"sparse_optimizer", comm.rank(), comm.size()}, options)),
+            within, arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
+            arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
 
   policy policy_;
   detail::flat_topology flat_;

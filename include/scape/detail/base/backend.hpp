@@ -25,4 +25,9 @@ template <class Context>
   return ctx;
 }
 
+//! The counterpart of workspace_size::add_bytes().
+[[nodiscard]] inline std::span<std::byte> take_bytes(arena& memory, std::size_t bytes) {
+  return memory.take<std::byte>(static_cast<std::int64_t>(bytes));
+}
+
 }  // namespace scape::detail

@@ -11,9 +11,11 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/memory.hpp>
+#include <scape/detail/optimizer/shape.hpp>
 
 namespace scape::detail {
 
@@ -23,43 +25,38 @@ class delay_state {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
 
-  SCAPE_COLD static void add_storage(workspace_size& size, layout const& l,
-                                     std::span<layout const> buckets, step_config const& config) {
-    sizes const bytes(l, buckets, config);
-    size.add<step_state>(1).add<group_arguments>(l.parameter_groups()).add<topk_hint>(bytes.hints);
-    size.add_bytes(bytes.messages).add_bytes(bytes.scratch).add_bytes(bytes.copies);
+  SCAPE_COLD static void add_storage(workspace_size& size, optimizer_shape const& shape,
+                                     step_config const& config) {
+    sizes const bytes(shape, config);
+    size.add<step_state>(1).add<group_arguments>(shape.layout.parameter_groups());
+    size.add<topk_hint>(bytes.hints)
+        .add_bytes(bytes.messages)
+        .add_bytes(bytes.scratch)
+        .add_bytes(bytes.copies);
   }
-  SCAPE_COLD delay_state(caller op, layout const& l, std::span<layout const> buckets,
-                         step_config const& config, arena& storage)
+  SCAPE_COLD delay_state(caller op, optimizer_shape const& shape, step_config const& config,
+                         arena& storage)
       : front(storage.take<step_state>(1).data()),
-        arguments(storage.take<group_arguments>(l.parameter_groups())),
-        most_(buckets.size()) {
-    sizes const bytes(l, buckets, config);
+        arguments(storage.take<group_arguments>(shape.layout.parameter_groups())),
+        next_max_norm(config.options.max_norm) {
+    sizes const bytes(shape, config);
     hints = storage.take<topk_hint>(bytes.hints);
-    messages = storage.take<std::byte>(static_cast<std::int64_t>(bytes.messages));
-    scratch = storage.take<std::byte>(static_cast<std::int64_t>(bytes.scratch));
-    copies_ = storage.take<std::byte>(static_cast<std::int64_t>(bytes.copies));
+    messages = take_bytes(storage, bytes.messages);
+    scratch = take_bytes(storage, bytes.scratch);
+    copies_ = take_bytes(storage, bytes.copies);
     std::vector<topk_hint> const none(hints.size());
     runtime::copy(op, hints.data(), none.data(), hints.size_bytes());
-    for (std::size_t b = 0; b < buckets.size(); ++b) most_[b] = most_selected(buckets[b], config);
+    for (auto const& l : shape.bucket_layouts()) most_.push_back(most_selected(l, config));
   }
 
   //! Frees the last step's copies, and decides, alike on all ranks, whether those of `call` fit.
-  void begin(std::span<bucket<C>> buckets, std::int64_t call) {
-    free_ = copies_;
+  void begin(caller op, std::span<bucket<C>> buckets, std::int64_t call) {
+    memory = arena(copies_, op);
     has_copies = true;
     for (std::size_t i = 0; auto& b : buckets) {
       b.densities.plan(call + 1, b.next_plan);
       has_copies &= std::max(largest(b.plan), largest(b.next_plan)) <= most_[i++];
     }
-  }
-  //! Memory until the step is delivered.
-  template <class T>
-  [[nodiscard]] std::span<T> take(caller op, std::int64_t count) {
-    arena memory(free_, op);
-    auto const result = memory.take<T>(count);
-    free_ = memory.rest();
-    return result;
   }
 
   // In the caller's storage.
@@ -76,16 +73,19 @@ class delay_state {
   //! False for one that sends more than the first delayed one, such as a flush. It reads the
   //! trainer's weights and residual, so its call waits for it.
   bool has_copies = false;
+  arena memory{{}, ""};         //!< for its copies, until it is delivered
   std::span<std::byte> blocks;  //!< with buckets: one per rank, for both of its collectives
   step_report report;
+  stored_flight saved;  //!< its changes, as the last state_view has them
+  float next_max_norm;  //!< applies once it is delivered
 
  private:
   struct sizes {
     std::int64_t hints = 0;
     std::size_t messages = 0, scratch = 0, copies = 0;
 
-    SCAPE_COLD sizes(layout const& whole, std::span<layout const> buckets,
-                     step_config const& config) {
+    SCAPE_COLD sizes(optimizer_shape const& shape, step_config const& config) {
+      auto const& whole = shape.layout;
       auto const format = config.options.format;
       workspace_size steady;
       if (config.options.buckets == 0) {
@@ -96,7 +96,7 @@ class delay_state {
         return;
       }
       std::int64_t block = 0, dense_block = 0;
-      for (auto const& l : buckets) {
+      for (auto const& l : shape.bucket_layouts()) {
         auto const n = l.max_shard_size(), k = most_selected(l, config);
         auto const residuals = config.residual_type().bytes(k);
         steady.add<float>(k).add_bytes(residuals).add_bytes(residuals);
@@ -121,7 +121,7 @@ class delay_state {
   }
 
   std::vector<std::int64_t> most_;  // by bucket
-  std::span<std::byte> copies_, free_;
+  std::span<std::byte> copies_;
 
  public:
   typename runtime::background background;  //!< last, since its destructor waits for the step

@@ -60,8 +60,7 @@ template <communicator C>
 progress halt(caller op, optimizer_state<C>& s, typename C::context_type const& ctx) {
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
   s.drain(op, ctx);
-  step_state now;
-  optimizer_state<C>::runtime::copy(op, &now, s.arrays.state, sizeof(now));
+  auto const now = s.read(s.arrays.state);
   if (now.broken || !s.order.is_at(step_phase::idle)) s.order.fail();
   return {now.steps, now.skipped_steps};
 }

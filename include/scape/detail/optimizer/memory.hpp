@@ -102,7 +102,7 @@ struct state_arrays {
   }
   static residual_pointer take_residual(layout const& l, step_config const& config, arena& memory) {
     auto result = config.residual_type();
-    result.data = memory.take<std::byte>(static_cast<std::int64_t>(result.bytes(l.size()))).data();
+    result.data = take_bytes(memory, result.bytes(l.size())).data();
     return result;
   }
 

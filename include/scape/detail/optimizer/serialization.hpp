@@ -31,8 +31,8 @@ template <communicator C>
   s.order.guarded([&] { s.masks.ring().wait_all(s.for_masks(ctx)); });
   auto const now = s.observe(ctx);
   auto view = view_at(s, now.steps, now.skipped_steps);
-  if (s.in_flight()) s.saved_flight = stored_flight_of(op, ctx, s, now.skipped);
-  if (auto& [kind, words] = s.in_flight() ? s.saved_flight : s.loaded.flight;
+  if (s.in_flight()) s.delay->saved = stored_flight_of(op, ctx, s, now.skipped);
+  if (auto& [kind, words] = s.in_flight() ? s.delay->saved : s.loaded.flight;
       kind != stored_flight::none) {
     view.sections.emplace_back(stored_flight::section_names[kind], spread::sharded,
                                std::span(words));
@@ -68,8 +68,8 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
-  s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights, loader.take_flight()};
-  s.next_loaded = next_loaded_changes<C>;
+  s.loaded = loaded_facts<C>{loader.masks_hash(), header.whole_master_weights, loader.take_flight(),
+                             next_loaded_changes<C>};
   s.origin = {};
   s.kept = nullptr;
   s.order.recover();

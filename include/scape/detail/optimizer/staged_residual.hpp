@@ -32,8 +32,7 @@ class staged_residual {
       ranges_[b] = {end, end + buckets[b].size()};
       end = ranges_[b].end;
     }
-    for (auto& slot : slots_)
-      slot.data = memory.take<std::byte>(static_cast<std::int64_t>(slot_bytes)).data();
+    for (auto& slot : slots_) slot.data = take_bytes(memory, slot_bytes).data();
   }
 
   void begin_step(caller op, Context const& ctx) {

@@ -22,10 +22,8 @@
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
-#include <scape/detail/checkpoint/run.hpp>
 #include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/comm/registration.hpp>
-#include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/optimizer/arguments.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
@@ -36,6 +34,7 @@
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>
 #include <scape/detail/optimizer/memory.hpp>
+#include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
 #include <scape/detail/optimizer/tensor_intake.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
@@ -43,40 +42,48 @@
 
 namespace scape::detail {
 
+struct checkpoint_runs;  // see checkpoint/listing.hpp
+struct kept_states;      // see regroup/regrouping.hpp
+template <communicator C>
+struct optimizer_state;
+
 //! What the step after load() needs to know.
+template <communicator C>
 struct loaded_facts {
   std::uint64_t masks_hash = 0;
   bool whole_master_weights = false;  //!< are in state_arrays::rest, until that step
   stored_flight flight = {};
-  std::int64_t delivered = 0;  //!< of its words
+  //! next_loaded_changes(), which only a program that loads has to compile.
+  std::span<indexed_value const> (*next_changes)(caller, typename C::context_type const&,
+                                                 optimizer_state<C>&) = nullptr;
+  std::int64_t delivered = 0;  //!< words of `flight`
 };
 
 template <communicator C>
-struct optimizer_state {
+struct optimizer_state : optimizer_shape {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
   static constexpr bool on_host = std::same_as<context_type, host_context>;
 
   [[nodiscard]] static std::size_t storage_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
-    auto const cut = layouts_of(l, config, within);
-    auto const owners = owners_of(cut);
-    auto const& sharded = owners ? *owners : l;
+    optimizer_shape const shape(l, config.options, within);
+    auto const& sharded = shape.sharded();
     workspace_size size;
     state_arrays::add_storage(size, sharded, config);
     mask_ring<C>::add_storage(size, sharded, config.options.lag);
     stored_arguments<context_type>::add_storage(size, l);
     mask_history<context_type>::add_storage(size, sharded, config);
-    tensor_tables<context_type>::add_storage(size, model_of(l, within));
-    for (auto const& b : buckets_of(l, cut)) bucket<C>::add_storage(size, b);
-    if (owners) tensor_intake<C>::add_storage(size, l, cut, *owners, config);
-    if (config.options.delay > 0) delay_state<C>::add_storage(size, l, buckets_of(l, cut), config);
+    tensor_tables<context_type>::add_storage(size, shape.model());
+    for (auto const& b : shape.bucket_layouts()) bucket<C>::add_storage(size, b);
+    if (config.options.buckets > 0) tensor_intake<C>::add_storage(size, shape, config);
+    if (config.options.delay > 0) delay_state<C>::add_storage(size, shape, config);
     return size.bytes();
   }
   [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
-    if (config.options.buckets > 0) return tensor_intake<C>::scratch_bytes(model_of(l, within));
     auto const& o = config.options;
+    if (o.buckets > 0) return tensor_intake<C>::scratch_bytes(within.model ? *within.model : l);
     return std::max({o.delay > 0 ? 0 : message_bytes<C>(l, o.format),
                      workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l)});
   }
@@ -94,30 +101,33 @@ struct optimizer_state {
     return config;
   }
 
+  //! `given` must be checked().
   optimizer_state(C& communicator, scape::layout&& parameters, step_config const& given,
                   state_placement const& within, arena storage, arena offloaded)
-      : comm(&communicator),
-        layout(std::move(parameters)),
-        placed(within),
-        config(checked(*comm, layout, given)),
+      : optimizer_shape(std::move(parameters), given.options, within),
+        comm(&communicator),
+        config(given),
+        needed_scratch(scratch_bytes(layout, config, within)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
         masks(*comm, sharded(), config.options.lag, storage),
         arguments(who(), layout, config.options.weight_decay, storage),
         history(sharded(), config, storage),
         tables(model(), storage),
-        buckets(make_buckets(storage)),
-        intake(owners
-                   ? std::make_unique<tensor_intake<C>>(who(), layout, bucket_layouts, *owners,
-                                                        buckets, config, arrays.residual, storage)
-                   : nullptr),
         spare(storage) {
+    buckets.reserve(where.runs.size());
+    for (auto const& l : bucket_layouts()) {
+      buckets.emplace_back(who(), l, config, buckets.empty() ? nullptr : &buckets.back(),
+                           where.runs[buckets.size()].begin, spare);
+    }
+    if (config.options.buckets > 0)
+      intake =
+          std::make_unique<tensor_intake<C>>(who(), *this, buckets, config, arrays.residual, spare);
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");
     if (config.options.delay > 0) {
       static_cast<void>(loan::of(who(), *comm));
-      delay = std::make_unique<delay_state<C>>(who(), layout, buckets_of(layout, bucket_layouts),
-                                               config, spare);
+      delay = std::make_unique<delay_state<C>>(who(), *this, config, spare);
     }
     if constexpr (seals_messages<C>) {  // its first use may page-lock memory
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
@@ -137,11 +147,7 @@ struct optimizer_state {
   //! For rounding_noise.
   [[nodiscard]] int noise_rank() const noexcept { return where.part.file_of(rank()); }
   [[nodiscard]] sparse_optimizer_options const& options() const noexcept { return config.options; }
-  //! The layout of the weights and gradients of the whole job.
-  [[nodiscard]] scape::layout const& model() const noexcept { return model_of(layout, placed); }
-  //! The layout of the sharded state and of the masks.
-  [[nodiscard]] scape::layout const& sharded() const noexcept { return owners ? *owners : layout; }
-  //! Of an element of the optimizer's vector.
+  //! The bucket that has an element of the optimizer's vector.
   [[nodiscard]] std::size_t bucket_of(std::int64_t element) const noexcept {
     auto const found = std::ranges::upper_bound(buckets, element, {}, &bucket<C>::end);
     return static_cast<std::size_t>(found - buckets.begin());
@@ -187,17 +193,17 @@ struct optimizer_state {
     return !intake && (on_host || config.counts_step_last);
   }
   [[nodiscard]] double norm_bound(step_config const& with) const {
-    return with.own_norm_bound(model()) / placed.part.count;
+    return with.own_norm_bound(model()) / where.part.count;
   }
-  //! Takes that of `changed`. A step in flight keeps its own.
+  //! Adopts the max_norm of `changed`. A step in flight keeps the old one.
   void set_max_norm(step_config const& changed) {
     own_norm_bound = norm_bound(changed);
-    next_max_norm = changed.options.max_norm;
+    if (delay) delay->next_max_norm = changed.options.max_norm;
     if (!in_flight()) config = changed;
   }
   void end_flight() noexcept {
     delay->in_flight = false;
-    config.options.max_norm = next_max_norm;
+    config.options.max_norm = delay->next_max_norm;
   }
   [[nodiscard]] bool settled() const noexcept {
     return !delay && slots.started() && buckets[0].densities.settled(slots.calls());
@@ -349,30 +355,24 @@ struct optimizer_state {
     join(ctx);
     finish(ctx);
     warn_of_skips();
-    step_state result;
-    runtime::copy(who(), &result, arrays.state, sizeof(result));
-    return result;
+    return read(arrays.state);
   }
   //! Likewise of the last step that was delivered. It does not wait for one in flight.
   [[nodiscard]] step_state observe_delivered(context_type const& ctx) {
     if (!in_flight()) return observe(ctx);
     finish(ctx);
+    return read(delay->front);
+  }
+  [[nodiscard]] step_state read(step_state const* in_context) const {
     step_state result;
-    runtime::copy(who(), &result, delay->front, sizeof(result));
+    runtime::copy(who(), &result, in_context, sizeof(result));
     return result;
   }
 
-  // What it was made with.
   C* comm;
-  scape::layout layout;
-  state_placement placed;
   step_config config;
-  std::vector<scape::layout> bucket_layouts = layouts_of(layout, config, placed);
-  std::optional<scape::layout> owners = owners_of(bucket_layouts);
-  geometry where = geometry_of(model(), placed.part, buckets_of(layout, bucket_layouts));
-  std::size_t needed_scratch = scratch_bytes(layout, config, placed);
+  std::size_t needed_scratch;
   double own_norm_bound = norm_bound(config);
-  float next_max_norm = config.options.max_norm;
   bool lossy = config.is_lossy(model());
 
   // In the caller's storage.
@@ -383,56 +383,24 @@ struct optimizer_state {
   tensor_tables<context_type> tables;
   std::vector<bucket<C>> buckets;
   std::unique_ptr<tensor_intake<C>> intake;  //!< null without options.buckets
-  arena spare;
+  arena spare;                               //!< the storage that is left
 
-  // Where the training stands.
+  // What the step keeps.
   graph_slots slots{lagged_mask_allgather<C>::slots(config.options.lag)};
   step_order order;
-  step_report running, report;  //!< of the step that has begun, and of the last one
-  loaded_facts loaded;
-  //! next_loaded_changes(), which only a program that loads has to compile.
-  std::span<indexed_value const> (*next_loaded)(caller, context_type const&,
-                                                optimizer_state&) = nullptr;
-  stored_flight saved_flight;  //!< for the last state_view
-  double flag_wait_ms = 0;     //!< a running mean: see whole_gradient::check()
-  checkpoint_runs runs;
-  lineage origin;
-  std::shared_ptr<void> kept;      //!< by a regrouping that has failed
+  step_report running, report;     //!< of the step that has begun, and of the last one
+  double flag_wait_ms = 0;         //!< a running mean: see whole_gradient::check()
   typename runtime::notice skips;  //!< see step_state::notice
+
+  // What checkpoints and regroup() keep with the optimizer.
+  loaded_facts<C> loaded;
+  std::shared_ptr<checkpoint_runs> runs;
+  lineage origin;
+  std::shared_ptr<kept_states> kept;
 
   typename runtime::beside comm_stream;  //!< for collectives beside the step's kernels
   //! Null without options.delay. It is last, since its step uses the members above until it ends.
   std::unique_ptr<delay_state<C>> delay;
-
- private:
-  static scape::layout const& model_of(scape::layout const& l, state_placement const& within) {
-    return *(within.model == nullptr ? &l : within.model);
-  }
-  //! None without options.buckets.
-  SCAPE_NOINLINE static std::vector<scape::layout> layouts_of(scape::layout const& l,
-                                                              step_config const& config,
-                                                              state_placement const& within) {
-    auto const& o = config.options;
-    if (o.buckets == 0) return {};
-    return detail::bucket_layouts(model_of(l, within), within, o.buckets, o.density);
-  }
-  static std::span<scape::layout const> buckets_of(scape::layout const& l,
-                                                   std::span<scape::layout const> cut) noexcept {
-    return cut.empty() ? std::span(&l, 1) : cut;
-  }
-  SCAPE_COLD std::vector<bucket<C>> make_buckets(arena& storage) const {
-    std::vector<bucket<C>> result;
-    result.reserve(where.runs.size());
-    for (auto const& l : buckets_of(layout, bucket_layouts)) {
-      result.emplace_back(who(), l, config, result.empty() ? nullptr : &result.back(),
-                          where.runs[result.size()].begin, storage);
-    }
-    return result;
-  }
-  SCAPE_NOINLINE static std::optional<scape::layout> owners_of(
-      std::span<scape::layout const> layouts) {
-    return layouts.empty() ? std::nullopt : std::optional(owners_layout(layouts));
-  }
 };
 
 }  // namespace scape::detail

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include <scape/detail/comm/routes.hpp>
-#include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
+#include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/staged_residual.hpp>
 #include <scape/detail/update/bucket_scalars.hpp>
 #include <scape/lagged_mask_allgather.hpp>
@@ -45,17 +45,16 @@ class tensor_intake {
     std::span<std::byte> free = {};  //!< what `in` leaves of their `incoming`
   };
 
-  SCAPE_COLD static void add_storage(workspace_size& size, layout const& model,
-                                     std::span<layout const> layouts, layout const& owners,
+  SCAPE_COLD static void add_storage(workspace_size& size, optimizer_shape const& shape,
                                      step_config const& config) {
-    for (auto const& l : layouts) {
+    for (auto const& l : shape.bucket_layouts()) {
       size.add<mask_word>(l.mask_words()).add<std::int64_t>(2 * std::int64_t{l.shards()});
       size.add_bytes(incoming_bytes(l, config));
     }
-    size.add_bytes(slot_bytes(layouts, config)).add_bytes(slot_bytes(layouts, config));
-    size.add<bucket_scalars>(1).add<double>(std::ssize(layouts));
-    size.add<group_arguments>(model.parameter_groups());
-    size.add_bytes(pool_bytes(layouts, owners, config));
+    size.add_bytes(slot_bytes(shape, config)).add_bytes(slot_bytes(shape, config));
+    size.add<bucket_scalars>(1).add<double>(std::ssize(shape.bucket_layouts()));
+    size.add<group_arguments>(shape.layout.parameter_groups());
+    size.add_bytes(pool_bytes(shape, config));
   }
   //! For own_norms(): the windows of one tensor, or on CUDA the tiles of a batch.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& model) {
@@ -66,23 +65,23 @@ class tensor_intake {
     return workspace_size().add<double>(sums).bytes();
   }
 
-  SCAPE_COLD tensor_intake(caller op, layout const& model, std::span<layout const> layouts,
-                           layout const& owners, std::span<bucket<C> const> buckets,
-                           step_config const& config, residual_pointer all, arena& storage)
-      : residual(all, layouts, slot_bytes(layouts, config), storage),
+  SCAPE_COLD tensor_intake(caller op, optimizer_shape const& shape,
+                           std::span<bucket<C> const> buckets, step_config const& config,
+                           residual_pointer all, arena& storage)
+      : residual(all, shape.bucket_layouts(), slot_bytes(shape, config), storage),
         scalars(storage.take<bucket_scalars>(1).data()),
-        squares(storage.take<double>(std::ssize(layouts))),
-        arguments(storage.take<group_arguments>(model.parameter_groups())),
-        pool(take(storage, pool_bytes(layouts, owners, config))),
+        squares(storage.take<double>(std::ssize(shape.bucket_layouts()))),
+        arguments(storage.take<group_arguments>(shape.layout.parameter_groups())),
+        pool(take_bytes(storage, pool_bytes(shape, config))),
         memory(buckets.size()),
-        added(model.spans().size()),
+        added(shape.layout.spans().size()),
         listed_in(added.size()),
         unsent(buckets.size()) {
     for (std::size_t b = 0; b < buckets.size(); ++b)  // adjacent, for a shared all-to-all
-      memory[b].incoming = take(storage, incoming_bytes(layouts[b], config));
+      memory[b].incoming = take_bytes(storage, incoming_bytes(*buckets[b].layout, config));
     arena outgoing(pool, op);
     for (std::size_t b = 0; b < buckets.size(); ++b) {
-      auto const& l = layouts[b];
+      auto const& l = *buckets[b].layout;
       auto& own = memory[b];
       own.mask = storage.take<mask_word>(l.mask_words());
       own.words = storage.take<std::int64_t>(std::ssize(buckets[b].words));
@@ -128,9 +127,6 @@ class tensor_intake {
   bool marked = false;                  //!< the last update has recorded weights_ready
 
  private:
-  static std::span<std::byte> take(arena& storage, std::size_t bytes) {
-    return storage.take<std::byte>(static_cast<std::int64_t>(bytes));
-  }
   static transfer_buffers::bounds most_bytes(layout const& l, step_config const& config) {
     auto most = transfer_buffers::most_bytes(l, config.options.format, seal_bytes<C>);
     bool const may_pad = uses_device_memory<context_type> || config.options.chunks > 0;
@@ -144,18 +140,18 @@ class tensor_intake {
     size.add<double>(window_count(l.max_shard_size()));
     return size.add_bytes(mask_index<context_type>::bytes(l, l.shards())).bytes();
   }
-  static std::size_t slot_bytes(std::span<layout const> layouts, step_config const& config) {
+  static std::size_t slot_bytes(optimizer_shape const& shape, step_config const& config) {
     if (!uses_device_memory<context_type> || !config.options.offload_residual) return 0;
     std::int64_t longest = 0;
-    for (auto const& l : layouts) longest = std::max(longest, l.size());
+    for (auto const& l : shape.bucket_layouts()) longest = std::max(longest, l.size());
     return config.residual_type().bytes(longest);
   }
-  SCAPE_COLD static std::size_t pool_bytes(std::span<layout const> layouts, layout const& owners,
+  SCAPE_COLD static std::size_t pool_bytes(optimizer_shape const& shape,
                                            step_config const& config) {
     workspace_size outgoing;
-    std::size_t most = lagged_mask_allgather<C>::scratch_bytes(owners);
+    std::size_t most = lagged_mask_allgather<C>::scratch_bytes(shape.sharded());
     std::int64_t joint = 0;
-    for (auto const& l : layouts) {
+    for (auto const& l : shape.bucket_layouts()) {
       auto const messages = most_bytes(l, config);
       if (uses_device_memory<context_type>) joint += messages.own + messages.received;
       outgoing.add<std::byte>(messages.others);
@@ -163,11 +159,11 @@ class tensor_intake {
       gathered.add<std::byte>(messages.gathered);
       sums.add<float>(l.max_shard_size());
       selection.add<mask_word>(l.words_per_shard());
-      if (layouts.size() > 1) selection.add<mask_word>(l.words_per_shard());
+      if (shape.bucket_layouts().size() > 1) selection.add<mask_word>(l.words_per_shard());
       selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
       if (config.options.delay > 0)  // see spread_shortlist()
         selection.add_bytes(config.residual_type().bytes(l.max_shard_size()));
-      auto const halves = std::min<std::size_t>(layouts.size(), 2);
+      auto const halves = std::min<std::size_t>(shape.bucket_layouts().size(), 2);
       most = std::max({most, halves * gathered.bytes(), sums.bytes(), selection.bytes()});
     }
     joint = std::min(joint, shared_collective_bytes);  // see weight_update::joint_blocks()

@@ -61,7 +61,7 @@ struct bucket_exchange {
                        block,
                        0,
                        s.delay->blocks.first(at(bytes)),
-                       s.delay->template take<std::byte>(op, bytes)};
+                       s.delay->memory.template take<std::byte>(bytes)};
     for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, true);
     if (!gradients_wait) make_shortlists<Rule>(op, ctx, s);
   }

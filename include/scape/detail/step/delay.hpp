@@ -21,16 +21,16 @@ void copy_for_update(caller op, typename C::context_type const& ctx, optimizer_s
                      Weights const& weights) {
   using runtime = typename optimizer_state<C>::runtime;
   auto& delay = *s.delay;
-  delay.begin(s.buckets, s.call());
+  delay.begin(op, s.buckets, s.call());
   runtime::enqueue_copy(op, ctx, delay.arguments.data(), s.arguments.stored().data(),
                         delay.arguments.size_bytes());
   runtime::run(op, ctx,
                hand_over_step{s.arrays.state, delay.front, s.intake ? s.intake->scalars : nullptr});
-  if (s.intake) delay.blocks = delay.template take<std::byte>(op, s.ranks() * s.joint_block());
+  if (s.intake) delay.blocks = delay.memory.template take<std::byte>(s.ranks() * s.joint_block());
   if (!delay.has_copies) return;
   for (auto& b : s.buckets) {
     auto const shard = b.flight.shards.only(s.rank());
-    auto* const copy = delay.template take<pointee<Weights>>(op, shard.count(0)).data();
+    auto* const copy = delay.memory.template take<pointee<Weights>>(shard.count(0)).data();
     gather_selected(op, ctx, shard, weights + (b.model_begin + b.layout->begin(s.rank())), copy);
     b.flight.old_weights = copy;
   }
@@ -42,7 +42,7 @@ SCAPE_COLD void deliver_loaded(caller op, typename C::context_type const& ctx,
                                optimizer_state<C>& s, Weights const& weights) {
   apply_to<Weights> const sink{weights, s.loaded.flight.kind == stored_flight::weights};
   while (s.loaded.flight.kind != stored_flight::none) {
-    auto const piece = s.next_loaded(op, ctx, s);
+    auto const piece = s.loaded.next_changes(op, ctx, s);
     optimizer_state<C>::runtime::for_each_index(op, ctx, std::ssize(piece),
                                                 apply_indexed<Weights>{piece.data(), sink});
   }
@@ -60,7 +60,7 @@ void deliver_changes(caller op, typename C::context_type const& ctx, optimizer_s
     for (auto const& b : s.buckets) apply_changes<typename Policy::codes>(op, ctx, s, b, weights);
   }
   s.end_flight();
-  s.saved_flight = {};
+  s.delay->saved = {};
   report_outcome<Policy>(op, ctx, s, s.slots.calls());
 }
 

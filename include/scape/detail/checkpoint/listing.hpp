@@ -22,7 +22,6 @@
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
-#include <scape/detail/checkpoint/run.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -55,11 +54,16 @@ struct checkpoint_run {
   }
 };
 
+//! An optimizer keeps these, so that a new checkpoint_directory continues its run.
+struct checkpoint_runs {
+  std::map<std::string, checkpoint_run> by_folder;
+};
+
 //! The optimizer's run in a folder.
-[[nodiscard]] inline checkpoint_run& run_in(checkpoint_runs& runs, std::string const& folder) {
-  using by_folder = std::map<std::string, checkpoint_run>;
-  if (!runs) runs = std::make_shared<by_folder>();
-  return (*static_cast<by_folder*>(runs.get()))[folder];
+[[nodiscard]] inline checkpoint_run& run_in(std::shared_ptr<checkpoint_runs>& runs,
+                                            std::string const& folder) {
+  if (!runs) runs = std::make_shared<checkpoint_runs>();
+  return runs->by_folder[folder];
 }
 
 inline constexpr std::int64_t most_checkpoint_runs = std::int64_t{1} << 53;

@@ -31,6 +31,15 @@
 
 namespace scape::detail {
 
+struct kept_state {
+  state_claim claim;
+  held_state state;
+};
+//! What a failed regrouping leaves. `current` replaces the optimizer's own state.
+struct kept_states {
+  std::optional<kept_state> current, pending;
+};
+
 //! An optimizer, or none, and what only its own class can do to the weights.
 template <communicator C>
 struct regrouped_side {
@@ -86,23 +95,14 @@ class regrouping {
     std::uint64_t nonce = 0;
     start_record start = {};  // of its next optimizer
   };
-  struct kept_state {
-    state_claim claim;
-    held_state state;
-  };
-  //! optimizer_state::kept. `current` replaces the optimizer's own state.
-  struct kept_states {
-    std::optional<kept_state> current, pending;
-  };
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static state_claim claim_of(optimizer_state<C> const& s, progress reached) {
     return {s.origin, s.where.part.file_of(s.rank()), s.ranks() * s.where.part.count, reached};
   }
   [[nodiscard]] kept_states& kept() const {
-    auto& opaque = last_.state->kept;
-    if (!opaque) opaque = std::make_shared<kept_states>();
-    return *static_cast<kept_states*>(opaque.get());
+    if (!last_.state->kept) last_.state->kept = std::make_shared<kept_states>();
+    return *last_.state->kept;
   }
 
   [[nodiscard]] member meet(weight_bytes const& weights, int weight_type) const {

@@ -311,8 +311,7 @@ class hierarchical_optimizer {
   //! std::span or a tensor_list.
   template <class Weights>
   void finish_load(context_type const& ctx, Weights const& weights) {
-    for (std::size_t b = 0; b < topology_.batches(); ++b)
-      topology_.all_gather(who(), ctx, b, weights.data());
+    topology_.all_gather(who(), ctx, weights.data());
     synchronize_node(ctx);
   }
 

@@ -116,8 +116,7 @@ class embedded_node {
     topology_.node().release_staging();
     auto const pieces = pieces_of(weights);
     auto const all = tables_.weights(op, ctx, pieces);
-    for (std::size_t b = 0; b < topology_.batches(); ++b)
-      topology_.all_gather(op, ctx, b, all.data());
+    topology_.all_gather(op, ctx, all.data());
     topology_.node().release_rows();
   }
 

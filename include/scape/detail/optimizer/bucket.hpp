@@ -32,8 +32,9 @@ struct bucket_in_flight {
   std::byte* own_changes = nullptr;
   message_set changes = no_messages;  //!< of all owners, once they are gathered
 
-  // The copies of a delayed step, packed.
-  void const* old_weights = nullptr;  //!< see update_job
+  // A delayed step writes no weight, and reads packed copies: see update_job.
+  bool writes_weights = true;
+  void const* old_weights = nullptr;
   struct listed {
     masked_shards shard = {};
     void const* residuals = nullptr;

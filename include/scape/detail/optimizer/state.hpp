@@ -192,6 +192,9 @@ struct optimizer_state : optimizer_shape {
   [[nodiscard]] bool counts_last() const noexcept {
     return !intake && (on_host || config.counts_step_last);
   }
+  [[nodiscard]] bool needs_own_norm() const {
+    return options().skip_nonfinite || own_norm_bound != 0;
+  }
   [[nodiscard]] double norm_bound(step_config const& with) const {
     return with.own_norm_bound(model()) / where.part.count;
   }
@@ -203,6 +206,7 @@ struct optimizer_state : optimizer_shape {
   }
   void end_flight() noexcept {
     delay->in_flight = false;
+    delay->saved = {};
     config.options.max_norm = delay->next_max_norm;
   }
   [[nodiscard]] bool settled() const noexcept {

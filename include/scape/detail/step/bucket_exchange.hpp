@@ -45,25 +45,14 @@ struct bucket_exchange {
     group.free = group.free.subspan(own);
     send_in_group(number, beside);
   }
-  //! A delayed step sends all buckets at once. Afterwards the next gradient may be added, if the
-  //! step has its copies; `gradients_wait` says that none will be before the step ends.
-  template <class Rule>
-  void send_delayed(bool gradients_wait) const {
-    phase<context_type> const sending("scape::reduce_scatter",
-                                      s.running.milliseconds.reduce_scatter);
-    if (!s.delay->has_copies) {
-      for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
-      return;
-    }
-    auto const block = s.joint_block(), bytes = (s.ranks() - 1) * block;
-    s.intake->group = {0,
-                       s.buckets.size() - 1,
-                       block,
-                       0,
-                       s.delay->blocks.first(at(bytes)),
-                       s.delay->memory.template take<std::byte>(bytes)};
+  //! Packs and sends all buckets, which are prepared, in an all-to-all each.
+  void send_each() const {
+    for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
+  }
+  //! Packs them into `out` and starts one all-to-all. `in` has a joint_block() for each peer.
+  void send_together(std::span<std::byte> out, std::span<std::byte> in) const {
+    s.intake->group = {0, s.buckets.size() - 1, s.joint_block(), 0, out.first(in.size()), in};
     for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, true);
-    if (!gradients_wait) make_shortlists<Rule>(op, ctx, s);
   }
 
   //! On the host, sums what has arrived. Threads and MPI also move data only within calls.

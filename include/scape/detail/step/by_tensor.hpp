@@ -19,7 +19,7 @@
 #include <utility>
 
 #include <scape/detail/base/phase.hpp>
-#include <scape/detail/step/adder.hpp>
+#include <scape/detail/step/accumulate.hpp>
 #include <scape/detail/step/agreement.hpp>
 #include <scape/detail/step/bucket_exchange.hpp>
 #include <scape/detail/step/select.hpp>
@@ -66,7 +66,7 @@ class by_tensor {
     within_step([&] {
       gradient_adder<C, T> adder(op_, ctx_, s_, in_.milliseconds.check);
       for (auto const& g : gradients) {
-        add_tensor(adder, at(g.tensor), g.values);
+        adder.add_tensor(topology_, at(g.tensor), g.values);
         if (!last) continue;
         complete(at(g.tensor));
         if (!can_send()) continue;
@@ -148,18 +148,6 @@ class by_tensor {
     s_.order.end_adding();
   }
 
-  template <class T>
-  void add_tensor(gradient_adder<C, T>& adder, std::size_t tensor,
-                  std::span<T const> gradient) const {
-    auto const& span = model().spans()[tensor];
-    if (gradient.empty() || span.policy == span_policy::frozen) return;
-    auto const draw = in_.added[tensor]++;
-    if constexpr (Topology::is_flat) {
-      adder.add_to_residual(gradient, span.offset, draw);
-    } else {
-      topology_.add(adder, tensor, gradient, draw);
-    }
-  }
   void complete(std::size_t tensor) const {
     if (std::exchange(in_.added[tensor], in_.complete) == 0) topology_.add_zeros(op_, ctx_, tensor);
   }

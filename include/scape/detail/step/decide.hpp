@@ -92,12 +92,12 @@ void add_now(optimizer_state<C>& s, typename C::context_type const& ctx, add_ter
   s.order.guarded([&] { optimizer_state<C>::runtime::run(s.who(), ctx, add); });
 }
 
-//! No weight or moment has changed before this.
+//! No weight or moment has changed before this. `may_skip` is false if the check has decided that.
 template <communicator C>
 void decide(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-            add_terms const& norm) {
-  decide_step const decision{s.arrays.state, s.intake || s.in_flight(), s.ranks(),
-                             s.options().max_norm, !s.counts_last()};
+            add_terms const& norm, bool may_skip) {
+  decide_step const decision{s.arrays.state, may_skip, s.ranks(), s.options().max_norm,
+                             !s.counts_last()};
   optimizer_state<C>::runtime::run(op, ctx, in_order(norm, decision));
   s.history.push(op, ctx, s.arrays.state, s.masks.ring().global(s.call()).data());
 }

@@ -2,66 +2,95 @@
 #pragma once
 
 //! @file
-//! The two ends of a delayed step that touch the trainer's weights: the copy that its update reads,
-//! and, one call later, the delivery of its changes.
+//! The part of a delayed step that runs beside the trainer, from the exchange to the next mask.
+//! The next call applies its changes: see optimizer_step::deliver().
 
+#include <concepts>
 #include <cstddef>
-#include <cstdint>
 
 #include <scape/detail/optimizer/report.hpp>
-#include <scape/detail/optimizer/state.hpp>
+#include <scape/detail/step/bucket_exchange.hpp>
 #include <scape/detail/step/update.hpp>
 
 namespace scape::detail {
 
-//! Once the step's mask is indexed: copies the arguments, this rank's verdict on its gradient, and
-//! the selected weights of its shard. `weights` is a pointer or a tensor_view.
-template <communicator C, class Weights>
-void copy_for_update(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                     Weights const& weights) {
-  using runtime = typename optimizer_state<C>::runtime;
-  auto& delay = *s.delay;
-  delay.begin(op, s.buckets, s.call());
-  runtime::enqueue_copy(op, ctx, delay.arguments.data(), s.arguments.stored().data(),
-                        delay.arguments.size_bytes());
-  runtime::run(op, ctx,
-               hand_over_step{s.arrays.state, delay.front, s.intake ? s.intake->scalars : nullptr});
-  if (s.intake) delay.blocks = delay.memory.template take<std::byte>(s.ranks() * s.joint_block());
-  if (!delay.has_copies) return;
-  for (auto& b : s.buckets) {
-    auto const shard = b.flight.shards.only(s.rank());
-    auto* const copy = delay.memory.template take<pointee<Weights>>(shard.count(0)).data();
-    gather_selected(op, ctx, shard, weights + (b.model_begin + b.layout->begin(s.rank())), copy);
-    b.flight.old_weights = copy;
-  }
-}
+//! Sender is a whole_gradient or a bucket_exchange, and Update a weight_update. After hand_over(),
+//! a thread or a stream runs send(), sum() and finish() of on(its context).
+template <communicator C, class Rule, class Topology, class Sender, class Update>
+struct delayed_step {
+  using context_type = typename C::context_type;
+  using runtime = detail::runtime<context_type>;
+  using timed = phase<context_type>;
+  static constexpr bool has_buckets = std::same_as<Sender, bucket_exchange<C>>;
 
-//! Collective. Delivers what a loaded checkpoint had in flight.
-template <communicator C, class Weights>
-SCAPE_COLD void deliver_loaded(caller op, typename C::context_type const& ctx,
-                               optimizer_state<C>& s, Weights const& weights) {
-  apply_to<Weights> const sink{weights, s.loaded.flight.kind == stored_flight::weights};
-  while (s.loaded.flight.kind != stored_flight::none) {
-    auto const piece = s.loaded.next_changes(op, ctx, s);
-    optimizer_state<C>::runtime::for_each_index(op, ctx, std::ssize(piece),
-                                                apply_indexed<Weights>{piece.data(), sink});
-  }
-}
+  caller op;
+  context_type ctx;
+  optimizer_state<C>& s;
+  Topology& topology;
+  Sender sender;
+  Update update;
 
-//! Applies the changes of the step in flight, which has ended, and makes it the one that reports
-//! describe.
-template <class Policy, communicator C, class Weights>
-void deliver_changes(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                     Weights const& weights) {
-  s.report = s.delay->report;
-  {
-    phase<typename C::context_type> const applying("scape::deliver",
-                                                   s.report.milliseconds.all_gather);
-    for (auto const& b : s.buckets) apply_changes<typename Policy::codes>(op, ctx, s, b, weights);
+  //! Ends the step for the trainer, once its mask is indexed. Copies the arguments, this rank's
+  //! verdict on its gradient, and the selected weights of its shard.
+  void hand_over() const {
+    auto& delay = *s.delay;
+    arena& memory = delay.memory;
+    delay.begin(op, s.buckets, s.call());
+    runtime::enqueue_copy(op, ctx, delay.arguments.data(), s.arguments.stored().data(),
+                          delay.arguments.size_bytes());
+    auto* const scalars = has_buckets ? s.intake->scalars : nullptr;
+    runtime::run(op, ctx, hand_over_step{s.arrays.state, delay.front, scalars});
+    if (has_buckets) delay.blocks = memory.take<std::byte>(s.ranks() * s.joint_block());
+    for (auto& b : s.buckets) {
+      b.flight.writes_weights = false;
+      if (!delay.has_copies) continue;
+      auto const shard = b.flight.shards.only(s.rank());
+      auto weights = update.weights + (b.model_begin + b.layout->begin(s.rank()));
+      auto* const copy = memory.take<pointee<decltype(weights)>>(shard.count(0)).data();
+      gather_selected(op, ctx, shard, weights, copy);
+      b.flight.old_weights = copy;
+    }
+    delay.in_flight = true;
+    s.slots.count_step(false);
+    s.order.end_step();
   }
-  s.end_flight();
-  s.delay->saved = {};
-  report_outcome<Policy>(op, ctx, s, s.slots.calls());
-}
+  [[nodiscard]] delayed_step on(context_type work) const {
+    auto moved = *this;
+    work.scratch = s.delay->scratch;
+    moved.ctx = moved.sender.ctx = moved.update.ctx = work;
+    return moved;
+  }
+
+  //! Sends the buckets. Afterwards the next gradient may be added, if the step has its copies.
+  void send() const {
+    if constexpr (has_buckets) {
+      timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      if (!s.delay->has_copies) return sender.send_each();
+      arena& memory = s.delay->memory;
+      sender.send_together(s.delay->blocks,
+                           memory.take<std::byte>((s.ranks() - 1) * s.joint_block()));
+      // Levels that take turns add no gradient to the residual before the step ends.
+      if (!Topology::takes_turns) make_shortlists<Rule>(op, ctx, s, memory, s.delay->hints);
+    }
+  }
+  [[nodiscard]] add_terms sum() const {
+    return topology.sum_norms(op, ctx, s, sender.finish_exchanges(&s.arrays.state->dropped));
+  }
+  void finish(add_terms const& sums) const {
+    decide(op, ctx, s, sums, true);
+    sender.take_back_if_skipped();
+    update.gather_only(s.delay->blocks, [&] {
+      timed const selecting("scape::select", s.running.milliseconds.select);
+      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<Rule>());
+    });
+    {
+      timed const waiting("scape::mask", s.running.milliseconds.mask);
+      s.masks.ring().wait_all(s.for_masks(ctx));
+    }
+    if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
+    s.running.bytes.mask += s.masks.ring().received_bytes();
+    s.delay->report = end_transfers(s);
+  }
+};
 
 }  // namespace scape::detail

@@ -32,7 +32,7 @@ struct flat_topology {
   [[nodiscard]] static add_terms sum_norms(caller, auto const&, auto&, add_terms sum) noexcept {
     return sum;
   }
-  static void all_gather(caller, auto const&, std::size_t, auto const&) noexcept {}
+  static void all_gather(caller, auto const&...) noexcept {}
   static void expect_alike(caller, auto const&, auto const&, int) noexcept {}
 };
 

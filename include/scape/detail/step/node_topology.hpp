@@ -160,6 +160,9 @@ class node_topology {
       });
     }
   }
+  void all_gather(caller op, context_type const& ctx, auto weights) {
+    for (std::size_t b = 0; b < batches(); ++b) all_gather(op, ctx, b, weights);
+  }
 
   //! Compares all ranks of the job, and gives them one id; those of one part are only one of each
   //! node.

@@ -35,14 +35,13 @@ template <class Rule, communicator C, class T>
 
 //! After the buckets are packed.
 template <class Rule, communicator C>
-void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
+void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
+                     arena& copies, std::span<topk_hint> hints) {
   using index = mask_index<typename C::context_type>;
-  auto& delay = *s.delay;
   optimizer_state<C>::runtime::run(op, ctx, begin_step{s.arrays.state, s.ranks()});  // its scalars
-  auto hints = delay.hints;
   for (std::size_t number = 0; auto& b : s.buckets) {
     auto& list = b.flight.shortlist;
-    auto const bits = delay.memory.template take<mask_word>(b.layout->words_per_shard());
+    auto const bits = copies.take<mask_word>(b.layout->words_per_shard());
     auto const count = std::span(b.next_plan.counts).subspan(static_cast<std::size_t>(s.rank()), 1);
     list[0].shard = b.flight.shards.only(s.rank());
     list[1].shard = {b.layout, s.rank(), count, bits.data()};
@@ -52,10 +51,10 @@ void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_s
     s.own_residual(op, ctx, number++).visit([&]<class T>(T* residual) {
       partitioned_topk_mask(s.for_masks(ctx), *b.layout, b.next_plan, s.rank(),
                             score_of<Rule>(s, b, residual), bits, others);
-      arena memory(take_bytes(delay.memory, index::bytes(*b.layout, 1)), op);
+      arena memory(take_bytes(copies, index::bytes(*b.layout, 1)), op);
       index::build(op, ctx, list[1].shard, memory);
       for (auto& part : list) {
-        auto* const copy = delay.memory.template take<T>(part.shard.count(0)).data();
+        auto* const copy = copies.take<T>(part.shard.count(0)).data();
         gather_selected(op, ctx, part.shard, residual, copy);
         part.residuals = copy;
       }

@@ -4,7 +4,7 @@
 //! @file
 //! The optimizer's step, for flat and hierarchical jobs, on the host and on CUDA:
 //!
-//!     accumulate   the gradient's norm; residual += gradient    whole_gradient.hpp, by_tensor.hpp
+//!     accumulate   the gradient's norm; residual += gradient                       accumulate.hpp
 //!     exchange     per bucket: pack, all-to-all, norm of the sums                     exchange.hpp
 //!     decide       all-gather of norm and skip flag; the clip factor                    decide.hpp
 //!     update       per bucket: the rule on the shard                                    update.hpp
@@ -12,8 +12,8 @@
 //!     apply        every rank adds them to its weights                                  update.hpp
 //!     select       top-k per bucket; one all-gather of a later step's mask              select.hpp
 //!
-//! It has two front ends, which differ in how they accumulate: run() takes the whole gradient, and
-//! tensors().add() one tensor at a time. A topology adds the dense collectives within a node:
+//! It has two front ends: run() takes the whole gradient (whole_gradient.hpp), and tensors().add()
+//! one tensor at a time (by_tensor.hpp). A topology adds the dense collectives within a node:
 //! before accumulate, in decide and after apply. That of a flat job does nothing.
 //!
 //! With options.delay the phases are the same, and the call ends earlier. It applies the last
@@ -66,10 +66,7 @@ struct optimizer_step {
     auto step = *this;  // the node's mean takes some of its scratch memory
     auto const mean = step.mean_in_node(gradient);
     auto const nonfinite = step.check(mean, Topology::is_flat);
-    if (s.delays()) {
-      step.hand_over(weights, mean, nonfinite);
-      return run_beside<false>(whole(mean), weights, mean.data());
-    }
+    if (s.delays()) return run_beside(step.hand_over(weights, mean, nonfinite), weights);
     auto const norm = step.exchange(mean, nonfinite);
     return step.finish(weights, mean, norm, do_nothing{});
   }
@@ -87,9 +84,10 @@ struct optimizer_step {
   template <class Gradient>
   [[nodiscard]] add_terms check(Gradient const& gradient, bool may_send) const {
     abandon_on_failure const guard{s};
-    auto const front = whole(gradient);
-    auto nonfinite = front.check(may_send);
-    if (front.needs_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
+    if (auto* const divisor = &s.arrays.state->divisor; s.delay)
+      runtime::enqueue_copy(op, ctx, divisor, &s.front()->divisor, sizeof(float));
+    auto nonfinite = whole(gradient).check(!s.delays(), may_send);
+    if (s.needs_own_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
     s.order.end_check();
     return nonfinite;
   }
@@ -108,7 +106,7 @@ struct optimizer_step {
                             Then const& after_weights) const {
     s.order.begin(op, step_phase::update);
     abandon_on_failure const guard{s};
-    decide(op, ctx, s, norm);
+    decide(op, ctx, s, norm, false);
     update_of(ctx, weights.data(), gradient.data(), s.arguments.stored().data()).in_turn(topology);
     after_weights();
     s.report = end_transfers(s);
@@ -125,10 +123,7 @@ struct optimizer_step {
   template <class Weights>
   step_report const& finish(Weights const& weights) const {
     expect_weights(weights);
-    if (s.delays()) {
-      hand_over(weights);
-      return run_beside<true>(buckets(ctx), weights, read_only(weights.data()));
-    }
+    if (s.delays()) return run_beside(hand_over(weights), weights);
     exchange();
     update(weights);
     return select(true);
@@ -147,8 +142,8 @@ struct optimizer_step {
     auto& in = *s.intake;
     s.order.begin(op, step_phase::update);
     meet_weights(weights);
-    deliver_loaded(op, ctx, s, weights.data());
-    decide(op, ctx, s, {});
+    apply_loaded_changes(op, ctx, s, weights.data());
+    decide(op, ctx, s, {}, true);
 
     in.marked = s.options().overlap_forward && !runtime::is_capturing(op, ctx);
     auto const* groups = s.arguments.stored().data();
@@ -178,56 +173,25 @@ struct optimizer_step {
     });
   }
 
-  // A delayed step of either front end: hand_over(), and beside the trainer the three that take a
-  // Sender, which is a whole_gradient or a bucket_exchange. The next step calls deliver().
+  // With a delay, either front end ends in hand_over(), which returns the delayed_step that is left
+  // to run. The next step calls deliver().
 
   template <class Weights, class Gradient>
-  void hand_over(Weights const& weights, Gradient const& gradient,
-                 add_terms const& nonfinite) const {
+  [[nodiscard]] auto hand_over(Weights const& weights, Gradient const& gradient,
+                               add_terms const& nonfinite) const {
     s.order.begin(op, step_phase::exchange);
-    whole(gradient).send(nonfinite);
-    leave_in_flight(weights);
+    whole(gradient).send_ahead(nonfinite);
+    return leave_in_flight(whole(gradient), weights.data(), gradient.data());
   }
   template <class Weights>
-  void hand_over(Weights const& weights) const {
+  [[nodiscard]] auto hand_over(Weights const& weights) const {
     tensors().complete_from(0, false);
     s.order.guarded([&] { meet_weights(weights); });
     deliver<true>(weights);
     s.intake->marked = s.options().overlap_forward;
     mark_weights();
     tensors().finish();
-    leave_in_flight(weights);
-  }
-  //! This step in the context of the thread or stream beside the trainer.
-  [[nodiscard]] optimizer_step beside(context_type work) const {
-    work.scratch = s.delay->scratch;
-    return {op, work, s, policy, topology};
-  }
-  template <class Sender>
-  void send_delayed(Sender const& sender) const {
-    sender.template send_delayed<rule>(Topology::takes_turns);
-  }
-  template <class Sender>
-  [[nodiscard]] add_terms sum_delayed(Sender const& sender) const {
-    return topology.sum_norms(op, ctx, s, sender.finish_exchanges(&s.arrays.state->dropped));
-  }
-  //! `weights` and `gradient` are pointers or tensor_views.
-  template <class Sender, class Weights, class Gradient>
-  void update_delayed(Sender const& sender, Weights weights, Gradient gradient,
-                      add_terms const& sums) const {
-    decide(op, ctx, s, sums);
-    sender.take_back_if_skipped();
-    update_of(ctx, weights, gradient, s.delay->arguments.data()).gather_only([&] {
-      phase<context_type> const selecting("scape::select", s.running.milliseconds.select);
-      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<rule>());
-    });
-    {
-      phase<context_type> const waiting("scape::mask", s.running.milliseconds.mask);
-      s.masks.ring().wait_all(s.for_masks(ctx));
-    }
-    if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
-    s.running.bytes.mask += s.masks.ring().received_bytes();
-    s.delay->report = end_transfers(s);
+    return leave_in_flight(buckets(ctx), weights.data(), read_only(weights.data()));
   }
   //! Applies the changes in flight, of this optimizer or of a loaded one. Returns whether there
   //! were any. Only with `Buckets` is their code compiled.
@@ -236,13 +200,19 @@ struct optimizer_step {
     if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
     s.await_delayed(ctx);
     s.order.guarded([&] {
-      if constexpr (Buckets) {
-        if (s.in_flight() && s.intake) buckets(ctx).keep_sums_if_skipped();
+      if (!s.in_flight()) {
+        apply_loaded_changes(op, ctx, s, weights.data());
+        return topology.all_gather(op, ctx, weights.data());
       }
-      s.in_flight() ? deliver_changes<Policy>(op, ctx, s, weights.data())
-                    : deliver_loaded(op, ctx, s, weights.data());
-      for (std::size_t b = 0; b < topology.batches(); ++b)
-        topology.all_gather(op, ctx, b, weights.data());
+      if constexpr (Buckets) {
+        if (s.intake) buckets(ctx).keep_sums_if_skipped();
+      }
+      s.report = s.delay->report;
+      s.end_flight();
+      report_outcome<Policy>(op, ctx, s, s.slots.calls());
+      phase<context_type> const applying("scape::deliver", s.report.milliseconds.all_gather);
+      apply_changes<typename Policy::codes>(op, ctx, s, topology, 0, s.buckets.size(),
+                                            weights.data());
     });
     s.warn_of_skips();
     return true;
@@ -255,13 +225,6 @@ struct optimizer_step {
     if (deliver<Buckets>(weights) && s.intake) mark_weights();
     return s.report;
   }
-
-  template <class Gradient>
-  [[nodiscard]] auto whole(Gradient const& gradient) const {
-    return whole_gradient<C, Policy, decltype(gradient.data())>{op, ctx, s, policy,
-                                                                gradient.data()};
-  }
-  [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const { return {op, work, s}; }
 
   void wait_for_weights(std::int64_t tensor) const {
     auto const& in = s.expect_intake(op);
@@ -280,6 +243,12 @@ struct optimizer_step {
     }
   };
 
+  template <class Gradient>
+  [[nodiscard]] auto whole(Gradient const& gradient) const {
+    return whole_gradient<C, Policy, decltype(gradient.data())>{
+        op, ctx, s, policy, gradient.data(), s.delay ? s.delay->messages : ctx.scratch};
+  }
+  [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const { return {op, work, s}; }
   template <class Gradient>
   [[nodiscard]] auto mean_in_node(Gradient const& gradient) {
     if constexpr (Topology::is_flat) {
@@ -320,30 +289,28 @@ struct optimizer_step {
     for (auto const& each : s.intake->memory) each.weights_ready.record(op, ctx);
   }
 
-  template <class Weights>
-  void leave_in_flight(Weights const& weights) const {
-    copy_for_update(op, ctx, s, weights.data());
-    s.delay->in_flight = true;
-    s.slots.count_step(false);
-    s.order.end_step();
+  template <class Sender, class Weights, class Gradient>
+  [[nodiscard]] auto leave_in_flight(Sender sender, Weights weights, Gradient gradient) const {
+    auto later = update_of(ctx, weights, gradient, s.delay->arguments.data());
+    delayed_step<C, rule, Topology, Sender, decltype(later)> rest{op,       ctx,    s,
+                                                                  topology, sender, later};
+    rest.hand_over();
+    return rest;
   }
   //! Starts the rest of a delayed step. A flush delivers its own changes too.
-  template <bool Buckets, class Sender, class Weights, class Gradient>
-  step_report const& run_beside(Sender const& sender, Weights const& weights,
-                                Gradient gradient) const {
-    auto const rest = [self = *this, sender, gradient, all = weights.data()](auto const& work) {
-      auto const step = self.beside(work);
-      auto moved = sender;
-      moved.ctx = step.ctx;
-      step.send_delayed(moved);
+  template <class Rest, class Weights>
+  step_report const& run_beside(Rest const& rest, Weights const& weights) const {
+    auto const job = [rest](context_type const& work) {
+      auto const step = rest.on(work);
+      step.send();
       step.s.delay->background.release(step.op, work);
-      step.update_delayed(moved, all, gradient, step.sum_delayed(moved));
+      step.finish(step.sum());
     };
     bool const flushes = s.buckets[0].densities.flushes(s.call());
     job_loans const loans{loan::of(op, *s.comm), topology.node_loan(op)};
-    s.order.guarded([&] { s.delay->background.start(op, ctx, loans, rest); });
+    s.order.guarded([&] { s.delay->background.start(op, ctx, loans, job); });
     if (!s.delay->has_copies) s.await_delayed(ctx);
-    return flushes ? deliver_now<Buckets>(weights) : s.report;
+    return flushes ? deliver_now<Rest::has_buckets>(weights) : s.report;
   }
 
   //! Calls send_mask(context), and counts the step.

@@ -16,16 +16,34 @@
 
 namespace scape::detail {
 
-//! Adds the changes that a bucket's all-gather has brought. `weights` is at the model's first.
-template <class Codes, communicator C, class Weights>
+//! The only place where gathered changes reach the weights: adds those of buckets [first, last),
+//! and all-gathers their weights within the node. `weights` is at the model's first. It omits this
+//! rank's shard if the update pass has written that, while it had the weights in registers.
+template <class Codes, communicator C, class Topology, class Weights>
 void apply_changes(caller op, typename C::context_type const& ctx, optimizer_state<C> const& s,
-                   bucket<C> const& b, Weights const& weights) {
-  auto messages = b.flight.changes;
-  messages.omit_own = !s.in_flight();  // the update has moved the owner's weights
-  if (s.ranks() == 1 && messages.omit_own) return;
-  unpack<Codes>(op, b.beside_messages(ctx), b.flight.shards.unless(&s.arrays.state->skipped),
-                messages,
-                apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
+                   Topology& topology, std::size_t first, std::size_t last,
+                   Weights const& weights) {
+  for (auto const& b : std::span(s.buckets).subspan(first, last - first)) {
+    auto messages = b.flight.changes;
+    messages.omit_own = b.flight.writes_weights;
+    if (s.ranks() == 1 && messages.omit_own) continue;
+    unpack<Codes>(op, b.beside_messages(ctx), b.flight.shards.unless(&s.arrays.state->skipped),
+                  messages,
+                  apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
+  }
+  for (auto b = first; b < last; ++b) topology.all_gather(op, ctx, b, weights);
+}
+
+//! Collective. Adds the changes that a loaded checkpoint had in flight, which come by index.
+template <communicator C, class Weights>
+SCAPE_COLD void apply_loaded_changes(caller op, typename C::context_type const& ctx,
+                                     optimizer_state<C>& s, Weights const& weights) {
+  apply_to<Weights> const sink{weights, s.loaded.flight.kind == stored_flight::weights};
+  while (s.loaded.flight.kind != stored_flight::none) {
+    auto const piece = s.loaded.next_changes(op, ctx, s);
+    optimizer_state<C>::runtime::for_each_index(op, ctx, std::ssize(piece),
+                                                apply_indexed<Weights>{piece.data(), sink});
+  }
 }
 
 //! Weights and Gradient are pointers or tensor_views: to the model's first weight, and to the first
@@ -55,8 +73,7 @@ struct weight_update {
       if (b > 0) {
         finish_gather(s.buckets[b - 1]);
         if (!Topology::takes_turns) start_gather(b);
-        apply_changes<codes>(op, ctx, s, s.buckets[b - 1], weights);
-        topology.all_gather(op, ctx, b - 1, weights);
+        apply_changes<codes>(op, ctx, s, topology, b - 1, b, weights);
         if (s.intake && s.intake->marked) s.intake->memory[b - 1].weights_ready.record(op, ctx);
       }
       if (b == 0 || Topology::takes_turns) start_gather(b);
@@ -81,20 +98,17 @@ struct weight_update {
     timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
     auto const work = s.buckets[0].beside_messages(ctx);
     gather_blocks(s, work, blocks).wait(work);
-    for (std::size_t b = 0; b < s.buckets.size(); ++b) {
-      apply_changes<codes>(op, ctx, s, s.buckets[b], weights);
-      topology.all_gather(op, ctx, b, weights);
-    }
+    apply_changes<codes>(op, ctx, s, topology, 0, s.buckets.size(), weights);
   }
 
-  //! For a delayed step: calls meanwhile() during the all-gather, and applies nothing.
+  //! Calls meanwhile() during the all-gather, and applies nothing. Buckets share `blocks`.
   template <class F>
-  void gather_only(F const& meanwhile) const {
+  void gather_only(std::span<std::byte> blocks, F const& meanwhile) const {
     auto& first = s.buckets[0];
     auto const work = first.beside_messages(ctx);
     if (s.intake) {
-      rebuild_into(s.delay->blocks);
-      auto all = gather_blocks(s, work, s.delay->blocks, true);
+      rebuild_into(blocks);
+      auto all = gather_blocks(s, work, blocks, true);
       meanwhile();
       all.wait(work);
     } else {
@@ -132,7 +146,7 @@ struct weight_update {
         .gradient = gradient + (b.begin + first),
         .weights = weights + (b.model_begin + first),
         .group_scalars = s.arguments.group_scalars,
-        .writes_weights = !s.in_flight(),
+        .writes_weights = b.flight.writes_weights,
         .old_weights = static_cast<pointee<Weights> const*>(b.flight.old_weights)};
     encoded_values const values{b.flight.received, s.options().format, message, b.flight.sums};
     auto const shard = b.flight.shards.only(s.rank()).unless(&s.arrays.state->skipped);

@@ -4,14 +4,12 @@
 //! @file
 //! The front end of step(), which gets the whole gradient at once. So it clips and skips before it
 //! touches the residual, and adds and packs in one pass. There is one bucket.
-//!
-//! A delayed step cannot wait for the other ranks' flags. If it turns out to be skipped, each rank
-//! takes back what it has sent.
 
 #include <cstdint>
 
 #include <scape/detail/base/phase.hpp>
 #include <scape/detail/host/norm.hpp>
+#include <scape/detail/step/accumulate.hpp>
 #include <scape/detail/step/decide.hpp>
 #include <scape/detail/step/exchange.hpp>
 #include <scape/detail/step/select.hpp>
@@ -31,30 +29,26 @@ struct whole_gradient {
   optimizer_state<C>& s;
   Policy& policy;
   Gradient gradient;
+  std::span<std::byte> message_memory;
 
-  [[nodiscard]] bool needs_norm() const noexcept {
-    return s.options().skip_nonfinite || s.own_norm_bound != 0;
-  }
-  //! Takes the gradient's norm. Returns the sum that counts the ranks with an Inf or a NaN; in a
-  //! delayed step, only this one. `may_send` promises that exchange() is the next to use the
+  //! Takes the gradient's norm. Returns the sum that counts the ranks with an Inf or a NaN; unless
+  //! it `gathers`, only this one. `may_send` promises that exchange() is the next to use the
   //! communicator and the scratch memory, and that the gradient's clip factor stays.
-  [[nodiscard]] add_terms check(bool may_send) const {
+  [[nodiscard]] add_terms check(bool gathers, bool may_send) const {
     timed const checking("scape::check", s.running.milliseconds.check);
     auto* const state = s.arrays.state;
-    if (s.delay)
-      runtime::enqueue_copy(op, ctx, &state->divisor, &s.front()->divisor, sizeof(float));
-    if (policy.clips(op, ctx, s, gradient) || !needs_norm()) return {};
+    if (policy.clips(op, ctx, s, gradient) || !s.needs_own_norm()) return {};
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
              bound_gradient{state, own_terms(s), s.own_norm_bound});
     if (!s.options().skip_nonfinite) return {};
     add_terms const own{own_terms(s), 1, &state->nonfinite};
-    if (s.delays()) return own;
+    if (!gathers) return own;
 
     bool const early = may_send && sends_early();
     if (early) prepare(own);
     auto const work = early ? s.buckets[0].beside_messages(ctx) : ctx;
     auto flags = start_terms(s, work, 1);
-    if (early) start(source(true));
+    if (early) start(true, in_rounds());
     stopwatch waiting;
     flags.wait(work);
     s.flag_wait_ms += (waiting.lap() - s.flag_wait_ms) / 4;
@@ -64,32 +58,33 @@ struct whole_gradient {
     return totals_of_terms(s, &state->nonfinite);
   }
 
-  //! Adds the gradient to the residual, packs, and starts the all-to-all, unless check() has.
-  void send(add_terms const& nonfinite) const {
-    auto& b = s.buckets[0];
-    if (!b.sent) {
-      prepare(nonfinite);
-      return start(source(false));
-    }
-    timed const packing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
-    runtime::run(op, ctx, in_order(nonfinite, begin_step{s.arrays.state, s.ranks()}));
-    b.exchange().template pack_again<codes>(b.beside_messages(ctx), source(false));
-  }
-  //! Returns the sum that gives the squared norm of the mean gradient.
+  //! Adds the gradient to the residual, packs, and runs the all-to-all, which check() may have
+  //! started. Returns the sum that gives the squared norm of the mean gradient.
   [[nodiscard]] add_terms exchange(add_terms const& nonfinite) const {
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
-    send(nonfinite);
+    if (b.sent) {
+      timed const packing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
+      b.exchange().template pack_again<codes>(b.beside_messages(ctx),
+                                              add_while_packing(s, gradient, false));
+    } else {
+      prepare(nonfinite);
+      start(false, in_rounds());
+    }
     finish_exchange<codes>(op, ctx, s, b, state, own_terms(s));
     if (s.options().max_norm == 0) return {};
     timed const summing("scape::sum", s.running.milliseconds.rebuild);
     return gather_terms(s, b.beside_messages(ctx), &state->squared_norm);
   }
 
-  // What follows send() in a delayed step. bucket_exchange documents these.
-
-  template <class>
-  static void send_delayed(bool) noexcept {}
+  //! In place of exchange(): sends without the other ranks' flags, and does not wait. The two
+  //! functions below follow, as in bucket_exchange; in a skipped step each rank takes back what it
+  //! has sent.
+  void send_ahead(add_terms const& nonfinite) const {
+    prepare(nonfinite, true);
+    start(false, {1, &s.comm_stream, true});
+  }
   [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
     auto* const square = &s.arrays.state->squared_norm;
     return gather_norm_and_skip(op, ctx, s, {square, 1}, dropped, [&] {
@@ -130,14 +125,14 @@ struct whole_gradient {
            s.flag_wait_ms > least_ms + ms_per_element * static_cast<double>(s.layout.size());
   }
 
-  void prepare(add_terms const& nonfinite) const {
+  void prepare(add_terms const& nonfinite, bool copies_mask = false) const {
     timed const waiting("scape::mask", s.running.milliseconds.mask);
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
     runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
     auto mask = acquire_mask(op, ctx, s, scores(true));
-    arena memory(s.delay ? s.delay->messages : ctx.scratch, op);
-    if (s.delays()) {  // the next mask takes its slot before the changes are applied
+    arena memory(message_memory, op);
+    if (copies_mask) {  // the next mask takes its slot before the changes are applied
       auto const copy = memory.take<mask_word>(std::ssize(mask));
       runtime::enqueue_copy(op, ctx, copy.data(), mask.data(), mask.size_bytes());
       mask = copy;
@@ -150,22 +145,16 @@ struct whole_gradient {
       return transfer_buffers::shared(memory, sizes);
     });
   }
-  [[nodiscard]] error_feedback<Gradient, grow_older> source(bool only_messages) const {
-    return {.gradient = gradient,
-            .residual = s.arrays.float_residual(),
-            .coefficient = 0,
-            .stored_coefficient = &s.arrays.state->coefficient,
-            .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)},
-            .clips_outliers = true,
-            .only_messages = only_messages};
+  [[nodiscard]] exchange_overlap<context_type> in_rounds() const {
+    return {exchange_rounds(s.layout, s.options().chunks, optimizer_state<C>::on_host),
+            &s.comm_stream};
   }
-  void start(error_feedback<Gradient, grow_older> const& from) const {
+  void start(bool only_messages, exchange_overlap<context_type> const& overlap) const {
     timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
     auto& b = s.buckets[0];
-    auto const rounds =
-        s.delays() ? 1 : exchange_rounds(s.layout, s.options().chunks, optimizer_state<C>::on_host);
-    b.exchange().template start_exchange<codes>(b.beside_messages(ctx), b.flight.buffers, from,
-                                                {rounds, &s.comm_stream, s.delays()});
+    b.exchange().template start_exchange<codes>(b.beside_messages(ctx), b.flight.buffers,
+                                                add_while_packing(s, gradient, only_messages),
+                                                overlap);
   }
 };
 

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Collects gradients, so that one kernel takes the norms of many and another adds them.
+//! The only place where a gradient enters the residual. Single tensors take a pass of their own, in
+//! gradient_adder. A whole gradient is added by the pass that packs, which saves a pass.
 
 #include <algorithm>
 #include <array>
@@ -18,6 +19,21 @@
 
 namespace scape::detail {
 
+//! The source with which a transfer adds a whole gradient, or in a hierarchy the node's mean.
+template <communicator C, class Gradient>
+[[nodiscard]] error_feedback<Gradient, grow_older> add_while_packing(optimizer_state<C> const& s,
+                                                                     Gradient gradient,
+                                                                     bool only_messages) {
+  return {.gradient = gradient,
+          .residual = s.arrays.float_residual(),
+          .coefficient = 0,
+          .stored_coefficient = &s.arrays.state->coefficient,
+          .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)},
+          .clips_outliers = true,
+          .only_messages = only_messages};
+}
+
+//! Collects gradients, so that one kernel takes the norms of many and another adds them.
 //! Until flush(), the sums of all additions must be disjoint. An adder either adds to the residual
 //! or to a node's sums. On the host a batch is one gradient, whose second read may hit the cache.
 template <communicator C, class T>
@@ -29,13 +45,24 @@ class gradient_adder {
                  double& milliseconds) noexcept
       : op_(op), ctx_(ctx), s_(&s), milliseconds_(&milliseconds) {}
 
+  //! Takes a tensor's gradient as the trainer has made it, before buckets or node parts cut it.
+  template <class Topology>
+  void add_tensor(Topology& topology, std::size_t tensor, std::span<T const> gradient) {
+    auto const& span = topology.model(*s_).spans()[tensor];
+    if (gradient.empty() || span.policy == span_policy::frozen) return;
+    auto const draw = s_->intake->added[tensor]++;
+    if constexpr (Topology::is_flat) {
+      add_to_residual(gradient, span.offset, draw);
+    } else {
+      topology.add(*this, tensor, gradient, draw);
+    }
+  }
   //! Drops or clips `gradient` by its norm, and adds it from element `first` of the residual on.
   //! For `draw` see rounding_noise.
   void add_to_residual(std::span<T const> gradient, std::int64_t first, int draw) {
     if (gradient.empty()) return;
     if (verdict_count_ == capacity) flush();
-    bool const needs_norm = s_->options().skip_nonfinite || s_->own_norm_bound != 0;
-    gradients_[verdict_count_++] = needs_norm ? gradient : gradient.first(0);
+    gradients_[verdict_count_++] = s_->needs_own_norm() ? gradient : gradient.first(0);
     auto const last = first + std::ssize(gradient);
     for (auto b = s_->bucket_of(last - 1) + 1; b-- > 0;) {
       auto const& into = s_->buckets[b];

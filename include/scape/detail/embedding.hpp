@@ -96,7 +96,7 @@ class embedded_optimizer {
   }
   void reduce(context_type const& ctx) { on("sparse_optimizer::reduce", ctx).exchange(); }
 
-  // A delayed step, for a caller with a thread or stream of its own: see optimizer_step.
+  // A delayed step, for a caller with a thread or stream of its own: see delayed_step.
 
   [[nodiscard]] bool delays() const noexcept { return state().delays(); }
   template <class Weights>
@@ -110,12 +110,9 @@ class embedded_optimizer {
     auto const step = on("sparse_optimizer::step", ctx);
     auto const w = state().tables.weights(step.op, ctx, weights);
     if (has_buckets()) {
-      step.hand_over(w);
-      keep_for_later(step.buckets(ctx), w.data(), read_only(w.data()));
+      keep_for_later(step.hand_over(w));
     } else {
-      auto const g = state().tables.gradient(step.op, ctx, gradient);
-      step.hand_over(w, g, {});
-      keep_for_later(step.whole(g), w.data(), g.data());
+      keep_for_later(step.hand_over(w, state().tables.gradient(step.op, ctx, gradient), {}));
     }
     return state().delay->has_copies;
   }
@@ -188,18 +185,16 @@ class embedded_optimizer {
   [[nodiscard]] auto on(std::string_view operation, context_type const& ctx) {
     return internals::step_of(optimizer_, state().who(operation), ctx);
   }
-  template <class Sender, class Weights, class Gradient>
-  void keep_for_later(Sender sender, Weights weights, Gradient gradient) {
-    delayed_ = [=, this](context_type const& work, delayed_phase phase) mutable {
-      auto const step = internals::step_of(optimizer_, sender.op, work).beside(work);
-      sender.ctx = step.ctx;
+  void keep_for_later(auto const& rest) {
+    delayed_ = [rest](context_type const& work, delayed_phase phase) {
+      auto const step = rest.on(work);
       switch (phase) {
         case delayed_phase::send:
-          return step.send_delayed(sender);
+          return step.send();
         case delayed_phase::sum:
-          return state_type::runtime::run(step.op, work, step.sum_delayed(sender));
+          return state_type::runtime::run(step.op, work, step.sum());
         case delayed_phase::update:
-          return step.update_delayed(sender, weights, gradient, {});
+          return step.finish({});
       }
     };
   }

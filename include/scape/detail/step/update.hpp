@@ -43,6 +43,7 @@ SCAPE_COLD void apply_loaded_changes(caller op, typename C::context_type const& 
     auto const piece = s.loaded.next_changes(op, ctx, s);
     optimizer_state<C>::runtime::for_each_index(op, ctx, std::ssize(piece),
                                                 apply_indexed<Weights>{piece.data(), sink});
+    optimizer_state<C>::runtime::finish(op, ctx);  // the host may overwrite the piece next
   }
 }
 

@@ -15,7 +15,7 @@
 namespace scape {
 
 inline constexpr int max_lag = 1024;  //!< steps between selecting a mask and using it
-//! Of sparse_optimizer_options::buckets.
+//! The limit of sparse_optimizer_options::buckets.
 inline constexpr int max_buckets = 1024;
 inline constexpr int max_shards = 1 << 20;     //!< shards of a layout
 inline constexpr int max_thread_ranks = 1024;  //!< ranks of a thread_group

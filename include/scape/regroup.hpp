@@ -30,7 +30,7 @@ struct regroup_result {
 
 namespace detail {
 
-//! Of the optimizer that a pointer leads to. The members' communicator may be derived from it.
+//! The communicator type of the optimizer behind a pointer. The members' may derive from it.
 template <class Pointer>
 using communicator_of =
     std::remove_pointer_t<decltype(internals::part_state(*std::declval<Pointer>()).comm)>;

@@ -132,7 +132,7 @@ class mpi_operations
 
  private:
   friend typed_operations;
-  friend detail::loan;
+  friend detail::comm_lock;
 
   mpi_handle start_transfer(host_context const&, detail::typed_call const& call,
                             detail::fold_function fold = nullptr) const {
@@ -158,7 +158,7 @@ class mpi_operations
     detail::expect(engine_ != nullptr, caller(operation), "the communicator has been moved from");
     return *engine_;
   }
-  [[nodiscard]] detail::loan& lender(detail::caller op) const {
+  [[nodiscard]] detail::comm_lock& lender(detail::caller op) const {
     return engine(op.operation).lender(op);
   }
 

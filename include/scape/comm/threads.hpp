@@ -31,7 +31,7 @@
 #include <scape/comm/typed_operations.hpp>
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/base/loan.hpp>
+#include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/handle.hpp>
 #include <scape/detail/comm/threads/run_ranks.hpp>
@@ -121,7 +121,7 @@ class thread_communicator : public typed_operations<thread_communicator, host_co
   friend class thread_group;
   friend class self_communicator;
   friend typed_operations;
-  friend detail::loan;
+  friend detail::comm_lock;
   thread_communicator(detail::thread_engine& engine, int rank) noexcept
       : engine_(&engine), rank_(rank), size_(engine.size()) {}
 
@@ -160,9 +160,9 @@ class thread_communicator : public typed_operations<thread_communicator, host_co
     loan_.await();
     return *engine_;
   }
-  [[nodiscard]] detail::loan& lender(detail::caller) const noexcept { return loan_; }
+  [[nodiscard]] detail::comm_lock& lender(detail::caller) const noexcept { return loan_; }
 
-  mutable detail::loan loan_;
+  mutable detail::comm_lock loan_;
   detail::thread_engine* engine_;
   int rank_;
   int size_;

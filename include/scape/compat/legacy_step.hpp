@@ -109,11 +109,12 @@ struct legacy_policy {
     auto const& o = s.config.options;
     if (o.clip_norm <= 0 || o.clip != clip_scope::mean_square) return false;
     auto* const state = s.arrays.state;
+    partial_sums<C> const sums{s};
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
-             bound_gradient{nullptr, own_terms(s), s.own_norm_bound});
-    auto const squares = gather_terms(s, ctx, &state->nonfinite);
-    clip_mean_square const clipping{state, own_terms(s), s.own_norm_bound, op.size,
-                                    o.skip_nonfinite};
+             bound_gradient{nullptr, sums.own(), s.own_norm_bound});
+    sums.gather(ctx).wait(ctx);
+    auto const squares = sums.totals(&state->nonfinite);
+    clip_mean_square const clipping{state, sums.own(), s.own_norm_bound, op.size, o.skip_nonfinite};
     runtime<Context>::run(op, ctx, in_order(squares, clipping));
     return true;
   }

@@ -91,7 +91,8 @@ class hierarchical_optimizer {
             detail::part_layout(layout_, own_part(), options.buckets, options.density), options,
             storage_.rest(), std::span<std::byte>(residual),
             detail::state_placement{&layout_, own_part()})) {
-    topology_.node().guard_gradients(state().intake ? state().front() : state().arrays.state);
+    topology_.node().guard_gradients(state().intake ? state().trainer_state()
+                                                    : state().arrays.state);
   }
 
   //! Collective. Every rank passes its whole gradient and its copy of all weights, layout.size()
@@ -113,8 +114,8 @@ class hierarchical_optimizer {
   template <class Gradient>
   void add_gradient(context_type const& ctx, std::int64_t tensor, Gradient const& gradient,
                     bool last = true) {
-    auto const front = on(who("hierarchical_optimizer::add_gradient"), ctx).tensors();
-    between_nodes([&] { front.add(tensor, detail::read_reals<C>(gradient), last); });
+    auto const tensors = on(who("hierarchical_optimizer::add_gradient"), ctx).tensors();
+    between_nodes([&] { tensors.add(tensor, detail::read_reals<C>(gradient), last); });
   }
   //! With buckets, in the context's memory. A backward pass may write or accumulate a tensor's
   //! gradient here and hand this span to add_gradient(), which then copies nothing; it must stay as

@@ -225,7 +225,7 @@ class sparse_optimizer {
     state_.expect_flush_settable(op, arguments.flush);
     auto resolved = arguments;
     resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
-    state_.arguments.set(op, ctx, resolved, state_.front());
+    state_.arguments.set(op, ctx, resolved, state_.trainer_state());
     state_.set_flush(arguments.flush);
   }
 
@@ -243,7 +243,9 @@ class sparse_optimizer {
   }
   //! step_arguments::gradient_divisor in the context's memory, for a caller that writes arguments()
   //! there itself, such as one whose loss scale is on the device. Write it before each step.
-  [[nodiscard]] float* gradient_divisor() const noexcept { return &state_.front()->divisor; }
+  [[nodiscard]] float* gradient_divisor() const noexcept {
+    return &state_.trainer_state()->divisor;
+  }
 
   //! Replaces options.max_norm from the next step on; alike on all ranks. Captured graphs keep the
   //! old value. Throws argument_error between the parts of a step, or for a value that the

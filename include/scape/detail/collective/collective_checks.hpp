@@ -46,7 +46,7 @@ struct collective_call {
     expect_sums(std::ssize(sums), count);
     expect_apart(named_buffer("the dense vector", dense), named_buffer("sums", sums), {});
   }
-  //! The same with error feedback.
+  //! Checks the buffers of a reduction with error feedback.
   template <class T, class Sum>
   void expect_reduction(std::span<T const> gradient, std::span<float> residual, float coefficient,
                         std::span<Sum> sums, std::int64_t count) const {

@@ -182,7 +182,7 @@ class transfer {
     wait_for(earlier_, ctx);
     wait_for(handle_, ctx);
   }
-  //! Of a transfer with one round.
+  //! Whether wait() would return at once. The transfer must have one round.
   [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
   //! Destroys the communicator's handle without a wait.
   void drop() noexcept { handle_.reset(); }

@@ -207,8 +207,8 @@ struct runtime<cuda_context> {
   //! See host/background.hpp.
   class background {
    public:
-    template <class Loans, class Job>
-    void start(caller who, cuda_context const& ctx, Loans const&, Job const& job) const {
+    template <class Locks, class Job>
+    void start(caller who, cuda_context const& ctx, Locks const&, Job const& job) const {
       job(stream_.after(who, ctx));
     }
     void release(caller who, cuda_context const& work) const { released_.record(who, work); }

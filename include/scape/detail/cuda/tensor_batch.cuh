@@ -28,7 +28,7 @@ struct tensor_batch {
     int entry;
     unsigned block, blocks;  //!< within the entry
   };
-  //! Of this thread block.
+  //! The share of this thread block.
   [[nodiscard]] __device__ share current() const {
     int low = 0;
     for (int high = count; high - low > 1;) {

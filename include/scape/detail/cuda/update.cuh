@@ -51,7 +51,7 @@ struct lane_update {
         begin(w.begin),
         weights(window_at(job.weights, w.begin, w.length)) {}
 
-  //! Of all elements. Synchronize the warp before step().
+  //! Lets the rule observe all elements. Synchronize the warp before step().
   __device__ void observe(warp_window const& w) const {
     if constexpr (observing_rule<Rule>) {
       auto const gradient = window_at(job.gradient, w.begin, w.length);

@@ -32,7 +32,7 @@ struct node_calls {
   std::function<void(address rows, address inbox, std::size_t row_bytes)> all_to_all;
   //! Averages in an order of its own. If it is empty, all_to_all and a sum in rank order do it.
   std::function<void(address rows, address mean, std::size_t row_bytes)> reduce_scatter;
-  //! Of the buffer through which a table of tensors travels.
+  //! The size of the buffer through which a table of tensors travels.
   std::size_t most_rows_bytes = 0;
 };
 

@@ -15,13 +15,13 @@
 #include <utility>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/base/loan.hpp>
+#include <scape/detail/base/comm_lock.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
 
 //! The communicators that a job uses; either may be null.
-using job_loans = std::array<loan*, 2>;
+using comm_locks = std::array<comm_lock*, 2>;
 
 //! The first job starts the thread, and the destructor waits for the last.
 class background_thread {
@@ -38,10 +38,10 @@ class background_thread {
   //! Calls a copy of job(a context without scratch memory), after the work of `ctx`. The last job
   //! must have been joined.
   template <class Job>
-  void start(caller, host_context const&, job_loans const& loans, Job const& job) {
+  void start(caller, host_context const&, comm_locks const& locks, Job const& job) {
     static_assert(sizeof(Job) <= sizeof(job_) && std::is_trivially_destructible_v<Job>);
     auto const* const copy = new (job_.data()) Job(job);
-    launch(loans, copy, [](void const* f) { (*static_cast<Job const*>(f))(host_context{}); });
+    launch(locks, copy, [](void const* f) { (*static_cast<Job const*>(f))(host_context{}); });
   }
   //! Within the job: lets await_release() return before the job ends.
   void release(caller, host_context const&) { set(holding_, false); }
@@ -63,11 +63,11 @@ class background_thread {
     while (flag) changed_.wait(lock);
   }
   void lend_to(std::thread::id thread) {
-    for (auto* const each : loans_) {
+    for (auto* const each : locks_) {
       if (each != nullptr) each->pass_to(thread);
     }
   }
-  SCAPE_COLD void launch(job_loans const& loans, void const* job, void (*call)(void const*)) {
+  SCAPE_COLD void launch(comm_locks const& locks, void const* job, void (*call)(void const*)) {
     try {
       if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
     } catch (...) {
@@ -75,7 +75,7 @@ class background_thread {
     }
     callee_ = job;
     call_ = call;
-    loans_ = loans;
+    locks_ = locks;
     lend_to(thread_.get_id());
     set(holding_, true);
     set(running_, true);
@@ -101,7 +101,7 @@ class background_thread {
   alignas(std::max_align_t) std::array<std::byte, 384> job_ = {};  // so that no start allocates
   void const* callee_ = nullptr;
   void (*call_)(void const*) = nullptr;
-  job_loans loans_ = {};
+  comm_locks locks_ = {};
   std::exception_ptr error_;
 
   std::mutex mutex_;

@@ -49,7 +49,7 @@ class lane_sum {
   std::array<double, lanes> sums_ = {};
 };
 
-//! Of the n elements of a window, at which both pointers start.
+//! The squared norm of the n elements of a window, at which both pointers start.
 template <class T>
 double square_of_window(T const* g, std::int64_t n, mask_word const* trained) noexcept {
   lane_sum sum;
@@ -83,7 +83,7 @@ inline double sum_of(std::span<double const> values) noexcept {
   return sum.total();
 }
 
-//! Of what is trained; Inf or NaN if an element is.
+//! Writes the squared norm of the trained elements, which is Inf or NaN if one of them is.
 template <class Gradient>
 void squared_norm(caller who, host_context const& ctx, norm_shape const& shape,
                   mask_word const* trained, Gradient const& gradient, double* square) {

@@ -133,7 +133,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
   });
 }
 
-//! The same for an optimizer's residual that has the gradient already. It clips outliers.
+//! Packs an optimizer's residual that has the gradient already. It clips outliers.
 template <class T>
 void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
                    message_set const& messages, T* residual) {

@@ -17,7 +17,7 @@
 
 namespace scape::detail {
 
-//! Whether element i is, by the bits of its shard; null if nothing is frozen.
+//! Whether element i is trained, by the bits of its shard; null if nothing is frozen.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE bool is_trained(mask_word const* trained,
                                                       std::int64_t i) noexcept {
   return trained == nullptr || (trained[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0;

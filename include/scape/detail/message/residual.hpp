@@ -36,7 +36,7 @@ struct residual_pointer {
   }
 };
 
-//! Without an address.
+//! A null pointer of the residual's type.
 [[nodiscard]] inline residual_pointer residual_of(wire format) noexcept {
   return {nullptr, format == wire::float32};
 }

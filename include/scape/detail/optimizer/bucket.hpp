@@ -73,7 +73,7 @@ struct bucket {
   }
 
   [[nodiscard]] std::int64_t end() const noexcept { return begin + layout->size(); }
-  //! From the start of the all-to-all until the end of the update.
+  //! The transfer exists from the start of the all-to-all until the end of the update.
   [[nodiscard]] transfer<C>& exchange() {
     return *sent;  // NOLINT(bugprone-unchecked-optional-access)
   }
@@ -100,7 +100,7 @@ struct bucket {
     runtime<context_type>::copy(op, hints.data(), none.data(), hints.size_bytes());
     densities.resume(call);
   }
-  //! After resume(), for each global mask that was under way, in the order of their use.
+  //! Takes each global mask that was under way, after resume() and in the order of their use.
   void adopt(std::span<mask_word const> loaded) {
     std::vector<mask_word> mask(static_cast<std::size_t>(layout->mask_words()));
     auto const copy = mask_copy(loaded, words.data(), mask.data());

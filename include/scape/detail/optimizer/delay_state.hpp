@@ -36,7 +36,7 @@ class delay_state {
   }
   SCAPE_COLD delay_state(caller op, optimizer_shape const& shape, step_config const& config,
                          arena& storage)
-      : front(storage.take<step_state>(1).data()),
+      : trainer_state(storage.take<step_state>(1).data()),
         arguments(storage.take<group_arguments>(shape.layout.parameter_groups())),
         next_max_norm(config.options.max_norm) {
     sizes const bytes(shape, config);
@@ -62,15 +62,15 @@ class delay_state {
   // In the caller's storage.
   //! The trainer's side of the state: the divisor and count of the gradient that is being added,
   //! and the outcome of the last step that was delivered.
-  step_state* front;
+  step_state* trainer_state;
   std::span<group_arguments> arguments;
   std::span<topk_hint> hints;  //!< of the buckets' shortlists
   //! Without buckets: the mask and messages of a step, and the scratch memory of its top-k.
   std::span<std::byte> messages, scratch;
 
-  // Of the step in flight.
+  // The step in flight.
   bool in_flight = false;
-  //! False for one that sends more than the first delayed one, such as a flush. It reads the
+  //! False for a step that sends more than the first delayed one, such as a flush. It reads the
   //! trainer's weights and residual, so its call waits for it.
   bool has_copies = false;
   arena memory{{}, ""};         //!< for its copies, until it is delivered
@@ -114,7 +114,7 @@ class delay_state {
   SCAPE_NOINLINE static std::int64_t largest(send_plan const& plan) noexcept {
     return *std::max_element(plan.counts.begin(), plan.counts.end());
   }
-  //! In one shard, by the first delayed step that has a mask.
+  //! The most elements of one shard that the first delayed step with a mask sends.
   SCAPE_COLD static std::int64_t most_selected(layout const& l, step_config const& config) {
     auto const& o = config.options;
     return largest(l.plan(o.density, o.ramp(std::max(config.delay_start(), config.dense_calls))));

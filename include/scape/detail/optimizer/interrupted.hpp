@@ -65,8 +65,7 @@ progress halt(caller op, optimizer_state<C>& s, typename C::context_type const& 
   return {now.steps, now.skipped_steps};
 }
 
-//! After halt(). The result says that it has come as far as `reached`, and is valid until the next
-//! step.
+//! Returns a halted optimizer's state with the counters `reached`. It is valid until the next step.
 template <communicator C>
 [[nodiscard]] held_state interrupted_state(caller op, optimizer_state<C>& s, progress reached) {
   using runtime = typename optimizer_state<C>::runtime;

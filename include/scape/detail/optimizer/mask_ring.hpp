@@ -70,7 +70,7 @@ class mask_ring {
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  //! Until the first mask can have arrived, and in a flush.
+  //! The full mask, which serves until the first one can have arrived, and in a flush.
   SCAPE_COLD std::span<mask_word const> everything(caller op, context_type const& ctx,
                                                    std::int64_t call) {
     auto const all = trained_mask(*layout_);

@@ -26,7 +26,7 @@ namespace scape::detail {
   return workspace_size().add_bytes(residual_of(format).bytes(n)).bytes();
 }
 
-//! Of step(): the mask's index, all messages, and what the passes over them take.
+//! The bytes that step() needs for the mask's index, all messages, and the passes over them.
 template <communicator C>
 [[nodiscard]] SCAPE_COLD std::size_t message_bytes(layout const& l, wire format) {
   workspace_size passes, messages;
@@ -35,7 +35,7 @@ template <communicator C>
   messages.add_bytes(transfer_buffers::most_shared_bytes(l, format, seal_bytes<C>));
   return messages.add_bytes(passes.bytes()).bytes();
 }
-//! Of step(): the top-k, or the coding of a mask.
+//! The bytes that step() needs for the top-k, or for the coding of a mask.
 template <communicator C>
 [[nodiscard]] SCAPE_COLD std::size_t selection_bytes(layout const& l) {
   workspace_size selection;
@@ -44,7 +44,7 @@ template <communicator C>
   return std::max(selection.bytes(), lagged_mask_allgather<C>::scratch_bytes(l));
 }
 
-//! All of it is in the context's memory.
+//! All arrays are in the context's memory.
 struct state_arrays {
   residual_pointer residual;  //!< error feedback, of all n elements
   std::span<float> m, v;      //!< this and the next two: of the shard
@@ -76,7 +76,7 @@ struct state_arrays {
         exchanged(memory.take<double>(doubles_per_rank * l.shards())),
         state(memory.take<step_state>(1).data()) {}
 
-  //! As they are before the first step, but for `state`.
+  //! Gives all arrays but `state` their values before the first step.
   template <class Context>
   void clear(caller op, layout const& l) const {
     runtime<Context>::clear(op, {residual.data, residual.bytes(l.size())});
@@ -86,12 +86,12 @@ struct state_arrays {
     auto const bits = trained_mask(l);
     runtime<Context>::copy(op, trained.data(), bits.data(), trained.size_bytes());
   }
-  //! From an element of the shard on.
+  //! The sharded state from element `first` of the shard on.
   [[nodiscard]] owned_state owned(std::int64_t first = 0) const noexcept {
     auto const from = [=](auto values) { return values.empty() ? nullptr : values.data() + first; };
     return {from(m), from(v), from(age), from(rest)};
   }
-  //! Without buckets the residual is always this.
+  //! Without buckets the residual is always float.
   [[nodiscard]] float* float_residual() const noexcept {
     return residual.is_float ? reinterpret_cast<float*>(residual.data) : nullptr;
   }

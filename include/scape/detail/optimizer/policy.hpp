@@ -51,7 +51,7 @@ struct current_policy {
     return config_of<Rule>(options);
   }
   static void expect_valid(caller, sparse_optimizer_options const&) noexcept {}
-  //! Of a step without step_arguments::groups.
+  //! The weight decay of a step without step_arguments::groups.
   [[nodiscard]] static float weight_decay(caller, step_config const&,
                                           step_arguments const& arguments) noexcept {
     return arguments.weight_decay;

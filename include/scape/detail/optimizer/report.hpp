@@ -52,12 +52,13 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
   Policy::amend_report(report, s.config, state);
 }
 
-//! Once a step's changes are in the weights, and the trainer has ended so many `calls`.
+//! Publishes the outcome of the step that reaches the weights. The trainer has ended `calls` steps.
 template <class Policy, communicator C>
 void report_outcome(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                     std::int64_t calls) {
   using state_type = optimizer_state<C>;
-  if (s.delay) state_type::runtime::run(op, ctx, show_outcome{s.arrays.state, s.front(), calls});
+  if (s.delay)
+    state_type::runtime::run(op, ctx, show_outcome{s.arrays.state, s.trainer_state(), calls});
   if constexpr (state_type::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
 }
 

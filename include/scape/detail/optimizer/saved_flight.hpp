@@ -18,7 +18,7 @@
 
 namespace scape::detail {
 
-//! Of a step in flight that has ended. Waits for the context's work.
+//! Decodes the changes of a step in flight that has ended. Waits for the context's work.
 template <communicator C>
 [[nodiscard]] SCAPE_COLD stored_flight stored_flight_of(caller op,
                                                         typename C::context_type const& ctx,

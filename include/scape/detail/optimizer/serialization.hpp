@@ -75,7 +75,7 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.order.recover();
 }
 
-//! Once a load has succeeded.
+//! Warns after a successful load of states that a failed step has left.
 template <class Loader>
 void warn_if_interrupted(Loader const& loader) {
   if (loader.is_interrupted())

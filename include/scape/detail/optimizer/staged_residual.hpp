@@ -47,7 +47,7 @@ class staged_residual {
     slots_[b % 2].copies.join(op, ctx);
     return {slots_[b % 2].data, residual_.is_float};
   }
-  //! Once bucket b is packed.
+  //! Writes bucket b back once it is packed, and fetches another into its slot.
   void retire(caller op, Context const& ctx, std::size_t b) {
     if (slots_.empty()) return;
     auto& own = slots_[b % 2];

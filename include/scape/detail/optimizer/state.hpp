@@ -126,7 +126,7 @@ struct optimizer_state : optimizer_shape {
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");
     if (config.options.delay > 0) {
-      static_cast<void>(loan::of(who(), *comm));
+      static_cast<void>(comm_lock::of(who(), *comm));
       delay = std::make_unique<delay_state<C>>(who(), *this, config, spare);
     }
     if constexpr (seals_messages<C>) {  // its first use may page-lock memory
@@ -144,7 +144,7 @@ struct optimizer_state : optimizer_shape {
   }
   [[nodiscard]] int rank() const noexcept { return comm->rank(); }
   [[nodiscard]] int ranks() const noexcept { return comm->size(); }
-  //! For rounding_noise.
+  //! The rank in the whole job, which seeds rounding_noise.
   [[nodiscard]] int noise_rank() const noexcept { return where.part.file_of(rank()); }
   [[nodiscard]] sparse_optimizer_options const& options() const noexcept { return config.options; }
   //! The bucket that has an element of the optimizer's vector.
@@ -158,7 +158,7 @@ struct optimizer_state : optimizer_shape {
     auto const all = intake ? intake->residual.of(op, ctx, b) : arrays.residual;
     return all + buckets[b].layout->begin(rank());
   }
-  //! For adding a skipped step's sums there. A tensor's gradients have the draws from 0 on.
+  //! The noise with which a skipped step's sums are added there. Gradients have the draws from 0.
   [[nodiscard]] rounding_noise noise_of_skip(std::size_t b) const noexcept {
     return {arrays.state, noise_rank(), -2,
             buckets[b].model_begin + buckets[b].layout->begin(rank())};
@@ -182,9 +182,11 @@ struct optimizer_state : optimizer_shape {
   }
   [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
   [[nodiscard]] bool has_failed() const noexcept { return order.is_at(step_phase::failed); }
-  //! See delay_state::front.
-  [[nodiscard]] step_state* front() const noexcept { return delay ? delay->front : arrays.state; }
-  //! From the first add_gradient() until the update.
+  //! See delay_state::trainer_state.
+  [[nodiscard]] step_state* trainer_state() const noexcept {
+    return delay ? delay->trainer_state : arrays.state;
+  }
+  //! Whether add_gradient() has begun a step whose update has not run.
   [[nodiscard]] bool within_step() const noexcept {
     return intake && (order.is_at(step_phase::accumulate) || order.is_at(step_phase::update));
   }
@@ -233,7 +235,7 @@ struct optimizer_state : optimizer_shape {
                  : "a captured step needs steps before it until settled() is true, and then "
                    "synchronize()");
   }
-  //! For what has the trainer act between a step's exchange and its update.
+  //! Guards the calls that let the trainer act between a step's exchange and its update.
   void expect_no_delay(caller op) const {
     expect(!delay, op,
            "with delay the update runs beside the trainer; call step() or finish_step()");
@@ -262,7 +264,7 @@ struct optimizer_state : optimizer_shape {
     fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     if (delay) {
-      runtime::copy(op, delay->front, &fresh, sizeof(fresh));
+      runtime::copy(op, delay->trainer_state, &fresh, sizeof(fresh));
       end_flight();
       report = {};
       report.step = -1;
@@ -272,7 +274,7 @@ struct optimizer_state : optimizer_shape {
     history.clear(op);
     if (intake) intake->resume(op, fresh.scalars);
   }
-  //! After resume(): `under_way` has the global masks, by slot, on the host.
+  //! Takes the global masks of a checkpoint, by slot and on the host, after resume().
   void adopt_masks(caller op, std::span<mask_word const> under_way) {
     masks.adopt(op, slots.calls(), under_way, [&](std::span<mask_word const> mask) {
       for (auto& b : buckets) b.adopt(mask);
@@ -361,11 +363,11 @@ struct optimizer_state : optimizer_shape {
     warn_of_skips();
     return read(arrays.state);
   }
-  //! Likewise of the last step that was delivered. It does not wait for one in flight.
+  //! The state of the last step that was delivered. It does not wait for one in flight.
   [[nodiscard]] step_state observe_delivered(context_type const& ctx) {
     if (!in_flight()) return observe(ctx);
     finish(ctx);
-    return read(delay->front);
+    return read(delay->trainer_state);
   }
   [[nodiscard]] step_state read(step_state const* in_context) const {
     step_state result;

@@ -36,7 +36,7 @@ template <communicator C>
   return result;
 }
 
-//! With the header for these counters, but without a version and without what is in flight.
+//! The sections and a header for these counters, without a version or what is in flight.
 template <communicator C>
 [[nodiscard]] state_view view_at(optimizer_state<C> const& s, std::int64_t steps,
                                  std::int64_t skipped) {

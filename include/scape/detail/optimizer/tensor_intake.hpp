@@ -56,7 +56,7 @@ class tensor_intake {
     size.add<group_arguments>(shape.layout.parameter_groups());
     size.add_bytes(pool_bytes(shape, config));
   }
-  //! For own_norms(): the windows of one tensor, or on CUDA the tiles of a batch.
+  //! own_norms() needs a sum per window of one tensor, or on CUDA per tile of a batch.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& model) {
     std::int64_t longest = 0;
     for (auto const& span : model.spans()) longest = std::max(longest, span.length);

@@ -48,7 +48,7 @@ struct tensor_list {
   [[nodiscard]] std::size_t size() const noexcept { return elements; }
 };
 
-//! For for_each_run().
+//! The host's view of a vector, as for_each_run() takes it.
 template <class T>
 [[nodiscard]] T* runs_of(std::span<T> flat) noexcept {
   return flat.data();

@@ -103,12 +103,12 @@ class gradient_adder {
     if (auto const first = std::exchange(measured_, verdict_count_); first < verdict_count_) {
       std::span<std::span<T const> const> const all(gradients_.data(), verdict_count_);
       own_norms(op_, ctx_, all.subspan(first), scalars->norms,
-                clip_or_drop{s_->front(), scalars, scalars->verdicts + first, s_->own_norm_bound,
-                             s_->options().skip_nonfinite});
+                clip_or_drop{s_->trainer_state(), scalars, scalars->verdicts + first,
+                             s_->own_norm_bound, s_->options().skip_nonfinite});
     }
     std::span<addition<T> const> const all(additions_.data(), std::exchange(addition_count_, 0));
     accumulate(op_, ctx_, all,
-               accumulation{s_->front(), s_->noise_rank(),
+               accumulation{s_->trainer_state(), s_->noise_rank(),
                             verdict_count_ == 0 ? nullptr : scalars->verdicts, to_float_});
   }
 

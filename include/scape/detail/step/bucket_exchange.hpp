@@ -69,8 +69,8 @@ struct bucket_exchange {
       }
     }
   }
-  //! Once all is sent. Returns the sums that give the squared norm of the mean gradient and count
-  //! the ranks that have set `dropped`.
+  //! Waits for all buckets. Returns the sums that give the squared norm of the mean gradient and
+  //! count the ranks that have set `dropped`.
   [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
     return gather_norm_and_skip(op, ctx, s, s.intake->squares, dropped, [&] {
       while (s.intake->unsummed > 0) sum_next();
@@ -81,7 +81,7 @@ struct bucket_exchange {
   void take_back_if_skipped() const {
     for (auto const& b : s.buckets) change_ages(op, ctx, s, b, -1, &s.arrays.state->stands);
   }
-  //! And the owner keeps the sums that it has received in its residual. Where every step sends
+  //! In a skipped step the owner adds the received sums to its residual. Where every step sends
   //! everything they are dropped, as in dense training.
   void keep_sums_if_skipped() const {
     for (std::size_t number = 0; s.lossy && number < s.buckets.size(); ++number) {
@@ -94,7 +94,7 @@ struct bucket_exchange {
       });
     }
   }
-  //! For select.hpp.
+  //! The scores for select_mask().
   template <class Rule>
   [[nodiscard]] auto scores() const {
     return [this](bucket<C> const& b, selection& wanted, auto const& f) {

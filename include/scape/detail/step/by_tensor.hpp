@@ -57,7 +57,7 @@ class by_tensor {
     tensor_gradient<T> const one{tensor, gradient};
     add(std::span(&one, 1), last);
   }
-  //! For distinct tensors, in any order.
+  //! Adds the gradients of distinct tensors, in any order.
   template <class T>
   void add(std::span<tensor_gradient<T> const> gradients, bool last) const {
     expect_open();
@@ -112,7 +112,7 @@ class by_tensor {
     return {op_, work, s_};
   }
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-  //! Has the tensors whose gradients the caller hands over.
+  //! The layout of the tensors whose gradients the caller hands over.
   [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_); }
 
   void expect_gradient(std::int64_t tensor, std::int64_t length) const {
@@ -184,7 +184,7 @@ class by_tensor {
       }
     }
   }
-  //! Where the levels take turns, one's collective ends before the other's starts.
+  //! Averages a batch within the node, adds the mean to the residual, and sends complete buckets.
   void send_batch(std::size_t number) const {
     auto const work = Topology::takes_turns ? in_.side_stream.after(op_, ctx_) : ctx_;
     if (Topology::takes_turns && in_.has_sent()) {

@@ -39,7 +39,7 @@ struct delayed_step {
     runtime::enqueue_copy(op, ctx, delay.arguments.data(), s.arguments.stored().data(),
                           delay.arguments.size_bytes());
     auto* const scalars = has_buckets ? s.intake->scalars : nullptr;
-    runtime::run(op, ctx, hand_over_step{s.arrays.state, delay.front, scalars});
+    runtime::run(op, ctx, hand_over_step{s.arrays.state, delay.trainer_state, scalars});
     if (has_buckets) delay.blocks = memory.take<std::byte>(s.ranks() * s.joint_block());
     for (auto& b : s.buckets) {
       b.flight.writes_weights = false;

@@ -8,7 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/base/loan.hpp>
+#include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 
@@ -23,7 +23,7 @@ struct flat_topology {
     return s.bucket_of(element);
   }
 
-  [[nodiscard]] static loan* node_loan(caller) noexcept { return nullptr; }
+  [[nodiscard]] static comm_lock* node_lock(caller) noexcept { return nullptr; }
 
   static void add_zeros(caller, auto const&, std::size_t) noexcept {}
   [[nodiscard]] static add_terms sum_checks(caller, auto const&, auto&, add_terms sum) noexcept {

@@ -80,7 +80,7 @@ class node_collectives {
   //! The next all_gather() continues the last one.
   void continue_gather() { hints<C>::continue_operation(*comm_); }
 
-  [[nodiscard]] loan* lender(caller op) const { return loan::of(op, *comm_); }
+  [[nodiscard]] comm_lock* lock(caller op) const { return comm_lock::of(op, *comm_); }
 
   //! Where this rank's gradients add up: one vector, which takes the place of the trainer's.
   [[nodiscard]] residual_pointer sums() const noexcept { return sums_; }
@@ -88,7 +88,7 @@ class node_collectives {
     return sums_ + batch.begin;
   }
   static void release(std::size_t) noexcept {}
-  //! For a batch's mean, and for rows of a table: its own memory, or else the scratch memory.
+  //! A batch's mean and the rows of a table take the node's memory, or else the scratch memory.
   [[nodiscard]] std::span<std::byte> staging(context_type const& ctx, std::size_t) const noexcept {
     return staging_.empty() ? ctx.scratch : staging_;
   }
@@ -184,12 +184,12 @@ class node_collectives {
   }
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
-  //! For a node_parts::tail() of each rank.
+  //! The floats that hold a node_parts::tail() of each rank.
   static std::int64_t tails_length(int ranks) noexcept {
     return node_parts::alignment * ranks * ranks;
   }
 
-  //! From each peer. Together they take at most a byte per parameter, and on the host fit a cache.
+  //! All peers' chunks together take at most a byte per parameter, and on the host fit a cache.
   //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 3 all-gathers, that is no
   //! more operations than nccl_communicator lets the host run ahead.
   static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
@@ -237,7 +237,7 @@ class node_collectives {
     });
   }
 
-  //! With 16-byte loads where the gradient is aligned for them.
+  //! Averages a chunk, with 16-byte loads where the gradient is aligned for them.
   template <class T>
   void average(caller who, context_type const& ctx, std::span<T const> own, T const* inbox,
                std::int64_t stride, float* mean) const {

@@ -54,14 +54,14 @@ class node_topology {
   [[nodiscard]] std::size_t batches() const noexcept { return cut_.batches.size(); }
   [[nodiscard]] node_batch const& batch(std::size_t b) const noexcept { return cut_.batches[b]; }
   [[nodiscard]] int draw() const noexcept { return cut_.draw; }
-  //! Of an element of the model, where each bucket is a batch.
+  //! The bucket that has an element of the model, where each bucket is a batch.
   [[nodiscard]] std::size_t bucket_of(auto const&, std::int64_t element) const noexcept {
     auto const after = std::ranges::upper_bound(cut_.batches, element, {}, &node_batch::begin);
     return at(after - cut_.batches.begin() - 1);
   }
 
-  //! For a delayed step, whose thread adds up the norms.
-  [[nodiscard]] loan* node_loan(caller op) { return node_.lender(op); }
+  //! A delayed step's thread holds this lock, since it adds up the node's norms.
+  [[nodiscard]] comm_lock* node_lock(caller op) { return node_.lock(op); }
 
   // Before the exchange.
 
@@ -97,7 +97,7 @@ class node_topology {
       adder.add(terms, sums, draw, model_->spans()[tensor].offset + run.offset, draw == 0);
     }
   }
-  //! For a tensor without a gradient in this step.
+  //! Clears the node's sums of a tensor without a gradient in this step.
   void add_zeros(caller op, context_type const& ctx, std::size_t tensor) {
     if (model_->spans()[tensor].policy == span_policy::frozen) return;
     for (auto const& run : cut_.runs[tensor]) {

@@ -76,7 +76,7 @@ std::span<mask_word const> complete_mask(caller op, typename C::context_type con
   return s.masks.complete(op, s.for_masks(ctx), call, s.buckets[0].densities.flushes(call));
 }
 
-//! The same, also where masks are selected at the start of a call, with the gradient in `scores`.
+//! Returns this call's mask, and selects those due at its start. `scores` include the gradient.
 template <communicator C, class Scores>
 std::span<mask_word const> acquire_mask(caller op, typename C::context_type const& ctx,
                                         optimizer_state<C>& s, Scores const& scores) {

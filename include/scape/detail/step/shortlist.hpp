@@ -25,7 +25,7 @@ struct neither_bit {
   SCAPE_HOST_DEVICE void operator()(std::int64_t w) const { to[w] = ~(first[w] | second[w]); }
 };
 
-//! Of a bucket's shard, whose residual is at `unsent`.
+//! The score of a bucket's shard, whose residual is at `unsent`.
 template <class Rule, communicator C, class T>
 [[nodiscard]] coordinate_score<Rule, kept<T>> score_of(optimizer_state<C> const& s,
                                                        bucket<C> const& b, T* unsent) {
@@ -33,7 +33,7 @@ template <class Rule, communicator C, class T>
   return {&s.arrays.state->scalars, own.m, own.age, {unsent}};
 }
 
-//! After the buckets are packed.
+//! Copies each bucket's 2 k residuals, once the buckets are packed.
 template <class Rule, communicator C>
 void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                      arena& copies, std::span<topk_hint> hints) {

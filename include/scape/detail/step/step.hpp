@@ -85,7 +85,7 @@ struct optimizer_step {
   [[nodiscard]] add_terms check(Gradient const& gradient, bool may_send) const {
     abandon_on_failure const guard{s};
     if (auto* const divisor = &s.arrays.state->divisor; s.delay)
-      runtime::enqueue_copy(op, ctx, divisor, &s.front()->divisor, sizeof(float));
+      runtime::enqueue_copy(op, ctx, divisor, &s.trainer_state()->divisor, sizeof(float));
     auto nonfinite = whole(gradient).check(!s.delays(), may_send);
     if (s.needs_own_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
     s.order.end_check();
@@ -110,9 +110,9 @@ struct optimizer_step {
     update_of(ctx, weights.data(), gradient.data(), s.arguments.stored().data()).in_turn(topology);
     after_weights();
     s.report = end_transfers(s);
-    auto const front = whole(gradient);
+    auto const sent = whole(gradient);
     return select(ctx,
-                  [&](context_type const& work) { send_next_mask(op, work, s, front.scores()); });
+                  [&](context_type const& work) { send_next_mask(op, work, s, sent.scores()); });
   }
 
   // The second front end: add_gradient(), then finish_step() or its three parts.
@@ -141,7 +141,7 @@ struct optimizer_step {
     expect_weights(weights);
     auto& in = *s.intake;
     s.order.begin(op, step_phase::update);
-    meet_weights(weights);
+    check_weights(weights);
     apply_loaded_changes(op, ctx, s, weights.data());
     decide(op, ctx, s, {}, true);
 
@@ -186,7 +186,7 @@ struct optimizer_step {
   template <class Weights>
   [[nodiscard]] auto hand_over(Weights const& weights) const {
     tensors().complete_from(0, false);
-    s.order.guarded([&] { meet_weights(weights); });
+    s.order.guarded([&] { check_weights(weights); });
     deliver<true>(weights);
     s.intake->marked = s.options().overlap_forward;
     mark_weights();
@@ -217,7 +217,7 @@ struct optimizer_step {
     s.warn_of_skips();
     return true;
   }
-  //! The same between two steps.
+  //! Delivers between two steps, at the trainer's request.
   template <bool Buckets = true, class Weights>
   step_report const& deliver_now(Weights const& weights) const {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
@@ -275,9 +275,9 @@ struct optimizer_step {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
   }
 
-  //! With buckets, the weights come only at the end of a step.
+  //! Compares the ranks' weights in the first step. With buckets they come only at its end.
   template <class Weights>
-  void meet_weights(Weights const& weights) const {
+  void check_weights(Weights const& weights) const {
     if (!s.slots.started()) {
       expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
                              hash_of_weights(op, ctx, s, weights));
@@ -307,8 +307,8 @@ struct optimizer_step {
       step.finish(step.sum());
     };
     bool const flushes = s.buckets[0].densities.flushes(s.call());
-    job_loans const loans{loan::of(op, *s.comm), topology.node_loan(op)};
-    s.order.guarded([&] { s.delay->background.start(op, ctx, loans, job); });
+    comm_locks const locks{comm_lock::of(op, *s.comm), topology.node_lock(op)};
+    s.order.guarded([&] { s.delay->background.start(op, ctx, locks, job); });
     if (!s.delay->has_copies) s.await_delayed(ctx);
     return flushes ? deliver_now<Rest::has_buckets>(weights) : s.report;
   }

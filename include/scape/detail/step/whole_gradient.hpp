@@ -30,6 +30,7 @@ struct whole_gradient {
   Policy& policy;
   Gradient gradient;
   std::span<std::byte> message_memory;
+  partial_sums<C> sums{s};
 
   //! Takes the gradient's norm. Returns the sum that counts the ranks with an Inf or a NaN; unless
   //! it `gathers`, only this one. `may_send` promises that exchange() is the next to use the
@@ -39,15 +40,15 @@ struct whole_gradient {
     auto* const state = s.arrays.state;
     if (policy.clips(op, ctx, s, gradient) || !s.needs_own_norm()) return {};
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
-             bound_gradient{state, own_terms(s), s.own_norm_bound});
+             bound_gradient{state, sums.own(), s.own_norm_bound});
     if (!s.options().skip_nonfinite) return {};
-    add_terms const own{own_terms(s), 1, &state->nonfinite};
+    add_terms const own{sums.own(), 1, &state->nonfinite};
     if (!gathers) return own;
 
     bool const early = may_send && sends_early();
     if (early) prepare(own);
     auto const work = early ? s.buckets[0].beside_messages(ctx) : ctx;
-    auto flags = start_terms(s, work, 1);
+    auto flags = sums.gather(work);
     if (early) start(true, in_rounds());
     stopwatch waiting;
     flags.wait(work);
@@ -55,7 +56,7 @@ struct whole_gradient {
     // The mask and the early messages count in their own phases.
     auto& times = s.running.milliseconds;
     if (early) times.check -= times.mask + times.reduce_scatter;
-    return totals_of_terms(s, &state->nonfinite);
+    return sums.totals(&state->nonfinite);
   }
 
   //! Adds the gradient to the residual, packs, and runs the all-to-all, which check() may have
@@ -72,10 +73,11 @@ struct whole_gradient {
       prepare(nonfinite);
       start(false, in_rounds());
     }
-    finish_exchange<codes>(op, ctx, s, b, state, own_terms(s));
+    finish_exchange<codes>(op, ctx, s, b, state, sums.own());
     if (s.options().max_norm == 0) return {};
     timed const summing("scape::sum", s.running.milliseconds.rebuild);
-    return gather_terms(s, b.beside_messages(ctx), &state->squared_norm);
+    sums.gather(b.beside_messages(ctx)).wait(b.beside_messages(ctx));
+    return sums.totals(&state->squared_norm);
   }
 
   //! In place of exchange(): sends without the other ranks' flags, and does not wait. The two
@@ -100,7 +102,7 @@ struct whole_gradient {
                   apply_to<float*>{s.arrays.float_residual(), false});
   }
 
-  //! For select.hpp. `adds_gradient` is false once the residual contains it.
+  //! The scores for select_mask(). `adds_gradient` is false once the residual contains it.
   template <class = typename Policy::rule>
   [[nodiscard]] auto scores(bool adds_gradient = false) const {
     return [this, adds_gradient](bucket<C> const& b, selection const& wanted, auto const& f) {

@@ -19,7 +19,7 @@ struct bucket_scalars {
   tensor_norm norms[batch_tensors] = {};  //!< this and the next: of the gradients being added
   gradient_verdict verdicts[batch_tensors] = {};
   bool nonfinite = false;  //!< this rank has dropped a gradient in this step
-  //! Of a step that is taken and not clipped: the sums come before both are known.
+  //! The state of a step that is taken and not clipped: the sums come before both are known.
   step_state for_sums = {};
 };
 
@@ -39,7 +39,8 @@ struct clip_or_drop {
   }
 };
 
-//! Writes this rank's two terms: of the squared norm, and of the count of non-finite gradients.
+//! Writes this rank's two partial sums: of the squared norm, and of the count of non-finite
+//! gradients.
 struct write_norm_and_skip {
   double const* squares;  //!< of the buckets
   int count;
@@ -72,13 +73,13 @@ struct decide_step {
   }
 };
 
-//! Frees the trainer's side of the state for the next gradient: see delay_state::front.
+//! Frees the trainer's side of the state for the next gradient: see delay_state::trainer_state.
 struct hand_over_step {
   step_state* state;
-  step_state* front;
+  step_state* trainer_state;
   bucket_scalars* scalars;  //!< null for step()
   SCAPE_HOST_DEVICE void operator()() const {
-    ++front->steps;
+    ++trainer_state->steps;
     state->dropped = state->unsent = scalars == nullptr && state->skipped;
     if (scalars == nullptr) return;
     state->dropped = scalars->nonfinite;
@@ -88,14 +89,14 @@ struct hand_over_step {
 
 struct show_outcome {
   step_state const* state;
-  step_state* front;
+  step_state* trainer_state;
   std::int64_t calls;
   SCAPE_HOST_DEVICE void operator()() const {
-    front->skipped = state->skipped;
-    front->skipped_steps = state->skipped_steps;
-    front->steps = calls - state->skipped_steps;
-    front->squared_norm = state->squared_norm;
-    front->clip_factor = state->clip_factor;
+    trainer_state->skipped = state->skipped;
+    trainer_state->skipped_steps = state->skipped_steps;
+    trainer_state->steps = calls - state->skipped_steps;
+    trainer_state->squared_norm = state->squared_norm;
+    trainer_state->clip_factor = state->clip_factor;
   }
 };
 

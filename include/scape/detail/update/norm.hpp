@@ -77,7 +77,7 @@ struct measure_job {
   double* square;  //!< receives the shard's part of the mean gradient's squared norm; may be null
 };
 
-//! Of the tau steps that u sums up.
+//! The mean gradient of the tau steps that u sums up.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float mean_gradient(float u, float tau,
                                                           rule_scalars const& c) noexcept {
   return u * c.inverse_one_minus_beta1 / tau;

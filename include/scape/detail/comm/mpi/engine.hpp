@@ -27,7 +27,7 @@
 #include <vector>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/base/loan.hpp>
+#include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/mpi/operation.hpp>
 #include <scape/detail/comm/mpi/roll_call.hpp>
@@ -181,8 +181,8 @@ class mpi_engine {
     });
   }
 
-  //! See loan::of().
-  [[nodiscard]] loan& lender(caller op) {
+  //! See comm_lock::of().
+  [[nodiscard]] comm_lock& lender(caller op) {
     expect(thread_level_ == MPI_THREAD_MULTIPLE, op, [&] {
       return "delay needs MPI_THREAD_MULTIPLE, but MPI was initialised with " +
              std::string(mpi_thread_name(thread_level_));
@@ -450,7 +450,7 @@ class mpi_engine {
   std::vector<std::unique_ptr<mpi_typed_collective>> collectives_;
   std::vector<mpi_typed_collective*> follow_ups_;  // oldest first
   std::recursive_mutex mutex_;  // keeps the progress thread off follow_ups_ and failure_
-  loan loan_;
+  comm_lock loan_;
   std::optional<mpi_roll_call> roll_;
   std::optional<mpi_failure> failure_;
   std::optional<mpi_progress_thread> progress_;

@@ -14,7 +14,7 @@
 
 namespace scape::detail {
 
-class loan {
+class comm_lock {
  public:
   //! Returns once no other thread has borrowed the communicator.
   SCAPE_COLD void await() {
@@ -33,7 +33,7 @@ class loan {
   //! Null for a communicator that has none. Throws argument_error if it cannot serve a second
   //! thread.
   template <class C>
-  [[nodiscard]] static loan* of([[maybe_unused]] caller op, C& comm) {
+  [[nodiscard]] static comm_lock* of([[maybe_unused]] caller op, C& comm) {
     if constexpr (requires { comm.lender(op); }) {
       return &comm.lender(op);
     } else {

@@ -93,6 +93,11 @@ SCAPE_ALWAYS_INLINE void prefetch_word(T const* p) noexcept {
 
 namespace detail {
 
+//! A signed count or index, as containers take it.
+SCAPE_HOST_DEVICE constexpr std::size_t at(std::int64_t i) noexcept {
+  return static_cast<std::size_t>(i);
+}
+
 //! std::bit_cast that device code may call without a compiler flag.
 template <class To, class From>
 requires(sizeof(To) == sizeof(From) && std::is_trivially_copyable_v<To> &&

@@ -16,8 +16,8 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/gather_values.hpp>
-#include <scape/detail/comm/hints.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

@@ -147,7 +147,7 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   topk_launcher const launcher(who, ctx, job);
 
   detail::block_scratch const blocks(layout, memory);
-  clear_words(who, ctx, blocks.mask);
+  detail::runtime<cuda_context>::enqueue_clear(who, ctx, std::as_writable_bytes(blocks.mask));
   mask_fill<2 * range_table::capacity> fill(who, ctx, mask.data());
   detail::select_groups(
       who, ctx, layout, plan, shard, detail::checked_score(statistic), mask, options, blocks,

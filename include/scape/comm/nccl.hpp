@@ -44,8 +44,8 @@
 #include <scape/comm/typed_operations.hpp>
 #include <scape/context/cuda.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/handle.hpp>
-#include <scape/detail/comm/hints.hpp>
 #include <scape/detail/comm/nccl/engine.hpp>
 #include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
@@ -53,9 +53,7 @@
 #include <scape/detail/comm/nccl/reductions.hpp>
 #include <scape/detail/comm/nccl/registered_buffer.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
-#include <scape/detail/comm/registration.hpp>
 #include <scape/detail/comm/routes.hpp>
-#include <scape/detail/comm/scattered_exchange.hpp>
 #include <scape/error.hpp>
 
 namespace scape {

@@ -308,8 +308,7 @@ class hierarchical_optimizer {
     return state().report;
   }
 
-  //! For checkpoint_directory and regroup(), once every rank has loaded its part. `weights` is a
-  //! std::span or a tensor_list.
+  //! Completes the weights, a std::span or a tensor_list, once every rank has loaded its part.
   template <class Weights>
   void finish_load(context_type const& ctx, Weights const& weights) {
     topology_.all_gather(who(), ctx, weights.data());

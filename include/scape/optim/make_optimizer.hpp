@@ -16,7 +16,7 @@
 #include <span>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/comm/registration.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/float16.hpp>
 #include <scape/hierarchy.hpp>
 #include <scape/optim/sparse_optimizer.hpp>

@@ -10,7 +10,6 @@
 #include <span>
 #include <vector>
 
-#include <scape/config.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail {

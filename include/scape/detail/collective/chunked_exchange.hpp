@@ -11,7 +11,6 @@
 #include <algorithm>
 #include <cstdint>
 
-#include <scape/config.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {

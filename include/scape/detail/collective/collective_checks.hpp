@@ -4,7 +4,6 @@
 //! @file
 //! The argument checks that the standalone collectives share. None reads a buffer.
 
-#include <cstddef>
 #include <cstdint>
 #include <span>
 

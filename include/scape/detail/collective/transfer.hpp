@@ -191,8 +191,6 @@ class transfer {
   static constexpr bool is_signed = !std::same_as<Signature, no_signature>;
   static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + SealRoom;
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   [[nodiscard]] sealed_collective<C> next(context_type const& ctx) const {
     return {who_, ctx, *comm_, alarm_};
   }

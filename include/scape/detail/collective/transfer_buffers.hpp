@@ -26,8 +26,8 @@ struct byte_counts {
 
   [[nodiscard]] static byte_counts& zeroed(int ranks) {
     thread_local byte_counts counts;
-    counts.send.assign(static_cast<std::size_t>(ranks), 0);
-    counts.recv.assign(static_cast<std::size_t>(ranks), 0);
+    counts.send.assign(at(ranks), 0);
+    counts.recv.assign(at(ranks), 0);
     return counts;
   }
 };
@@ -72,15 +72,15 @@ struct transfer_buffers {
   //! For an all-to-all whose sent messages stay intact.
   [[nodiscard]] static transfer_buffers for_exchange(arena& memory, transfer_sizes const& sizes) {
     auto const sent = memory.take<std::byte>(sizes.total);
-    auto const others = static_cast<std::size_t>(sizes.total - sizes.own);
+    auto const others = at(sizes.total - sizes.own);
     return {sent.subspan(others), sent.first(others), memory.take<std::byte>(sizes.received()), {}};
   }
   //! For both collectives; the all-gather overwrites what was sent to the others.
   [[nodiscard]] static transfer_buffers shared(arena& memory, transfer_sizes const& sizes) {
     auto const own = memory.take<std::byte>(sizes.own);
     auto const all = memory.take<std::byte>(sizes.gathered());
-    return {own, all.first(static_cast<std::size_t>(sizes.total - sizes.own)),
-            memory.take<std::byte>(sizes.received()), all};
+    return {own, all.first(at(sizes.total - sizes.own)), memory.take<std::byte>(sizes.received()),
+            all};
   }
   //! The most bytes of each buffer with trailers of that size, on any rank and for any mask.
   struct bounds {

@@ -26,7 +26,7 @@ template <transportable T, communicator C>
 [[nodiscard]] std::vector<T> gather_values(caller who, typename C::context_type ctx, C& comm,
                                            std::vector<T> const& own) {
   using backend = runtime<typename C::context_type>;
-  auto const ranks = static_cast<std::size_t>(comm.size());
+  auto const ranks = at(comm.size());
   std::vector<T> all(ranks * own.size());
   auto const send = std::as_bytes(std::span(own));
   auto const recv = std::as_writable_bytes(std::span(all));
@@ -36,7 +36,7 @@ template <transportable T, communicator C>
   } else {
     scratch_lease::expect_free(who, ctx.scratch);
     backend::synchronize(who, ctx, comm);
-    auto const block = static_cast<std::size_t>(counts.front());
+    auto const block = at(counts.front());
     std::vector<std::byte> blocks(ranks * block);
     auto const needed = workspace_size().add_bytes(blocks.size()).bytes();
     std::optional<typename backend::buffer> larger;
@@ -44,8 +44,7 @@ template <transportable T, communicator C>
     arena memory(ctx.scratch, who);
     auto const staged = memory.take<std::byte>(std::ssize(blocks));
     std::ranges::copy(send, blocks.data());
-    backend::copy(who, staged.data() + static_cast<std::size_t>(comm.rank()) * block, blocks.data(),
-                  block);
+    backend::copy(who, staged.data() + at(comm.rank()) * block, blocks.data(), block);
     sealed_collective(who, with_scratch(ctx, memory), comm).all_gather(staged, counts).wait(ctx);
     backend::synchronize(who, ctx, comm);
     backend::copy(who, blocks.data(), staged.data(), staged.size());

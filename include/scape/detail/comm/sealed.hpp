@@ -20,7 +20,7 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/base/seal.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
-#include <scape/detail/comm/hints.hpp>
+#include <scape/detail/comm/extensions.hpp>
 
 namespace scape::detail {
 
@@ -115,8 +115,6 @@ class sealed_collective {
   [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   [[nodiscard]] context_type context_of(std::nullptr_t) const { return ctx_; }
   [[nodiscard]] context_type context_of(auto const* beside) const {
     return beside == nullptr ? ctx_ : beside->after(who_, ctx_);

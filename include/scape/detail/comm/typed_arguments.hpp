@@ -39,9 +39,9 @@ inline void expect_in_place_or_apart(caller who, elements const& part, elements 
   if (part.count == 0 || whole.count == 0) return;
   auto const a = reinterpret_cast<std::uintptr_t>(part.data);
   auto const b = reinterpret_cast<std::uintptr_t>(whole.data);
-  auto const a_end = a + static_cast<std::size_t>(part.count) * element_size;
-  auto const b_end = b + static_cast<std::size_t>(whole.count) * element_size;
-  if (a == b + static_cast<std::size_t>(offset) || a_end <= b || b_end <= a) return;
+  auto const a_end = a + at(part.count) * element_size;
+  auto const b_end = b + at(whole.count) * element_size;
+  if (a == b + at(offset) || a_end <= b || b_end <= a) return;
   who.fail(std::string(part.name) + " overlaps " + std::string(whole.name) +
            " but is not the place of this rank's elements in it; pass exactly that place or "
            "separate memory");
@@ -57,7 +57,7 @@ inline void expect_blocks(caller who, elements const& part, elements const& whol
   }
   std::int64_t total = 0, offset = 0;
   for (int r = 0; r < who.size; ++r) {
-    auto const count = counts[static_cast<std::size_t>(r)];
+    auto const count = counts[at(r)];
     if (count < 0 || count > std::numeric_limits<std::int64_t>::max() - total) {
       who.fail("counts[" + std::to_string(r) + "] is " + std::to_string(count) +
                (count < 0 ? ", expected 0 or more" : ", which overflows the sum of counts"));
@@ -65,8 +65,7 @@ inline void expect_blocks(caller who, elements const& part, elements const& whol
     if (r == who.rank) offset = total;
     total += count;
   }
-  expect_count(who, part, counts[static_cast<std::size_t>(who.rank)],
-               "counts[" + std::to_string(who.rank) + "]");
+  expect_count(who, part, counts[at(who.rank)], "counts[" + std::to_string(who.rank) + "]");
   expect_count(who, whole, total, "the sum of counts");
   expect_in_place_or_apart(who, part, whole, offset * static_cast<std::int64_t>(element_size),
                            element_size);

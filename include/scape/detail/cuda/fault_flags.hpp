@@ -16,7 +16,6 @@
 
 #include <scape/detail/base/fault.hpp>
 #include <scape/detail/cuda/mapped_memory.hpp>
-#include <scape/error.hpp>
 
 namespace scape::detail {
 

@@ -5,7 +5,6 @@
 //! Elias-Fano coding of masks on a stream. See host/mask_codec.hpp.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
 #include <span>
 
@@ -148,7 +147,7 @@ inline void encode_mask(caller who, cuda_context const& ctx, std::span<mask_word
     return cuda::for_each_index(who, ctx, code.words(),
                                 cuda::copy_plain{mask.data(), out.data(), refused});
   }
-  cuda::clear_words(who, ctx, out);
+  runtime<cuda_context>::enqueue_clear(who, ctx, std::as_writable_bytes(out));
   arena scratch(ctx.scratch, who);
   constexpr int threads = cuda::codec_threads;
   cuda::launch(who, ctx, cuda::encode_mask<threads>,
@@ -159,7 +158,7 @@ inline void encode_mask(caller who, cuda_context const& ctx, std::span<mask_word
 
 inline void decode_masks(caller who, cuda_context const& ctx, std::span<mask_word const> in,
                          std::span<mask_code const> codes, std::span<mask_word> mask) {
-  cuda::clear_words(who, ctx, mask);
+  runtime<cuda_context>::enqueue_clear(who, ctx, std::as_writable_bytes(mask));
   auto const ranks = std::ssize(codes), words = std::ssize(mask) / ranks;
   if (ranks == 1) return;
   arena scratch(ctx.scratch, who);

@@ -7,7 +7,6 @@
 
 #include <cub/block/block_reduce.cuh>
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -202,7 +201,7 @@ struct mask_index<cuda_context> {
 
   static void mark_trained(caller who, cuda_context const& ctx, masked_shards const& shards,
                            std::span<mask_word> trained) {
-    cuda::clear_words(who, ctx, trained);
+    runtime<cuda_context>::enqueue_clear(who, ctx, std::as_writable_bytes(trained));
     constexpr int most_ranges = 1280;  // that fit into a kernel's parameters
     cuda::mask_fill<most_ranges> fill(who, ctx, trained.data());
     for_each_trained_range(shards, [&](index_range bits) { fill.add(bits, true); });

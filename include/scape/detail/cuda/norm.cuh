@@ -5,7 +5,6 @@
 //! Gradient norms on a stream. See host/norm.hpp, and update/norm.hpp for the order of additions.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
 #include <span>
 

@@ -4,7 +4,6 @@
 //! @file
 //! Compacts and quantizes the selected values into messages, on a stream. See host/pack.hpp.
 
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/detail/base/tensor_view.hpp>

@@ -4,7 +4,6 @@
 //! @file
 //! Decodes the ranks' messages for one shard and sums them in rank order, on a stream.
 
-#include <concepts>
 #include <cstdint>
 
 #include <scape/detail/cuda/mask_index.cuh>

@@ -49,12 +49,6 @@ __global__ void write_block(value_block<T> const __grid_constant__ from, T* to) 
   to[threadIdx.x] = from.values[threadIdx.x];
 }
 
-inline void clear_words(caller who, cuda_context const& ctx, std::span<mask_word> words) {
-  if (words.empty()) return;
-  check_cuda(cudaMemsetAsync(words.data(), 0, words.size_bytes(), ctx.stream), who,
-             "cudaMemsetAsync");
-}
-
 }  // namespace cuda
 
 template <>

@@ -6,7 +6,6 @@
 //! launch if they are short and in two otherwise.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/context/cuda.hpp>

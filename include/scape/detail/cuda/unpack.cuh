@@ -4,8 +4,6 @@
 //! @file
 //! Decodes one message per shard and scatters the values, on a stream. See host/unpack.hpp.
 
-#include <cstdint>
-
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>

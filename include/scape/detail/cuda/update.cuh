@@ -4,13 +4,11 @@
 //! @file
 //! Applies an update rule to the owner's shard, on a stream. See host/update.hpp.
 
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
-#include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/replica.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/update.hpp>

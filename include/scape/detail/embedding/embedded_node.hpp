@@ -130,7 +130,7 @@ class embedded_node {
       if (p.is_padding || tensors[p.tensor].empty()) {
         all.emplace_back();
       } else {
-        all.emplace_back(tensors[p.tensor].data() + p.offset, static_cast<std::size_t>(p.length));
+        all.emplace_back(tensors[p.tensor].data() + p.offset, at(p.length));
       }
     }
     return all;

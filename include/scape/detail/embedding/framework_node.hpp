@@ -107,7 +107,7 @@ class framework_node {
   static int slot_of(std::size_t batch) noexcept { return for_inbox + 1 + static_cast<int>(batch); }
   template <class T>
   static std::size_t bytes(std::int64_t count) noexcept {
-    return static_cast<std::size_t>(count) * sizeof(T);
+    return at(count) * sizeof(T);
   }
   static node_calls::address address_of(void const* memory) noexcept {
     return reinterpret_cast<node_calls::address>(memory);

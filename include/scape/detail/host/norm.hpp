@@ -24,14 +24,12 @@ template <std::int64_t Lanes = 32>
 class lane_sum {
  public:
   static constexpr std::int64_t lanes = Lanes;
-  [[nodiscard]] double& operator[](std::int64_t i) noexcept {
-    return sums_[static_cast<std::size_t>(i % lanes)];
-  }
+  [[nodiscard]] double& operator[](std::int64_t i) noexcept { return sums_[at(i % lanes)]; }
   //! Replaces every lane's sum by f(lane, sum).
   template <class F>
   SCAPE_ALWAYS_INLINE void add(F const& f) noexcept {
     for (std::int64_t l = 0; l < lanes; ++l) {
-      auto& sum = sums_[static_cast<std::size_t>(l)];
+      auto& sum = sums_[at(l)];
       sum = f(l, sum);
     }
   }
@@ -76,7 +74,7 @@ inline double sum_of(std::span<double const> values) noexcept {
   for (std::int64_t first = 0; first < std::ssize(values); first += tile_windows) {
     lane_sum<tile_windows> tile;
     for (auto i = first; i < std::min(first + tile_windows, std::ssize(values)); ++i) {
-      tile[i] = values[static_cast<std::size_t>(i)];
+      tile[i] = values[at(i)];
     }
     sum[first / tile_windows] += tile.total();
   }
@@ -98,13 +96,13 @@ void squared_norm(caller who, host_context const& ctx, norm_shape const& shape,
           for (auto i = first; i < last; ++i) {
             alignas(64) window_values<pointee<Gradient>> room;
             auto const length = std::min(window_length, n - i * window_length);
-            squares[static_cast<std::size_t>(before + i)] =
+            squares[at(before + i)] =
                 square_of_window(read_window(gradient, begin + i * window_length, length, room),
                                  length, bits == nullptr ? nullptr : bits + i * window_words);
           }
         });
       });
-  *square = sum_of(squares.first(static_cast<std::size_t>(windows)));
+  *square = sum_of(squares.first(at(windows)));
 }
 
 //! A window's term of sum_and_measure(). The arrays hold padded_lanes(count) values.
@@ -158,13 +156,12 @@ float const* sum_and_measure(caller, host_context const& ctx, masked_shards cons
   message_shape const shape(job.format, n, shard.count(0));
   windows(ctx, shard.mask, n).for_each([&](window const& w) {
     w.prefetch(age);
-    if (w.count == 0) return static_cast<void>(squares[static_cast<std::size_t>(w.index)] = 0);
+    if (w.count == 0) return static_cast<void>(squares[at(w.index)] = 0);
     alignas(64) window_values<> room;
     alignas(64) window_values<std::uint16_t> ages;
     auto const* const steps = w.load(age, ages);
     auto const* const sums = sum_messages<Codes>(w, shape, job.received, room);
-    squares[static_cast<std::size_t>(w.index)] =
-        square_of_sums(sums, steps, static_cast<int>(w.count), mean, c);
+    squares[at(w.index)] = square_of_sums(sums, steps, static_cast<int>(w.count), mean, c);
   });
   *job.square = sum_of(squares);
   return nullptr;

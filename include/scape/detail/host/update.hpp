@@ -5,7 +5,6 @@
 //! Applies an update rule to the selected coordinates of the owner's shard, on the host.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
 #include <span>
 
@@ -13,7 +12,6 @@
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/reduce.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/replica.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/update.hpp>

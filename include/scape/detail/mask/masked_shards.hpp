@@ -8,7 +8,6 @@
 #include <cstdint>
 #include <numeric>
 #include <span>
-#include <string>
 
 #include <scape/config.hpp>
 #include <scape/error.hpp>
@@ -50,9 +49,7 @@ struct masked_shards {
     return layout->begin(first + s) - layout->begin(first);
   }
   [[nodiscard]] std::int64_t length(int s) const noexcept { return layout->shard_size(first + s); }
-  [[nodiscard]] std::int64_t count(int s) const noexcept {
-    return counts[static_cast<std::size_t>(s)];
-  }
+  [[nodiscard]] std::int64_t count(int s) const noexcept { return counts[at(s)]; }
   //! Set bits before shard s; linear in s.
   [[nodiscard]] std::int64_t packed_begin(int s) const noexcept {
     return std::accumulate(counts.begin(), counts.begin() + s, std::int64_t{0});
@@ -63,13 +60,9 @@ struct masked_shards {
   }
   [[nodiscard]] masked_shards only(int s, int shards = 1) const noexcept {
     auto const windows = window_count(layout->max_shard_size());
-    return {layout,
-            first + s,
-            counts.subspan(static_cast<std::size_t>(s), static_cast<std::size_t>(shards)),
-            block(s),
-            trained_block(s),
-            skip,
-            prefix == nullptr ? nullptr : prefix + s * prefix_entries(windows)};
+    auto const* const sums = prefix == nullptr ? nullptr : prefix + s * prefix_entries(windows);
+    auto const some = counts.subspan(at(s), at(shards));
+    return {layout, first + s, some, block(s), trained_block(s), skip, sums};
   }
   [[nodiscard]] masked_shards unless(bool const* flag) const noexcept {
     auto result = *this;
@@ -133,7 +126,7 @@ SCAPE_NOINLINE inline void expect_plan(caller who, layout const& layout, send_pl
   expect_equal(who, "the plan's number of counts", std::ssize(plan.counts), layout.shards(),
                "make the plan with layout::plan or plan_from_mask");
   for (int p = 0; p < layout.shards(); ++p) {
-    auto const count = plan.counts[static_cast<std::size_t>(p)];
+    auto const count = plan.counts[at(p)];
     expect(count >= 0 && count <= layout.shard_size(p), who, [&] {
       return concat({"shard ", p, " has ", layout.shard_size(p),
                      " elements; the plan has a count of ", count});

@@ -5,7 +5,6 @@
 //! A range of an optimizer's vector that is sharded over all ranks and travels on its own. Without
 //! options.buckets the whole vector is one.
 
-#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
@@ -59,7 +58,8 @@ struct bucket {
         begin(before == nullptr ? 0 : before->end()),
         owned_begin(before == nullptr ? 0
                                       : before->owned_begin + before->layout->shard_size(op.rank)),
-        words(2 * static_cast<std::size_t>(op.size)),
+        own_weights(first_weight + l.begin(op.rank)),
+        words(2 * at(op.size)),
         scaled(op, l, op.rank, storage),
         hints(storage.take<topk_hint>(std::ssize(l.groups(op.rank)))),
         densities(l, config),
@@ -86,12 +86,8 @@ struct bucket {
   [[nodiscard]] bucket_mask_word mask_copy(std::span<mask_word const> global,
                                            std::int64_t const* ranges, mask_word* to) const {
     auto const ranks = layout->shards();
-    return {global.data(),
-            std::ssize(global) / ranks,
-            ranges,
-            ranges + ranks,
-            to,
-            layout->words_per_shard()};
+    auto const stride = std::ssize(global) / ranks;
+    return {global.data(), stride, ranges, ranges + ranks, to, layout->words_per_shard()};
   }
 
   //! Continues at `call`.
@@ -102,7 +98,7 @@ struct bucket {
   }
   //! Takes each global mask that was under way, after resume() and in the order of their use.
   void adopt(std::span<mask_word const> loaded) {
-    std::vector<mask_word> mask(static_cast<std::size_t>(layout->mask_words()));
+    std::vector<mask_word> mask(at(layout->mask_words()));
     auto const copy = mask_copy(loaded, words.data(), mask.data());
     for (std::int64_t i = 0; i < std::ssize(mask); ++i) copy(i);
     densities.add_loaded(mask);
@@ -112,6 +108,7 @@ struct bucket {
   std::int64_t model_begin;  //!< of its elements in the weights
   std::int64_t begin;        //!< of the same in the residual
   std::int64_t owned_begin;  //!< of this rank's shard in the sharded state
+  std::int64_t own_weights;  //!< where that shard begins in the weights
   //! In each rank's block of a global mask: where its words begin, and then where they end.
   std::vector<std::int64_t> words;
 

@@ -5,7 +5,6 @@
 //! How many values each step of an optimizer sends.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
 #include <limits>
 #include <span>
@@ -30,7 +29,7 @@ class density_schedule {
     if (call < dense_until_ || flushes(call)) {
       layout_->plan(1, 0, result);
     } else if (call >= options_->lag && loaded < std::ssize(loaded_)) {
-      result = loaded_[static_cast<std::size_t>(loaded)];
+      result = loaded_[at(loaded)];
     } else {
       layout_->plan(options_->density, options_->ramp(call), result);
     }

@@ -12,7 +12,6 @@
 #include <cstdint>
 #include <list>
 #include <span>
-#include <string>
 #include <utility>
 #include <vector>
 
@@ -76,9 +75,8 @@ template <communicator C>
   held_state held(view_at(s, reached.steps, reached.skipped));
   held.view().header.version = interrupted_checkpoint_version;
   auto const& ring = s.masks.ring();
-  auto const slots = static_cast<std::size_t>(s.slots.size());
-  auto const block =
-      static_cast<std::size_t>(mask_words(std::ssize(s.arrays.m))) * sizeof(mask_word);
+  auto const slots = at(s.slots.size());
+  auto const block = at(mask_words(std::ssize(s.arrays.m))) * sizeof(mask_word);
   for (auto& section : held.view().sections) {
     if (section.kind != spread::masks) continue;
     auto const own = held.own(section, slots * block);

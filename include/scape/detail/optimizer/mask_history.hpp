@@ -42,7 +42,7 @@ class mask_history {
   }
   mask_history(layout const& l, step_config const& config, arena& memory)
       : storage_(memory.take<mask_word>(config.kept_masks * l.mask_words())),
-        words_(storage_.empty() ? 0 : static_cast<std::size_t>(l.mask_words())) {}
+        words_(storage_.empty() ? 0 : at(l.mask_words())) {}
 
   [[nodiscard]] std::span<mask_word> last() const noexcept { return storage_.first(words_); }
   void clear(caller who) const { runtime<Context>::clear(who, std::as_writable_bytes(storage_)); }
@@ -62,7 +62,7 @@ class mask_history {
     report.mask_overlap = all == 0 ? 0 : static_cast<double>(both) / static_cast<double>(all);
     double square = 0;
     residual.visit([&](auto* values) {
-      for (auto const value : on_host(who, std::span(values, static_cast<std::size_t>(n)))) {
+      for (auto const value : on_host(who, std::span(values, at(n)))) {
         double const e = static_cast<float>(value);
         square += e * e;
       }

@@ -5,7 +5,6 @@
 //! The global masks of an optimizer: the one in use and those under way. A rank's block has its
 //! shards of all buckets, end to end, so that they travel in one all-gather.
 
-#include <cstddef>
 #include <cstdint>
 #include <span>
 
@@ -67,8 +66,6 @@ class mask_ring {
 
  private:
   using runtime = detail::runtime<context_type>;
-
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
   //! The full mask, which serves until the first one can have arrived, and in a flush.
   SCAPE_COLD std::span<mask_word const> everything(caller op, context_type const& ctx,

@@ -7,7 +7,6 @@
 #include <cmath>
 #include <cstdint>
 
-#include <scape/detail/collective/transfer_buffers.hpp>
 #include <scape/detail/optimizer/state.hpp>
 
 namespace scape::detail {

@@ -32,8 +32,8 @@ template <communicator C>
   for (auto const& b : s.buckets) {
     auto const shard = b.flight.shards.only(s.rank()).unless(nullptr);
     if (shard.count(0) == 0) continue;
-    std::vector<float> values(static_cast<std::size_t>(shard.count(0)));
-    std::vector<mask_word> mask(static_cast<std::size_t>(mask_words(shard.length(0))));
+    std::vector<float> values(at(shard.count(0)));
+    std::vector<mask_word> mask(at(mask_words(shard.length(0))));
     typename runtime::buffer decoded(values.size() * sizeof(float));
     received_messages const own{b.flight.own_changes, nullptr, 0, 1, 0};
     reduce_messages(op, ctx, shard, format, skipped ? b.flight.received : own,
@@ -41,7 +41,7 @@ template <communicator C>
     runtime::finish(op, ctx);
     runtime::copy(op, values.data(), decoded.bytes().data(), values.size() * sizeof(float));
     runtime::copy(op, mask.data(), shard.mask, mask.size() * sizeof(mask_word));
-    auto first = static_cast<std::size_t>(b.owned_begin);
+    auto first = at(b.owned_begin);
     for (auto const* value = values.data(); auto word : mask) {
       for (; word != 0; word &= word - 1) {
         auto const i = first + static_cast<std::size_t>(std::countr_zero(word));
@@ -63,7 +63,7 @@ void take_loaded(optimizer_state<C>& s, bucket<C> const& b, std::int64_t first, 
     if (part.frozen) continue;
     auto i = std::max(part.range.begin, next - b.owned_begin);
     for (; i < part.range.end && to.size() < most; next = b.owned_begin + ++i) {
-      auto const word = s.loaded.flight.words[static_cast<std::size_t>(b.owned_begin + i)];
+      auto const word = s.loaded.flight.words[at(b.owned_begin + i)];
       if (word != 0) to.push_back(indexed_value::of(first + i, stored_flight::value_of(word)));
     }
   }
@@ -106,9 +106,9 @@ SCAPE_COLD std::span<indexed_value const> next_loaded_changes(caller op,
                                                               optimizer_state<C>& s) {
   using runtime = typename optimizer_state<C>::runtime;
   runtime::synchronize(op, ctx, *s.comm);
-  auto const ranks = static_cast<std::size_t>(s.ranks());
+  auto const ranks = at(s.ranks());
   // The same on all ranks, and within what the decoding of a mask takes.
-  auto const room = static_cast<std::size_t>(s.sharded().words_per_shard()) * sizeof(mask_word);
+  auto const room = at(s.sharded().words_per_shard()) * sizeof(mask_word);
   constexpr auto least = sizeof(start_record) - sizeof(seal);  // of a rank in `exchanged`
   auto const most = std::max(room, least) / sizeof(indexed_value);
   arena scratch(s.for_masks(ctx).scratch, op);
@@ -123,10 +123,9 @@ SCAPE_COLD std::span<indexed_value const> next_loaded_changes(caller op,
   }
 
   std::vector<indexed_value> piece;
-  for (auto const& b : s.buckets)
-    take_loaded(s, b, b.model_begin + b.layout->begin(s.rank()), most, piece);
+  for (auto const& b : s.buckets) take_loaded(s, b, b.own_weights, most, piece);
   piece.resize(most);
-  auto const own = all.subspan(static_cast<std::size_t>(s.rank()) * most, most);
+  auto const own = all.subspan(at(s.rank()) * most, most);
   runtime::copy(op, own.data(), piece.data(), own.size_bytes());
   std::vector<std::int64_t> const counts(ranks, static_cast<std::int64_t>(own.size_bytes()));
   auto const work = with_scratch(ctx, scratch);

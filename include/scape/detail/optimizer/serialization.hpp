@@ -4,13 +4,9 @@
 //! @file
 //! Saves and loads an optimizer's state through streams. detail/checkpoint/ has the formats.
 
-#include <cstddef>
-#include <cstdint>
 #include <ostream>
 #include <span>
 #include <string>
-#include <utility>
-#include <vector>
 
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/loader.hpp>

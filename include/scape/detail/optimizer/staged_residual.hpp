@@ -26,18 +26,14 @@ class staged_residual {
   //! `slot_bytes`: of the longest bucket, or 0.
   staged_residual(residual_pointer residual, std::span<layout const> buckets,
                   std::size_t slot_bytes, arena& memory)
-      : residual_(residual), ranges_(buckets.size()), slots_(slot_bytes == 0 ? 0 : 2) {
-    std::int64_t end = 0;
-    for (std::size_t b = 0; b < buckets.size(); ++b) {
-      ranges_[b] = {end, end + buckets[b].size()};
-      end = ranges_[b].end;
-    }
+      : residual_(residual), slots_(slot_bytes == 0 ? 0 : 2) {
+    for (auto const& l : buckets) begins_.push_back(begins_.back() + l.size());
     for (auto& slot : slots_) slot.data = take_bytes(memory, slot_bytes).data();
   }
 
   void begin_step(caller op, Context const& ctx) {
-    for (std::size_t i = 0; i < slots_.size() && i < ranges_.size(); ++i) {
-      auto const b = ranges_.size() - 1 - i;
+    for (std::size_t i = 0; i < slots_.size() && i + 1 < begins_.size(); ++i) {
+      auto const b = begins_.size() - 2 - i;
       fetch(op, slots_[b % 2].copies.after(op, ctx), b);
     }
   }
@@ -69,9 +65,9 @@ class staged_residual {
     typename runtime<Context>::beside copies;
   };
 
-  [[nodiscard]] residual_pointer home(std::size_t b) const { return residual_ + ranges_[b].begin; }
+  [[nodiscard]] residual_pointer home(std::size_t b) const { return residual_ + begins_[b]; }
   [[nodiscard]] std::size_t bytes(std::size_t b) const {
-    return residual_.bytes(ranges_[b].size());
+    return residual_.bytes(begins_[b + 1] - begins_[b]);
   }
   void fetch(caller op, Context const& copies, std::size_t b) {
     runtime<Context>::enqueue_copy(op, copies, slots_[b % 2].data, home(b).data, bytes(b));
@@ -79,7 +75,7 @@ class staged_residual {
   }
 
   residual_pointer residual_;
-  std::vector<index_range> ranges_;
+  std::vector<std::int64_t> begins_ = {0};  // of each bucket, and the end of the last
   std::vector<staging_slot> slots_;
 };
 

@@ -11,9 +11,7 @@
 #include <cstdint>
 #include <exception>
 #include <memory>
-#include <optional>
 #include <span>
-#include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -22,9 +20,7 @@
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
-#include <scape/detail/collective/transfer_buffers.hpp>
-#include <scape/detail/comm/registration.hpp>
-#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/optimizer/arguments.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
@@ -150,7 +146,7 @@ struct optimizer_state : optimizer_shape {
   //! The bucket that has an element of the optimizer's vector.
   [[nodiscard]] std::size_t bucket_of(std::int64_t element) const noexcept {
     auto const found = std::ranges::upper_bound(buckets, element, {}, &bucket<C>::end);
-    return static_cast<std::size_t>(found - buckets.begin());
+    return at(found - buckets.begin());
   }
   //! Where this rank's shard of a bucket's residual is for the context's work from now on.
   [[nodiscard]] residual_pointer own_residual(caller op, context_type const& ctx, std::size_t b) {
@@ -160,8 +156,7 @@ struct optimizer_state : optimizer_shape {
   }
   //! The noise with which a skipped step's sums are added there. Gradients have the draws from 0.
   [[nodiscard]] rounding_noise noise_of_skip(std::size_t b) const noexcept {
-    return {arrays.state, noise_rank(), -2,
-            buckets[b].model_begin + buckets[b].layout->begin(rank())};
+    return {arrays.state, noise_rank(), -2, buckets[b].own_weights};
   }
   //! A rank's bytes in a collective that all buckets share.
   [[nodiscard]] std::int64_t joint_block() {

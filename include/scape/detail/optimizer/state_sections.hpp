@@ -4,7 +4,6 @@
 //! @file
 //! An optimizer's state in the terms of a checkpoint. Nothing here waits or copies.
 
-#include <cstddef>
 #include <cstdint>
 #include <span>
 #include <string>
@@ -23,11 +22,10 @@ template <communicator C>
   auto const& a = s.arrays;
   std::vector<checkpoint_section> result;
   a.residual.visit([&](auto* values) {
-    result = {
-        {residual_section, summed, std::span(values, static_cast<std::size_t>(s.layout.size()))},
-        {"first moment", sharded, a.m},
-        {"age", sharded, a.age},
-        {masks_section, masks, s.masks.ring().masks()}};
+    result = {{residual_section, summed, std::span(values, at(s.layout.size()))},
+              {"first moment", sharded, a.m},
+              {"age", sharded, a.age},
+              {masks_section, masks, s.masks.ring().masks()}};
   });
   // An empty shard has them too.
   if (s.config.keeps_second_moment) result.emplace_back(second_moment_section, sharded, a.v);

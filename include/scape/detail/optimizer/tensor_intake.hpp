@@ -167,7 +167,7 @@ class tensor_intake {
       most = std::max({most, halves * gathered.bytes(), sums.bytes(), selection.bytes()});
     }
     joint = std::min(joint, shared_collective_bytes);  // see weight_update::joint_blocks()
-    return std::max({most, outgoing.bytes(), static_cast<std::size_t>(joint)});
+    return std::max({most, outgoing.bytes(), at(joint)});
   }
 };
 

@@ -12,7 +12,6 @@
 #include <ranges>
 #include <span>
 #include <string>
-#include <string_view>
 #include <type_traits>
 #include <vector>
 
@@ -131,10 +130,9 @@ class tensor_tables {
         given_[t++] =
             given.empty() ? nullptr : const_cast<std::remove_const_t<element>*>(given.data());
       }
-      auto const [in_context, host] = adopt(op, ctx, what, sizeof(element));
-      return tensor_list<element>{{in_context.index, in_context.tensors},
-                                  {host.index, host.tensors},
-                                  static_cast<std::size_t>(layout_->size())};
+      auto const [in_context, host, n] = adopt(op, ctx, what, sizeof(element));
+      return tensor_list<element>{
+          {in_context.index, in_context.tensors}, {host.index, host.tensors}, n};
     } else {
       return reals<Writes>(values);
     }
@@ -146,7 +144,7 @@ class tensor_tables {
       addresses->resize(spans.size());
     by_address_.reserve(spans.size());
     shift_ = shift_of(*layout_);
-    index_.reserve(static_cast<std::size_t>(index_length(*layout_)));
+    index_.reserve(at(index_length(*layout_)));
     for (auto const& span : spans) index_.push_back(span.offset);
     index_.push_back(layout_->size());
     std::size_t t = 0;
@@ -179,7 +177,7 @@ class tensor_tables {
     std::ranges::sort(by_address_, {}, begin);
     for (std::size_t i = 1; i < by_address_.size(); ++i) {
       auto const a = by_address_[i - 1], b = by_address_[i];
-      auto const bytes = static_cast<std::size_t>(spans[a].length) * element_bytes;
+      auto const bytes = at(spans[a].length) * element_bytes;
       expect(begin(a) + bytes <= begin(b), op, [&] {
         return name_of(std::min(a, b)) + " and " + name_of(std::max(a, b)) +
                " of the weights overlap; give a tied weight one span, and sum its gradients";
@@ -187,15 +185,9 @@ class tensor_tables {
     }
   }
 
-  struct views {
-    struct untyped {
-      tensor_index index;
-      void* const* tensors;
-    } in_context, host;
-  };
-  //! Makes given_ the table of its role.
-  views adopt(caller op, [[maybe_unused]] Context const& ctx, role what,
-              std::size_t element_bytes) {
+  //! Makes given_ the table of its role, and returns it without its element type.
+  tensor_list<std::byte> adopt(caller op, [[maybe_unused]] Context const& ctx, role what,
+                               std::size_t element_bytes) {
     auto& own = what == role::weights ? weights_ : gradient_;
     if (own.addresses != given_ || own.element_bytes != element_bytes) {
       if (what == role::weights) expect_disjoint_weights(op, element_bytes);
@@ -206,9 +198,9 @@ class tensor_tables {
     auto const index_at = [&](std::int64_t const* first) {
       return tensor_index{first, first + given_.size() + 1, shift_};
     };
-    typename views::untyped const host{index_at(index_.data()), own.addresses.data()};
+    tensor_view<std::byte> const host{index_at(index_.data()), own.addresses.data()};
     if constexpr (on_host) {
-      return {host, host};
+      return {host, host, at(layout_->size())};
     } else {
       // A graph writes its own addresses whenever it is launched, and not before.
       bool const capturing = runtime<Context>::is_capturing(op, ctx);
@@ -218,7 +210,7 @@ class tensor_tables {
       auto* const stored = stored_addresses_.data() + (what == role::weights ? 0 : given_.size());
       if (!own.stored || was_captured_) runtime<Context>::write(op, ctx, stored, own.addresses);
       own.stored = true;
-      return {{index_at(stored_index_.data()), stored}, host};
+      return {{index_at(stored_index_.data()), stored}, host, at(layout_->size())};
     }
   }
 

@@ -5,7 +5,6 @@
 //! The start and the finish of sparse_all_gather.
 
 #include <cstdint>
-#include <span>
 #include <utility>
 
 #include <scape/collective_handle.hpp>

@@ -4,7 +4,6 @@
 //! @file
 //! single_buffer_moment_rebuild, written once for host and CUDA.
 
-#include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <span>

@@ -93,8 +93,6 @@ class gradient_adder {
  private:
   static constexpr std::size_t capacity = uses_device_memory<context_type> ? batch_tensors : 1;
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   //! Keeps the verdicts, for the further parts of the last gradient.
   void enqueue() {
     if (addition_count_ == 0) return;

@@ -6,7 +6,6 @@
 //! before each. And the first step after a load, which learns the weights.
 
 #include <algorithm>
-#include <cstddef>
 #include <cstdint>
 #include <span>
 #include <utility>
@@ -63,7 +62,7 @@ SCAPE_COLD std::uint64_t hash_of_weights(caller op, typename C::context_type con
   xxh64 hash;
   for_each_run(runs_of(weights), std::ssize(weights), [&](std::int64_t, auto* run, std::int64_t n) {
     if (run == nullptr) return;
-    add_to_hash<context_type>(op, hash, std::as_bytes(std::span(run, static_cast<std::size_t>(n))));
+    add_to_hash<context_type>(op, hash, std::as_bytes(std::span(run, at(n))));
   });
   return hash.value();
 }
@@ -90,10 +89,8 @@ template <communicator C, class Weights>
 void subtract_loaded_weights(caller op, optimizer_state<C>& s, Weights const& weights) {
   if (!std::exchange(s.loaded.whole_master_weights, false)) return;
   for (auto const& b : s.buckets) {
-    std::span const rest(s.arrays.rest.data() + b.owned_begin,
-                         static_cast<std::size_t>(b.layout->shard_size(s.rank())));
-    subtract_model_weights<typename C::context_type>(
-        op, rest, runs_of(weights) + (b.model_begin + b.layout->begin(s.rank())));
+    std::span const rest(s.arrays.rest.data() + b.owned_begin, at(b.layout->shard_size(s.rank())));
+    subtract_model_weights<typename C::context_type>(op, rest, runs_of(weights) + b.own_weights);
   }
 }
 

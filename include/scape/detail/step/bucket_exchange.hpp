@@ -4,7 +4,6 @@
 //! @file
 //! The exchange of buckets whose gradients are in the residual already: see by_tensor.hpp.
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -60,6 +59,7 @@ struct bucket_exchange {
     if constexpr (optimizer_state<C>::on_host &&
                   requires(typename C::handle_type & handle) { handle.ready(ctx); }) {
       auto& in = *s.intake;
+      if (!in.has_sent()) return;
       auto const unstarted = in.unsent > in.group.first ? in.group.last + 1 : in.unsent;
       for (auto number = in.unsummed; number > unstarted; --number) {
         auto& b = s.buckets[number - 1];
@@ -108,8 +108,6 @@ struct bucket_exchange {
   }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
     auto& b = s.buckets[number];
     auto const& own = s.intake->memory[number];

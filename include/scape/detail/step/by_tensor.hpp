@@ -38,7 +38,7 @@ inline parameter_span const& expect_tensor(caller op, layout const& model, std::
     return "tensor " + std::to_string(tensor) + " is not one of the layout's " +
            std::to_string(model.spans().size());
   });
-  return model.spans()[static_cast<std::size_t>(tensor)];
+  return model.spans()[at(tensor)];
 }
 
 template <communicator C, class Topology>
@@ -74,7 +74,7 @@ class by_tensor {
         send_what_is_complete();
       }
       adder.flush();
-      if (last) make_progress();
+      if (last) buckets(ctx_).make_progress();
     });
   }
   //! The tensors from this one on have had their last gradient. It may be their number.
@@ -86,7 +86,7 @@ class by_tensor {
         if (in_.added[t] != in_.complete) complete(t);
       }
       send_what_is_complete();
-      if (polls) make_progress();
+      if (polls) buckets(ctx_).make_progress();
     });
   }
 
@@ -111,7 +111,6 @@ class by_tensor {
   [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const {
     return {op_, work, s_};
   }
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   //! The layout of the tensors whose gradients the caller hands over.
   [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_); }
 
@@ -178,7 +177,7 @@ class by_tensor {
       if (!s_.delays() && !in_.has_sent() && in_.unreduced == topology_.batches()) wait_for_mask();
       timed const sending("scape::reduce_scatter", in_.milliseconds.reduce_scatter);
       if constexpr (Topology::is_flat) {
-        send(ctx_, --in_.unsent);
+        buckets(ctx_).send(--in_.unsent, true);
       } else {
         send_batch(--in_.unreduced);
       }
@@ -201,7 +200,8 @@ class by_tensor {
       }
       adder.flush();
     });
-    while (can_send_from(batch.part_begin)) send(work, --in_.unsent);
+    while (can_send_from(batch.part_begin))
+      buckets(work).send(--in_.unsent, !Topology::takes_turns);
   }
 
   void wait_for_mask() const {
@@ -213,12 +213,6 @@ class by_tensor {
     if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
     complete_mask(op_, ctx_, s_);
     if (Topology::takes_turns) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
-  }
-  void send(context_type const& work, std::size_t number) const {
-    buckets(work).send(number, !Topology::takes_turns);
-  }
-  void make_progress() const {
-    if (in_.has_sent()) buckets(ctx_).make_progress();
   }
 
   caller op_;

@@ -39,7 +39,7 @@ struct partial_sums {
   [[nodiscard]] double* own() const { return s.arrays.exchanged.data() + s.rank() * stride; }
   [[nodiscard]] sealed_collective<C> gather(typename C::context_type const& ctx) const {
     s.running.bytes.control += count * width * (s.ranks() - 1);
-    auto const all = s.arrays.exchanged.first(static_cast<std::size_t>(stride * s.ranks()));
+    auto const all = s.arrays.exchanged.first(at(stride * s.ranks()));
     return gather_blocks(s, ctx, std::as_writable_bytes(all));
   }
   //! Returns the function that writes the totals. The next phase runs it in its first kernel.

@@ -10,6 +10,7 @@
 
 #include <scape/detail/optimizer/report.hpp>
 #include <scape/detail/step/bucket_exchange.hpp>
+#include <scape/detail/step/node_mean.hpp>
 #include <scape/detail/step/update.hpp>
 
 namespace scape::detail {
@@ -45,7 +46,7 @@ struct delayed_step {
       b.flight.writes_weights = false;
       if (!delay.has_copies) continue;
       auto const shard = b.flight.shards.only(s.rank());
-      auto weights = update.weights + (b.model_begin + b.layout->begin(s.rank()));
+      auto weights = update.weights + b.own_weights;
       auto* const copy = memory.take<pointee<decltype(weights)>>(shard.count(0)).data();
       gather_selected(op, ctx, shard, weights, copy);
       b.flight.old_weights = copy;
@@ -74,7 +75,8 @@ struct delayed_step {
     }
   }
   [[nodiscard]] add_terms sum() const {
-    return topology.sum_norms(op, ctx, s, sender.finish_exchanges(&s.arrays.state->dropped));
+    auto* const state = s.arrays.state;
+    return topology.add_up(op, ctx, sender.finish_exchanges(&state->dropped), share_norm{state});
   }
   void finish(add_terms const& sums) const {
     decide(op, ctx, s, sums, true);

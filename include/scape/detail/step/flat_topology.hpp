@@ -26,12 +26,7 @@ struct flat_topology {
   [[nodiscard]] static comm_lock* node_lock(caller) noexcept { return nullptr; }
 
   static void add_zeros(caller, auto const&, std::size_t) noexcept {}
-  [[nodiscard]] static add_terms sum_checks(caller, auto const&, auto&, add_terms sum) noexcept {
-    return sum;
-  }
-  [[nodiscard]] static add_terms sum_norms(caller, auto const&, auto&, add_terms sum) noexcept {
-    return sum;
-  }
+  [[nodiscard]] static add_terms add_up(caller, auto const&, add_terms sum, auto) { return sum; }
   static void all_gather(caller, auto const&...) noexcept {}
   static void expect_alike(caller, auto const&, auto const&, int) noexcept {}
 };

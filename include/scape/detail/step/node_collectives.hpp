@@ -13,7 +13,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/comm/scattered_exchange.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/geometry/node_cut.hpp>
 #include <scape/detail/host/runtime.hpp>
@@ -182,7 +182,6 @@ class node_collectives {
   static std::int64_t seal_count(std::int64_t ranks) noexcept {
     return checks_arrival ? 2 * ranks : 0;
   }
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
   //! The floats that hold a node_parts::tail() of each rank.
   static std::int64_t tails_length(int ranks) noexcept {

@@ -120,15 +120,11 @@ class node_topology {
     node_.release(b);
   }
 
-  // In the decision. These run `sum`, which is over the nodes, and add up the node's parts.
-
-  //! Gives all parts one skip decision, and one clip factor for a spike in the node's gradient.
-  [[nodiscard]] add_terms sum_checks(caller op, context_type const& ctx, auto& s, add_terms sum) {
-    return add_up(op, ctx, sum, share_check{s.arrays.state, s.own_norm_bound});
-  }
-  //! Gives all parts the norm of the whole mean gradient, and one skip decision.
-  [[nodiscard]] add_terms sum_norms(caller op, context_type const& ctx, auto& s, add_terms sum) {
-    return add_up(op, ctx, sum, share_norm{s.arrays.state});
+  //! Runs `sum`, which is over the nodes, and adds up a share_check or share_norm within the node.
+  [[nodiscard]] add_terms add_up(caller op, context_type const& ctx, add_terms sum, auto share) {
+    if (sum.total != nullptr) runtime::run(op, ctx, sum);
+    node_.all_reduce(op, ctx, share);
+    return {};
   }
 
   // After the update.
@@ -173,8 +169,6 @@ class node_topology {
   }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   template <class Mean>
   static std::size_t mean_bytes(node_parts const& parts) {
     workspace_size size;
@@ -189,12 +183,6 @@ class node_topology {
 
   residual_pointer sums_of(node_run const& run) {
     return node_.sums(run.batch, batch(run.batch)) + (run.position - batch(run.batch).begin);
-  }
-  template <class Share>
-  add_terms add_up(caller op, context_type const& ctx, add_terms const& sum, Share const& share) {
-    if (sum.total != nullptr) runtime::run(op, ctx, sum);
-    node_.all_reduce(op, ctx, share);
-    return {};
   }
 
   //! A table of tensors travels through Node::rows(), as many columns of every part at a time as

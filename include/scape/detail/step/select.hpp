@@ -40,8 +40,7 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
     all.whole_blocks = all.whole_blocks && b.next_plan.whole_blocks;
 
     auto const bits_of = [&](std::int64_t step) {
-      return s.masks.ring().local(step).subspan(
-          static_cast<std::size_t>(b.words[static_cast<std::size_t>(s.rank())]));
+      return s.masks.ring().local(step).subspan(at(b.words[at(s.rank())]));
     };
     auto const words = mask_words(b.layout->shard_size(s.rank()));
     selection wanted{call - now, {ctx.scratch, op}, {.hints = b.hints, .nan = s.options().nan}};
@@ -64,7 +63,7 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
     });
     if (in_place) continue;
     runtime::enqueue_copy(op, ctx, bits_of(call).data(), selected.data(),
-                          static_cast<std::size_t>(words) * sizeof(mask_word));
+                          at(words) * sizeof(mask_word));
   }
 }
 

@@ -42,7 +42,7 @@ void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_s
   for (std::size_t number = 0; auto& b : s.buckets) {
     auto& list = b.flight.shortlist;
     auto const bits = copies.take<mask_word>(b.layout->words_per_shard());
-    auto const count = std::span(b.next_plan.counts).subspan(static_cast<std::size_t>(s.rank()), 1);
+    auto const count = std::span(b.next_plan.counts).subspan(at(s.rank()), 1);
     list[0].shard = b.flight.shards.only(s.rank());
     list[1].shard = {b.layout, s.rank(), count, bits.data()};
     topk_options const others{

@@ -24,7 +24,6 @@
 //! the rule. On CUDA every line enqueues work, and none waits for it in a steady step. Weights and
 //! gradient arrive as a std::span or a tensor_list, and the passes take their data().
 
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/detail/base/phase.hpp>
@@ -35,6 +34,7 @@
 #include <scape/detail/step/decide.hpp>
 #include <scape/detail/step/delay.hpp>
 #include <scape/detail/step/flat_topology.hpp>
+#include <scape/detail/step/node_mean.hpp>
 #include <scape/detail/step/select.hpp>
 #include <scape/detail/step/update.hpp>
 #include <scape/detail/step/whole_gradient.hpp>
@@ -87,7 +87,9 @@ struct optimizer_step {
     if (auto* const divisor = &s.arrays.state->divisor; s.delay)
       runtime::enqueue_copy(op, ctx, divisor, &s.trainer_state()->divisor, sizeof(float));
     auto nonfinite = whole(gradient).check(!s.delays(), may_send);
-    if (s.needs_own_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
+    if (s.needs_own_norm())
+      nonfinite =
+          topology.add_up(op, ctx, nonfinite, share_check{s.arrays.state, s.own_norm_bound});
     s.order.end_check();
     return nonfinite;
   }
@@ -97,7 +99,7 @@ struct optimizer_step {
     s.order.begin(op, step_phase::exchange);
     abandon_on_failure const guard{s};
     auto norm = whole(gradient).exchange(nonfinite);
-    if (s.options().max_norm > 0) norm = topology.sum_norms(op, ctx, s, norm);
+    if (s.options().max_norm > 0) norm = topology.add_up(op, ctx, norm, share_norm{s.arrays.state});
     s.order.end_exchange();
     return norm;
   }
@@ -133,7 +135,7 @@ struct optimizer_step {
   void exchange() const {
     tensors().finish();
     auto const sums = buckets(ctx).finish_exchanges(&s.intake->scalars->nonfinite);
-    add_now(s, ctx, topology.sum_norms(op, ctx, s, sums));
+    add_now(s, ctx, topology.add_up(op, ctx, sums, share_norm{s.arrays.state}));
     s.order.end_exchange();
   }
   template <class Weights>

@@ -91,7 +91,7 @@ struct weight_update {
         !optimizer_state<C>::on_host && s.buckets.size() > 1 && bytes <= shared_collective_bytes;
     bool const fits = s.ranks() > 1 && bytes <= std::ssize(s.intake->pool) &&
                       (is_short || padded_total(total, block, s.ranks()) == bytes);
-    return s.intake->pool.first(fits ? static_cast<std::size_t>(bytes) : 0);
+    return s.intake->pool.first(fits ? at(bytes) : 0);
   }
   template <class Topology>
   void together(Topology& topology, std::span<std::byte> blocks) const {
@@ -145,7 +145,7 @@ struct weight_update {
         .groups = b.scaled.apply(op, ctx, groups),
         .own = s.arrays.owned(b.owned_begin),
         .gradient = gradient + (b.begin + first),
-        .weights = weights + (b.model_begin + first),
+        .weights = weights + b.own_weights,
         .group_scalars = s.arguments.group_scalars,
         .writes_weights = b.flight.writes_weights,
         .old_weights = static_cast<pointee<Weights> const*>(b.flight.old_weights)};

@@ -5,8 +5,6 @@
 //! The front end of step(), which gets the whole gradient at once. So it clips and skips before it
 //! touches the residual, and adds and packs in one pass. There is one bucket.
 
-#include <cstdint>
-
 #include <scape/detail/base/phase.hpp>
 #include <scape/detail/host/norm.hpp>
 #include <scape/detail/step/accumulate.hpp>

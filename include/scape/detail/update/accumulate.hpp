@@ -11,7 +11,6 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/update/step_state.hpp>
-#include <scape/float16.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail {

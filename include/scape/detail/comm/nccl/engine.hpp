@@ -30,7 +30,7 @@
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/base/xxh64.hpp>
-#include <scape/detail/comm/hints.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/nccl/abort_notice.hpp>
 #include <scape/detail/comm/nccl/config.hpp>
 #include <scape/detail/comm/nccl/options.hpp>

@@ -88,7 +88,6 @@ class communicator_source {
     reshard_run run;
   };
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   template <class T>
   [[nodiscard]] std::vector<T> gather(T const& own) const {
     return gather_values(who_, ctx_, *comm_, std::vector<T>(1, own));

@@ -248,8 +248,6 @@ class basic_checkpoint_loader {
 
   static constexpr auto other_flights = "the files do not have the same step in flight";
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   void expect_same(std::string_view what, std::int64_t got, std::int64_t want) const {
     expect_in_file(who_, what, got, want);
   }

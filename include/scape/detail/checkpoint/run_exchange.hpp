@@ -118,7 +118,6 @@ class run_exchange {
     std::int64_t position = 0;  // decides its rounds
   };
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   [[nodiscard]] std::size_t bytes_of(std::int64_t n) const { return at(n) * traffic_->element; }
   [[nodiscard]] int holder_of(reshard_run const& run) const {
     return traffic_->holders[at(run.source)];

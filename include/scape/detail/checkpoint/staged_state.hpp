@@ -126,8 +126,6 @@ class staged_state {
   }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   void place_masks(layout const& model) {
     run_list frozen;
     for (auto const& span : model.spans()) {

@@ -103,8 +103,6 @@ class stream_source {
   }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   //! Calls f(offset, bytes). The pieces are whole words, as format 2's hash needs them.
   template <class Reader, class F>
   void read_pieces(Reader& from, stored_array const& array, std::int64_t first, std::int64_t count,

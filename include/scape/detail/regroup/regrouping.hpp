@@ -96,7 +96,6 @@ class regrouping {
     start_record start = {};  // of its next optimizer
   };
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static state_claim claim_of(optimizer_state<C> const& s, progress reached) {
     return {s.origin, s.where.part.file_of(s.rank()), s.ranks() * s.where.part.count, reached};
   }

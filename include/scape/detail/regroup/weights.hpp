@@ -163,7 +163,6 @@ class weight_transfer {
   //! A member gives its own shard, and lost ones.
   static constexpr std::size_t lots_per_member = 2;
 
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   template <class T>
   [[nodiscard]] std::vector<T> gather(std::vector<T> const& own) const {
     return gather_values(who_, ctx_, *comm_, own);

@@ -15,7 +15,7 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/detail/message/replica.hpp>
 #include <scape/layout.hpp>
 #include <scape/packed_bitmask.hpp>

@@ -15,7 +15,6 @@
 
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/base/type_name.hpp>
 #include <scape/detail/comm/typed_arguments.hpp>
 #include <scape/detail/comm/typed_call.hpp>
 #include <scape/error.hpp>

@@ -10,7 +10,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/base/model_hash.hpp>
+#include <scape/detail/base/fnv1a.hpp>
 #include <scape/detail/mask/mask_code.hpp>
 #include <scape/layout.hpp>
 

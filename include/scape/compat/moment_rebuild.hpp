@@ -16,7 +16,7 @@
 #include <scape/concepts.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/update.hpp>
 #include <scape/moment_state.hpp>

@@ -15,7 +15,7 @@
 #include <scape/detail/base/overlap.hpp>
 #include <scape/detail/collective/transfer.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/detail/update/staleness.hpp>
 
 namespace scape::detail {

@@ -30,4 +30,10 @@ template <class Context>
   return memory.take<std::byte>(static_cast<std::int64_t>(bytes));
 }
 
+//! Neighbours that one instruction loads or stores.
+template <class T, int Width>
+struct alignas(sizeof(T) * Width) element_pack {
+  T values[static_cast<unsigned>(Width)];
+};
+
 }  // namespace scape::detail

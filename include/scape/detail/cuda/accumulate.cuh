@@ -7,7 +7,7 @@
 #include <cstdint>
 #include <span>
 
-#include <scape/detail/base/element_pack.hpp>
+#include <scape/detail/base/backend.hpp>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/tensor_batch.cuh>
 #include <scape/detail/message/residual.hpp>

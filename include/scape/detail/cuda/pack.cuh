@@ -10,9 +10,9 @@
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/message/error_feedback.hpp>
 #include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/replica.hpp>
+#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 

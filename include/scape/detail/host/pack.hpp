@@ -12,10 +12,10 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/error_feedback.hpp>
 #include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/outliers.hpp>
 #include <scape/detail/message/replica.hpp>
+#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 

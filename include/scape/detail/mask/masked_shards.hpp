@@ -10,9 +10,12 @@
 #include <span>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/backend.hpp>
+#include <scape/detail/base/scratch_lease.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>
+#include <scape/workspace.hpp>
 
 namespace scape::detail {
 
@@ -146,6 +149,16 @@ inline void expect_global_mask(caller who, layout const& layout, std::span<mask_
   expect_plan(who, layout, plan);
   expect_global_mask(who, layout, mask);
   return {&layout, 0, plan.counts, mask.data()};
+}
+
+//! Checks the bits of `shards` and indexes them, in the context's scratch memory.
+template <class Context>
+[[nodiscard]] masked_shards indexed(caller who, Context const& ctx, masked_shards shards) {
+  scratch_lease::expect_free(who, ctx.scratch);
+  arena scratch(ctx.scratch, who);
+  mask_index<Context>::check(who, ctx, shards, scratch);
+  if (shards.prefix == nullptr) mask_index<Context>::build(who, ctx, shards, scratch);
+  return shards;
 }
 
 }  // namespace scape::detail

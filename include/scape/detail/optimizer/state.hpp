@@ -25,7 +25,6 @@
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/delay_state.hpp>
-#include <scape/detail/optimizer/graph_slots.hpp>
 #include <scape/detail/optimizer/lineage.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>

@@ -9,7 +9,7 @@
 #include <span>
 
 #include <scape/detail/host/update.hpp>
-#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/rebuild_schedule.hpp>
 

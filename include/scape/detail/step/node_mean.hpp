@@ -10,7 +10,7 @@
 #include <type_traits>
 
 #include <scape/config.hpp>
-#include <scape/detail/base/element_pack.hpp>
+#include <scape/detail/base/backend.hpp>
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/update/step_state.hpp>
 

@@ -22,7 +22,6 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/base/fnv1a.hpp>
-#include <scape/detail/base/model_hash.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/mask/mask_ranges.hpp>

@@ -114,9 +114,10 @@ struct optimizer_state : optimizer_shape {
       buckets.emplace_back(who(), l, config, buckets.empty() ? nullptr : &buckets.back(),
                            where.runs[buckets.size()].begin, spare);
     }
-    if (config.options.buckets > 0)
+    if (config.options.buckets > 0) {
       intake =
           std::make_unique<tensor_intake<C>>(who(), *this, buckets, config, arrays.residual, spare);
+    }
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");

@@ -87,9 +87,8 @@ struct optimizer_step {
     if (auto* const divisor = &s.arrays.state->divisor; s.delay)
       runtime::enqueue_copy(op, ctx, divisor, &s.trainer_state()->divisor, sizeof(float));
     auto nonfinite = whole(gradient).check(!s.delays(), may_send);
-    if (s.needs_own_norm())
-      nonfinite =
-          topology.add_up(op, ctx, nonfinite, share_check{s.arrays.state, s.own_norm_bound});
+    share_check const share{s.arrays.state, s.own_norm_bound};
+    if (s.needs_own_norm()) nonfinite = topology.add_up(op, ctx, nonfinite, share);
     s.order.end_check();
     return nonfinite;
   }

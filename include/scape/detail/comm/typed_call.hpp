@@ -10,6 +10,8 @@
 #include <string>
 #include <string_view>
 
+#include <scape/detail/base/concat.hpp>
+
 namespace scape::detail {
 
 //! The compiler's spelling of T. Ranks compare types by it.

@@ -225,7 +225,7 @@ class sparse_optimizer {
     state_.expect_flush_settable(op, arguments.flush);
     auto resolved = arguments;
     resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
-    state_.arguments.set(op, ctx, resolved, state_.front());
+    state_.arguments.set(op, ctx, resolved, state_.trainer_state());
     state_.set_flush(arguments.flush);
   }
 
@@ -243,7 +243,9 @@ class sparse_optimizer {
   }
   //! step_arguments::gradient_divisor in the context's memory, for a caller that writes arguments()
   //! there itself, such as one whose loss scale is on the device. Write it before each step.
-  [[nodiscard]] float* gradient_divisor() const noexcept { return &state_.front()->divisor; }
+  [[nodiscard]] float* gradient_divisor() const noexcept {
+    return &state_.trainer_state()->divisor;
+  }
 
   //! Replaces options.max_norm from the next step on; alike on all ranks. Captured graphs keep the
   //! old value. Throws argument_error between the parts of a step, or for a value that the
@@ -251,7 +253,7 @@ class sparse_optimizer {
   void set_max_norm(float max_norm) {
     auto const op = state_.who("sparse_optimizer::set_max_norm");
     using enum detail::step_phase;
-    if (state_.order.next != accumulate && state_.order.next != select)
+    if (!state_.order.is_at(accumulate) && !state_.order.is_at(select))
       state_.order.expect_next(op, idle);
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
@@ -399,10 +401,12 @@ class sparse_optimizer {
                    sparse_optimizer_options const& options, std::span<std::byte> storage,
                    std::span<std::byte> residual, detail::state_placement const& within)
       : policy_(std::move(hooks)),
-        state_(comm, std::move(layout),
-               configure({"sparse_optimizer", comm.rank(), comm.size()}, options), within,
-               arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
-               arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
+        state_(
+            comm, std::move(layout),
+            state_type::checked(comm, layout,
+                                configure({"sparse_optimizer", comm.rank(), comm.size()}, options)),
+            within, arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
+            arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
 
   policy policy_;
   detail::flat_topology flat_;

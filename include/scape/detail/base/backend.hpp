@@ -25,4 +25,15 @@ template <class Context>
   return ctx;
 }
 
+//! The counterpart of workspace_size::add_bytes().
+[[nodiscard]] inline std::span<std::byte> take_bytes(arena& memory, std::size_t bytes) {
+  return memory.take<std::byte>(static_cast<std::int64_t>(bytes));
+}
+
+//! Neighbours that one instruction loads or stores.
+template <class T, int Width>
+struct alignas(sizeof(T) * Width) element_pack {
+  T values[static_cast<unsigned>(Width)];
+};
+
 }  // namespace scape::detail

@@ -182,7 +182,7 @@ class transfer {
     wait_for(earlier_, ctx);
     wait_for(handle_, ctx);
   }
-  //! Of a transfer with one round.
+  //! Whether wait() would return at once. The transfer must have one round.
   [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
   //! Destroys the communicator's handle without a wait.
   void drop() noexcept { handle_.reset(); }
@@ -190,8 +190,6 @@ class transfer {
  private:
   static constexpr bool is_signed = !std::same_as<Signature, no_signature>;
   static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + SealRoom;
-
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
   [[nodiscard]] sealed_collective<C> next(context_type const& ctx) const {
     return {who_, ctx, *comm_, alarm_};

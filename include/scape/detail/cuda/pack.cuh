@@ -4,16 +4,15 @@
 //! @file
 //! Compacts and quantizes the selected values into messages, on a stream. See host/pack.hpp.
 
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/message/error_feedback.hpp>
 #include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/replica.hpp>
+#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 

@@ -49,12 +49,6 @@ __global__ void write_block(value_block<T> const __grid_constant__ from, T* to) 
   to[threadIdx.x] = from.values[threadIdx.x];
 }
 
-inline void clear_words(caller who, cuda_context const& ctx, std::span<mask_word> words) {
-  if (words.empty()) return;
-  check_cuda(cudaMemsetAsync(words.data(), 0, words.size_bytes(), ctx.stream), who,
-             "cudaMemsetAsync");
-}
-
 }  // namespace cuda
 
 template <>
@@ -207,8 +201,8 @@ struct runtime<cuda_context> {
   //! See host/background.hpp.
   class background {
    public:
-    template <class Loans, class Job>
-    void start(caller who, cuda_context const& ctx, Loans const&, Job const& job) const {
+    template <class Locks, class Job>
+    void start(caller who, cuda_context const& ctx, Locks const&, Job const& job) const {
       job(stream_.after(who, ctx));
     }
     void release(caller who, cuda_context const& work) const { released_.record(who, work); }

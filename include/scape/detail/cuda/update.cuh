@@ -4,13 +4,11 @@
 //! @file
 //! Applies an update rule to the owner's shard, on a stream. See host/update.hpp.
 
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
-#include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/replica.hpp>
 #include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/update.hpp>
@@ -51,7 +49,7 @@ struct lane_update {
         begin(w.begin),
         weights(window_at(job.weights, w.begin, w.length)) {}
 
-  //! Of all elements. Synchronize the warp before step().
+  //! Lets the rule observe all elements. Synchronize the warp before step().
   __device__ void observe(warp_window const& w) const {
     if constexpr (observing_rule<Rule>) {
       auto const gradient = window_at(job.gradient, w.begin, w.length);

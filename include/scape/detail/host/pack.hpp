@@ -12,10 +12,10 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/error_feedback.hpp>
 #include <scape/detail/message/message_set.hpp>
 #include <scape/detail/message/outliers.hpp>
 #include <scape/detail/message/replica.hpp>
+#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 
@@ -133,7 +133,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
   });
 }
 
-//! The same for an optimizer's residual that has the gradient already. It clips outliers.
+//! Packs an optimizer's residual that has the gradient already. It clips outliers.
 template <class T>
 void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
                    message_set const& messages, T* residual) {

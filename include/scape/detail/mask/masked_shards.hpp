@@ -8,16 +8,18 @@
 #include <cstdint>
 #include <numeric>
 #include <span>
-#include <string>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/backend.hpp>
+#include <scape/detail/base/scratch_lease.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/wire.hpp>
+#include <scape/workspace.hpp>
 
 namespace scape::detail {
 
-//! Whether element i is, by the bits of its shard; null if nothing is frozen.
+//! Whether element i is trained, by the bits of its shard; null if nothing is frozen.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE bool is_trained(mask_word const* trained,
                                                       std::int64_t i) noexcept {
   return trained == nullptr || (trained[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0;
@@ -50,9 +52,7 @@ struct masked_shards {
     return layout->begin(first + s) - layout->begin(first);
   }
   [[nodiscard]] std::int64_t length(int s) const noexcept { return layout->shard_size(first + s); }
-  [[nodiscard]] std::int64_t count(int s) const noexcept {
-    return counts[static_cast<std::size_t>(s)];
-  }
+  [[nodiscard]] std::int64_t count(int s) const noexcept { return counts[at(s)]; }
   //! Set bits before shard s; linear in s.
   [[nodiscard]] std::int64_t packed_begin(int s) const noexcept {
     return std::accumulate(counts.begin(), counts.begin() + s, std::int64_t{0});
@@ -63,13 +63,9 @@ struct masked_shards {
   }
   [[nodiscard]] masked_shards only(int s, int shards = 1) const noexcept {
     auto const windows = window_count(layout->max_shard_size());
-    return {layout,
-            first + s,
-            counts.subspan(static_cast<std::size_t>(s), static_cast<std::size_t>(shards)),
-            block(s),
-            trained_block(s),
-            skip,
-            prefix == nullptr ? nullptr : prefix + s * prefix_entries(windows)};
+    auto const* const sums = prefix == nullptr ? nullptr : prefix + s * prefix_entries(windows);
+    auto const some = counts.subspan(at(s), at(shards));
+    return {layout, first + s, some, block(s), trained_block(s), skip, sums};
   }
   [[nodiscard]] masked_shards unless(bool const* flag) const noexcept {
     auto result = *this;
@@ -133,7 +129,7 @@ SCAPE_NOINLINE inline void expect_plan(caller who, layout const& layout, send_pl
   expect_equal(who, "the plan's number of counts", std::ssize(plan.counts), layout.shards(),
                "make the plan with layout::plan or plan_from_mask");
   for (int p = 0; p < layout.shards(); ++p) {
-    auto const count = plan.counts[static_cast<std::size_t>(p)];
+    auto const count = plan.counts[at(p)];
     expect(count >= 0 && count <= layout.shard_size(p), who, [&] {
       return concat({"shard ", p, " has ", layout.shard_size(p),
                      " elements; the plan has a count of ", count});
@@ -153,6 +149,16 @@ inline void expect_global_mask(caller who, layout const& layout, std::span<mask_
   expect_plan(who, layout, plan);
   expect_global_mask(who, layout, mask);
   return {&layout, 0, plan.counts, mask.data()};
+}
+
+//! Checks the bits of `shards` and indexes them, in the context's scratch memory.
+template <class Context>
+[[nodiscard]] masked_shards indexed(caller who, Context const& ctx, masked_shards shards) {
+  scratch_lease::expect_free(who, ctx.scratch);
+  arena scratch(ctx.scratch, who);
+  mask_index<Context>::check(who, ctx, shards, scratch);
+  if (shards.prefix == nullptr) mask_index<Context>::build(who, ctx, shards, scratch);
+  return shards;
 }
 
 }  // namespace scape::detail

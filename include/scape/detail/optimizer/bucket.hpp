@@ -5,7 +5,6 @@
 //! A range of an optimizer's vector that is sharded over all ranks and travels on its own. Without
 //! options.buckets the whole vector is one.
 
-#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
@@ -32,8 +31,9 @@ struct bucket_in_flight {
   std::byte* own_changes = nullptr;
   message_set changes = no_messages;  //!< of all owners, once they are gathered
 
-  // The copies of a delayed step, packed.
-  void const* old_weights = nullptr;  //!< see update_job
+  // A delayed step writes no weight, and reads packed copies: see update_job.
+  bool writes_weights = true;
+  void const* old_weights = nullptr;
   struct listed {
     masked_shards shard = {};
     void const* residuals = nullptr;
@@ -58,7 +58,8 @@ struct bucket {
         begin(before == nullptr ? 0 : before->end()),
         owned_begin(before == nullptr ? 0
                                       : before->owned_begin + before->layout->shard_size(op.rank)),
-        words(2 * static_cast<std::size_t>(op.size)),
+        own_weights(first_weight + l.begin(op.rank)),
+        words(2 * at(op.size)),
         scaled(op, l, op.rank, storage),
         hints(storage.take<topk_hint>(std::ssize(l.groups(op.rank)))),
         densities(l, config),
@@ -72,7 +73,7 @@ struct bucket {
   }
 
   [[nodiscard]] std::int64_t end() const noexcept { return begin + layout->size(); }
-  //! From the start of the all-to-all until the end of the update.
+  //! The transfer exists from the start of the all-to-all until the end of the update.
   [[nodiscard]] transfer<C>& exchange() {
     return *sent;  // NOLINT(bugprone-unchecked-optional-access)
   }
@@ -85,12 +86,8 @@ struct bucket {
   [[nodiscard]] bucket_mask_word mask_copy(std::span<mask_word const> global,
                                            std::int64_t const* ranges, mask_word* to) const {
     auto const ranks = layout->shards();
-    return {global.data(),
-            std::ssize(global) / ranks,
-            ranges,
-            ranges + ranks,
-            to,
-            layout->words_per_shard()};
+    auto const stride = std::ssize(global) / ranks;
+    return {global.data(), stride, ranges, ranges + ranks, to, layout->words_per_shard()};
   }
 
   //! Continues at `call`.
@@ -99,9 +96,9 @@ struct bucket {
     runtime<context_type>::copy(op, hints.data(), none.data(), hints.size_bytes());
     densities.resume(call);
   }
-  //! After resume(), for each global mask that was under way, in the order of their use.
+  //! Takes each global mask that was under way, after resume() and in the order of their use.
   void adopt(std::span<mask_word const> loaded) {
-    std::vector<mask_word> mask(static_cast<std::size_t>(layout->mask_words()));
+    std::vector<mask_word> mask(at(layout->mask_words()));
     auto const copy = mask_copy(loaded, words.data(), mask.data());
     for (std::int64_t i = 0; i < std::ssize(mask); ++i) copy(i);
     densities.add_loaded(mask);
@@ -111,6 +108,7 @@ struct bucket {
   std::int64_t model_begin;  //!< of its elements in the weights
   std::int64_t begin;        //!< of the same in the residual
   std::int64_t owned_begin;  //!< of this rank's shard in the sharded state
+  std::int64_t own_weights;  //!< where that shard begins in the weights
   //! In each rank's block of a global mask: where its words begin, and then where they end.
   std::vector<std::int64_t> words;
 

@@ -12,7 +12,6 @@
 #include <cstdint>
 #include <list>
 #include <span>
-#include <string>
 #include <utility>
 #include <vector>
 
@@ -60,14 +59,12 @@ template <communicator C>
 progress halt(caller op, optimizer_state<C>& s, typename C::context_type const& ctx) {
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
   s.drain(op, ctx);
-  step_state now;
-  optimizer_state<C>::runtime::copy(op, &now, s.arrays.state, sizeof(now));
-  if (now.broken || s.order.next != step_phase::idle) s.order.next = step_phase::failed;
+  auto const now = s.read(s.arrays.state);
+  if (now.broken || !s.order.is_at(step_phase::idle)) s.order.fail();
   return {now.steps, now.skipped_steps};
 }
 
-//! After halt(). The result says that it has come as far as `reached`, and is valid until the next
-//! step.
+//! Returns a halted optimizer's state with the counters `reached`. It is valid until the next step.
 template <communicator C>
 [[nodiscard]] held_state interrupted_state(caller op, optimizer_state<C>& s, progress reached) {
   using runtime = typename optimizer_state<C>::runtime;
@@ -78,9 +75,8 @@ template <communicator C>
   held_state held(view_at(s, reached.steps, reached.skipped));
   held.view().header.version = interrupted_checkpoint_version;
   auto const& ring = s.masks.ring();
-  auto const slots = static_cast<std::size_t>(s.slots.size());
-  auto const block =
-      static_cast<std::size_t>(mask_words(std::ssize(s.arrays.m))) * sizeof(mask_word);
+  auto const slots = at(s.slots.size());
+  auto const block = at(mask_words(std::ssize(s.arrays.m))) * sizeof(mask_word);
   for (auto& section : held.view().sections) {
     if (section.kind != spread::masks) continue;
     auto const own = held.own(section, slots * block);

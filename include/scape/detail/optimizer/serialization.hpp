@@ -4,13 +4,9 @@
 //! @file
 //! Saves and loads an optimizer's state through streams. detail/checkpoint/ has the formats.
 
-#include <cstddef>
-#include <cstdint>
 #include <ostream>
 #include <span>
 #include <string>
-#include <utility>
-#include <vector>
 
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
@@ -31,8 +27,8 @@ template <communicator C>
   s.order.guarded([&] { s.masks.ring().wait_all(s.for_masks(ctx)); });
   auto const now = s.observe(ctx);
   auto view = view_at(s, now.steps, now.skipped_steps);
-  if (s.in_flight()) s.saved_flight = stored_flight_of(op, ctx, s, now.skipped);
-  if (auto& [kind, words] = s.in_flight() ? s.saved_flight : s.loaded.flight;
+  if (s.in_flight()) s.delay->saved = stored_flight_of(op, ctx, s, now.skipped);
+  if (auto& [kind, words] = s.in_flight() ? s.delay->saved : s.loaded.flight;
       kind != stored_flight::none) {
     view.sections.emplace_back(stored_flight::section_names[kind], spread::sharded,
                                std::span(words));
@@ -64,18 +60,18 @@ template <communicator C>
 template <communicator C>
 void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const op = s.who("sparse_optimizer::load");
-  s.order.next = step_phase::failed;  // until all of it is here
+  s.order.fail();  // until all of it is here
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
-  s.loaded = loaded_facts{loader.masks_hash(), header.whole_master_weights, loader.take_flight()};
-  s.next_loaded = next_loaded_changes<C>;
+  s.loaded = loaded_facts<C>{loader.masks_hash(), header.whole_master_weights, loader.take_flight(),
+                             next_loaded_changes<C>};
   s.origin = {};
   s.kept = nullptr;
-  s.order.next = step_phase::idle;
+  s.order.recover();
 }
 
-//! Once a load has succeeded.
+//! Warns after a successful load of states that a failed step has left.
 template <class Loader>
 void warn_if_interrupted(Loader const& loader) {
   if (loader.is_interrupted())

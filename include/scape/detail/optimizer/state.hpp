@@ -11,9 +11,7 @@
 #include <cstdint>
 #include <exception>
 #include <memory>
-#include <optional>
 #include <span>
-#include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -22,20 +20,16 @@
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
-#include <scape/detail/checkpoint/run.hpp>
-#include <scape/detail/collective/transfer_buffers.hpp>
-#include <scape/detail/comm/registration.hpp>
-#include <scape/detail/geometry/buckets.hpp>
-#include <scape/detail/host/mask_index.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/optimizer/arguments.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/delay_state.hpp>
-#include <scape/detail/optimizer/graph_slots.hpp>
 #include <scape/detail/optimizer/lineage.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>
 #include <scape/detail/optimizer/memory.hpp>
+#include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
 #include <scape/detail/optimizer/tensor_intake.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
@@ -43,40 +37,48 @@
 
 namespace scape::detail {
 
+struct checkpoint_runs;  // see checkpoint/listing.hpp
+struct kept_states;      // see regroup/regrouping.hpp
+template <communicator C>
+struct optimizer_state;
+
 //! What the step after load() needs to know.
+template <communicator C>
 struct loaded_facts {
   std::uint64_t masks_hash = 0;
   bool whole_master_weights = false;  //!< are in state_arrays::rest, until that step
   stored_flight flight = {};
-  std::int64_t delivered = 0;  //!< of its words
+  //! next_loaded_changes(), which only a program that loads has to compile.
+  std::span<indexed_value const> (*next_changes)(caller, typename C::context_type const&,
+                                                 optimizer_state<C>&) = nullptr;
+  std::int64_t delivered = 0;  //!< words of `flight`
 };
 
 template <communicator C>
-struct optimizer_state {
+struct optimizer_state : optimizer_shape {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
   static constexpr bool on_host = std::same_as<context_type, host_context>;
 
   [[nodiscard]] static std::size_t storage_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
-    auto const cut = layouts_of(l, config, within);
-    auto const owners = owners_of(cut);
-    auto const& sharded = owners ? *owners : l;
+    optimizer_shape const shape(l, config.options, within);
+    auto const& sharded = shape.sharded();
     workspace_size size;
     state_arrays::add_storage(size, sharded, config);
     mask_ring<C>::add_storage(size, sharded, config.options.lag);
     stored_arguments<context_type>::add_storage(size, l);
     mask_history<context_type>::add_storage(size, sharded, config);
-    tensor_tables<context_type>::add_storage(size, model_of(l, within));
-    for (auto const& b : buckets_of(l, cut)) bucket<C>::add_storage(size, b);
-    if (owners) tensor_intake<C>::add_storage(size, l, cut, *owners, config);
-    if (config.options.delay > 0) delay_state<C>::add_storage(size, l, buckets_of(l, cut), config);
+    tensor_tables<context_type>::add_storage(size, shape.model());
+    for (auto const& b : shape.bucket_layouts()) bucket<C>::add_storage(size, b);
+    if (config.options.buckets > 0) tensor_intake<C>::add_storage(size, shape, config);
+    if (config.options.delay > 0) delay_state<C>::add_storage(size, shape, config);
     return size.bytes();
   }
   [[nodiscard]] static std::size_t scratch_bytes(scape::layout const& l, step_config const& config,
                                                  state_placement const& within = {}) {
-    if (config.options.buckets > 0) return tensor_intake<C>::scratch_bytes(model_of(l, within));
     auto const& o = config.options;
+    if (o.buckets > 0) return tensor_intake<C>::scratch_bytes(within.model ? *within.model : l);
     return std::max({o.delay > 0 ? 0 : message_bytes<C>(l, o.format),
                      workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l)});
   }
@@ -94,30 +96,34 @@ struct optimizer_state {
     return config;
   }
 
+  //! `given` must be checked().
   optimizer_state(C& communicator, scape::layout&& parameters, step_config const& given,
                   state_placement const& within, arena storage, arena offloaded)
-      : comm(&communicator),
-        layout(std::move(parameters)),
-        placed(within),
-        config(checked(*comm, layout, given)),
+      : optimizer_shape(std::move(parameters), given.options, within),
+        comm(&communicator),
+        config(given),
+        needed_scratch(scratch_bytes(layout, config, within)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
         masks(*comm, sharded(), config.options.lag, storage),
         arguments(who(), layout, config.options.weight_decay, storage),
         history(sharded(), config, storage),
         tables(model(), storage),
-        buckets(make_buckets(storage)),
-        intake(owners
-                   ? std::make_unique<tensor_intake<C>>(who(), layout, bucket_layouts, *owners,
-                                                        buckets, config, arrays.residual, storage)
-                   : nullptr),
         spare(storage) {
+    buckets.reserve(where.runs.size());
+    for (auto const& l : bucket_layouts()) {
+      buckets.emplace_back(who(), l, config, buckets.empty() ? nullptr : &buckets.back(),
+                           where.runs[buckets.size()].begin, spare);
+    }
+    if (config.options.buckets > 0) {
+      intake =
+          std::make_unique<tensor_intake<C>>(who(), *this, buckets, config, arrays.residual, spare);
+    }
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");
     if (config.options.delay > 0) {
-      static_cast<void>(loan::of(who(), *comm));
-      delay = std::make_unique<delay_state<C>>(who(), layout, buckets_of(layout, bucket_layouts),
-                                               config, spare);
+      static_cast<void>(comm_lock::of(who(), *comm));
+      delay = std::make_unique<delay_state<C>>(who(), *this, config, spare);
     }
     if constexpr (seals_messages<C>) {  // its first use may page-lock memory
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
@@ -134,17 +140,13 @@ struct optimizer_state {
   }
   [[nodiscard]] int rank() const noexcept { return comm->rank(); }
   [[nodiscard]] int ranks() const noexcept { return comm->size(); }
-  //! For rounding_noise.
+  //! The rank in the whole job, which seeds rounding_noise.
   [[nodiscard]] int noise_rank() const noexcept { return where.part.file_of(rank()); }
   [[nodiscard]] sparse_optimizer_options const& options() const noexcept { return config.options; }
-  //! The layout of the weights and gradients of the whole job.
-  [[nodiscard]] scape::layout const& model() const noexcept { return model_of(layout, placed); }
-  //! The layout of the sharded state and of the masks.
-  [[nodiscard]] scape::layout const& sharded() const noexcept { return owners ? *owners : layout; }
-  //! Of an element of the optimizer's vector.
+  //! The bucket that has an element of the optimizer's vector.
   [[nodiscard]] std::size_t bucket_of(std::int64_t element) const noexcept {
     auto const found = std::ranges::upper_bound(buckets, element, {}, &bucket<C>::end);
-    return static_cast<std::size_t>(found - buckets.begin());
+    return at(found - buckets.begin());
   }
   //! Where this rank's shard of a bucket's residual is for the context's work from now on.
   [[nodiscard]] residual_pointer own_residual(caller op, context_type const& ctx, std::size_t b) {
@@ -152,10 +154,9 @@ struct optimizer_state {
     auto const all = intake ? intake->residual.of(op, ctx, b) : arrays.residual;
     return all + buckets[b].layout->begin(rank());
   }
-  //! For adding a skipped step's sums there. A tensor's gradients have the draws from 0 on.
+  //! The noise with which a skipped step's sums are added there. Gradients have the draws from 0.
   [[nodiscard]] rounding_noise noise_of_skip(std::size_t b) const noexcept {
-    return {arrays.state, noise_rank(), -2,
-            buckets[b].model_begin + buckets[b].layout->begin(rank())};
+    return {arrays.state, noise_rank(), -2, buckets[b].own_weights};
   }
   //! A rank's bytes in a collective that all buckets share.
   [[nodiscard]] std::int64_t joint_block() {
@@ -175,29 +176,35 @@ struct optimizer_state {
     return delay && slots.calls() >= config.delay_start();
   }
   [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
-  [[nodiscard]] bool has_failed() const noexcept { return order.next == step_phase::failed; }
-  //! See delay_state::front.
-  [[nodiscard]] step_state* front() const noexcept { return delay ? delay->front : arrays.state; }
-  //! From the first add_gradient() until the update.
+  [[nodiscard]] bool has_failed() const noexcept { return order.is_at(step_phase::failed); }
+  //! See delay_state::trainer_state.
+  [[nodiscard]] step_state* trainer_state() const noexcept {
+    return delay ? delay->trainer_state : arrays.state;
+  }
+  //! Whether add_gradient() has begun a step whose update has not run.
   [[nodiscard]] bool within_step() const noexcept {
-    return intake && (order.next == step_phase::accumulate || order.next == step_phase::update);
+    return intake && (order.is_at(step_phase::accumulate) || order.is_at(step_phase::update));
   }
   //! Whether a step is counted after its top-k. Counting it before the update saves a launch.
   [[nodiscard]] bool counts_last() const noexcept {
     return !intake && (on_host || config.counts_step_last);
   }
-  [[nodiscard]] double norm_bound(step_config const& with) const {
-    return with.own_norm_bound(model()) / placed.part.count;
+  [[nodiscard]] bool needs_own_norm() const {
+    return options().skip_nonfinite || own_norm_bound != 0;
   }
-  //! Takes that of `changed`. A step in flight keeps its own.
+  [[nodiscard]] double norm_bound(step_config const& with) const {
+    return with.own_norm_bound(model()) / where.part.count;
+  }
+  //! Adopts the max_norm of `changed`. A step in flight keeps the old one.
   void set_max_norm(step_config const& changed) {
     own_norm_bound = norm_bound(changed);
-    next_max_norm = changed.options.max_norm;
+    if (delay) delay->next_max_norm = changed.options.max_norm;
     if (!in_flight()) config = changed;
   }
   void end_flight() noexcept {
     delay->in_flight = false;
-    config.options.max_norm = next_max_norm;
+    delay->saved = {};
+    config.options.max_norm = delay->next_max_norm;
   }
   [[nodiscard]] bool settled() const noexcept {
     return !delay && slots.started() && buckets[0].densities.settled(slots.calls());
@@ -223,7 +230,7 @@ struct optimizer_state {
                  : "a captured step needs steps before it until settled() is true, and then "
                    "synchronize()");
   }
-  //! For what has the trainer act between a step's exchange and its update.
+  //! Guards the calls that let the trainer act between a step's exchange and its update.
   void expect_no_delay(caller op) const {
     expect(!delay, op,
            "with delay the update runs beside the trainer; call step() or finish_step()");
@@ -231,7 +238,7 @@ struct optimizer_state {
 
   //! Throws argument_error unless the next step can still become a flush, or cease to be one.
   void expect_flush_settable(caller op, bool wanted) const {
-    expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.next == step_phase::idle,
+    expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.is_at(step_phase::idle),
            op, "flush has changed within a step; set it before the step's first gradient");
   }
   void set_flush(bool wanted) {
@@ -252,7 +259,7 @@ struct optimizer_state {
     fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     if (delay) {
-      runtime::copy(op, delay->front, &fresh, sizeof(fresh));
+      runtime::copy(op, delay->trainer_state, &fresh, sizeof(fresh));
       end_flight();
       report = {};
       report.step = -1;
@@ -262,7 +269,7 @@ struct optimizer_state {
     history.clear(op);
     if (intake) intake->resume(op, fresh.scalars);
   }
-  //! After resume(): `under_way` has the global masks, by slot, on the host.
+  //! Takes the global masks of a checkpoint, by slot and on the host, after resume().
   void adopt_masks(caller op, std::span<mask_word const> under_way) {
     masks.adopt(op, slots.calls(), under_way, [&](std::span<mask_word const> mask) {
       for (auto& b : buckets) b.adopt(mask);
@@ -283,9 +290,9 @@ struct optimizer_state {
       b.sent.reset();
     }
     // Within a step the masks take the memory of its messages.
-    if (!masks.ring().drain(for_masks(ctx), *comm) || order.next == step_phase::update ||
+    if (!masks.ring().drain(for_masks(ctx), *comm) || order.is_at(step_phase::update) ||
         within_step())
-      order.next = step_phase::failed;
+      order.fail();
   }
   //! On CUDA it tells of the steps that the device has finished so far.
   SCAPE_NOINLINE void warn_of_skips() {
@@ -323,7 +330,7 @@ struct optimizer_state {
   }
   void synchronize(context_type const& ctx) {
     join(ctx);
-    bool const has_messages = order.next == step_phase::update || (intake && intake->has_sent());
+    bool const has_messages = order.is_at(step_phase::update) || (intake && intake->has_sent());
     if (!has_messages && masks.ring().in_flight()) {  // which lie where masks are decoded
       expect_scratch(who(), ctx.scratch.size(), needed_scratch);
       order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
@@ -339,7 +346,7 @@ struct optimizer_state {
     } catch (argument_error const&) {
       throw;
     } catch (error const&) {
-      order.next = step_phase::failed;
+      order.fail();
       throw;
     }
   }
@@ -349,30 +356,24 @@ struct optimizer_state {
     join(ctx);
     finish(ctx);
     warn_of_skips();
-    step_state result;
-    runtime::copy(who(), &result, arrays.state, sizeof(result));
-    return result;
+    return read(arrays.state);
   }
-  //! Likewise of the last step that was delivered. It does not wait for one in flight.
+  //! The state of the last step that was delivered. It does not wait for one in flight.
   [[nodiscard]] step_state observe_delivered(context_type const& ctx) {
     if (!in_flight()) return observe(ctx);
     finish(ctx);
+    return read(delay->trainer_state);
+  }
+  [[nodiscard]] step_state read(step_state const* in_context) const {
     step_state result;
-    runtime::copy(who(), &result, delay->front, sizeof(result));
+    runtime::copy(who(), &result, in_context, sizeof(result));
     return result;
   }
 
-  // What it was made with.
   C* comm;
-  scape::layout layout;
-  state_placement placed;
   step_config config;
-  std::vector<scape::layout> bucket_layouts = layouts_of(layout, config, placed);
-  std::optional<scape::layout> owners = owners_of(bucket_layouts);
-  geometry where = geometry_of(model(), placed.part, buckets_of(layout, bucket_layouts));
-  std::size_t needed_scratch = scratch_bytes(layout, config, placed);
+  std::size_t needed_scratch;
   double own_norm_bound = norm_bound(config);
-  float next_max_norm = config.options.max_norm;
   bool lossy = config.is_lossy(model());
 
   // In the caller's storage.
@@ -383,56 +384,24 @@ struct optimizer_state {
   tensor_tables<context_type> tables;
   std::vector<bucket<C>> buckets;
   std::unique_ptr<tensor_intake<C>> intake;  //!< null without options.buckets
-  arena spare;
+  arena spare;                               //!< the storage that is left
 
-  // Where the training stands.
+  // What the step keeps.
   graph_slots slots{lagged_mask_allgather<C>::slots(config.options.lag)};
   step_order order;
-  step_report running, report;  //!< of the step that has begun, and of the last one
-  loaded_facts loaded;
-  //! next_loaded_changes(), which only a program that loads has to compile.
-  std::span<indexed_value const> (*next_loaded)(caller, context_type const&,
-                                                optimizer_state&) = nullptr;
-  stored_flight saved_flight;  //!< for the last state_view
-  double flag_wait_ms = 0;     //!< a running mean: see whole_gradient::check()
-  checkpoint_runs runs;
-  lineage origin;
-  std::shared_ptr<void> kept;      //!< by a regrouping that has failed
+  step_report running, report;     //!< of the step that has begun, and of the last one
+  double flag_wait_ms = 0;         //!< a running mean: see whole_gradient::check()
   typename runtime::notice skips;  //!< see step_state::notice
+
+  // What checkpoints and regroup() keep with the optimizer.
+  loaded_facts<C> loaded;
+  std::shared_ptr<checkpoint_runs> runs;
+  lineage origin;
+  std::shared_ptr<kept_states> kept;
 
   typename runtime::beside comm_stream;  //!< for collectives beside the step's kernels
   //! Null without options.delay. It is last, since its step uses the members above until it ends.
   std::unique_ptr<delay_state<C>> delay;
-
- private:
-  static scape::layout const& model_of(scape::layout const& l, state_placement const& within) {
-    return *(within.model == nullptr ? &l : within.model);
-  }
-  //! None without options.buckets.
-  SCAPE_NOINLINE static std::vector<scape::layout> layouts_of(scape::layout const& l,
-                                                              step_config const& config,
-                                                              state_placement const& within) {
-    auto const& o = config.options;
-    if (o.buckets == 0) return {};
-    return detail::bucket_layouts(model_of(l, within), within, o.buckets, o.density);
-  }
-  static std::span<scape::layout const> buckets_of(scape::layout const& l,
-                                                   std::span<scape::layout const> cut) noexcept {
-    return cut.empty() ? std::span(&l, 1) : cut;
-  }
-  SCAPE_COLD std::vector<bucket<C>> make_buckets(arena& storage) const {
-    std::vector<bucket<C>> result;
-    result.reserve(where.runs.size());
-    for (auto const& l : buckets_of(layout, bucket_layouts)) {
-      result.emplace_back(who(), l, config, result.empty() ? nullptr : &result.back(),
-                          where.runs[result.size()].begin, storage);
-    }
-    return result;
-  }
-  SCAPE_NOINLINE static std::optional<scape::layout> owners_of(
-      std::span<scape::layout const> layouts) {
-    return layouts.empty() ? std::nullopt : std::optional(owners_layout(layouts));
-  }
 };
 
 }  // namespace scape::detail

@@ -4,13 +4,12 @@
 //! @file
 //! single_buffer_moment_rebuild, written once for host and CUDA.
 
-#include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <span>
 
 #include <scape/detail/host/update.hpp>
-#include <scape/detail/mask/indexed.hpp>
+#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/rebuild_schedule.hpp>
 

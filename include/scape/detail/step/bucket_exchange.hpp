@@ -4,7 +4,6 @@
 //! @file
 //! The exchange of buckets whose gradients are in the residual already: see by_tensor.hpp.
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -45,25 +44,14 @@ struct bucket_exchange {
     group.free = group.free.subspan(own);
     send_in_group(number, beside);
   }
-  //! A delayed step sends all buckets at once. Afterwards the next gradient may be added, if the
-  //! step has its copies; `gradients_wait` says that none will be before the step ends.
-  template <class Rule>
-  void send_delayed(bool gradients_wait) const {
-    phase<context_type> const sending("scape::reduce_scatter",
-                                      s.running.milliseconds.reduce_scatter);
-    if (!s.delay->has_copies) {
-      for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
-      return;
-    }
-    auto const block = s.joint_block(), bytes = (s.ranks() - 1) * block;
-    s.intake->group = {0,
-                       s.buckets.size() - 1,
-                       block,
-                       0,
-                       s.delay->blocks.first(at(bytes)),
-                       s.delay->template take<std::byte>(op, bytes)};
+  //! Packs and sends all buckets, which are prepared, in an all-to-all each.
+  void send_each() const {
+    for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
+  }
+  //! Packs them into `out` and starts one all-to-all. `in` has a joint_block() for each peer.
+  void send_together(std::span<std::byte> out, std::span<std::byte> in) const {
+    s.intake->group = {0, s.buckets.size() - 1, s.joint_block(), 0, out.first(in.size()), in};
     for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, true);
-    if (!gradients_wait) make_shortlists<Rule>(op, ctx, s);
   }
 
   //! On the host, sums what has arrived. Threads and MPI also move data only within calls.
@@ -71,6 +59,7 @@ struct bucket_exchange {
     if constexpr (optimizer_state<C>::on_host &&
                   requires(typename C::handle_type & handle) { handle.ready(ctx); }) {
       auto& in = *s.intake;
+      if (!in.has_sent()) return;
       auto const unstarted = in.unsent > in.group.first ? in.group.last + 1 : in.unsent;
       for (auto number = in.unsummed; number > unstarted; --number) {
         auto& b = s.buckets[number - 1];
@@ -80,8 +69,8 @@ struct bucket_exchange {
       }
     }
   }
-  //! Once all is sent. Returns the sums that give the squared norm of the mean gradient and count
-  //! the ranks that have set `dropped`.
+  //! Waits for all buckets. Returns the sums that give the squared norm of the mean gradient and
+  //! count the ranks that have set `dropped`.
   [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
     return gather_norm_and_skip(op, ctx, s, s.intake->squares, dropped, [&] {
       while (s.intake->unsummed > 0) sum_next();
@@ -92,7 +81,7 @@ struct bucket_exchange {
   void take_back_if_skipped() const {
     for (auto const& b : s.buckets) change_ages(op, ctx, s, b, -1, &s.arrays.state->stands);
   }
-  //! And the owner keeps the sums that it has received in its residual. Where every step sends
+  //! In a skipped step the owner adds the received sums to its residual. Where every step sends
   //! everything they are dropped, as in dense training.
   void keep_sums_if_skipped() const {
     for (std::size_t number = 0; s.lossy && number < s.buckets.size(); ++number) {
@@ -105,7 +94,7 @@ struct bucket_exchange {
       });
     }
   }
-  //! For select.hpp.
+  //! The scores for select_mask().
   template <class Rule>
   [[nodiscard]] auto scores() const {
     return [this](bucket<C> const& b, selection& wanted, auto const& f) {
@@ -119,8 +108,6 @@ struct bucket_exchange {
   }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
     auto& b = s.buckets[number];
     auto const& own = s.intake->memory[number];

@@ -19,7 +19,7 @@
 #include <utility>
 
 #include <scape/detail/base/phase.hpp>
-#include <scape/detail/step/adder.hpp>
+#include <scape/detail/step/accumulate.hpp>
 #include <scape/detail/step/agreement.hpp>
 #include <scape/detail/step/bucket_exchange.hpp>
 #include <scape/detail/step/select.hpp>
@@ -38,7 +38,7 @@ inline parameter_span const& expect_tensor(caller op, layout const& model, std::
     return "tensor " + std::to_string(tensor) + " is not one of the layout's " +
            std::to_string(model.spans().size());
   });
-  return model.spans()[static_cast<std::size_t>(tensor)];
+  return model.spans()[at(tensor)];
 }
 
 template <communicator C, class Topology>
@@ -57,7 +57,7 @@ class by_tensor {
     tensor_gradient<T> const one{tensor, gradient};
     add(std::span(&one, 1), last);
   }
-  //! For distinct tensors, in any order.
+  //! Adds the gradients of distinct tensors, in any order.
   template <class T>
   void add(std::span<tensor_gradient<T> const> gradients, bool last) const {
     expect_open();
@@ -66,7 +66,7 @@ class by_tensor {
     within_step([&] {
       gradient_adder<C, T> adder(op_, ctx_, s_, in_.milliseconds.check);
       for (auto const& g : gradients) {
-        add_tensor(adder, at(g.tensor), g.values);
+        adder.add_tensor(topology_, at(g.tensor), g.values);
         if (!last) continue;
         complete(at(g.tensor));
         if (!can_send()) continue;
@@ -74,7 +74,7 @@ class by_tensor {
         send_what_is_complete();
       }
       adder.flush();
-      if (last) make_progress();
+      if (last) buckets(ctx_).make_progress();
     });
   }
   //! The tensors from this one on have had their last gradient. It may be their number.
@@ -86,7 +86,7 @@ class by_tensor {
         if (in_.added[t] != in_.complete) complete(t);
       }
       send_what_is_complete();
-      if (polls) make_progress();
+      if (polls) buckets(ctx_).make_progress();
     });
   }
 
@@ -111,8 +111,7 @@ class by_tensor {
   [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const {
     return {op_, work, s_};
   }
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-  //! Has the tensors whose gradients the caller hands over.
+  //! The layout of the tensors whose gradients the caller hands over.
   [[nodiscard]] layout const& model() const noexcept { return topology_.model(s_); }
 
   void expect_gradient(std::int64_t tensor, std::int64_t length) const {
@@ -129,13 +128,13 @@ class by_tensor {
            [&] { return "tensor '" + span.name + "' is listed twice; add one gradient per call"; });
   }
   void expect_open() const {
-    if (s_.order.next != step_phase::accumulate) return s_.expect_ready(op_, ctx_);
+    if (!s_.order.is_at(step_phase::accumulate)) return s_.expect_ready(op_, ctx_);
     expect_scratch(op_, ctx_.scratch.size(), s_.needed_scratch);
   }
   //! Begins the step unless it has begun, and calls f.
   template <class F>
   void within_step(F const& f) const {
-    if (std::exchange(s_.order.next, step_phase::failed) == step_phase::idle) {
+    if (s_.order.begin_adding()) {
       // The last step's top-k reads the residual, or a copy of it.
       s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
       std::ranges::fill(in_.added, 0);
@@ -145,21 +144,9 @@ class by_tensor {
       in_.residual.begin_step(op_, ctx_);
     }
     f();
-    s_.order.next = step_phase::accumulate;
+    s_.order.end_adding();
   }
 
-  template <class T>
-  void add_tensor(gradient_adder<C, T>& adder, std::size_t tensor,
-                  std::span<T const> gradient) const {
-    auto const& span = model().spans()[tensor];
-    if (gradient.empty() || span.policy == span_policy::frozen) return;
-    auto const draw = in_.added[tensor]++;
-    if constexpr (Topology::is_flat) {
-      adder.add_to_residual(gradient, span.offset, draw);
-    } else {
-      topology_.add(adder, tensor, gradient, draw);
-    }
-  }
   void complete(std::size_t tensor) const {
     if (std::exchange(in_.added[tensor], in_.complete) == 0) topology_.add_zeros(op_, ctx_, tensor);
   }
@@ -190,13 +177,13 @@ class by_tensor {
       if (!s_.delays() && !in_.has_sent() && in_.unreduced == topology_.batches()) wait_for_mask();
       timed const sending("scape::reduce_scatter", in_.milliseconds.reduce_scatter);
       if constexpr (Topology::is_flat) {
-        send(ctx_, --in_.unsent);
+        buckets(ctx_).send(--in_.unsent, true);
       } else {
         send_batch(--in_.unreduced);
       }
     }
   }
-  //! Where the levels take turns, one's collective ends before the other's starts.
+  //! Averages a batch within the node, adds the mean to the residual, and sends complete buckets.
   void send_batch(std::size_t number) const {
     auto const work = Topology::takes_turns ? in_.side_stream.after(op_, ctx_) : ctx_;
     if (Topology::takes_turns && in_.has_sent()) {
@@ -213,7 +200,8 @@ class by_tensor {
       }
       adder.flush();
     });
-    while (can_send_from(batch.part_begin)) send(work, --in_.unsent);
+    while (can_send_from(batch.part_begin))
+      buckets(work).send(--in_.unsent, !Topology::takes_turns);
   }
 
   void wait_for_mask() const {
@@ -225,12 +213,6 @@ class by_tensor {
     if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
     complete_mask(op_, ctx_, s_);
     if (Topology::takes_turns) s_.masks.ring().wait_for_transfers(ctx_);  // of later steps
-  }
-  void send(context_type const& work, std::size_t number) const {
-    buckets(work).send(number, !Topology::takes_turns);
-  }
-  void make_progress() const {
-    if (in_.has_sent()) buckets(ctx_).make_progress();
   }
 
   caller op_;

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/comm/scattered_exchange.hpp>
+#include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/geometry/node_cut.hpp>
 #include <scape/detail/host/runtime.hpp>
@@ -60,9 +60,8 @@ class node_collectives {
         norms_(storage.take<part_norm>(size() * norm_stride)),
         seals_(storage.take<seal>(seal_count(size()))),
         tails_(storage.take<float>(tails_length(size()))),
-        sums_{storage.take<std::byte>(static_cast<std::int64_t>(sums.bytes(n))).data(),
-              sums.is_float},
-        staging_(storage.take<std::byte>(static_cast<std::int64_t>(staging))),
+        sums_{take_bytes(storage, sums.bytes(n)).data(), sums.is_float},
+        staging_(take_bytes(storage, staging)),
         send_(at(size())),
         recv_(send_),
         send_blocks_(send_.size()),
@@ -81,7 +80,7 @@ class node_collectives {
   //! The next all_gather() continues the last one.
   void continue_gather() { hints<C>::continue_operation(*comm_); }
 
-  [[nodiscard]] loan* lender(caller op) const { return loan::of(op, *comm_); }
+  [[nodiscard]] comm_lock* lock(caller op) const { return comm_lock::of(op, *comm_); }
 
   //! Where this rank's gradients add up: one vector, which takes the place of the trainer's.
   [[nodiscard]] residual_pointer sums() const noexcept { return sums_; }
@@ -89,7 +88,7 @@ class node_collectives {
     return sums_ + batch.begin;
   }
   static void release(std::size_t) noexcept {}
-  //! For a batch's mean, and for rows of a table: its own memory, or else the scratch memory.
+  //! A batch's mean and the rows of a table take the node's memory, or else the scratch memory.
   [[nodiscard]] std::span<std::byte> staging(context_type const& ctx, std::size_t) const noexcept {
     return staging_.empty() ? ctx.scratch : staging_;
   }
@@ -183,14 +182,13 @@ class node_collectives {
   static std::int64_t seal_count(std::int64_t ranks) noexcept {
     return checks_arrival ? 2 * ranks : 0;
   }
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
-  //! For a node_parts::tail() of each rank.
+  //! The floats that hold a node_parts::tail() of each rank.
   static std::int64_t tails_length(int ranks) noexcept {
     return node_parts::alignment * ranks * ranks;
   }
 
-  //! From each peer. Together they take at most a byte per parameter, and on the host fit a cache.
+  //! All peers' chunks together take at most a byte per parameter, and on the host fit a cache.
   //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 3 all-gathers, that is no
   //! more operations than nccl_communicator lets the host run ahead.
   static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
@@ -238,7 +236,7 @@ class node_collectives {
     });
   }
 
-  //! With 16-byte loads where the gradient is aligned for them.
+  //! Averages a chunk, with 16-byte loads where the gradient is aligned for them.
   template <class T>
   void average(caller who, context_type const& ctx, std::span<T const> own, T const* inbox,
                std::int64_t stride, float* mean) const {

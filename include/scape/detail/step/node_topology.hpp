@@ -54,14 +54,14 @@ class node_topology {
   [[nodiscard]] std::size_t batches() const noexcept { return cut_.batches.size(); }
   [[nodiscard]] node_batch const& batch(std::size_t b) const noexcept { return cut_.batches[b]; }
   [[nodiscard]] int draw() const noexcept { return cut_.draw; }
-  //! Of an element of the model, where each bucket is a batch.
+  //! The bucket that has an element of the model, where each bucket is a batch.
   [[nodiscard]] std::size_t bucket_of(auto const&, std::int64_t element) const noexcept {
     auto const after = std::ranges::upper_bound(cut_.batches, element, {}, &node_batch::begin);
     return at(after - cut_.batches.begin() - 1);
   }
 
-  //! For a delayed step, whose thread adds up the norms.
-  [[nodiscard]] loan* node_loan(caller op) { return node_.lender(op); }
+  //! A delayed step's thread holds this lock, since it adds up the node's norms.
+  [[nodiscard]] comm_lock* node_lock(caller op) { return node_.lock(op); }
 
   // Before the exchange.
 
@@ -97,7 +97,7 @@ class node_topology {
       adder.add(terms, sums, draw, model_->spans()[tensor].offset + run.offset, draw == 0);
     }
   }
-  //! For a tensor without a gradient in this step.
+  //! Clears the node's sums of a tensor without a gradient in this step.
   void add_zeros(caller op, context_type const& ctx, std::size_t tensor) {
     if (model_->spans()[tensor].policy == span_policy::frozen) return;
     for (auto const& run : cut_.runs[tensor]) {
@@ -120,15 +120,11 @@ class node_topology {
     node_.release(b);
   }
 
-  // In the decision. These run `sum`, which is over the nodes, and add up the node's parts.
-
-  //! Gives all parts one skip decision, and one clip factor for a spike in the node's gradient.
-  [[nodiscard]] add_terms sum_checks(caller op, context_type const& ctx, auto& s, add_terms sum) {
-    return add_up(op, ctx, sum, share_check{s.arrays.state, s.own_norm_bound});
-  }
-  //! Gives all parts the norm of the whole mean gradient, and one skip decision.
-  [[nodiscard]] add_terms sum_norms(caller op, context_type const& ctx, auto& s, add_terms sum) {
-    return add_up(op, ctx, sum, share_norm{s.arrays.state});
+  //! Runs `sum`, which is over the nodes, and adds up a share_check or share_norm within the node.
+  [[nodiscard]] add_terms add_up(caller op, context_type const& ctx, add_terms sum, auto share) {
+    if (sum.total != nullptr) runtime::run(op, ctx, sum);
+    node_.all_reduce(op, ctx, share);
+    return {};
   }
 
   // After the update.
@@ -160,6 +156,9 @@ class node_topology {
       });
     }
   }
+  void all_gather(caller op, context_type const& ctx, auto weights) {
+    for (std::size_t b = 0; b < batches(); ++b) all_gather(op, ctx, b, weights);
+  }
 
   //! Compares all ranks of the job, and gives them one id; those of one part are only one of each
   //! node.
@@ -170,8 +169,6 @@ class node_topology {
   }
 
  private:
-  static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
-
   template <class Mean>
   static std::size_t mean_bytes(node_parts const& parts) {
     workspace_size size;
@@ -186,12 +183,6 @@ class node_topology {
 
   residual_pointer sums_of(node_run const& run) {
     return node_.sums(run.batch, batch(run.batch)) + (run.position - batch(run.batch).begin);
-  }
-  template <class Share>
-  add_terms add_up(caller op, context_type const& ctx, add_terms const& sum, Share const& share) {
-    if (sum.total != nullptr) runtime::run(op, ctx, sum);
-    node_.all_reduce(op, ctx, share);
-    return {};
   }
 
   //! A table of tensors travels through Node::rows(), as many columns of every part at a time as

@@ -4,7 +4,7 @@
 //! @file
 //! The optimizer's step, for flat and hierarchical jobs, on the host and on CUDA:
 //!
-//!     accumulate   the gradient's norm; residual += gradient    whole_gradient.hpp, by_tensor.hpp
+//!     accumulate   the gradient's norm; residual += gradient                       accumulate.hpp
 //!     exchange     per bucket: pack, all-to-all, norm of the sums                     exchange.hpp
 //!     decide       all-gather of norm and skip flag; the clip factor                    decide.hpp
 //!     update       per bucket: the rule on the shard                                    update.hpp
@@ -12,8 +12,8 @@
 //!     apply        every rank adds them to its weights                                  update.hpp
 //!     select       top-k per bucket; one all-gather of a later step's mask              select.hpp
 //!
-//! It has two front ends, which differ in how they accumulate: run() takes the whole gradient, and
-//! tensors().add() one tensor at a time. A topology adds the dense collectives within a node:
+//! It has two front ends: run() takes the whole gradient (whole_gradient.hpp), and tensors().add()
+//! one tensor at a time (by_tensor.hpp). A topology adds the dense collectives within a node:
 //! before accumulate, in decide and after apply. That of a flat job does nothing.
 //!
 //! With options.delay the phases are the same, and the call ends earlier. It applies the last
@@ -24,7 +24,6 @@
 //! the rule. On CUDA every line enqueues work, and none waits for it in a steady step. Weights and
 //! gradient arrive as a std::span or a tensor_list, and the passes take their data().
 
-#include <cstddef>
 #include <cstdint>
 
 #include <scape/detail/base/phase.hpp>
@@ -35,6 +34,7 @@
 #include <scape/detail/step/decide.hpp>
 #include <scape/detail/step/delay.hpp>
 #include <scape/detail/step/flat_topology.hpp>
+#include <scape/detail/step/node_mean.hpp>
 #include <scape/detail/step/select.hpp>
 #include <scape/detail/step/update.hpp>
 #include <scape/detail/step/whole_gradient.hpp>
@@ -66,10 +66,7 @@ struct optimizer_step {
     auto step = *this;  // the node's mean takes some of its scratch memory
     auto const mean = step.mean_in_node(gradient);
     auto const nonfinite = step.check(mean, Topology::is_flat);
-    if (s.delays()) {
-      step.hand_over(weights, mean, nonfinite);
-      return run_beside<false>(whole(mean), weights, mean.data());
-    }
+    if (s.delays()) return run_beside(step.hand_over(weights, mean, nonfinite), weights);
     auto const norm = step.exchange(mean, nonfinite);
     return step.finish(weights, mean, norm, do_nothing{});
   }
@@ -87,10 +84,12 @@ struct optimizer_step {
   template <class Gradient>
   [[nodiscard]] add_terms check(Gradient const& gradient, bool may_send) const {
     abandon_on_failure const guard{s};
-    auto const front = whole(gradient);
-    auto nonfinite = front.check(may_send);
-    if (front.needs_norm()) nonfinite = topology.sum_checks(op, ctx, s, nonfinite);
-    s.order.next = step_phase::exchange;
+    if (auto* const divisor = &s.arrays.state->divisor; s.delay)
+      runtime::enqueue_copy(op, ctx, divisor, &s.trainer_state()->divisor, sizeof(float));
+    auto nonfinite = whole(gradient).check(!s.delays(), may_send);
+    share_check const share{s.arrays.state, s.own_norm_bound};
+    if (s.needs_own_norm()) nonfinite = topology.add_up(op, ctx, nonfinite, share);
+    s.order.end_check();
     return nonfinite;
   }
   //! Returns the sum that gives the squared norm of the mean gradient.
@@ -99,8 +98,8 @@ struct optimizer_step {
     s.order.begin(op, step_phase::exchange);
     abandon_on_failure const guard{s};
     auto norm = whole(gradient).exchange(nonfinite);
-    if (s.options().max_norm > 0) norm = topology.sum_norms(op, ctx, s, norm);
-    s.order.next = step_phase::update;
+    if (s.options().max_norm > 0) norm = topology.add_up(op, ctx, norm, share_norm{s.arrays.state});
+    s.order.end_exchange();
     return norm;
   }
   template <class Weights, class Gradient, class Then>
@@ -108,13 +107,13 @@ struct optimizer_step {
                             Then const& after_weights) const {
     s.order.begin(op, step_phase::update);
     abandon_on_failure const guard{s};
-    decide(op, ctx, s, norm);
+    decide(op, ctx, s, norm, false);
     update_of(ctx, weights.data(), gradient.data(), s.arguments.stored().data()).in_turn(topology);
     after_weights();
     s.report = end_transfers(s);
-    auto const front = whole(gradient);
+    auto const sent = whole(gradient);
     return select(ctx,
-                  [&](context_type const& work) { send_next_mask(op, work, s, front.scores()); });
+                  [&](context_type const& work) { send_next_mask(op, work, s, sent.scores()); });
   }
 
   // The second front end: add_gradient(), then finish_step() or its three parts.
@@ -125,10 +124,7 @@ struct optimizer_step {
   template <class Weights>
   step_report const& finish(Weights const& weights) const {
     expect_weights(weights);
-    if (s.delays()) {
-      hand_over(weights);
-      return run_beside<true>(buckets(ctx), weights, read_only(weights.data()));
-    }
+    if (s.delays()) return run_beside(hand_over(weights), weights);
     exchange();
     update(weights);
     return select(true);
@@ -138,17 +134,17 @@ struct optimizer_step {
   void exchange() const {
     tensors().finish();
     auto const sums = buckets(ctx).finish_exchanges(&s.intake->scalars->nonfinite);
-    add_now(s, ctx, topology.sum_norms(op, ctx, s, sums));
-    s.order.next = step_phase::update;
+    add_now(s, ctx, topology.add_up(op, ctx, sums, share_norm{s.arrays.state}));
+    s.order.end_exchange();
   }
   template <class Weights>
   void update(Weights const& weights) const {
     expect_weights(weights);
     auto& in = *s.intake;
     s.order.begin(op, step_phase::update);
-    meet_weights(weights);
-    deliver_loaded(op, ctx, s, weights.data());
-    decide(op, ctx, s, {});
+    check_weights(weights);
+    apply_loaded_changes(op, ctx, s, weights.data());
+    decide(op, ctx, s, {}, true);
 
     in.marked = s.options().overlap_forward && !runtime::is_capturing(op, ctx);
     auto const* groups = s.arguments.stored().data();
@@ -163,11 +159,11 @@ struct optimizer_step {
     by_bucket ? changes.in_turn(topology) : changes.together(topology, blocks);
     in.unsent = s.buckets.size();
     s.report = end_transfers(s);
-    s.order.next = step_phase::select;
+    s.order.end_update();
   }
   //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `beside`.
   step_report const& select(bool beside) const {
-    if (s.order.next != step_phase::select) return s.report;
+    if (!s.order.is_at(step_phase::select)) return s.report;
     s.order.begin(op, step_phase::select);
     beside = beside && !runtime::is_capturing(op, ctx);
     return select(beside ? s.intake->side_stream.after(op, ctx) : ctx, [&](auto const& work) {
@@ -178,56 +174,25 @@ struct optimizer_step {
     });
   }
 
-  // A delayed step of either front end: hand_over(), and beside the trainer the three that take a
-  // Sender, which is a whole_gradient or a bucket_exchange. The next step calls deliver().
+  // With a delay, either front end ends in hand_over(), which returns the delayed_step that is left
+  // to run. The next step calls deliver().
 
   template <class Weights, class Gradient>
-  void hand_over(Weights const& weights, Gradient const& gradient,
-                 add_terms const& nonfinite) const {
+  [[nodiscard]] auto hand_over(Weights const& weights, Gradient const& gradient,
+                               add_terms const& nonfinite) const {
     s.order.begin(op, step_phase::exchange);
-    whole(gradient).send(nonfinite);
-    leave_in_flight(weights);
+    whole(gradient).send_ahead(nonfinite);
+    return leave_in_flight(whole(gradient), weights.data(), gradient.data());
   }
   template <class Weights>
-  void hand_over(Weights const& weights) const {
+  [[nodiscard]] auto hand_over(Weights const& weights) const {
     tensors().complete_from(0, false);
-    s.order.guarded([&] { meet_weights(weights); });
+    s.order.guarded([&] { check_weights(weights); });
     deliver<true>(weights);
     s.intake->marked = s.options().overlap_forward;
     mark_weights();
     tensors().finish();
-    leave_in_flight(weights);
-  }
-  //! This step in the context of the thread or stream beside the trainer.
-  [[nodiscard]] optimizer_step beside(context_type work) const {
-    work.scratch = s.delay->scratch;
-    return {op, work, s, policy, topology};
-  }
-  template <class Sender>
-  void send_delayed(Sender const& sender) const {
-    sender.template send_delayed<rule>(Topology::takes_turns);
-  }
-  template <class Sender>
-  [[nodiscard]] add_terms sum_delayed(Sender const& sender) const {
-    return topology.sum_norms(op, ctx, s, sender.finish_exchanges(&s.arrays.state->dropped));
-  }
-  //! `weights` and `gradient` are pointers or tensor_views.
-  template <class Sender, class Weights, class Gradient>
-  void update_delayed(Sender const& sender, Weights weights, Gradient gradient,
-                      add_terms const& sums) const {
-    decide(op, ctx, s, sums);
-    sender.take_back_if_skipped();
-    update_of(ctx, weights, gradient, s.delay->arguments.data()).gather_only([&] {
-      phase<context_type> const selecting("scape::select", s.running.milliseconds.select);
-      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<rule>());
-    });
-    {
-      phase<context_type> const waiting("scape::mask", s.running.milliseconds.mask);
-      s.masks.ring().wait_all(s.for_masks(ctx));
-    }
-    if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
-    s.running.bytes.mask += s.masks.ring().received_bytes();
-    s.delay->report = end_transfers(s);
+    return leave_in_flight(buckets(ctx), weights.data(), read_only(weights.data()));
   }
   //! Applies the changes in flight, of this optimizer or of a loaded one. Returns whether there
   //! were any. Only with `Buckets` is their code compiled.
@@ -236,18 +201,24 @@ struct optimizer_step {
     if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
     s.await_delayed(ctx);
     s.order.guarded([&] {
-      if constexpr (Buckets) {
-        if (s.in_flight() && s.intake) buckets(ctx).keep_sums_if_skipped();
+      if (!s.in_flight()) {
+        apply_loaded_changes(op, ctx, s, weights.data());
+        return topology.all_gather(op, ctx, weights.data());
       }
-      s.in_flight() ? deliver_changes<Policy>(op, ctx, s, weights.data())
-                    : deliver_loaded(op, ctx, s, weights.data());
-      for (std::size_t b = 0; b < topology.batches(); ++b)
-        topology.all_gather(op, ctx, b, weights.data());
+      if constexpr (Buckets) {
+        if (s.intake) buckets(ctx).keep_sums_if_skipped();
+      }
+      s.report = s.delay->report;
+      s.end_flight();
+      report_outcome<Policy>(op, ctx, s, s.slots.calls());
+      phase<context_type> const applying("scape::deliver", s.report.milliseconds.all_gather);
+      apply_changes<typename Policy::codes>(op, ctx, s, topology, 0, s.buckets.size(),
+                                            weights.data());
     });
     s.warn_of_skips();
     return true;
   }
-  //! The same between two steps.
+  //! Delivers between two steps, at the trainer's request.
   template <bool Buckets = true, class Weights>
   step_report const& deliver_now(Weights const& weights) const {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
@@ -255,13 +226,6 @@ struct optimizer_step {
     if (deliver<Buckets>(weights) && s.intake) mark_weights();
     return s.report;
   }
-
-  template <class Gradient>
-  [[nodiscard]] auto whole(Gradient const& gradient) const {
-    return whole_gradient<C, Policy, decltype(gradient.data())>{op, ctx, s, policy,
-                                                                gradient.data()};
-  }
-  [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const { return {op, work, s}; }
 
   void wait_for_weights(std::int64_t tensor) const {
     auto const& in = s.expect_intake(op);
@@ -276,10 +240,16 @@ struct optimizer_step {
   struct abandon_on_failure {
     optimizer_state<C>& s;
     ~abandon_on_failure() {
-      if (s.order.next == step_phase::failed) s.buckets[0].sent.reset();
+      if (s.order.is_at(step_phase::failed)) s.buckets[0].sent.reset();
     }
   };
 
+  template <class Gradient>
+  [[nodiscard]] auto whole(Gradient const& gradient) const {
+    return whole_gradient<C, Policy, decltype(gradient.data())>{
+        op, ctx, s, policy, gradient.data(), s.delay ? s.delay->messages : ctx.scratch};
+  }
+  [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const { return {op, work, s}; }
   template <class Gradient>
   [[nodiscard]] auto mean_in_node(Gradient const& gradient) {
     if constexpr (Topology::is_flat) {
@@ -306,9 +276,9 @@ struct optimizer_step {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
   }
 
-  //! With buckets, the weights come only at the end of a step.
+  //! Compares the ranks' weights in the first step. With buckets they come only at its end.
   template <class Weights>
-  void meet_weights(Weights const& weights) const {
+  void check_weights(Weights const& weights) const {
     if (!s.slots.started()) {
       expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
                              hash_of_weights(op, ctx, s, weights));
@@ -320,30 +290,28 @@ struct optimizer_step {
     for (auto const& each : s.intake->memory) each.weights_ready.record(op, ctx);
   }
 
-  template <class Weights>
-  void leave_in_flight(Weights const& weights) const {
-    copy_for_update(op, ctx, s, weights.data());
-    s.delay->in_flight = true;
-    s.slots.count_step(false);
-    s.order.next = step_phase::idle;
+  template <class Sender, class Weights, class Gradient>
+  [[nodiscard]] auto leave_in_flight(Sender sender, Weights weights, Gradient gradient) const {
+    auto later = update_of(ctx, weights, gradient, s.delay->arguments.data());
+    delayed_step<C, rule, Topology, Sender, decltype(later)> rest{op,       ctx,    s,
+                                                                  topology, sender, later};
+    rest.hand_over();
+    return rest;
   }
   //! Starts the rest of a delayed step. A flush delivers its own changes too.
-  template <bool Buckets, class Sender, class Weights, class Gradient>
-  step_report const& run_beside(Sender const& sender, Weights const& weights,
-                                Gradient gradient) const {
-    auto const rest = [self = *this, sender, gradient, all = weights.data()](auto const& work) {
-      auto const step = self.beside(work);
-      auto moved = sender;
-      moved.ctx = step.ctx;
-      step.send_delayed(moved);
+  template <class Rest, class Weights>
+  step_report const& run_beside(Rest const& rest, Weights const& weights) const {
+    auto const job = [rest](context_type const& work) {
+      auto const step = rest.on(work);
+      step.send();
       step.s.delay->background.release(step.op, work);
-      step.update_delayed(moved, all, gradient, step.sum_delayed(moved));
+      step.finish(step.sum());
     };
     bool const flushes = s.buckets[0].densities.flushes(s.call());
-    job_loans const loans{loan::of(op, *s.comm), topology.node_loan(op)};
-    s.order.guarded([&] { s.delay->background.start(op, ctx, loans, rest); });
+    comm_locks const locks{comm_lock::of(op, *s.comm), topology.node_lock(op)};
+    s.order.guarded([&] { s.delay->background.start(op, ctx, locks, job); });
     if (!s.delay->has_copies) s.await_delayed(ctx);
-    return flushes ? deliver_now<Buckets>(weights) : s.report;
+    return flushes ? deliver_now<Rest::has_buckets>(weights) : s.report;
   }
 
   //! Calls send_mask(context), and counts the step.
@@ -363,7 +331,7 @@ struct optimizer_step {
     s.report.bytes.mask += s.masks.ring().received_bytes();
     report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
     s.slots.count_step(capturing);
-    s.order.next = step_phase::idle;
+    s.order.end_step();
     s.warn_of_skips();
     return s.report;
   }

@@ -55,6 +55,12 @@ TEST_CASE("a delayed step works on an offloaded residual") {
   });
 }
 
+TEST_CASE("short shards' loaded changes are applied before the next agreement takes their memory") {
+  nccl_backend::ranks(4, [](auto& comm) {
+    check_resume<nccl_backend>(comm, delayed({.ramp_steps = 1, .max_norm = 30, .buckets = 2}));
+  });
+}
+
 TEST_CASE("a delayed step refuses to be captured") {
   nccl_backend::ranks(1, [](auto& comm) {
     device_trainer r(comm, buckets::model_layout(1), {.ramp_steps = 0, .delay = 1});

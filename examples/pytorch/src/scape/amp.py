@@ -7,10 +7,11 @@ import torch
 
 from ._step import loss_scale
 from ._step.backward import any_hooks
+from ._torch.internals import HookedGradScaler, scale_tensor
 from .optimizer import SparseOptimizer
 
 
-class GradScaler(torch.amp.GradScaler):
+class GradScaler(HookedGradScaler):
     """torch.amp.GradScaler whose scale falls on all ranks when one of them has an Inf.
 
     With torch's own all ranks skip the step too, but each has a scale of its own.
@@ -18,19 +19,17 @@ class GradScaler(torch.amp.GradScaler):
     """
 
     def scale(self, outputs: Any) -> Any:
-        if not (self._enabled and any_hooks()):
+        if not (self.is_enabled() and any_hooks()):
             return super().scale(outputs)
         if isinstance(outputs, Iterable) and not torch.is_tensor(outputs):
             each = map(self.scale, outputs)
             return type(outputs)(each) if isinstance(outputs, (list, tuple)) else each
         scaled = super().scale(outputs)
-        loss_scale.attach(scaled, self._scale)
+        loss_scale.attach(scaled, scale_tensor(self))
         return scaled
 
-    def _unscale_grads_(
-        self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any
-    ) -> dict[torch.device, torch.Tensor]:
-        found = super()._unscale_grads_(optimizer, *args, **kwargs)
+    def _scape_after_unscale(
+        self, optimizer: torch.optim.Optimizer, found: dict[torch.device, torch.Tensor]
+    ) -> None:
         if isinstance(optimizer, SparseOptimizer):
             optimizer._any_rank(found)
-        return found

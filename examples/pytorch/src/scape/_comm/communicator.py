@@ -16,6 +16,7 @@ from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence, TypeVar
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d, internals
 from . import routes
 from .aborts import abort
 from .connections import backend_of, expect_no_error, is_aborted, starting, wait_for_ended
@@ -124,9 +125,9 @@ def _expect_working(group: dist.ProcessGroup | None, device: torch.device) -> No
 def _wait_on_host(group: dist.ProcessGroup, work: Any, device: torch.device) -> None:
     """NCCL's kernels may go on waiting after it has seen an error."""
     backend = backend_of(group, device)
-    start, timeout = time.monotonic(), backend.options._timeout.total_seconds()
+    start, timeout = time.monotonic(), c10d.timeout_of(backend.options).total_seconds()
     try:
-        if group not in dist.distributed_c10d._world.pg_map and not is_aborted(backend):
+        if not c10d.is_registered(group) and not is_aborted(backend):
             work.wait()  # destroy_process_group() has completed it
             return
         expect_no_error(backend)
@@ -315,7 +316,7 @@ class Communicator:
         """Raises PeerError for a broken seal. Where the host does not wait, the device stops at an
         assertion instead, so that nothing can read what later kernels would make of the message."""
         if not (on_host or self.checks_waits):
-            torch._assert_async(is_intact, f"scape: {_UNSENT}")
+            internals.assert_on_device(is_intact, f"scape: {_UNSENT}")
         elif not is_intact:
             with guarded(self.group):
                 if self.checks_waits:

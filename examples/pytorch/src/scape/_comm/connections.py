@@ -16,6 +16,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
+
 CUT_TAG = 0x5CA9E002  # nothing is ever sent with it
 NCCL_IN_PROGRESS = 7
 START_SECONDS = 2.0  # a start that takes longer waits for a peer, and only the abort ends it
@@ -40,7 +42,7 @@ def _access_to(backend: Any) -> _Access:
 def backend_of(group: dist.ProcessGroup | None, device: torch.device) -> Any:
     """For a GPU. Keeps torch's Python object, and so what is known of it, as long as the group."""
     group = group or dist.group.WORLD
-    return _backends.get(group) or _backends.setdefault(group, group._get_backend(device))
+    return _backends.get(group) or _backends.setdefault(group, c10d.get_backend(group, device))
 
 
 def is_aborted(backend: Any) -> bool:
@@ -51,7 +53,7 @@ def _expect_open(backend: Any) -> None:
     if is_aborted(backend):
         raise dist.DistNetworkError("NCCL's communicator was aborted")
     # torch's next call would abort this communicator alone: see abort_together().
-    if is_nccl2(type(backend)) and (error := backend.get_error().name) != "SUCCESS":
+    if c10d.is_nccl2(type(backend)) and (error := backend.get_error().name) != "SUCCESS":
         raise dist.DistNetworkError(f"NCCL's communicator has failed: {error}")
 
 
@@ -67,10 +69,6 @@ def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[
         yield
 
 
-def _abort(backend: Any) -> None:
-    (getattr(backend, "abort", None) or backend._shutdown)()  # the latter before torch 2.6
-
-
 def abort_together(backends: Iterable[Any]) -> None:
     """Of NCCL, whose abort of one communicator waits for the kernels of all others."""
     with ExitStack() as held:
@@ -82,14 +80,14 @@ def abort_together(backends: Iterable[Any]) -> None:
             access.is_aborted = True
             if access.starting.acquire(timeout=START_SECONDS):
                 access.starting.release()
-        if len(living) < 2 or not all(is_nccl2(type(backend)) for backend in living):
-            run_together([partial(_abort, backend) for backend in living])
+        if len(living) < 2 or not all(c10d.is_nccl2(type(backend)) for backend in living):
+            run_together([partial(c10d.abort_backend, backend) for backend in living])
             return
         # These share a mutex if they are split from one parent, so threads would take turns.
         _nccl().ncclGroupStart()
         held.callback(_nccl().ncclGroupEnd)
         for backend in living:
-            _abort(backend)
+            c10d.abort_backend(backend)
 
 
 def run_together(aborts: Sequence[Callable[[], None]]) -> None:
@@ -121,18 +119,13 @@ def wait_for_ended(backend: Any, work: Any) -> None:
     which another thread may be doing already. On the newer backend that would be without the
     others, for whose kernels it then waits, so a failed one is not waited for."""
     expect_no_error(backend)
-    for each in getattr(work, "works", [work]) if is_nccl2(type(backend)) else ():
+    for each in getattr(work, "works", [work]) if c10d.is_nccl2(type(backend)) else ():
         if (result := each.get_future_result()).done() and result.value() != 0:
             raise dist.DistNetworkError("a collective has timed out or failed")
     with _access_to(backend).aborting:
         _expect_open(backend)
         work.wait()
     expect_no_error(backend)
-
-
-def is_nccl2(kind: type) -> bool:
-    """Whether it is the backend that torch has rewritten."""
-    return kind.__name__ == "ProcessGroupNCCL2"
 
 
 @cache
@@ -150,9 +143,9 @@ def expect_no_error(backend: Any) -> None:
     has, and the newer one's do not."""
     with _access_to(backend).aborting:
         _expect_open(backend)
-        if not is_nccl2(type(backend)):
+        if not c10d.is_nccl2(type(backend)):
             return
-        if not (communicator := backend._comm_ptr()):
+        if not (communicator := c10d.nccl_communicator(backend)):
             raise dist.DistNetworkError("NCCL's communicator was aborted")
         state = ctypes.c_int()
         result = _nccl().ncclCommGetAsyncError(ctypes.c_void_p(communicator), ctypes.byref(state))

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
 from .connections import starting
 
 
@@ -34,7 +35,7 @@ class _Launch:
         elif starts:
             # torch has a call of its own for several all-gathers, and then wants no device.
             device = None if starts[0].func is dist.all_gather_into_tensor else self._device
-            coalescing = dist._coalescing_manager(self._group, device, async_ops=True)
+            coalescing = c10d.coalescing(self._group, device, async_ops=True)
             with starting(self._group, self._device), coalescing as manager:
                 for start in starts:
                     start()

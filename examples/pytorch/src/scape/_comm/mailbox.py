@@ -21,14 +21,15 @@ import time
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
 from .lifeline import Link, link_of
 
 SLOTS = 32  # per peer: the exchanges that can start within one trip without waiting
@@ -52,18 +53,6 @@ def bytes_of(tensor: torch.Tensor) -> memoryview:
 
 def _tensors(memory: memoryview | bytearray | mmap.mmap) -> list[torch.Tensor]:
     return [torch.frombuffer(memory, dtype=torch.uint8)]
-
-
-@contextmanager
-def _unprofiled() -> Iterator[None]:
-    """A Work writes to its profiler's records when it ends, which may be after they are freed."""
-    if profiled := torch.autograd.profiler._is_profiler_enabled:
-        torch.autograd._enable_record_function(False)
-    try:
-        yield
-    finally:
-        if profiled:
-            torch.autograd._enable_record_function(True)
 
 
 class _Slot:
@@ -171,7 +160,7 @@ class Mailbox:
 
     def timeout(self) -> timedelta:
         """gloo does not wake a send that a peer's end has cut off."""
-        timeout: timedelta = self._options._timeout
+        timeout = c10d.timeout_of(self._options)
         return min(timeout, EXIT_TIMEOUT) if self._has_lost_a_peer else timeout
 
     def connect(self) -> None:
@@ -199,7 +188,7 @@ class Mailbox:
             raise RuntimeError("scape: a process group cannot be used in a forked process")
         with Mailbox._counting:
             Mailbox.received += sum(len(targets[peer]) for peer in self.peers)
-        with self._lock, _unprofiled():
+        with self._lock, c10d.unprofiled():
             self._count += 1
             transfer = Transfer(self, self._count)
             self._started[self._count] = weakref.ref(transfer), transfer.works
@@ -308,14 +297,15 @@ _mailboxes = weakref.WeakKeyDictionary()
 
 def mailbox_of(group: dist.ProcessGroup | None) -> Mailbox | None:
     """None unless the group has gloo's TCP transport, which takes messages shorter than a slot."""
-    group = group or dist.distributed_c10d._get_default_group()
+    group = group or dist.group.WORLD
     if group not in _mailboxes:
+        size = dist.get_world_size(group)  # raises if there is no default group
         _mailboxes[group] = None
         tcp = sys.platform == "linux" and "TCP" in os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP")
-        if tcp and 1 < group.size() <= MAX_RANKS and "cpu:gloo" in dist.get_backend_config(group):
-            backend = group._get_backend(torch.device("cpu"))
+        if tcp and 1 < size <= MAX_RANKS and "cpu:gloo" in dist.get_backend_config(group):
+            backend = c10d.get_backend(group, torch.device("cpu"))
             if isinstance(backend, dist.ProcessGroupGloo):  # and not torch's debugging wrapper
-                mailbox = Mailbox(backend, group.rank(), group.size(), link_of(group))
+                mailbox = Mailbox(backend, group.rank(), size, link_of(group))
                 _mailboxes[group] = mailbox
                 weakref.finalize(group, mailbox.close).atexit = False
     return _mailboxes[group]

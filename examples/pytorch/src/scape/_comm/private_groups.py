@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
 from . import standalone, topology
 from .collectives import maximum_over, objects_of
 from .communicator import guarded
@@ -82,10 +83,7 @@ class _Groups:
             return self.close()
         if self.device.type == "cuda" and not self.retired:
             for group in filter(None, (self.within, self.between)):
-                if abort := getattr(dist.distributed_c10d, "_abort_process_group", None):
-                    abort(group)
-                else:  # before torch 2.6, this aborts too
-                    dist.destroy_process_group(group)
+                c10d.abort_group(group)
         if self.device.type == "cpu" and (mailbox := mailbox_of(self.between)):
             mailbox.disconnect()
         self.retired = True
@@ -157,7 +155,7 @@ class PrivateGroups:
     ) -> None:
         """Collective."""
         parent = group or dist.group.WORLD
-        timeout = topology.options_of(parent, device)._timeout
+        timeout = c10d.timeout_of(topology.options_of(parent, device))
         kind = size, timeout, dist.get_backend(parent), topology.settings_key(node_options)
         made = _made_for(parent)
         taken = [g.kind != kind or g.live_user() is not None or g.retired for g in made]

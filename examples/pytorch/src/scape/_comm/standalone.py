@@ -3,81 +3,28 @@
 
 from __future__ import annotations
 
-import itertools
 import os
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
 from .communicator import digest, explain_errors
-from .connections import disconnect, is_nccl2
+from .connections import disconnect
 from .lifeline import Lifeline, Link, link_of, links
 
 # The thread that waits learns of a failure, and no watchdog ends the process.
 _SURVIVING = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
-_numbers = itertools.count()
-
-
-class _WeakKey:
-    """Stands for a group in torch's tables, and does not keep it alive. So a closed group still
-    tells its ranks, and its threads end with the last optimizer that has used it."""
-
-    def __init__(self, group: dist.ProcessGroup) -> None:
-        self._group, self._hash = weakref.ref(group), hash(group)
-
-    def __hash__(self) -> int:
-        return self._hash
-
-    def __eq__(self, other: object) -> bool:
-        return other is self or (other is not None and other is self._group())
-
-    def shutdown(self) -> None:
-        """destroy_process_group() calls it on every key. NCCL complains if it is aborted."""
-        if (group := self._group()) is not None and (link := link_of(group)) and link.is_open:
-            group.shutdown()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._group(), name)
-
-
-def _forget(tables: list[dict[Any, Any]], key: _WeakKey) -> None:
-    for table in tables:
-        table.pop(key, None)
-
-
-def _enter_weakly(group: dist.ProcessGroup, entries: list[tuple[dict[Any, Any], Any]]) -> None:
-    key = _WeakKey(group)
-    for table, value in entries:
-        table.pop(group, None)
-        table[key] = value
-    weakref.finalize(group, _forget, [table for table, _ in entries], key).atexit = False
-
-
-def _register(group: dist.ProcessGroup, link: Link, ranks: Sequence[int]) -> None:
-    world, kind = dist.distributed_c10d._world, "nccl" if link.device.type == "cuda" else "gloo"
-    entries: list[tuple[dict[Any, Any], Any]] = [
-        (world.pg_map, (kind, link.store)),
-        (world.pg_names, group.group_name),
-        (world.pg_backend_config, f"{link.device.type}:{kind}"),
-        (world.pg_group_ranks, {rank: i for i, rank in enumerate(ranks)}),
-        (world.pg_to_tag, None),
-    ]
-    _enter_weakly(group, entries)
 
 
 def disown(group: dist.ProcessGroup) -> None:
     """Lets a group of dist.new_group() end when nothing refers to it, as a standalone one does."""
-    world = dist.distributed_c10d._world
-    if link_of(group) is None and group in world.pg_map:
-        for tagged in world.tags_to_pg.values():
-            tagged[:] = [other for other in tagged if other is not group]
-        tables = world.pg_map, world.pg_names, world.pg_backend_config, world.pg_group_ranks
-        _enter_weakly(group, [(world.pg_to_tag, None), *((t, t[group]) for t in tables)])
+    if link_of(group) is None and c10d.is_registered(group):
+        c10d.disown(group)
 
 
 @contextmanager
@@ -94,24 +41,8 @@ def _environment(values: dict[str, str]) -> Iterator[None]:
                 os.environ[name] = value
 
 
-def _gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, address: str | None) -> Any:
-    if address is None:
-        return dist.ProcessGroupGloo(store, rank, size, timeout)
-    options = dist.ProcessGroupGloo._Options()
-    options._timeout = timeout
-    options._devices = [dist.ProcessGroupGloo.create_device(hostname=address)]
-    return dist.ProcessGroupGloo(store, rank, size, options)
-
-
-def _nccl(store: dist.Store, rank: int, size: int, options: Any, device: torch.device) -> Any:
-    torch.cuda.set_device(device)
-    kind: Any = dist.ProcessGroupNCCL
-    if is_nccl2(kind):
-        backend = kind(store, rank, size, options, device)
-    else:
-        backend = kind(store, rank, size, options)
-    backend.eager_connect_single_device(device)
-    return backend
+def _is_open(group: dist.ProcessGroup) -> bool:
+    return (link := link_of(group)) is not None and link.is_open
 
 
 def _make(
@@ -126,16 +57,13 @@ def _make(
     lifeline: Lifeline,
     options: Any = None,
 ) -> dist.ProcessGroup:
-    size, name = len(job_ranks), f"scape-{next(_numbers)}"
-    if nccl := device.type == "cuda":
-        options = options or cast(Any, dist.ProcessGroupNCCL).Options()
-        options._timeout = timeout
+    size, nccl = len(job_ranks), device.type == "cuda"
 
     def link() -> Link:
         if nccl:
-            backend = _nccl(store, rank, size, options, device)
+            backend = c10d.new_nccl(store, rank, size, timeout, options, device)
         else:
-            backend = _gloo(store, rank, size, timeout, address)
+            backend = c10d.new_gloo(store, rank, size, timeout, address)
         return Link(backend, store, device, address, job_ranks, job_size, lifeline)
 
     try:
@@ -144,12 +72,7 @@ def _make(
     except RuntimeError as error:
         lifeline.cut(f"its ranks could not connect ({error})")
         raise
-    group = dist.ProcessGroup(store, rank, size)
-    kind = dist.ProcessGroup.BackendType.NCCL if nccl else dist.ProcessGroup.BackendType.GLOO
-    group._set_default_backend(kind)
-    group._register_backend(torch.device(device.type), kind, made.backend)
-    group._set_group_name(name)
-    _register(group, made, global_ranks)
+    group = c10d.register_group(made.backend, store, device, global_ranks, _is_open)
     links[group] = made
     return group
 
@@ -172,7 +95,7 @@ def ensure_default_group(device: torch.device, timeout: timedelta) -> None:
         device, job = _with_index(device), ([0], 1, Lifeline())
         group = _make(dist.HashStore(), 0, [0], device, timeout, "127.0.0.1", *job)
         del links[group]  # an ordinary group from here on
-        dist.distributed_c10d._update_default_pg(group)
+        c10d.set_default_group(group)
 
 
 def connect(
@@ -252,8 +175,7 @@ def close(group: dist.ProcessGroup | None, reason: str = "this rank has closed i
     Its connections close at once, and its threads end when nothing refers to it any more."""
     if (link := link_of(group)) is not None:
         link.lifeline.cut(reason)
-    elif (group := group or dist.group.WORLD) in dist.distributed_c10d._world.pg_map:
-        for device in group._device_types if group.size() > 1 else ():
-            backend = group._get_backend(device)
+    elif c10d.is_registered(group := group or dist.group.WORLD) and group.size() > 1:
+        for backend in c10d.backends_of(group):
             if isinstance(backend, dist.ProcessGroupGloo) or hasattr(backend, "abort"):
                 disconnect(backend)

@@ -3,14 +3,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import os
 import socket
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from numbers import Integral
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,6 +16,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from .._torch.c10d import get_backend, timeout_of, without_other_ranks
 from . import standalone
 from .collectives import objects_of
 from .communicator import explain_errors
@@ -188,7 +187,7 @@ def checked_options(name: str, options: object) -> Any:
 
 
 def options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
-    return group._get_backend(device).options  # torch has no public getter
+    return get_backend(group, device).options
 
 
 def new_subgroups(
@@ -208,7 +207,7 @@ def _new_group(
         how["sort_ranks"] = False
     options, backend = options_of(parent, device), dist.get_backend(parent)
     settings = inherited(settings or options)
-    return dist.new_group([*ranks], options._timeout, backend, settings, **how)
+    return dist.new_group([*ranks], timeout_of(options), backend, settings, **how)
 
 
 def new_part(
@@ -221,13 +220,13 @@ def new_part(
     own = next(i for i, ranks in enumerate(parts) if dist.get_rank() in ranks)
     if link_of(parent) is not None:
         members = [dist.get_group_rank(parent, rank) for rank in parts[own]]
-        return standalone.derive(parent, members, options._timeout, inherited(settings))
+        return standalone.derive(parent, members, timeout_of(options), inherited(settings))
     with explain_errors():
         if parent.size() == dist.get_world_size():
             return [_new_group(parent, ranks, device, settings) for ranks in parts][own]
         count = _made_alone.setdefault(dist.group.WORLD, Counter())
         count[ranks_of(parent)] += 1
-        with _without_other_ranks(f"scape {ranks_of(parent)} {count[ranks_of(parent)]} {own}"):
+        with without_other_ranks(f"scape {ranks_of(parent)} {count[ranks_of(parent)]} {own}"):
             return _new_group(parent, parts[own], device, settings, use_local_synchronization=True)
 
 
@@ -237,30 +236,14 @@ def subgroup(
     """A new group of these ranks in `parent`, which go on without the others. Only they call it."""
     options = options_of(parent, device)
     if link_of(parent) is not None:
-        return standalone.derive(parent, members, options._timeout, inherited(options), as_job=True)
+        return standalone.derive(
+            parent, members, timeout_of(options), inherited(options), as_job=True
+        )
     ranks = tuple(dist.get_global_rank(parent, member) for member in members)
     count = _made_alone.setdefault(dist.group.WORLD, Counter())
     count[ranks] += 1
-    with explain_errors(), _without_other_ranks(f"scape {ranks} {count[ranks]} alone"):
+    with explain_errors(), without_other_ranks(f"scape {ranks} {count[ranks]} alone"):
         return _new_group(parent, ranks, device, use_local_synchronization=True)
-
-
-@contextmanager
-def _without_other_ranks(identity: str) -> Iterator[None]:
-    """Even with use_local_synchronization, torch names a group by counts that may differ between
-    its ranks, or must stay equal on all others. It also splits an NCCL communicator off the default
-    group's if that has a device, in which all ranks would have to take part."""
-    c10d, default = dist.distributed_c10d, dist.group.WORLD
-    namer, device = c10d._process_group_name, default.bound_device_id
-    c10d._process_group_name = lambda *_, **__: hashlib.sha256(identity.encode()).hexdigest()[:40]
-    if device is not None:
-        default.bound_device_id = None
-    try:
-        yield
-    finally:
-        c10d._process_group_name = namer
-        if device is not None:
-            default.bound_device_id = device
 
 
 def subgroups(
@@ -272,7 +255,7 @@ def subgroups(
     parent = group or dist.group.WORLD
     # Nodes may have different options, and all ranks must agree on whether to make groups.
     settings = objects_of(parent, settings_key(node_options)) if device.type == "cuda" else []
-    kind = size, options_of(parent, device)._timeout, *settings
+    kind = size, timeout_of(options_of(parent, device)), *settings
     known = _subgroups.setdefault(parent, {})
     if kind not in known:
         known[kind] = new_subgroups(parent, size, device, node_options)

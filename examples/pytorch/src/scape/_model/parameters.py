@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from .._comm.topology import Ranks, ranks_of
+from .._torch.internals import plain_name as plain_name
 from .parallel import describe, is_distributed, mesh_groups
 from .storage import absence, expect_present
 
@@ -20,11 +21,6 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """This rank's part of a DTensor."""
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
-
-
-def plain_name(name: str) -> str:
-    """Without the wrappers that torch's state_dict leaves out."""
-    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
 
 
 @dataclass(eq=False)

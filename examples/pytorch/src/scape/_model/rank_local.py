@@ -8,9 +8,8 @@ from collections.abc import Iterable, Sequence
 import torch
 import torch.distributed as dist
 
+from .._torch.internals import DDP_IGNORED, DDP_LIST
 from .selection import Entry, Selection, full_name, named_tensors, registered_names
-
-DDP_LIST = "_ddp_params_and_buffers_to_ignore"
 
 
 def _ignored_by_ddp(model: torch.nn.Module | None) -> dict[str, str]:
@@ -59,7 +58,7 @@ class RankLocal:
         return sorted({entry.lstrip(".") for entry in marks.values()} - known)
 
     def _marked(self, listed: Iterable[torch.Tensor]) -> set[torch.Tensor]:
-        marked = {p for p in listed if getattr(p, "_ddp_ignored", False)}
+        marked = {p for p in listed if getattr(p, DDP_IGNORED, False)}
         if names := _ignored_by_ddp(self.model):
             marked.update(tensor for name, tensor in named_tensors(self.model) if name in names)
         return marked

@@ -10,7 +10,7 @@ from typing import Any, Union
 
 import torch
 
-from .parameters import plain_name
+from .._torch.internals import buffer_table, parameter_table, plain_name
 
 Entry = Union[str, torch.Tensor, torch.nn.Module]
 
@@ -54,7 +54,7 @@ def patterns_of(entry: Entry, model: torch.nn.Module | None) -> list[str]:
 def registered_names(model: torch.nn.Module | None) -> Iterator[str]:
     """The names of parameters and buffers, also of those that are None so far."""
     for prefix, module in () if model is None else model.named_modules(remove_duplicate=False):
-        for name in (*module._parameters, *module._buffers):
+        for name in (*parameter_table(module), *buffer_table(module)):
             yield full_name(prefix, name)
 
 

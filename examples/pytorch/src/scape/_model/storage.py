@@ -10,6 +10,8 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
+from .._torch import internals
+
 OFFLOADING = "If it is offloaded, bring it back before this call"
 _RESHARDING = (
     "FSDP2 frees the parameters that a forward pass has gathered, so make the optimizer before the "
@@ -24,7 +26,7 @@ def absence(tensor: torch.Tensor) -> str | None:
         parts = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
         return next(filter(None, map(absence, filter(torch.is_tensor, parts))), None)
     if tensor.is_sparse:
-        return absence(tensor._indices()) or absence(tensor._values())
+        return absence(internals.raw_indices(tensor)) or absence(internals.raw_values(tensor))
     if tensor.layout != torch.strided or (count := tensor.numel()) == 0:
         return None
     if tensor.is_meta:
@@ -33,7 +35,7 @@ def absence(tensor: torch.Tensor) -> str | None:
         count = 1 + sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride()))
     needed = (tensor.storage_offset() + count) * tensor.element_size()
     held = tensor.untyped_storage().nbytes()
-    if held >= needed or tensor._is_zerotensor():
+    if held >= needed or internals.is_zero_tensor(tensor):
         return None
     if held == 0:
         return "has no memory, because its storage was freed"

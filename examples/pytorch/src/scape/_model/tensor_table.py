@@ -8,6 +8,7 @@ from typing import Optional
 
 import torch
 
+from .._torch.internals import local_tensor
 from .parallel import is_distributed, placed_like
 from .parameters import DTYPES, Parameter, local, mark_shared
 from .storage import expect_gradient, expect_like
@@ -158,7 +159,7 @@ class TensorTable:
         """This rank's part of a DTensor that is placed like its parameter, or else the argument."""
         placements = getattr(gradient, "placements", None)
         if placements is not None and placements == self.parameters[i].tensor.placements:
-            return gradient._local_tensor  # to_local() would go through autograd
+            return local_tensor(gradient)
         return gradient
 
     def _fits(self, form: _Form, tensor: torch.Tensor) -> bool:
@@ -184,7 +185,7 @@ class TensorTable:
         shape = p.tensor.shape if is_distributed(gradient) else self.packed[i].shape
         expect_gradient(gradient, shape, f"parameter '{p.name}'")
         if is_distributed(gradient) and gradient.placements == p.tensor.placements:
-            expect_gradient(gradient._local_tensor, self.packed[i].shape, f"parameter '{p.name}'")
+            expect_gradient(local_tensor(gradient), self.packed[i].shape, f"parameter '{p.name}'")
         if p.gradient_name != "grad" and gradient.dtype not in DTYPES:
             raise RuntimeError(
                 f"scape: {p.gradient_name} of parameter '{p.name}' is {gradient.dtype}, expected "

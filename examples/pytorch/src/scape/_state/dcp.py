@@ -15,14 +15,15 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader, LoadPlan, Metadata
+from torch.distributed.checkpoint import FileSystemReader, LoadPlan, Metadata
 from torch.distributed.checkpoint.metadata import MetadataIndex
 
+from .._torch.patches import Patch, wrap
 from .format import KEY, find_parts, has_failed, rank_of
 from .replica_keys import all_replicas, ranks_to_load, replicas_in
 from .stored import Read, Stored, stored_tensor
@@ -42,37 +43,30 @@ class Template(dict[str, Any]):
         self.entries = entries
 
 
-@cache
 def extend_default_planner() -> None:
-    """Wraps DefaultLoadPlanner.set_up_planner and FileSystemReader.read_data, once. Only scape's
-    states are affected."""
-    set_up, read = DefaultLoadPlanner.set_up_planner, FileSystemReader.read_data
+    """Wraps the default planner and reader, once. Only scape's states are affected."""
+    wrap(Patch.PLANNER, _set_up_planner)
+    wrap(Patch.READER, _read_data)
 
-    @wraps(set_up)
-    def set_up_planner(
-        self: DefaultLoadPlanner,
-        state_dict: dict[str, Any],
-        metadata: Metadata | None = None,
-        *args: object,
-        **kwargs: object,
-    ) -> None:
-        if metadata is not None:
-            all_ranks = getattr(self, "_scape_all_ranks", False)
-            self._scape_places = fit_states(state_dict, metadata, all_ranks)
-        set_up(self, state_dict, metadata, *args, **kwargs)
 
-    @wraps(read)
-    def read_data(self: FileSystemReader, plan: LoadPlan, planner: Any) -> Any:
-        if places := getattr(planner, "_scape_places", None):
-            planner._scape_places = {}
-            stored = stored_entries(self, planner.metadata, [*places])
-            for name, entry in stored.items():
-                node, key = places[name]
-                node[key] = entry
-            plan = replace(plan, items=[i for i in plan.items if i.storage_index.fqn not in stored])
-        return read(self, plan, planner)
+def _set_up_planner(
+    set_up: Any, self: Any, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any
+) -> None:
+    if metadata is not None:
+        all_ranks = getattr(self, "_scape_all_ranks", False)
+        self._scape_places = fit_states(state_dict, metadata, all_ranks)
+    set_up(self, state_dict, metadata, *args, **kwargs)
 
-    DefaultLoadPlanner.set_up_planner, FileSystemReader.read_data = set_up_planner, read_data
+
+def _read_data(read: Any, self: FileSystemReader, plan: LoadPlan, planner: Any) -> Any:
+    if places := getattr(planner, "_scape_places", None):
+        planner._scape_places = {}
+        stored = stored_entries(self, planner.metadata, [*places])
+        for name, entry in stored.items():
+            node, key = places[name]
+            node[key] = entry
+        plan = replace(plan, items=[i for i in plan.items if i.storage_index.fqn not in stored])
+    return read(self, plan, planner)
 
 
 def stored_entries(

@@ -20,6 +20,7 @@ from .._model.parameters import Parameter, local, plain_name
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._model.storage import absence, expect_present
+from .._torch import internals
 from .agreement import differing
 
 PERIOD = 128  # steps between audits, once the first ones have passed
@@ -279,7 +280,7 @@ class Audit:
             f"{prefix}.{name}": (module, name)
             for prefix, module in self._model.named_modules()
             for name, buffer in module.named_buffers(recurse=False)
-            if name not in module._non_persistent_buffers_set
+            if name not in internals.non_persistent_buffers(module)
             and buffer not in own
             and buffer.layout == torch.strided
             and not is_distributed(buffer)

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
-from torch.autograd import Variable
 from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import PeerError
 from .._model.parallel import is_distributed
 from .._model.parameters import Parameter
+from .._torch import internals
 from . import loss_scale, reentrant, torch_guards
 from .gradient_queue import CANNOT_DROP, GradientQueue, free_gradient, get_gradient
 
@@ -38,8 +38,8 @@ class BackwardHooks:
         queue_for: Callable[[torch.Tensor], GradientQueue | None],
         defers: Callable[[PeerError], bool] | None = None,
     ) -> None:
-        """The optimizer's method `queue_for` begins a step if necessary, or declines a gradient. Its
-        method `defers` hears of a failure, and returns whether the step raises it instead."""
+        """Both are methods of the optimizer. `queue_for` begins a step if necessary, or declines a
+        gradient. `defers` hears of a failure, and returns whether the step raises it instead."""
         self._queue_for = weakref.WeakMethod(queue_for)
         self._defers = None if defers is None else weakref.WeakMethod(defers)
         self.accumulating, self.displaced = 0, False
@@ -78,7 +78,7 @@ class BackwardHooks:
 
     def end_passes(self) -> None:
         """Call it before a step. A pass that is still open has failed where no guard saw it."""
-        if self._tasks and self._queue is not None and torch._C._current_graph_task_id() < 0:
+        if self._tasks and self._queue is not None and internals.current_graph_task() < 0:
             self._queue.abandon("a backward pass ended early")
         self._forget_pass()
 
@@ -116,7 +116,7 @@ class BackwardHooks:
                 "run; register it before the step's first backward pass"
             )
         handle, (tensor, own) = register(), self._hooked[key]
-        hooks = tensor._post_accumulate_grad_hooks
+        hooks = internals.post_accumulate_hooks(tensor)
         hooks[own.id] = hooks.pop(own.id)  # autograd ignores the order of move_to_end()
         return handle
 
@@ -131,14 +131,14 @@ class BackwardHooks:
         if self._queue is not None and self._queue.count != taken_before:
             text = str(error).partition("\n")[0]
             self._queue.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
-        if torch._C._current_graph_task_id() < 0:
+        if internals.current_graph_task() < 0:
             self._forget_pass()
 
     # The backward pass runs these.
 
     def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
         queue, key = self._queue, id(tensor)
-        keeps = len(tensor._post_accumulate_grad_hooks) > 1  # other hooks expect the sum so far
+        keeps = len(internals.post_accumulate_hooks(tensor)) > 1  # others expect the sum so far
         if keeps and self.accumulating and not self.has_taken(key):
             return
         if queue is None or not queue.in_step:
@@ -150,11 +150,11 @@ class BackwardHooks:
         if queue.closed[k] or not self._counts:
             self._expect_welcome(queue, k)
             self._begin_pass(queue)
-        if torch._C._current_graph_task_id() not in self._tasks:
+        if internals.current_graph_task() not in self._tasks:
             self._await_end()
         self._counts[key] = self._counts.get(key, 0) + 1
         last = not self.accumulating and self._sends_early and self._most.get(key) == 1
-        if not (keeps or tensor._backward_hooks):
+        if not (keeps or internals.gradient_hooks(tensor)):
             queue.add_fresh(k, tensor, gradient, last)
         elif last or not keeps:
             queue.add(k, last)
@@ -201,21 +201,21 @@ class BackwardHooks:
             return False
         if self._reentrant or self._pending or is_distributed(tensor):
             return False  # this graph does not tell
-        if torch._C._current_graph_task_id() < 0:
+        if internals.current_graph_task() < 0:
             return False
         with torch.enable_grad():
             node = torch.autograd.graph.get_gradient_edge(tensor).node
-        return not torch._C._will_engine_execute_node(node)
+        return not internals.will_execute_node(node)
 
     def _await_end(self, *_: object) -> None:
-        task = torch._C._current_graph_task_id()
+        task = internals.current_graph_task()
         if task not in self._tasks and task >= 0:
             self._tasks.add(task)
-            Variable._execution_engine.queue_callback(self._end_task)
+            internals.queue_final_callback(self._end_task)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_task(self) -> None:
-        if (outer := torch._C._current_autograd_node()) is None:
+        if (outer := internals.current_node()) is None:
             reentrant.end_pass()
             self._end_pass()
             return

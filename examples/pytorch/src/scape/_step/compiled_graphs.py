@@ -12,21 +12,17 @@ real backward pass.
 
 from __future__ import annotations
 
-import copy
 import functools
-import gc
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 
 from .._engine.parameter_set import ParameterSet
 from .._model.parallel import is_distributed
-
-Backend = Callable[..., Any]
+from .._torch import dynamo
 
 _CHECKED_STEPS = 3  # at the start, and after a graph has been compiled
 _LEAST_PIECES = 4  # so that a piece is well below half of the model
@@ -40,19 +36,19 @@ class CompiledGraphs:
     def __init__(self, parameter_sets: Sequence[ParameterSet], overlap: bool) -> None:
         """`overlap`: whether the optimizer takes its gradients from autograd's hooks. Even without,
         it displaces earlier optimizers of the same parameters."""
-        self._tensors = {id(p.tensor): p.tensor for b in parameter_sets for p in b.parameters}
-        self._buckets = max((b.engine.buckets for b in parameter_sets), default=0)
+        self._tensors = {id(p.tensor): p.tensor for s in parameter_sets for p in s.parameters}
+        self._buckets = max((s.engine.buckets for s in parameter_sets), default=0)
         self._checks, self._warned = 0, False
-        self._refusal = ""  # to the last cut
-        self._older: weakref.WeakSet[Any] = weakref.WeakSet()  # nodes, as of a loss that was kept
+        self._refusal = ""  # why the last graph was not cut
+        self._older: weakref.WeakSet[Any] = weakref.WeakSet()  # nodes that predate the optimizer
         for earlier in list(_all):
             if not self._tensors.keys().isdisjoint(earlier._tensors):
                 _all.discard(earlier)
         if overlap and self._buckets > 1 and not any(map(is_distributed, self._tensors.values())):
             self._checks = _CHECKED_STEPS
-            self._older.update(_compiled_nodes())
+            self._older.update(dynamo.compiled_nodes())
             _all.add(self)
-            _extend_dynamo()
+            dynamo.intercept_graphs(_compiler)
 
     def check(self) -> None:
         """Call it in a gradient hook, once per step. Warns once if one compiled node makes most of
@@ -60,8 +56,8 @@ class CompiledGraphs:
         if not self._checks:
             return
         self._checks -= 1
-        nodes = [] if self._warned else _compiled_nodes()
-        if any(self._pieces(_parameters_of(node)) for node in nodes if node not in self._older):
+        nodes = [] if self._warned else dynamo.compiled_nodes()
+        if any(self._pieces(dynamo.parameters_of(n)) for n in nodes if n not in self._older):
             self._warned = True
             warnings.warn(
                 "scape: torch.compile has made one graph of most of the model, so overlap_backward "
@@ -72,7 +68,7 @@ class CompiledGraphs:
             )
 
     def _cause(self) -> str:
-        if not _extend_dynamo():
+        if not dynamo.intercept_graphs(_compiler):
             return f"scape cannot cut the graphs of torch {torch.__version__}"
         return self._refusal or (
             "If the model has run compiled before this optimizer was made, call "
@@ -95,109 +91,23 @@ def _is_trained_matrix(tensor: torch.Tensor) -> bool:
     return bool(tensor.requires_grad and tensor.dim() > 1)
 
 
-def _compiled_nodes() -> list[Any]:
-    """Those that are alive. A hook has no way to the graph of its pass, so the garbage collector
-    finds them: each refers to its class."""
-    classes = torch.autograd.function.BackwardCFunction.__subclasses__()
-    compiled = {c for c in classes if c.__name__ == "CompiledFunctionBackward"}
-    return [x for x in gc.get_referrers(*compiled) if type(x) in compiled] if compiled else []
-
-
-def _parameters_of(node: Any) -> list[torch.Tensor]:
-    try:
-        return [edge.variable for edge, _ in node.next_functions if hasattr(edge, "variable")]
-    except RuntimeError:  # the object has outlived its graph
-        return []
-
-
-@functools.cache
-def _extend_dynamo() -> bool:
-    """Wraps the method that hands each graph to its backend. False if this torch lacks a name."""
-    try:
-        from torch._dynamo.backends.distributed import DDPOptimizer  # noqa: F401
-        from torch._dynamo.output_graph import OutputGraph
-
-        original = OutputGraph.call_user_compiler
-    except (ImportError, AttributeError):
-        return False
-
-    @functools.wraps(original)
-    def call_user_compiler(output: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _all or not _is_for_torch_compile(output):
-            return original(output, *args, **kwargs)
-        backend = output.compiler_fn
-        output.compiler_fn = functools.wraps(backend)(functools.partial(_compile, backend))
-        try:
-            return original(output, *args, **kwargs)
-        finally:
-            output.compiler_fn = backend
-
-    OutputGraph.call_user_compiler = call_user_compiler
-    return True
-
-
-def _is_for_torch_compile(output: Any) -> bool:
-    """Exports and precompiled packages need one graph, and under DDP it is cut already."""
-    return (
-        type(getattr(output, "compiler_fn", None)).__name__ == "WrapBackendDebug"
-        and not getattr(output, "export", False)
-        and getattr(output, "package", None) is None
-        and getattr(DistributedDataParallel, "_active_ddp_module", None) is None
-    )
+def _compiler() -> dynamo.Backend | None:
+    return _compile if _all else None
 
 
 def _compile(
-    backend: Backend, graph: torch.fx.GraphModule, inputs: list[Any], **options: Any
+    backend: dynamo.Backend, graph: torch.fx.GraphModule, inputs: list[Any], **options: Any
 ) -> Any:
     """Compiles `graph` in pieces if an optimizer needs that and it works, and else as a whole."""
     backend = functools.partial(backend, **options)
     found = (*inputs, *graph.parameters())  # older versions of Dynamo keep modules in the graph
     parameters = {id(p): p for p in found if isinstance(p, torch.nn.Parameter)}.values()
     needs = {each: pieces for each in list(_all) if (pieces := each._pieces(parameters))}
-    if not needs or not _has_backward(graph):
+    if not needs or not dynamo.has_backward(graph):
         return backend(graph, inputs)
 
-    compiled, refusal = None, "Dynamo found no place to cut the graph"
-    if (mode := getattr(torch._dynamo.config, "optimize_ddp", True)) not in (True, "ddp_optimizer"):
-        refusal = f"The graph was not cut because torch._dynamo.config.optimize_ddp is {mode!r}"
-    else:
-        size = sum(p.nbytes for p in parameters if _is_trained_matrix(p)) / max(needs.values())
-        try:
-            compiled = _compile_in_pieces(backend, graph, inputs, int(size))
-        except (torch._dynamo.exc.RestartAnalysis, torch._dynamo.exc.SkipFrame):
-            raise  # the backend's requests to Dynamo
-        except Exception as error:  # a fault of the model or the backend comes again below
-            text = str(error).partition("\n")[0]
-            refusal = f"Dynamo failed to cut the graph ({type(error).__name__}: {text})"
+    size = sum(p.nbytes for p in parameters if _is_trained_matrix(p)) / max(needs.values())
+    compiled, refusal = dynamo.try_in_pieces(backend, graph, inputs, int(size))
     for each in needs:
         each._checks, each._refusal = _CHECKED_STEPS, refusal
     return backend(graph, inputs) if compiled is None else compiled
-
-
-def _has_backward(graph: torch.fx.GraphModule) -> bool:
-    results = next(iter(reversed(graph.graph.nodes))).all_input_nodes
-    return any(getattr(node.meta.get("example_value"), "requires_grad", False) for node in results)
-
-
-def _compile_in_pieces(
-    backend: Backend, graph: torch.fx.GraphModule, inputs: list[Any], piece_bytes: int
-) -> Any:
-    from torch._dynamo.backends.distributed import DDPOptimizer
-
-    context = torch._guards.TracingContext.get()
-
-    def compile_piece(piece: torch.fx.GraphModule, inputs: list[Any]) -> Any:
-        """A piece's backward graph is compiled when it first runs, with what its context says about
-        the buffers that it may overwrite. With one context, torch assumes that all pieces run, from
-        the last to the first; an unused output would give a piece the data of another."""
-        own = copy.copy(context)
-        own.ddp_optimizer_ctx = None
-        with torch._guards.tracing(own):
-            compiled = backend(piece, inputs)
-        context.fw_metadata = own.fw_metadata
-        return compiled
-
-    try:
-        return DDPOptimizer(piece_bytes, compile_piece, piece_bytes).compile_fn(graph, inputs)
-    finally:
-        context.ddp_optimizer_ctx = None

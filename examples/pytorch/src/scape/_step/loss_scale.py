@@ -6,7 +6,8 @@ from __future__ import annotations
 from functools import partial
 
 import torch
-from torch.autograd import Variable
+
+from .._torch.internals import queue_final_callback
 
 _current: list[torch.Tensor] = []
 
@@ -29,5 +30,5 @@ def attach(scaled: torch.Tensor, scale: torch.Tensor) -> None:
 
 def _announce(scale: torch.Tensor, _: torch.Tensor) -> None:
     _current[:] = [scale]
-    queue = Variable._execution_engine.queue_callback
-    queue(partial(queue, forget))  # after FSDP2's callback, which delivers gradients
+    # Queued twice, it runs after FSDP2's callback, which delivers gradients.
+    queue_final_callback(partial(queue_final_callback, forget))

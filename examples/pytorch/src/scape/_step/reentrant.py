@@ -13,7 +13,8 @@ from collections import Counter
 from typing import Any
 
 import torch
-from torch.autograd.function import BackwardCFunction
+
+from .._torch import internals, patches
 
 _pending: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 _reenters: dict[str, bool] = {}  # by function, once one of its nodes has run
@@ -21,18 +22,19 @@ _reenters: dict[str, bool] = {}  # by function, once one of its nodes has run
 
 def _function(node: Any) -> str:
     """By name, since a script may define the class anew in every call."""
-    kind = getattr(node, "_forward_cls", type(node))
+    kind = internals.function_class(node)
     return f"{kind.__module__} {kind.__qualname__}"
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _note_node(node: Any) -> None:
+    if _reenters.get(_function(node), True):
+        _pending[id(node)] = node
 
 
 @functools.cache
 def watch_functions() -> None:
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def note(node: BackwardCFunction) -> None:
-        if _reenters.get(_function(node), True):
-            _pending[id(node)] = node
-
-    BackwardCFunction.__init__ = note
+    patches.replace(patches.Patch.FUNCTION_NODE, _note_node)
 
 
 def pending() -> Counter[str]:
@@ -52,7 +54,7 @@ def note_reentry(node: Any) -> None:
 def end_pass() -> None:
     """Call it in a final callback of the outermost pass."""
     for key, node in list(_pending.items()):
-        if torch._C._will_engine_execute_node(node):
+        if internals.will_execute_node(node):
             del _pending[key]
             # A checkpoint that reached no parameter this time may do so later.
             function = _function(node)

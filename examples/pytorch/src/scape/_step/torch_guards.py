@@ -16,9 +16,10 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 import torch
-import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from .._torch.internals import current_graph_task
+from .._torch.patches import Patch, never_compile, replace, wrap
 from . import loss_scale
 
 # They read `grad` as a matter of course, and scape's integrations see to what they want.
@@ -42,39 +43,17 @@ class GradientConsumer(Protocol):
 
 
 consumers: weakref.WeakSet[GradientConsumer] = weakref.WeakSet()
-consumer_of: weakref.WeakValueDictionary[int, GradientConsumer] = (
-    weakref.WeakValueDictionary()
-)  # by id
+consumer_of: weakref.WeakValueDictionary[int, GradientConsumer] = weakref.WeakValueDictionary()
 
 
 @functools.cache
 def install() -> None:
     register_optimizer_step_pre_hook(_refuse_other_step)
-    # From torch 2.6, clip_grad_norm_ calls this function, however it was imported.
-    _wrap(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", _clip)
-    _wrap(torch.autograd, "_engine_run_backward", _run_backward)
-    _wrap(torch.nn.Module, "zero_grad", _zero_grad)
-    _wrap(torch.optim.Optimizer, "zero_grad", _zero_grad)
-    _wrap(torch.Tensor, "register_post_accumulate_grad_hook", _register_hook)
-
-
-def _wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
-    """`around` gets the original function as its first argument."""
-    if (original := getattr(owner, name, None)) is None:
-        return
-
-    @functools.wraps(original)
-    def wrapped(*args: Any, **kwargs: Any) -> Any:
-        return around(original, *args, **kwargs)
-
-    _never_compile(wrapped, around)
-    setattr(owner, name, wrapped)
-
-
-def _never_compile(*functions: Callable[..., Any]) -> None:
-    """Unlike torch.compiler.disable, this costs a call nothing and leaves its callees alone."""
-    for function in functions:
-        torch._dynamo.eval_frame.skip_code(function.__code__)
+    wrap(Patch.CLIP, _clip)
+    wrap(Patch.RUN_BACKWARD, _run_backward)
+    wrap(Patch.MODULE_ZERO_GRAD, _zero_grad)
+    wrap(Patch.OPTIMIZER_ZERO_GRAD, _zero_grad)
+    wrap(Patch.REGISTER_HOOK, _register_hook)
 
 
 def _any_in_step(tensors: Iterable[torch.Tensor]) -> bool:
@@ -116,12 +95,12 @@ def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     try:
         result = run(*args, **kwargs)
     except BaseException as error:
-        if torch._C._current_graph_task_id() < 0:
+        if current_graph_task() < 0:
             loss_scale.forget()
         for consumer, taken in before:
             _report_failure(consumer(), error, taken)
         raise
-    for each in list(consumers) if torch._C._current_graph_task_id() < 0 else ():
+    for each in list(consumers) if current_graph_task() < 0 else ():
         each.on_finished_pass()
     return result
 
@@ -193,8 +172,8 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
             consumer_of[key].on_replaced(key)
         seen_empty = 0
 
-    _never_compile(read, assign, _script_misses_gradient)
-    kind.grad = _WatchedGrad(read, assign, assign, grad.__doc__)
+    never_compile(read, assign, _script_misses_gradient)
+    replace(Patch.GRAD, _WatchedGrad(read, assign, assign, grad.__doc__), subclass=kind)
 
 
 def _script_misses_gradient(key: int) -> bool:

@@ -15,6 +15,7 @@ from queue import SimpleQueue
 import torch
 
 from .._comm.communicator import PeerError
+from .._torch import internals
 
 Job = Callable[[], object]
 
@@ -58,7 +59,29 @@ class Worker:
         """For good: drops the jobs that have not begun, and waits for the one that has."""
 
 
-class StreamWorker(Worker):
+class _SideStream(Worker):
+    """Has a stream for its jobs, and notes the streams that the next job must wait for."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()
+        self._device, self.stream = device, torch.cuda.Stream(device, priority=-1)
+        self._producers: dict[int, torch.cuda.Stream] = {}  # by address
+
+    def note_producer(self) -> None:
+        address = internals.current_stream_address(self._device.index)
+        if address not in self._producers:
+            self._producers[address] = torch.cuda.current_stream(self._device)
+
+    def share(self, *tensors: torch.Tensor | None) -> None:
+        for tensor in tensors:
+            if tensor is not None:
+                tensor.record_stream(self.stream)
+
+    def end_backward(self) -> None:
+        self.wait()  # a graphed model writes its next gradients into the same memory
+
+
+class StreamWorker(_SideStream):
     """Enqueues each job on a side stream. The host never waits.
 
     After record_stream(), the allocator reuses a block only once the host has seen the side stream
@@ -69,17 +92,11 @@ class StreamWorker(Worker):
     def __init__(self, device: torch.device, waits_for_peers: bool) -> None:
         """If jobs wait for other ranks' backward passes, this rank's must not wait for them in
         turn, since a peer may be in a collective of the model. Then record_stream() it is."""
-        self._device, self.stream = device, torch.cuda.Stream(device, priority=-1)
+        super().__init__(device)
         self._holds = not waits_for_peers
-        self._producers: dict[int, torch.cuda.Stream] = {}  # of the next job, by address
         self._held: list[torch.Tensor] = []
         self._held_from: list[torch.cuda.Stream] = []
         self._read = torch.cuda.Event()  # after the job of the held tensors
-
-    def note_producer(self) -> None:
-        address = torch._C._cuda_getCurrentRawStream(self._device.index)
-        if address not in self._producers:
-            self._producers[address] = torch.cuda.current_stream(self._device)
 
     def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
         self.note_producer()
@@ -96,11 +113,6 @@ class StreamWorker(Worker):
             if not self._holds:
                 self.let_go()
 
-    def share(self, *tensors: torch.Tensor | None) -> None:
-        for tensor in tensors:
-            if tensor is not None:
-                tensor.record_stream(self.stream)
-
     def wait(self) -> None:
         torch.cuda.current_stream(self._device).wait_stream(self.stream)
         self._release()
@@ -108,9 +120,6 @@ class StreamWorker(Worker):
     def mark(self) -> Job:
         wait: Job = self.stream.record_event().wait
         return wait
-
-    def end_backward(self) -> None:
-        self.wait()  # a graphed model writes its next gradients into the same memory
 
     def stop(self) -> None:
         self.wait()
@@ -225,29 +234,14 @@ class ThreadWorker(Worker):
             raise kind(text if text.startswith("scape") else f"scape: {text}") from error
 
 
-class ThreadedStreamWorker(ThreadWorker):
+class ThreadedStreamWorker(_SideStream, ThreadWorker):
     """Enqueues each job on a side stream from a thread, for groups whose waits block the host."""
-
-    def __init__(self, device: torch.device) -> None:
-        super().__init__()
-        self._device, self.stream = device, torch.cuda.Stream(device, priority=-1)
-        self._producers: dict[int, torch.cuda.Stream] = {}  # of the next job, by address
-
-    def note_producer(self) -> None:
-        address = torch._C._cuda_getCurrentRawStream(self._device.index)
-        if address not in self._producers:
-            self._producers[address] = torch.cuda.current_stream(self._device)
 
     def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
         self.note_producer()
         ready, self._producers = [s.record_event() for s in self._producers.values()], {}
         self.share(*reads)
         super().submit(partial(_run_on, self.stream, ready, job), reads)
-
-    def share(self, *tensors: torch.Tensor | None) -> None:
-        for tensor in tensors:
-            if tensor is not None:
-                tensor.record_stream(self.stream)
 
     def wait(self) -> None:
         super().wait()
@@ -263,9 +257,6 @@ class ThreadedStreamWorker(ThreadWorker):
             done.wait()
 
         return wait
-
-    def end_backward(self) -> None:
-        self.wait()  # as for StreamWorker
 
     def stop(self) -> None:
         super().stop()

@@ -15,7 +15,8 @@ from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from .. import _host
-from .._host import DDP_LIST, RankLocal, own_tensors, rank_files, restore_rank_local, warn_of_rank_0
+from .._host import RankLocal, own_tensors, rank_files, restore_rank_local, warn_of_rank_0
+from .._torch.internals import DDP_LIST
 from ..optimizer import SparseOptimizer
 from ._shared.clipping import DeferredClipping
 from ._shared.conversion import Conversion, follow_run_length, repoint, share_loss_scale

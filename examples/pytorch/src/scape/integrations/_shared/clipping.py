@@ -12,6 +12,7 @@ import torch
 
 from ... import _host
 from ..._host import GradientWatch
+from ..._torch import internals
 from ...optimizer import SparseOptimizer
 
 
@@ -145,12 +146,12 @@ class DeferredClipping:
         groups = self._optimizer.param_groups
         gradients = (p.grad for group in groups for p in group["params"] if p.grad is not None)
         gradient = next(gradients, None)
-        self._watched = None if gradient is None else (gradient, gradient._version)
+        self._watched = None if gradient is None else (gradient, internals.version_of(gradient))
 
     def warn_if_clipped_locally(self) -> None:
         """Warns once if gradients were changed in place since `watch`."""
         watched, self._watched = self._watched, None
-        if watched is None or self._warned or watched[0]._version == watched[1]:
+        if watched is None or self._warned or internals.version_of(watched[0]) == watched[1]:
             return
         self._warned = True
         warnings.warn(

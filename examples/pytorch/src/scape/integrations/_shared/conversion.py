@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Mapping
 from numbers import Integral
@@ -13,6 +12,7 @@ import torch
 
 from ... import _host
 from ..._host import entries_of
+from ..._torch import internals
 from ...amp import GradScaler
 from ...optimizer import SparseOptimizer
 from .options import as_dict, keyword_arguments, pop_optimizer_class
@@ -91,7 +91,7 @@ class Conversion:
         if derived:
             options["ramp_steps"] = _warm_up(self._total_steps or total_steps())
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
-        _track_steps(sparse)
+        internals.track_steps(sparse)
         _host.warn_of_rank_local_shapes(sparse)
         if derived and self._total_steps is None:
             _follow_the_framework.add(sparse)
@@ -107,20 +107,6 @@ def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int 
     the framework's length of an earlier run gets that of this one, if it is known."""
     if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
         _host.set_ramp_steps(optimizer, _warm_up(steps))
-
-
-def _track_steps(sparse: SparseOptimizer) -> None:
-    """Reports the steps of `sparse` to torch's schedulers, which warn unless they see the first."""
-    successor, step = weakref.ref(sparse), type(sparse).step
-
-    @functools.wraps(step)
-    def tracked_step(*args: Any, **kwargs: Any) -> Any:
-        optimizer: Any = successor()
-        optimizer._opt_called = True
-        return step(optimizer, *args, **kwargs)
-
-    tracked_step.__dict__["_wrapped_by_lr_sched"] = True
-    sparse.__dict__["step"] = tracked_step
 
 
 def repoint(scheduler: Any, optimizer: torch.optim.Optimizer) -> None:

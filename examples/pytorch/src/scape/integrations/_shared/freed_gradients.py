@@ -14,9 +14,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from ... import _host
+from ..._torch import internals
 from ...optimizer import SparseOptimizer
-
-_GRAD = torch.Tensor.grad
 
 
 class _Guard(TorchFunctionMode):  # type: ignore[misc]
@@ -27,7 +26,7 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        if getattr(function, "__self__", None) is _GRAD:
+        if getattr(function, "__self__", None) is internals.UNPATCHED_GRAD:
             self._expect_kept(args[0])
         return function(*args, **kwargs or {})
 
@@ -51,5 +50,5 @@ def refusing_gradients(optimizers: Iterable[object], hook: str) -> AbstractConte
 
 def allowing_gradients() -> AbstractContextManager[Any]:
     """For scape's own functions, which a callback may call."""
-    context: AbstractContextManager[Any] = torch._C.DisableTorchFunction()
+    context: AbstractContextManager[Any] = internals.disable_torch_function()
     return context

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from ... import _host
 from ..._host import expect_in_memory, rank_files
+from ..._torch import c10d
 from ...optimizer import SparseOptimizer
 
 PATIENCE_SECONDS = 30.0
@@ -150,7 +151,7 @@ def _meet(refusal: str | None = None) -> None:
     """Raises RuntimeError with another rank's `refusal`. A rank that gives up waiting withdraws, so
     that a later save of all ranks works."""
     global _meetings
-    store, key = dist.distributed_c10d._get_default_store(), f"scape/save/{_meetings}"
+    store, key = c10d.default_store(), f"scape/save/{_meetings}"
     problem = (
         "scape: other ranks have not begun to save this checkpoint. Each holds a part of the "
         "optimizer's state, so save on every rank, not only on the main process"

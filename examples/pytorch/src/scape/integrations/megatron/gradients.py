@@ -14,6 +14,7 @@ import torch
 from megatron.core import rerun_state_machine as reruns
 
 from ... import _host
+from ..._torch.internals import version_of
 from ...optimizer import SparseOptimizer
 
 _CANNOT_DROP = "a step cannot be dropped after its last backward pass; call step() first"
@@ -125,7 +126,7 @@ class Handover:
 
     def begin_step(self, *_: object) -> None:
         self.expect_buffers()
-        changed = (p.main_grad is not g or g._version != v for p, (g, v) in self._given.items())
+        changed = (p.main_grad is not g or version_of(g) != v for p, (g, v) in self._given.items())
         if any(changed) or self._buffer_versions() != self._buffers_when_given:
             self.expect_none_sent("a change of main_grad", _CANNOT_CHANGE)
         if self._held_because is not None and not self._has_warned:
@@ -147,10 +148,10 @@ class Handover:
         self._finished = self.ended_early = False
 
     def _versions(self) -> list[int]:
-        return [p.main_grad._version for p in self._parameters]
+        return [version_of(p.main_grad) for p in self._parameters]
 
     def _buffer_versions(self) -> list[int]:
-        return [buffer.grad_data._version for buffer in self._buffers]
+        return [version_of(buffer.grad_data) for buffer in self._buffers]
 
     def _write(self, buffer: Any, name: str, *args: object, **kwargs: object) -> None:
         self.expect_none_sent(*_WRITERS[name])
@@ -184,7 +185,7 @@ class Handover:
             self._buffers_when_given = self._buffer_versions()
         for p in parameters:
             if p in self._early and p not in self._given and (owner := self._early[p]()):
-                self._given[p] = p.main_grad, p.main_grad._version
+                self._given[p] = p.main_grad, version_of(p.main_grad)
                 _host.add_gradient(owner, p)
 
     def _finish(self, group: Any, force_all_reduce: bool = False) -> None:

@@ -15,6 +15,7 @@ from megatron.core.process_groups_config import ProcessGroupCollection
 
 from ... import _host
 from ..._host import expect_agreement
+from ..._torch import internals
 from ...optimizer import SparseOptimizer
 from .._shared.pretraining import Options
 from .checkpoint import Checkpoints, Section
@@ -121,7 +122,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         def build(section: Section, **arguments: Any) -> SparseOptimizer:
             # Not the whole model: scape would broadcast and audit what the other section trains.
             model, own = torch.nn.Module(), set(section.parameters())
-            model._parameters.update({name: p for name, p in named.items() if p in own})
+            internals.parameter_table(model).update({n: p for n, p in named.items() if p in own})
             kind = reading_main_grad(options.optimizer_class)
             arguments = {**adam, **options.arguments, **common, **arguments}
             return kind(section.groups, model=model, **arguments)
@@ -206,7 +207,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         taken here and skipped, and the caller's only returns False."""
         self._handover.expect_buffers()
         gradients = [p.main_grad for p in self.get_parameters() if p.numel()]
-        largest = torch.stack([x.float() for x in torch._foreach_norm(gradients, math.inf)])
+        largest = torch.stack([x.float() for x in internals.foreach_norm(gradients, math.inf)])
         flags = largest.new_full((2,), self._handover.has_sent())
         flags[0] = ~largest.isfinite().all()
         for group in self._all_ranks:

@@ -11,6 +11,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from ... import _host
+from ..._torch import c10d
 from .delegate import BEAT_SECONDS, Offer
 
 T = TypeVar("T")
@@ -46,7 +47,7 @@ class CutRelay:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="scape-lighthouse", daemon=True)
         if dist.get_world_size() > 1:
-            self._store = dist.distributed_c10d._get_default_store()
+            self._store = c10d.default_store()
             if dist.get_rank() == 0:
                 self.announce(0)
 

@@ -19,6 +19,7 @@ from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from ... import _host
+from ..._torch.internals import assert_on_device
 from ...optimizer import SparseOptimizer
 from .._shared.pretraining import Options
 from .optimizers import Optimizers
@@ -62,7 +63,7 @@ class SparseOptim(Optim):  # type: ignore[misc]
         sparse = self.optimizers.sparse
         skipped = _host.skipped(sparse)
         # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
-        torch._assert_async(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
+        assert_on_device(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
         if self._is_last:  # before the EMA, the checkpoint and the validation
             self.optimizers.expect_finite()
             sparse.deliver()

@@ -17,6 +17,7 @@ from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from ... import _host
+from ..._torch import internals
 from ..torchft import Membership
 from .optimizers import Optimizers
 
@@ -37,7 +38,7 @@ class Member:
         self._engine, self._dataloader = engine, dataloader
         optimizers: Optimizers = engine.optim.optimizers
         self._optimizers = optimizers
-        if optimizers._optimizer_step_pre_hooks or optimizers._optimizer_step_post_hooks:
+        if internals.has_step_hooks(optimizers):
             raise ValueError(
                 "scape does not support membership with a model that hooks into the optimizer, as "
                 "for the load balancing of experts: its statistics would be one replica's"

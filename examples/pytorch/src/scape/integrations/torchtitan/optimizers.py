@@ -18,6 +18,7 @@ from torchtitan.components.optim import OptimizersContainer
 
 from ... import _host
 from ..._host import KEY, MOMENTS, Template, find_parts, ranks_to_load
+from ..._torch import internals
 from ...optimizer import SparseAdamW, SparseOptimizer
 
 _NOT_SAVED = ("params", "param_names", "capturable")  # of a group, by torchtitan
@@ -40,7 +41,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         }
         self._post_init(list(self._named.values()))
         for adamw in self.optimizers:
-            adamw._opt_called = True  # or its scheduler warns that it has not stepped
+            internals.mark_stepped(adamw)
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
         return self.sparse.step(closure)

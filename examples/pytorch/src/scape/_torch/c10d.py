@@ -1,0 +1,160 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The internals of torch.distributed: backends, their options, and the tables of process groups."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from operator import attrgetter, methodcaller
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from .patches import Patch, replaced
+
+_IsOpen = Callable[[dist.ProcessGroup], bool]
+_numbers = itertools.count()
+
+default_store = distributed_c10d._get_default_store
+set_default_group = distributed_c10d._update_default_pg
+coalescing = distributed_c10d._coalescing_manager
+# Before torch 2.6, destroying a group aborts it.
+abort_group = getattr(distributed_c10d, "_abort_process_group", dist.destroy_process_group)
+timeout_of: Callable[[Any], timedelta] = attrgetter("_timeout")  # takes a backend's options
+nccl_communicator = methodcaller("_comm_ptr")  # takes a backend, and returns 0 after an abort
+
+
+def get_backend(group: dist.ProcessGroup, device: torch.device) -> Any:
+    return group._get_backend(device)
+
+
+def backends_of(group: dist.ProcessGroup) -> list[Any]:
+    return [group._get_backend(device) for device in group._device_types]
+
+
+def abort_backend(backend: Any) -> None:
+    (getattr(backend, "abort", None) or backend._shutdown)()  # the latter before torch 2.6
+
+
+def is_nccl2(kind: type) -> bool:
+    """Whether it is the backend that torch has rewritten."""
+    return kind.__name__ == "ProcessGroupNCCL2"
+
+
+def new_gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str | None) -> Any:
+    if host is None:
+        return dist.ProcessGroupGloo(store, rank, size, timeout)
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout = timeout
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
+    return dist.ProcessGroupGloo(store, rank, size, options)
+
+
+def new_nccl(
+    store: dist.Store, rank: int, size: int, timeout: timedelta, options: Any, device: torch.device
+) -> Any:
+    torch.cuda.set_device(device)
+    kind: Any = dist.ProcessGroupNCCL
+    options = options or kind.Options()
+    options._timeout = timeout
+    backend = kind(store, rank, size, options, *([device] if is_nccl2(kind) else []))
+    backend.eager_connect_single_device(device)
+    return backend
+
+
+class _WeakKey:
+    """Stands for a group in torch's tables, and does not keep it alive. So a closed group still
+    tells its ranks, and its threads end with the last optimizer that has used it."""
+
+    def __init__(self, group: dist.ProcessGroup, is_open: _IsOpen) -> None:
+        self._group, self._hash, self._is_open = weakref.ref(group), hash(group), is_open
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or (other is not None and other is self._group())
+
+    def shutdown(self) -> None:
+        """destroy_process_group() calls it on every key. NCCL complains if it is aborted."""
+        if (group := self._group()) is not None and self._is_open(group):
+            group.shutdown()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._group(), name)
+
+
+def _tables() -> list[dict[Any, Any]]:
+    w = distributed_c10d._world
+    return [w.pg_map, w.pg_names, w.pg_backend_config, w.pg_group_ranks, w.pg_to_tag]
+
+
+def _enter_weakly(group: dist.ProcessGroup, values: Sequence[Any], is_open: _IsOpen) -> None:
+    """`values` are the group's entries in _tables(), except for its tag, which becomes None."""
+    key = _WeakKey(group, is_open)
+    for table, value in zip(_tables(), [*values, None]):
+        table.pop(group, None)
+        table[key] = value
+        weakref.finalize(group, table.pop, key, None).atexit = False
+
+
+def register_group(
+    backend: Any, store: dist.Store, device: torch.device, ranks: Sequence[int], is_open: _IsOpen
+) -> dist.ProcessGroup:
+    """Makes a group that torch's collectives accept, although the default group lacks its `ranks`.
+    destroy_process_group() shuts it down only if it `is_open`."""
+    kind, name = "nccl" if device.type == "cuda" else "gloo", f"scape-{next(_numbers)}"
+    backend_type = getattr(dist.ProcessGroup.BackendType, kind.upper())
+    group = dist.ProcessGroup(store, backend.rank(), len(ranks))
+    group._set_default_backend(backend_type)
+    group._register_backend(torch.device(device.type), backend_type, backend)
+    group._set_group_name(name)
+    places = {rank: i for i, rank in enumerate(ranks)}
+    _enter_weakly(group, [(kind, store), name, f"{device.type}:{kind}", places], is_open)
+    return group
+
+
+def is_registered(group: dist.ProcessGroup) -> bool:
+    """A group is registered until destroy_process_group()."""
+    return group in distributed_c10d._world.pg_map
+
+
+def disown(group: dist.ProcessGroup) -> None:
+    """Replaces torch's references to a registered group, which has been closed, by weak ones."""
+    for tagged in distributed_c10d._world.tags_to_pg.values():
+        tagged[:] = [other for other in tagged if other is not group]
+    _enter_weakly(group, [table[group] for table in _tables()[:-1]], lambda _: False)
+
+
+@contextmanager
+def without_other_ranks(identity: str) -> Iterator[None]:
+    """Even with use_local_synchronization, torch names a group by counts that may differ between
+    its ranks, or must stay equal on all others. It also splits an NCCL communicator off the default
+    group's if that has a device, in which all ranks would have to take part."""
+    default, name = dist.group.WORLD, hashlib.sha256(identity.encode()).hexdigest()[:40]
+    if (device := default.bound_device_id) is not None:
+        default.bound_device_id = None
+    try:
+        with replaced(Patch.GROUP_NAME, lambda *_, **__: name):
+            yield
+    finally:
+        if device is not None:
+            default.bound_device_id = device
+
+
+@contextmanager
+def unprofiled() -> Iterator[None]:
+    """A Work writes to its profiler's records when it ends, which may be after they are freed."""
+    if profiled := torch.autograd.profiler._is_profiler_enabled:
+        torch.autograd._enable_record_function(False)
+    try:
+        yield
+    finally:
+        if profiled:
+            torch.autograd._enable_record_function(True)

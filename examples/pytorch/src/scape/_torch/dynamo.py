@@ -1,0 +1,109 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Cuts torch.compile's graphs with Dynamo's DDPOptimizer, and finds their autograd nodes."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import gc
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from .patches import Patch, wrap
+
+Backend = Callable[..., Any]
+
+
+def compiled_nodes() -> list[Any]:
+    """Returns the live nodes. A hook has no way to the graph of its pass, so the garbage collector
+    finds them: each refers to its class."""
+    classes = torch.autograd.function.BackwardCFunction.__subclasses__()
+    compiled = {c for c in classes if c.__name__ == "CompiledFunctionBackward"}
+    return [x for x in gc.get_referrers(*compiled) if type(x) in compiled] if compiled else []
+
+
+def parameters_of(node: Any) -> list[torch.Tensor]:
+    try:
+        return [edge.variable for edge, _ in node.next_functions if hasattr(edge, "variable")]
+    except RuntimeError:  # the object has outlived its graph
+        return []
+
+
+@functools.cache
+def intercept_graphs(compiler: Callable[[], Backend | None]) -> bool:
+    """Hands each graph to what `compiler` returns, if anything, with the graph's backend as the
+    first argument. Returns False if this torch cannot cut graphs."""
+    try:
+        from torch._dynamo.backends.distributed import DDPOptimizer  # noqa: F401
+    except ImportError:
+        return False
+
+    def call_user_compiler(original: Backend, output: Any, *args: Any, **kwargs: Any) -> Any:
+        if (around := compiler()) is None or not _is_for_torch_compile(output):
+            return original(output, *args, **kwargs)
+        backend = output.compiler_fn
+        output.compiler_fn = functools.wraps(backend)(functools.partial(around, backend))
+        try:
+            return original(output, *args, **kwargs)
+        finally:
+            output.compiler_fn = backend
+
+    return wrap(Patch.COMPILE, call_user_compiler)
+
+
+def _is_for_torch_compile(output: Any) -> bool:
+    """Exports and precompiled packages need one graph, and under DDP it is cut already."""
+    return (
+        type(getattr(output, "compiler_fn", None)).__name__ == "WrapBackendDebug"
+        and not getattr(output, "export", False)
+        and getattr(output, "package", None) is None
+        and getattr(DistributedDataParallel, "_active_ddp_module", None) is None
+    )
+
+
+def has_backward(graph: torch.fx.GraphModule) -> bool:
+    results = next(iter(reversed(graph.graph.nodes))).all_input_nodes
+    return any(getattr(node.meta.get("example_value"), "requires_grad", False) for node in results)
+
+
+def try_in_pieces(
+    backend: Backend, graph: torch.fx.GraphModule, inputs: list[Any], piece_bytes: int
+) -> tuple[Any, str]:
+    """Returns the compiled graph or None, and the reason to give if it is still one piece."""
+    if (mode := getattr(torch._dynamo.config, "optimize_ddp", True)) not in (True, "ddp_optimizer"):
+        return None, f"The graph was not cut because torch._dynamo.config.optimize_ddp is {mode!r}"
+    try:
+        compiled = _compile_in_pieces(backend, graph, inputs, piece_bytes)
+    except (torch._dynamo.exc.RestartAnalysis, torch._dynamo.exc.SkipFrame):
+        raise  # the backend's requests to Dynamo
+    except Exception as error:  # a fault of the model or the backend recurs with the whole graph
+        text = str(error).partition("\n")[0]
+        return None, f"Dynamo failed to cut the graph ({type(error).__name__}: {text})"
+    return compiled, "Dynamo found no place to cut the graph"
+
+
+def _compile_in_pieces(
+    backend: Backend, graph: torch.fx.GraphModule, inputs: list[Any], piece_bytes: int
+) -> Any:
+    from torch._dynamo.backends.distributed import DDPOptimizer
+
+    context = torch._guards.TracingContext.get()
+
+    def compile_piece(piece: torch.fx.GraphModule, inputs: list[Any]) -> Any:
+        """A piece's backward graph is compiled when it first runs, with what its context says about
+        the buffers that it may overwrite. With one context, torch assumes that all pieces run, from
+        the last to the first; an unused output would give a piece the data of another."""
+        own = copy.copy(context)
+        own.ddp_optimizer_ctx = None
+        with torch._guards.tracing(own):
+            compiled = backend(piece, inputs)
+        context.fw_metadata = own.fw_metadata
+        return compiled
+
+    try:
+        return DDPOptimizer(piece_bytes, compile_piece, piece_bytes).compile_fn(graph, inputs)
+    finally:
+        context.ddp_optimizer_ctx = None

@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Private names of autograd, tensors, modules and optimizers, for which torch 2.4 has no public
+equivalent. Aliases and attrgetters add no Python call to the hook that runs for every gradient."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Iterable
+from operator import attrgetter, methodcaller
+from typing import Any
+
+import torch
+
+# Autograd.
+current_graph_task = torch._C._current_graph_task_id  # returns -1 outside a backward pass
+current_node = torch._C._current_autograd_node
+will_execute_node = torch._C._will_engine_execute_node
+queue_final_callback = torch.autograd.Variable._execution_engine.queue_callback
+gradient_hooks = attrgetter("_backward_hooks")
+post_accumulate_hooks = attrgetter("_post_accumulate_grad_hooks")
+UNPATCHED_GRAD = torch._C.TensorBase.grad
+
+# Tensors.
+version_of = attrgetter("_version")  # counts the changes in place
+local_tensor = attrgetter("_local_tensor")  # a DTensor's to_local() would go through autograd
+raw_indices, raw_values = methodcaller("_indices"), methodcaller("_values")  # need no coalesce()
+is_zero_tensor = methodcaller("_is_zerotensor")  # such a tensor needs no storage
+foreach_div_ = torch._foreach_div_
+foreach_neg = torch._foreach_neg
+foreach_norm = torch._foreach_norm
+disable_torch_function = torch._C.DisableTorchFunction
+TENSOR_UNPICKLER = "_rebuild_tensor_v2"  # the function that torch.save names for a tensor
+
+# CUDA. A build for CPUs lacks the first, which unlike current_stream() makes no Python object.
+current_stream_address: Any = getattr(torch._C, "_cuda_getCurrentRawStream", None)
+assert_on_device = torch._assert_async
+is_in_bad_fork = torch.cuda._is_in_bad_fork
+
+# Modules. Unlike named_parameters() and named_buffers(), the tables have entries that are None.
+parameter_table, buffer_table = attrgetter("_parameters"), attrgetter("_buffers")
+non_persistent_buffers = attrgetter("_non_persistent_buffers_set")
+DDP_LIST, DDP_IGNORED = "_ddp_params_and_buffers_to_ignore", "_ddp_ignored"
+
+scale_tensor = attrgetter("_scale")  # a GradScaler's get_scale() would wait for the device
+
+
+def plain_name(name: str) -> str:
+    """Without the wrappers that torch's state_dict leaves out."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
+
+
+def function_class(node: Any) -> type:
+    """Returns the autograd.Function that has made `node`, or a built-in node's own class."""
+    return getattr(node, "_forward_cls", type(node))
+
+
+def replace_fsdp_all_reduce(modules: Iterable[Any], reduce: Callable[..., None]) -> bool:
+    """Returns False and changes nothing unless there are FSDP modules, and all sum their gradients.
+    The public set_custom_all_reduce refuses a module with expert-parallel parameters."""
+    groups = [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
+    if not all(hasattr(group, "_all_reduce_comm") for group in groups):
+        raise RuntimeError(
+            f"scape: cannot replace FSDP's all-reduce in torch {torch.__version__}; use torch 2.16"
+        )
+    if not groups or any(group.gradient_divide_factor != 1 for group in groups):
+        return False
+    for group in groups:
+        group._all_reduce_comm = reduce
+    return True
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
+def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
+    """Keeps its schedulers from warning that the optimizer has not stepped."""
+    optimizer._opt_called = True
+
+
+def track_steps(sparse: torch.optim.Optimizer) -> None:
+    """Reports the steps of `sparse` to torch's schedulers, which warn unless they see the first."""
+    successor, step = weakref.ref(sparse), type(sparse).step
+
+    @functools.wraps(step)
+    def tracked_step(*args: Any, **kwargs: Any) -> Any:
+        mark_stepped(optimizer := successor())
+        return step(optimizer, *args, **kwargs)
+
+    tracked_step.__dict__["_wrapped_by_lr_sched"] = True
+    sparse.__dict__["step"] = tracked_step
+
+
+def set_step_unscales(optimizer_or_class: Any, unscales: bool) -> None:
+    """If the step unscales the gradients itself, GradScaler calls it even after an overflow."""
+    optimizer_or_class._step_supports_amp_scaling = unscales
+
+
+class HookedGradScaler(torch.amp.GradScaler):  # type: ignore[misc]
+    """A subclass defines `_scape_after_unscale`, which may change the overflow flags."""
+
+    def _unscale_grads_(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> Any:
+        found = super()._unscale_grads_(optimizer, *args, **kwargs)
+        self._scape_after_unscale(optimizer, found)
+        return found

@@ -1,0 +1,105 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The table of all that scape replaces in torch, for want of a public hook.
+
+A module installs a patch when a feature first needs it, and supplies the behaviour. A missing
+target causes a warning. tests/pytorch/test_patches.py has a case for each row.
+"""
+
+from __future__ import annotations
+
+import functools
+import pkgutil
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum
+from typing import Any
+
+import torch
+from torch._dynamo.eval_frame import skip_code
+
+
+class Patch(Enum):
+    """Each row has the target, relative to `torch`, and what scape cannot do without it."""
+
+    # _step/torch_guards.py. clip_grad_norm_ calls the first, however a script has imported it.
+    CLIP = "nn.utils.clip_grad._clip_grads_with_norm_", "refuse to clip gradients that were sent"
+    RUN_BACKWARD = "autograd._engine_run_backward", "notice at once that a backward pass has failed"
+    MODULE_ZERO_GRAD = "nn.Module.zero_grad", "notice that sent gradients are dropped"
+    OPTIMIZER_ZERO_GRAD = "optim.Optimizer.zero_grad", "notice that sent gradients are dropped"
+    REGISTER_HOOK = "Tensor.register_post_accumulate_grad_hook", "run a script's hooks first"
+    GRAD = "Tensor.grad", "notice that sent gradients are read or replaced"
+    # _step/reentrant.py
+    FUNCTION_NODE = "autograd.function.BackwardCFunction.__init__", "foresee reentrant checkpoints"
+    # _torch/dynamo.py
+    COMPILE = "_dynamo.output_graph.OutputGraph.call_user_compiler", "overlap with a compiled model"
+    # _step/delay.py. destroy_process_group calls it first, however a script has imported that.
+    SHUTDOWN = "distributed.ProcessGroup.shutdown", "finish a delayed step before its groups end"
+    # _state/dcp.py
+    PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
+    READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"
+    # _torch/c10d.py, only while it makes a group
+    GROUP_NAME = "distributed.distributed_c10d._process_group_name", "make a group of some ranks"
+
+
+# Before torch 2.7.
+_OLDER_TARGETS = {Patch.SHUTDOWN: ["distributed.distributed_c10d._shutdown_backend"]}
+# An older torch has no such target under any name. The manual says so, and nothing warns.
+_FIRST_VERSIONS = {Patch.CLIP: "2.6"}
+
+
+@functools.cache
+def find(patch: Patch) -> tuple[Any, str] | None:
+    """Returns the module or class that has the target, and its name there. Else warns, once."""
+    target, purpose = patch.value
+    for path in target, *_OLDER_TARGETS.get(patch, ()):
+        parent, _, name = f"torch.{path}".rpartition(".")
+        with suppress(ImportError, AttributeError):
+            if hasattr(owner := pkgutil.resolve_name(parent), name):
+                return owner, name
+    if torch.__version__ >= _FIRST_VERSIONS.get(patch, "0"):  # torch compares them as versions
+        warnings.warn(
+            f"scape: torch {torch.__version__} has no torch.{target}, so scape cannot {purpose}; "
+            "use a newer scape or an older torch",
+            stacklevel=2,
+        )
+    return None
+
+
+def replace(patch: Patch, value: object, subclass: type | None = None) -> None:
+    """Replaces the target for good, or overrides it in `subclass` alone."""
+    if place := find(patch):
+        setattr(subclass or place[0], place[1], value)
+
+
+@functools.cache
+def wrap(patch: Patch, around: Callable[..., Any]) -> bool:
+    """Sends the target's calls to `around`, with the original as the first argument. Returns
+    whether the target exists. A repeated call changes nothing."""
+    if (place := find(patch)) is None:
+        return False
+    original = getattr(*place)
+
+    @functools.wraps(original)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return around(original, *args, **kwargs)
+
+    never_compile(wrapped, around)
+    replace(patch, wrapped)
+    return True
+
+
+@contextmanager
+def replaced(patch: Patch, value: object) -> Iterator[None]:
+    original = getattr(*place) if (place := find(patch)) else None
+    replace(patch, value)
+    try:
+        yield
+    finally:
+        replace(patch, original)
+
+
+def never_compile(*functions: Callable[..., Any]) -> None:
+    """Unlike torch.compiler.disable, this costs a call nothing and leaves its callees alone."""
+    for function in functions:
+        skip_code(function.__code__)

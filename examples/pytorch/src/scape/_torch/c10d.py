@@ -137,11 +137,15 @@ def without_other_ranks(identity: str) -> Iterator[None]:
     """Even with use_local_synchronization, torch names a group by counts that may differ between
     its ranks, or must stay equal on all others. It also splits an NCCL communicator off the default
     group's if that has a device, in which all ranks would have to take part."""
-    default, name = dist.group.WORLD, hashlib.sha256(identity.encode()).hexdigest()[:40]
+
+    def fixed_name(*_: object, **__: object) -> str:
+        return hashlib.sha256(identity.encode()).hexdigest()[:40]
+
+    default = dist.group.WORLD
     if (device := default.bound_device_id) is not None:
         default.bound_device_id = None
     try:
-        with replaced(Patch.GROUP_NAME, lambda *_, **__: name):
+        with replaced(Patch.GROUP_NAME, fixed_name):
             yield
     finally:
         if device is not None:

@@ -8,6 +8,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from reference import mlp, ours, train
+from scape._comm.failures import is_peer_lost
+from scape._comm.lifeline import Lifeline
 from torch import nn
 
 # Messages of torch, gloo and NCCL, with what scape has to make of them.
@@ -39,6 +41,17 @@ def failed_collectives():
 
 def test_only_a_lost_rank_is_blamed_on_another_rank(ranks):
     ranks(1, failed_collectives)
+
+
+def test_what_scape_knows_counts_before_the_text():
+    text, lifeline = "CUDA error: unknown", Lifeline()
+    assert is_peer_lost(dist.DistNetworkError(text), lifeline)
+    assert not is_peer_lost(RuntimeError(text), lifeline)
+    lifeline.cut("of a test")
+    assert is_peer_lost(RuntimeError(text), lifeline)
+    for kind in ValueError, torch.cuda.OutOfMemoryError:
+        assert not is_peer_lost(kind("Connection closed by peer"))
+    assert not is_peer_lost(RuntimeError("DataLoader timed out"), from_script=True)
 
 
 def disagreements():

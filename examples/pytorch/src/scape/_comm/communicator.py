@@ -6,167 +6,34 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import itertools
-import os
 import pickle
-import re
-import time
 from functools import partial
-from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence, TypeVar
+from typing import Any, Callable, Iterable, Sequence
 
 import torch
 import torch.distributed as dist
 
-from .._torch import c10d, internals
+from .._torch import internals
 from . import routes
 from .aborts import abort
-from .connections import backend_of, expect_no_error, is_aborted, starting, wait_for_ended
+from .connections import starting
+from .failures import explain_errors as explain_errors
+from .failures import guarded
 from .grouped import Grouping
-from .handlers import handler
 from .journal import Started
 from .heap import off_main_heap
 from .lifeline import PeerError as PeerError
-from .lifeline import job_rank, job_ranks, link_of
+from .lifeline import link_of
 from .mailbox import NOTHING, Mailbox, Transfer, bytes_of, mailbox_of
 from .seals import Sealed, next_number, sealed_bytes
+from .waits import checks_waits, expect_working, wait_for
 
-T = TypeVar("T")
 Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
 
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
 BATCH_BYTES = 1 << 25  # of tensors that are copied into one broadcast
 
-_PEER = (
-    "another rank is gone or late, or does not make this call, which all have to; regroup "
-    "the others, or save their state and start all again"
-)
 _UNSENT = "a collective was aborted on some rank, and what has arrived is not what was sent"
-# torch raises RuntimeError for all of these. The first pattern that its message has names the cause.
-_CAUSES = {
-    r"(?i)cuda.*out of memory|failed to cuda (calloc|malloc)": (
-        "this rank's GPU has no memory left for NCCL or CUDA, which cannot use what torch has "
-        "cached; lower the batch size, or NCCL's buffers with NCCL_MAX_P2P_NCHANNELS"
-    ),
-    r"(?i)cuda (driver |runtime )?(error|failure)|unhandled ?cuda ?error": (
-        "CUDA has failed on this rank, in this call or in an earlier kernel; run with "
-        "CUDA_LAUNCH_BLOCKING=1 to see where"
-    ),
-    r"(?i)time[d ]* ?out|connection (closed|reset|refused)|broken pipe|socket|remote ?(error|process)"
-    r"|was aborted|gloo/transport|belongs to another call": _PEER,
-}
-
-
-@handler
-def _explained(rank: int, unknown: str = "a collective has failed on this rank") -> Iterator[None]:
-    try:
-        yield
-    except torch.cuda.OutOfMemoryError:
-        raise
-    except RuntimeError as error:
-        if isinstance(error, PeerError) or str(error).startswith("scape"):
-            raise
-        causes = (cause for pattern, cause in _CAUSES.items() if re.search(pattern, str(error)))
-        remote = isinstance(error, (dist.DistNetworkError, dist.DistStoreError))
-        cause = next(causes, _PEER if remote else unknown)
-        kind = PeerError if cause is _PEER else RuntimeError
-        raise kind(f"scape, rank {rank}: {cause} ({error})") from error
-
-
-@handler
-def explain_errors() -> Iterator[None]:
-    """Says what it means that a process group's operation has failed."""
-    with _explained(dist.get_rank() if dist.is_initialized() else 0):
-        yield
-
-
-@handler
-def guarded(group: dist.ProcessGroup | None) -> Iterator[None]:
-    """Like explain_errors(). A failure also closes a standalone group, so that the other ranks fail
-    at once, and whatever fails on a closed group is a PeerError."""
-    if (link := link_of(group)) is None:
-        with _explained(dist.get_rank()):
-            yield
-        return
-    lifeline = link.lifeline
-    lifeline.check()
-    try:
-        with _explained(job_rank(group)):
-            try:
-                yield
-            finally:  # what a failed collective has left may also have caused an error
-                if link.device.type == "cuda":
-                    expect_no_error(link.backend)
-    except PeerError as error:
-        lifeline.cut(f"a collective has failed ({error.__cause__ or error})")
-        raise
-    except Exception:
-        lifeline.check()
-        raise
-    if link.device.type == "cuda":  # an aborted collective ends like any other
-        lifeline.check()
-
-
-def checks_waits(group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Whether the host learns that a collective has failed before it enqueues what uses the result.
-    After NCCL's abort, kernels that were behind a collective run on garbage."""
-    blocking = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower() in ("1", "y", "yes", "true")
-    return device.type != "cuda" or blocking or link_of(group) is not None
-
-
-def _expect_working(group: dist.ProcessGroup | None, device: torch.device) -> None:
-    """Before a start, in which torch would find the error and abort this group alone."""
-    if device.type == "cuda" and checks_waits(group, device):
-        try:
-            expect_no_error(backend_of(group, device))
-        except RuntimeError as error:
-            abort(group or dist.group.WORLD, device, error)
-            raise
-
-
-def _wait_on_host(group: dist.ProcessGroup, work: Any, device: torch.device) -> None:
-    """NCCL's kernels may go on waiting after it has seen an error."""
-    backend = backend_of(group, device)
-    start, timeout = time.monotonic(), c10d.timeout_of(backend.options).total_seconds()
-    try:
-        if not c10d.is_registered(group) and not is_aborted(backend):
-            work.wait()  # destroy_process_group() has completed it
-            return
-        expect_no_error(backend)
-        while not work.is_completed():
-            expect_no_error(backend)
-            if (waited := time.monotonic() - start) > timeout:
-                raise dist.DistNetworkError(f"a collective has timed out after {timeout:g} s")
-            time.sleep(min(waited / 50, 0.002))
-        wait_for_ended(backend, work)
-    except RuntimeError as error:
-        abort(group, device, error)
-        raise
-
-
-def wait_for(group: dist.ProcessGroup | None, works: Sequence[Any], on: torch.device) -> None:
-    """Call it within guarded(). Closing a standalone group ends the wait."""
-    link = link_of(group)
-    for work in works:
-        if on.type == "cuda" and checks_waits(group, on):
-            _wait_on_host(group or dist.group.WORLD, work, on)
-        elif link is None or isinstance(work, Transfer):
-            work.wait()
-        else:
-            link.lifeline.run(work.wait)
-
-
-def complete(
-    collective: Callable[..., Any], *args: Any, group: dist.ProcessGroup | None, on: torch.device
-) -> None:
-    """Calls one of torch's collectives, and waits as wait_for() does."""
-    with guarded(group):
-        if link_of(group) is not None or (on.type == "cuda" and checks_waits(group, on)):
-            _expect_working(group, on)
-            with starting(group, on):
-                work = collective(*args, group=group, async_op=True)
-            wait_for(group, [work], on)
-        else:
-            with starting(group, on):
-                collective(*args, group=group)
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
@@ -236,8 +103,17 @@ class Communicator:
             self.run(dist.all_to_all, [*arrived.split(4)], [*sent.split(4)])
 
     def run(self, collective: Callable[..., Any], *args: Any) -> None:
-        """One of torch's collectives, on this group."""
-        complete(collective, *args, group=self.group, on=self.memory.device)
+        """Calls one of torch's collectives on this group, and waits as wait_for() does."""
+        group, on = self.group, self.memory.device
+        with guarded(group):
+            if link_of(group) is not None or (self.nccl and checks_waits(group, on)):
+                expect_working(group, on)
+                with starting(group, on):
+                    work = collective(*args, group=group, async_op=True)
+                wait_for(group, [work], on)
+            else:
+                with starting(group, on):
+                    collective(*args, group=group)
 
     def allocate(self, size: int) -> int:
         self.memory = self.memory.new_empty(0)  # frees an earlier allocation first
@@ -282,7 +158,7 @@ class Communicator:
         if self.nccl:
             self._started_on = self.group or dist.group.WORLD
         with guarded(self.group):
-            _expect_working(self.group, self.memory.device)
+            expect_working(self.group, self.memory.device)
             return self.grouping.start(start) if self.nccl else off_main_heap(start)
 
     def _post(
@@ -590,73 +466,3 @@ def expect_backend(group: dist.ProcessGroup | None, device: torch.device) -> Non
             f"scape: the weights are on {device} and the process group has {backends}; make "
             "the optimizer after moving the model, and use NCCL for GPUs"
         )
-
-
-def _for_objects(group: dist.ProcessGroup | None) -> Communicator | None:
-    """None unless objects would travel between GPUs."""
-    backends = dist.get_backend_config(group)
-    if "cpu:" in backends or "cuda:nccl" not in backends or dist.get_world_size(group) == 1:
-        return None
-    link = link_of(group)
-    device = link.device if link else torch.device("cuda", torch.cuda.current_device())
-    return Communicator(group, device)
-
-
-def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
-    """Every rank's `own`, in the group's order."""
-    if comm := _for_objects(group):
-        return comm.gather_objects(own)
-    every = [own] * dist.get_world_size(group)
-    with guarded(group):
-        dist.all_gather_object(every, own, group)
-    return every
-
-
-def _first_object(group: dist.ProcessGroup | None, own: Any) -> Any:
-    if comm := _for_objects(group):
-        data = torch.frombuffer(bytearray(pickle.dumps(own)), dtype=torch.uint8)
-        size = comm.gather_sealed(torch.tensor(len(data), device="cpu"), on_host=True)[0]
-        data = data if comm.rank == 0 else data.new_empty(int(size))
-        comm.broadcast_together([data])
-        return pickle.loads(data.numpy().tobytes())
-    first = [own]
-    with guarded(group):
-        dist.broadcast_object_list(first, dist.get_global_rank(group or dist.group.WORLD, 0), group)
-    return first[0]
-
-
-def _difference(own: Mapping[str, Any], theirs: Mapping[str, Any], rank: int) -> str | None:
-    for what, other in itertools.zip_longest(own, theirs):
-        if what is not None and what not in theirs:
-            return f"{what} exists here and not on rank {rank}"
-        if other is not None and other not in own:
-            return f"{other} exists on rank {rank} and not here"
-        if repr(own[what]) != repr(theirs[what]):  # a NaN differs from itself
-            return f"{what} is {own[what]}, which differs from {theirs[what]} on rank {rank}"
-    return None
-
-
-@explain_errors()
-def expect_agreement(
-    groups: Iterable[dist.ProcessGroup | None],
-    own: Mapping[str, Any],
-    error: Exception | None = None,
-) -> None:
-    """Raises the same error on all ranks of the groups if one has an error, or something else than
-    the first of a group. Ranks that are in several groups pass on what they heard. The keys of
-    `own` name its values in the message."""
-    groups = [*groups]
-    rank = job_rank(groups[0] if groups else None)
-    text = None if error is None else f"rank {rank}: {error}"
-    for group in groups:
-        if mailbox_of(group) is not None:
-            (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])
-            if same:
-                continue
-        facts = _first_object(group, own if error is None else None)
-        if text is None and facts is not None:
-            difference = _difference(own, facts, job_ranks(group)[0])
-            text = difference and f"rank {rank}: {difference}"
-        text = next((found for found in objects_of(group, text) if found is not None), None)
-    if text is not None:
-        raise ValueError(f"scape, {text}") from error

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from .._torch import c10d
 
 CUT_TAG = 0x5CA9E002  # nothing is ever sent with it
-NCCL_IN_PROGRESS = 7
+NCCL_CUDA_ERROR, NCCL_IN_PROGRESS = 1, 7
 START_SECONDS = 2.0  # a start that takes longer waits for a peer, and only the abort ends it
 
 
@@ -150,4 +150,5 @@ def expect_no_error(backend: Any) -> None:
         state = ctypes.c_int()
         result = _nccl().ncclCommGetAsyncError(ctypes.c_void_p(communicator), ctypes.byref(state))
     if (error := result or state.value) not in (0, NCCL_IN_PROGRESS):
-        raise dist.DistNetworkError(f"NCCL: {_nccl().ncclGetErrorString(error).decode()}")
+        kind = dist.DistBackendError if error == NCCL_CUDA_ERROR else dist.DistNetworkError
+        raise kind(f"NCCL: {_nccl().ncclGetErrorString(error).decode()}")

@@ -127,7 +127,7 @@ class Transfer:
             works.error = "a message belongs to another call"
         if works.error is not None:
             mailbox.disconnect()
-            raise RuntimeError(works.error)
+            raise dist.DistNetworkError(works.error)
         for slot, target, _ in expected:
             slot.move_to(target)
             mailbox.free.append(slot)

@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 
 from .collectives import sum_over
-from .communicator import Communicator, explain_errors
+from .communicator import Communicator
+from .failures import explain_errors
 
 
 class NodeCommunicator(Communicator):

@@ -15,8 +15,8 @@ import torch.distributed as dist
 from .._torch import c10d
 from . import standalone, topology
 from .collectives import maximum_over, objects_of
-from .communicator import guarded
 from .connections import abort_together, backend_of
+from .failures import guarded
 from .journal import Started, catch_up
 from .lifeline import link_of
 from .mailbox import mailbox_of

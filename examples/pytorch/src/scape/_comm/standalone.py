@@ -13,8 +13,9 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d
-from .communicator import digest, explain_errors
+from .communicator import digest
 from .connections import disconnect
+from .failures import explain_errors
 from .lifeline import Lifeline, Link, link_of, links
 
 # The thread that waits learns of a failure, and no watchdog ends the process.

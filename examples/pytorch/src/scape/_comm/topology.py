@@ -19,7 +19,7 @@ import torch.distributed as dist
 from .._torch.c10d import get_backend, timeout_of, without_other_ranks
 from . import standalone
 from .collectives import objects_of
-from .communicator import explain_errors
+from .failures import explain_errors
 from .lifeline import job_ranks, job_size, link_of
 
 Ranks = tuple[int, ...]

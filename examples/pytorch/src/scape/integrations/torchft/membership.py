@@ -46,11 +46,6 @@ def _cause(error: BaseException) -> str:
     return line.partition(" This is typically")[0].removeprefix("scape: ")
 
 
-def _is_lost_peer(error: RuntimeError) -> bool:
-    """Also by torch's own errors, which a script's collectives on the group raise."""
-    return isinstance(error, (PeerError, dist.DistError)) or "gloo/transport" in str(error)
-
-
 class Membership:
     """Makes this replica one of those that a Lighthouse knows, and keeps them training together.
 
@@ -167,7 +162,7 @@ class Membership:
         try:
             yield
         except RuntimeError as error:
-            if not _is_lost_peer(error):
+            if not _host.is_peer_lost(error, from_script=True):
                 raise
             self._note_failure(error)
 

@@ -1,0 +1,111 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Decides whether an error means that a peer is lost, and explains it to the user."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import torch
+import torch.distributed as dist
+
+from .connections import expect_no_error
+from .handlers import handler
+from .lifeline import Lifeline, PeerError, job_rank, link_of
+
+_PEER = (
+    "another rank is gone or late, or does not make this call, which all have to; regroup "
+    "the others, or save their state and start all again"
+)
+# The first pattern that an error's text has names its cause on this rank.
+_LOCAL_CAUSES = {
+    r"(?i)cuda.*out of memory|failed to cuda (calloc|malloc)": (
+        "this rank's GPU has no memory left for NCCL or CUDA, which cannot use what torch has "
+        "cached; lower the batch size, or NCCL's buffers with NCCL_MAX_P2P_NCHANNELS"
+    ),
+    r"(?i)cuda (driver |runtime )?(error|failure)|unhandled ?cuda ?error": (
+        "CUDA has failed on this rank, in this call or in an earlier kernel; run with "
+        "CUDA_LAUNCH_BLOCKING=1 to see where"
+    ),
+}
+_REMOTE_CAUSE = (
+    r"(?i)time[d ]* ?out|connection (closed|reset|refused)|broken pipe|socket"
+    r"|remote ?(error|process)|was aborted|gloo/transport"
+)
+
+
+def is_peer_lost(
+    error: Exception, lifeline: Lifeline | None = None, from_script: bool = False
+) -> bool:
+    """Whether `error` means that another rank is gone or late, so that the others may regroup.
+
+    What scape knows comes first: the group's `lifeline`, then the error's type. scape reports the
+    aborts, broken seals, timeouts and failed transfers that it sees as DistNetworkError. The text
+    comes last, for torch's own collectives, which raise one type for all causes.
+
+    An error `from_script` need not be a collective's: a data loader can time out too."""
+    if lifeline is not None and lifeline.reason is not None:
+        return True
+    if isinstance(error, (PeerError, dist.DistNetworkError, dist.DistStoreError)):
+        return True
+    if from_script:
+        return isinstance(error, dist.DistError) or "gloo/transport" in str(error)
+    if _explains_itself(error) or _local_cause(error):
+        return False
+    return re.search(_REMOTE_CAUSE, str(error)) is not None
+
+
+def _explains_itself(error: Exception) -> bool:
+    is_specific = isinstance(error, (PeerError, torch.cuda.OutOfMemoryError))
+    return is_specific or not isinstance(error, RuntimeError) or str(error).startswith("scape")
+
+
+def _local_cause(error: Exception) -> str | None:
+    return next((cause for key, cause in _LOCAL_CAUSES.items() if re.search(key, str(error))), None)
+
+
+@handler
+def _explained(rank: int) -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        if _explains_itself(error):
+            raise
+        if is_peer_lost(error):
+            raise PeerError(f"scape, rank {rank}: {_PEER} ({error})") from error
+        cause = _local_cause(error) or "a collective has failed on this rank"
+        raise RuntimeError(f"scape, rank {rank}: {cause} ({error})") from error
+
+
+@handler
+def explain_errors() -> Iterator[None]:
+    """Says what it means that a process group's operation has failed."""
+    with _explained(dist.get_rank() if dist.is_initialized() else 0):
+        yield
+
+
+@handler
+def guarded(group: dist.ProcessGroup | None) -> Iterator[None]:
+    """Like explain_errors(). A failure also closes a standalone group, so that the other ranks fail
+    at once, and whatever fails on a closed group is a PeerError."""
+    if (link := link_of(group)) is None:
+        with _explained(dist.get_rank()):
+            yield
+        return
+    lifeline = link.lifeline
+    lifeline.check()
+    try:
+        with _explained(job_rank(group)):
+            try:
+                yield
+            finally:  # what a failed collective has left may also have caused an error
+                if link.device.type == "cuda":
+                    expect_no_error(link.backend)
+    except Exception as error:
+        if is_peer_lost(error, lifeline):
+            lifeline.cut(f"a collective has failed ({error.__cause__ or error})")
+            if not isinstance(error, PeerError):
+                lifeline.check()  # raises one, with the reason of the first cut
+        raise
+    if link.device.type == "cuda":  # an aborted collective ends like any other
+        lifeline.check()

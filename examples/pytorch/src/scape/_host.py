@@ -17,8 +17,9 @@ import torch.distributed as dist
 
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
-from ._comm.communicator import expect_agreement as expect_agreement
-from ._comm.communicator import explain_errors as explain_errors
+from ._comm.consistency import expect_agreement as expect_agreement
+from ._comm.failures import explain_errors as explain_errors
+from ._comm.failures import is_peer_lost as is_peer_lost
 from ._comm.handlers import handler as handler
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
@@ -27,7 +28,6 @@ from ._comm.topology import check_request, ranks_of
 from ._comm.topology import checked_options as checked_options
 from ._comm.topology import group_of_one as group_of_one
 from ._comm.topology import inherited as inherited
-from ._model.rank_local import DDP_LIST as DDP_LIST
 from ._model.rank_local import RankLocal as RankLocal
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
@@ -54,6 +54,7 @@ from ._state.replica_keys import replicas_in as replicas_in
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
 from ._step.sketch import Sketch
+from ._torch import internals
 from .optimizer import SparseOptimizer
 
 # The step
@@ -83,7 +84,7 @@ def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
 
 def leave_skipping_to_scaler(optimizer: SparseOptimizer) -> None:
     """From now on a GradScaler that has found an overflow does not call `step`."""
-    optimizer._step_supports_amp_scaling = False
+    internals.set_step_unscales(optimizer, False)
 
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:

@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 
 from ._comm import topology
-from ._comm.communicator import Communicator, PeerError, expect_agreement, expect_backend
+from ._comm.communicator import Communicator, PeerError, expect_backend
+from ._comm.consistency import expect_agreement
 from ._comm.private_groups import PrivateGroups, end_abandoned
 from ._engine.engine import expect_kernels, first_delayed_step
 from ._model.arguments import check_arguments, check_delay, check_divide_factor, engine_buckets

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 
-from ._comm.communicator import PeerError, expect_agreement
+from ._comm.communicator import PeerError
+from ._comm.consistency import expect_agreement
 from ._model.groups import settings_of
 from ._optimizer_base import OptimizerBase, on_own_device
 from ._regroup.transfer import equalize_copies

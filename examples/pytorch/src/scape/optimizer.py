@@ -19,6 +19,7 @@ from ._step.gradient_queue import CANNOT_DROP
 from ._step.second_optimizer import SecondOptimizer, named_parameters
 from ._step.step import Request, take_step
 from ._step.worker import expect_no_capture
+from ._torch import internals
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -131,8 +132,6 @@ class SparseOptimizer(OptimizerWithRanks):
             default they are those of `process_group`, like the timeout. gloo ignores them.
     """
 
-    _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
-
     @classmethod
     def from_optimizer(cls: type[Self], optimizer: torch.optim.AdamW, **options: Any) -> Self:
         """Takes the place of a torch.optim.AdamW, also in the middle of a run. Every rank calls it.
@@ -153,7 +152,7 @@ class SparseOptimizer(OptimizerWithRanks):
             self.load_state_dict(optimizer.state_dict())
             optimizer.state.clear()
         optimizer.register_step_pre_hook(_refuse_step)
-        optimizer._opt_called = True  # or its schedulers warn that it has not stepped
+        internals.mark_stepped(optimizer)
         return self
 
     def __getstate__(self) -> dict[str, Any]:
@@ -318,7 +317,7 @@ class SparseOptimizer(OptimizerWithRanks):
             self._step_all(found_inf is not None or hasattr(self, "found_inf"))
             for optimizer in self._followers:
                 optimizer._stepped_by_leader = True
-                optimizer._opt_called = True  # or its schedulers warn that it has not stepped
+                internals.mark_stepped(optimizer)
         elif not self._stepped_by_leader:
             raise RuntimeError(
                 "scape: this optimizer is in another one's also_steps; call step() of that one"
@@ -409,6 +408,9 @@ class SparseOptimizer(OptimizerWithRanks):
         """Bytes on this rank, besides the model's weights and gradients. With `offload_residual`,
         "residual" is in host memory."""
         return self._replica.memory()
+
+
+internals.set_step_unscales(SparseOptimizer, True)
 
 
 class SparseAdamW(SparseOptimizer):

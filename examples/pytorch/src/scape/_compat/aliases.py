@@ -26,7 +26,10 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
         },
     ),
     "scape.bucket": ("_engine.parameter_set", _from("bucket", "Bucket", "sort_into_buckets")),
-    "scape.communicator": ("_comm.communicator", {}),
+    "scape.communicator": (
+        "_comm.communicator",
+        {"expect_agreement": "_comm.consistency:expect_agreement"},
+    ),
     "scape.control": ("_step.agreement", {"Control": "StepAgreement"}),
     "scape.declared": ("_model.plain_sharding", {"Declared": "PlainSharding"}),
     "scape.engine": ("_engine.engine", _from("bucket", "Engine")),

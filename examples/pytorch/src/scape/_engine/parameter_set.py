@@ -23,6 +23,7 @@ from .._comm.topology import Ranks
 from .._model.groups import Settings
 from .._model.parameters import Parameter
 from .._model.tensor_table import TensorTable, elements
+from .._torch import internals
 from .engine import Engine, Span
 from .node_part import NodePart
 
@@ -191,7 +192,7 @@ class ParameterSet:
             if self._divisor != 1:  # which an engine starts with
                 self._set_divisor(None)
             if scale is not None and (scaled := _distinct(self.gradients)):
-                torch._foreach_div_(scaled, scale.reshape(()))
+                internals.foreach_div_(scaled, scale.reshape(()))
         rows = [array("f", group[:5]).tobytes() for group in groups]
         data = bytearray().join([rows[p.group] for p in self.parameters])
         values = torch.frombuffer(data, dtype=torch.float32).view(-1, 5)

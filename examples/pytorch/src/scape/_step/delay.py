@@ -8,8 +8,8 @@ import atexit
 import os
 import warnings
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, wraps
 
 import torch
 import torch.distributed as dist
@@ -17,6 +17,7 @@ import torch.distributed as dist
 from .._comm.communicator import Communicator, explain_errors
 from .._comm.private_groups import PrivateGroups
 from .._model.parallel import ModelParts
+from .._torch.patches import Patch, wrap
 from .agreement import StepAgreement
 from .private_parts import PrivateParts
 from .worker import ThreadWorker, Worker, worker_beside
@@ -33,20 +34,9 @@ def _end_tails() -> None:
             worker.wait()
 
 
-@cache
-def _end_tails_before_groups() -> None:
-    """Wraps what destroy_process_group() calls first, since scripts import that by name."""
-    owner, name = dist.ProcessGroup, "shutdown"
-    if not hasattr(owner, name):  # before torch 2.7
-        owner, name = dist.distributed_c10d, "_shutdown_backend"
-    shutdown = getattr(owner, name)
-
-    @wraps(shutdown)
-    def after_tails(group: dist.ProcessGroup) -> None:
-        _end_tails()
-        shutdown(group)
-
-    setattr(owner, name, after_tails)
+def _shut_down_after_tails(shutdown: Callable[..., None], group: dist.ProcessGroup) -> None:
+    _end_tails()
+    shutdown(group)
 
 
 def _warn_of_lost_step(process: int) -> None:
@@ -104,7 +94,7 @@ class Delay:
         self.worker: Worker = worker_beside(device, waits_for_peers=True, checks_waits=checks_waits)
         if isinstance(self.worker, ThreadWorker):
             _on_threads.add(self.worker)
-            _end_tails_before_groups()
+            wrap(Patch.SHUTDOWN, _shut_down_after_tails)
         self.agreement: StepAgreement | None = None
         self.has_arrived = False
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)

@@ -14,6 +14,7 @@ from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
+from .._torch import internals
 from .agreement import StepAgreement, differing
 from .audit import checksum
 from .delay import Delay
@@ -32,7 +33,7 @@ CANNOT_DROP = (
 BATCH_BYTES, BATCH_FRACTION = 1 << 19, 1 / 32
 
 # These pass by the guards on `grad`.
-get_gradient, _set_grad = torch._C.TensorBase.grad.__get__, torch._C.TensorBase.grad.__set__
+get_gradient, _set_grad = internals.UNPATCHED_GRAD.__get__, internals.UNPATCHED_GRAD.__set__
 
 
 def free_gradient(tensor: torch.Tensor) -> None:
@@ -344,7 +345,7 @@ class GradientQueue:
                 self._audited[0][k] = checksum(gradient)
         if any(group.maximize for group in self._settings):
             negated = [k for k in batch if self._settings[self.parameters[k].group].maximize]
-            values = torch._foreach_neg([batch[k] for k in negated]) if negated else ()
+            values = internals.foreach_neg([batch[k] for k in negated]) if negated else ()
             batch = {**batch, **dict(zip(negated, values))}
         by_set: dict[ParameterSet, dict[int, torch.Tensor]] = {}
         if len(self._parameter_sets) == 1:  # whose order is that of the places

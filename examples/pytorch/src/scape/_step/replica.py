@@ -16,7 +16,8 @@ import torch.distributed as dist
 
 from .._comm import aborts, standalone, topology
 from .._comm.collectives import maximum_over
-from .._comm.communicator import Communicator, PeerError, expect_agreement
+from .._comm.communicator import Communicator, PeerError
+from .._comm.consistency import expect_agreement
 from .._comm.lifeline import link_of
 from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
@@ -24,6 +25,7 @@ from .._engine.parameter_set import ParameterSet, sort_into_buckets
 from .._model.groups import Settings
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter, in_forward_order
+from .._torch import internals
 from .agreement import StepAgreement
 from .audit import Audit
 from .delay import Delay, TailGroups
@@ -39,7 +41,7 @@ def _release(
 ) -> None:
     """Lets a deleted optimizer's GPU memory go. torch keeps the tensors of a collective that nobody
     has waited for, such as the next masks', and the top-k may still run. The host does not wait."""
-    if torch.cuda._is_in_bad_fork():
+    if internals.is_in_bad_fork():
         return
     if isinstance(worker, ThreadedStreamWorker):  # which may still be in the engines
         with suppress(RuntimeError):

@@ -22,6 +22,7 @@ from .._model.selection import full_name, named_tensors
 from .._model.storage import OFFLOADING, expect_present
 from .._step.audit import OFFLOADED, fingerprint, listed
 from .._step.local_optimizer import LocalOptimizer
+from .._torch import internals
 
 _CRC_BYTES = 4
 Tensors = dict[str, torch.Tensor]
@@ -31,7 +32,7 @@ def _persistent(model: torch.nn.Module | None) -> Tensors:
     transient = {
         full_name(prefix, name)
         for prefix, module in (() if model is None else model.named_modules(remove_duplicate=False))
-        for name in module._non_persistent_buffers_set
+        for name in internals.non_persistent_buffers(module)
     }
     return {name: tensor for name, tensor in named_tensors(model) if name not in transient}
 

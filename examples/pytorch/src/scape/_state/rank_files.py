@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 
 from .._comm.collectives import objects_of
-from .._comm.communicator import expect_agreement
+from .._comm.consistency import expect_agreement
 from .._comm.lifeline import link_of
 from .._step.replica import Replica
 from .format import KEY, Parts

@@ -19,6 +19,8 @@ from typing import Any, Union
 import numpy as np
 import torch
 
+from .._torch import internals
+
 Read = Callable[[int, int], bytes]  # from a begin to an end
 
 _COPY_BYTES = 1 << 24
@@ -90,7 +92,7 @@ def read_saved(read: Read, size: int) -> Any:
             return int.from_bytes(data(8 * offset, 8 * offset + 8), "little")
         return Stored(_shifted(data, offset), *shape)
 
-    known = {"_rebuild_tensor_v2": tensor, "OrderedDict": OrderedDict}
+    known = {internals.TENSOR_UNPICKLER: tensor, "OrderedDict": OrderedDict}
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, storage: Any) -> Any:

@@ -3,10 +3,12 @@
 """Checks the structure of the PyTorch package from its source: check_package.py <folder scape>.
 
 1. Imports point down LAYERS and form no cycle, also in functions and under TYPE_CHECKING.
-2. Integrations import public modules, `_host`, `_shared` and their own modules, and use no private
-   attribute of the optimizer.
+2. Integrations import public modules, `_host`, `_torch`, `_shared` and their own modules, and use
+   no private attribute of the optimizer.
 3. Nothing imports an alias of a released module.
 4. Only `_comm` calls torch's collectives.
+5. Only `_torch` patches torch or uses a private name of torch's. Source does not show an object's
+   type, so any private name counts as torch's unless the package defines it or NOT_TORCH lists it.
 """
 
 from __future__ import annotations
@@ -18,10 +20,11 @@ import sys
 from collections.abc import Collection, Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+from typing import Literal, NamedTuple
 
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
-    *("_version", "_core", "_comm", "_model", "_engine", "_step", "_state", "_regroup"),
+    *("_version", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state", "_regroup"),
     *("_optimizer_base", "_optimizer_state", "_optimizer_regroup", "optimizer", "amp"),
     *("checkpoint", "_host", "integrations", "_compat", ""),
 )
@@ -33,6 +36,22 @@ OPTIMIZER = (
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
 # Objects of other classes, whose private attributes may have the names of the optimizer's.
 NOT_THE_OPTIMIZER = ("self", "super()", "self.accelerator", "model")
+# Private names of Python and of the frameworks, by the beginning of the modules that may use them.
+NOT_TORCH = {
+    "scape": "_asdict _fields _replace _getframe",
+    "scape.integrations.accelerate": "_models _save_model_state_pre_hook",
+    "scape.integrations.lightning": "_num_ready_batches_reached",
+    "scape.integrations.megatron": "_filter_and_reorder_param_groups _get_param_groups "
+    "_GLOBAL_RERUN_STATE_MACHINE _GLOBAL_RUN_CONFIG _GLOBAL_TRAIN_STATE",
+    "scape.integrations.torchtitan": "_post_init _register_optimizer_hooks _should_save _update "
+    "_initialize_optim _non_pp_forward_backward_microbatch",
+    "scape.integrations.trainer": "_finalize_training _get_output_dir _load_best_model "
+    "_load_optimizer_and_scheduler _maybe_log_save_evaluate _save_checkpoint "
+    "_save_optimizer_and_scheduler",
+}
+# scape's own attributes on objects of torch's begin with _scape.
+PRIVATE = re.compile(r"_(?!scape_)[a-zA-Z]\w*")
+IN_TORCH = re.compile(rf"torch(\.\w+)*\.{PRIVATE.pattern}")
 COLLECTIVE = re.compile(
     r"_?(all_(gather|reduce|to_all)|reduce|broadcast|gather|scatter|(monitored_)?barrier|i?send"
     r"|i?recv|batch_isend_irecv|new_(sub)?groups?|split_group)(_\w+)?"
@@ -63,7 +82,7 @@ def import_fault(module: str, target: str) -> str | None:
         return None  # for its __getattr__
     if theirs not in LAYERS or LAYERS.index(theirs) > LAYERS.index(ours):
         return "which is in a higher layer"
-    if ours == "integrations" and theirs.startswith("_") and theirs != "_host":
+    if ours == "integrations" and theirs.startswith("_") and theirs not in ("_host", "_torch"):
         return "which is private; ask through _host"
     if ours == theirs == "integrations":
         own, other = ([*name.split("."), ""][2] for name in (module, target))
@@ -95,14 +114,91 @@ def private_uses(tree: ast.AST, private: Collection[str]) -> Iterator[tuple[int,
             yield node.lineno, str(node.value)
 
 
-def collectives(tree: ast.AST, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+def full_name(node: ast.AST, names: Mapping[str, str]) -> str:
     """`names` are the imported ones, with what they stand for."""
+    first, dot, rest = ast.unparse(node).partition(".")
+    return names.get(first, first) + dot + rest
+
+
+def collectives(tree: ast.AST, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
         if isinstance(node, (ast.Attribute, ast.Name)):
-            first, dot, rest = ast.unparse(node).partition(".")
-            name = names.get(first, first) + dot + rest
+            name = full_name(node, names)
             if name.startswith("torch.distributed.") and COLLECTIVE.fullmatch(name.split(".")[-1]):
                 yield node.lineno, name
+
+
+class Mention(NamedTuple):
+    """A private name as an attribute, as a member of a class, or as a string for getattr()."""
+
+    line: int
+    name: str
+    owner: str  # the expression before the dot; "self" for a member, and "" for a string
+    kind: Literal["use", "assignment", "member"]  # an assignment is one to self
+
+
+def mentions(tree: ast.AST) -> Iterator[Mention]:
+    fragments: set[ast.AST] = set()  # strings that are no whole names
+    for node in ast.walk(tree):
+        if isinstance(node, ast.JoinedStr):
+            fragments.update(node.values)
+        elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "endswith":
+            fragments.update(ast.walk(node.args[0]))
+        elif isinstance(node, ast.Attribute) and PRIVATE.fullmatch(node.attr):
+            owner = ast.unparse(node.value)
+            assigns = owner == "self" and isinstance(node.ctx, ast.Store)
+            yield Mention(node.lineno, node.attr, owner, "assignment" if assigns else "use")
+        elif (
+            isinstance(node, ast.Constant) and node not in fragments and " " not in str(node.value)
+        ):
+            for name in filter(PRIVATE.fullmatch, str(node.value).split(".")):
+                yield Mention(node.lineno, name, "", "use")
+        for member in node.body if isinstance(node, ast.ClassDef) else ():
+            names = (n for n in ast.walk(member) if isinstance(n, ast.Name))
+            assigned = (n.id for n in names if isinstance(n.ctx, ast.Store))
+            for name in [member.name] if isinstance(member, ast.FunctionDef) else assigned:
+                if PRIVATE.fullmatch(name):
+                    yield Mention(member.lineno, name, "self", "member")
+
+
+def foreign_names(
+    trees: Mapping[str, ast.AST], of_optimizer: Collection[str]
+) -> Iterator[tuple[str, Mention]]:
+    """A name is the package's if it is assigned to self, or is a member that the package uses: an
+    override is used by torch alone. If `_torch` has that name too, the owner must be scape's."""
+    found = [(module, each) for module, tree in trees.items() for each in mentions(tree)]
+    inside = [m for module, m in found if layer_of(module) == "_torch"]
+    of_torch = {m.name for m in inside if m.owner != "self"}
+    found = [(module, m) for module, m in found if layer_of(module) != "_torch"]
+    used = {m.name for _, m in found if m.kind == "use" and m.owner != "super()"}
+    defined = {(module, m.name) for module, m in found if m.kind != "use" and m.name in used}
+    own = {name for _, name in defined} | {m.name for _, m in found if m.kind == "assignment"}
+    for module, m in found:
+        if m.name not in of_torch:
+            is_own = m.name in own
+        elif m.name in of_optimizer and m.name in used:
+            is_own = m.owner == "self" or m.owner.endswith("optimizer")
+        else:
+            is_own = m.owner == "self" and (module, m.name) in defined
+        listed = (names for start, names in NOT_TORCH.items() if module.startswith(start))
+        is_module = not m.owner and module == "scape._compat.aliases"
+        if not (is_own or is_module or m.name in " ".join(listed).split()):
+            yield module, m
+
+
+def uses_of_torch(tree: ast.AST, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+    """Finds the private names and the patches that begin with something imported from torch."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("setattr", "delattr"):
+            name, patches = full_name(node.args[0], names), True
+        elif isinstance(node, ast.Attribute):
+            name, patches = full_name(node, names), not isinstance(node.ctx, ast.Load)
+        else:
+            continue
+        if patches and name.split(".")[0] == "torch":
+            yield node.lineno, f"patches {name}"
+        elif IN_TORCH.match(name):
+            yield node.lineno, f"uses {name}"
 
 
 def faults(sources: Mapping[str, str], aliases: Collection[str]) -> Iterator[str]:
@@ -135,6 +231,15 @@ def faults(sources: Mapping[str, str], aliases: Collection[str]) -> Iterator[str
         names = {local: whole for _, whole, local in imported}
         for line, name in collectives(tree, names) if layer != "_comm" else ():
             yield f"{path}:{line}: uses {name}, which only _comm may"
+        of_torch = [(line, f"imports {name}") for line, name, _ in imported if IN_TORCH.match(name)]
+        for line, use in (*of_torch, *uses_of_torch(tree, names)) if layer != "_torch" else ():
+            yield f"{path}:{line}: {use}, which only _torch may"
+    paths = {module: path for path, module in modules.items()}
+    for module, mention in foreign_names(trees, private):
+        yield (
+            f"{paths[module]}:{mention.line}: {mention.name} is unused or not scape's. If it is "
+            "torch's, only _torch may name it; list a framework's in NOT_TORCH"
+        )
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
@@ -156,6 +261,20 @@ PLANTED = (
     ("_step/a.py", "import torch.distributed as d\nd.all_reduce(x)", "only _comm"),
     ("_step/a.py", "import torch\nstart(torch.distributed.all_gather_object)", "only _comm"),
     ("_step/a.py", "from torch.distributed import barrier\nbarrier()", "only _comm"),
+    ("_step/a.py", "import torch._dynamo", "only _torch"),
+    ("_step/a.py", "from torch.optim.optimizer import _get_value as value", "only _torch"),
+    ("_step/a.py", "import_module('torch._dynamo.config')", "only _torch"),
+    ("_step/a.py", "import torch.distributed as d\nd._build()", "only _torch"),
+    ("_step/a.py", "tensor._base", "only _torch"),
+    ("_step/a.py", "getattr(group, '_get_backend')", "only _torch"),
+    ("_step/a.py", "class A:\n  def f(self, o):\n    self._timeout = o._timeout", "only _torch"),
+    ("_step/a.py", "class A(Scaler):\n  def f(self):\n    return self._scale", "only _torch"),
+    ("_step/a.py", "class A(Scaler):\n  def _check(self):\n    super()._check()", "only _torch"),
+    ("_step/a.py", "class A(Optimizer):\n  _step_supports_amp_scaling = True", "only _torch"),
+    ("integrations/a.py", "adamw._opt_called = True", "only _torch"),
+    ("integrations/a.py", "checkpointer._should_save()", "NOT_TORCH"),
+    ("_step/a.py", "from torch.nn import Module\nModule.zero_grad = f", "patches torch.nn"),
+    ("_step/a.py", "import torch\nsetattr(torch.Tensor, name, f)", "patches torch.Tensor"),
 )
 
 
@@ -164,6 +283,8 @@ def check_self() -> None:
     clean["scape/optimizer.py"] = "class A:\n    def _build(self):\n        self._replica = 1"
     clean["scape/__init__.py"] = clean["scape/_step/a.py"] = clean["scape/integrations/b.py"] = ""
     clean["scape/_step/b.py"] = "from . import a"
+    clean["scape/amp.py"] = "optimizer._build(optimizer._replica)"
+    clean["scape/_torch/a.py"] = "import torch._dynamo\noptions._timeout"
     assert not [*faults(clean, ["scape.sync"])]
     for path, text, words in PLANTED:
         found = [*faults({**clean, f"scape/{path}": text}, ["scape.sync"])]

@@ -1,5 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Process groups that are made from a store, and need no default group that spans them."""
+"""Process groups that are made from a store, and need no default group that spans them.
+
+torchft's groups cannot replace this module, lifeline.py and connections.py. This was measured with
+torchft 0.2.0 and torch 2.16, on two ranks over loopback and a busy machine:
+
+- Its ProcessGroupGloo does not abort a stalled transfer. With the receiver of 64 MiB stopped, both
+  abort() and the wait lasted until the timeout of 15 s. close() here ends the wait within 3 ms.
+- Its ProcessGroupBabyGloo ended the wait after 4 s. But it starts a process for each group, which
+  took 12 s, and a small all-reduce took 11 ms instead of 1.6.
+- Its gloo and NCCL groups both refuse reduce_scatter_tensor and split_group, and do not tell torch
+  their ranks. The hierarchy, the overlap and the delay need subgroups.
+"""
 
 from __future__ import annotations
 

@@ -433,7 +433,6 @@ class Communicator:
         if self.seals:
             self._maxima.append((*self._start_sealed(flags), flags))
             return
-        self._note(Started("all_reduce", [flags.nbytes], [flags.nbytes]))
         self._first = [self._start(dist.all_reduce, flags, dist.ReduceOp.MAX)]
 
     def bytes_of_maximum(self, flags: torch.Tensor) -> int:

@@ -11,9 +11,9 @@ import torch.distributed as dist
 
 
 class Started(NamedTuple):
-    """A collective on bytes. An all-to-all has counts by rank, and the others one count."""
+    """A collective on bytes. An all-to-all has counts by rank, and an all-gather one count."""
 
-    kind: Literal["all_reduce", "all_gather", "all_to_all"]
+    kind: Literal["all_gather", "all_to_all"]
     sent: Sequence[int]
     received: Sequence[int]
 
@@ -30,9 +30,7 @@ def catch_up(
 
     for j in range(len(journals[rank]), len(longest)):
         kind, sent, received = longest[j]
-        if kind == "all_reduce":
-            dist.all_reduce(zeros(sent), dist.ReduceOp.MAX, group)
-        elif kind == "all_gather":
+        if kind == "all_gather":
             dist.all_gather_into_tensor(zeros(received), zeros(sent), group)
         else:
             sent = [peer[j].received[rank] if j < len(peer) else 0 for peer in journals]

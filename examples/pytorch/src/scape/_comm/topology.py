@@ -156,8 +156,9 @@ def inherited(options: Any) -> Any:
     if not hasattr(options, "config"):
         return None
     copy = type(options)()
-    _copy_settings(options, copy)
-    _copy_settings(options.config, copy.config)
+    for source, target in (options, copy), (options.config, copy.config):
+        for name, value in _settings(source):
+            setattr(target, name, value)
     return copy
 
 
@@ -167,11 +168,6 @@ def _settings(source: object) -> Iterator[tuple[str, Any]]:
         writable = isinstance(member, property) and member.fset is not None
         if writable and name not in _NOT_INHERITED and (value := getattr(source, name)) is not None:
             yield name, value
-
-
-def _copy_settings(source: object, target: object) -> None:
-    for name, value in _settings(source):
-        setattr(target, name, value)
 
 
 def settings_key(options: Any) -> str:

@@ -16,12 +16,12 @@ _families: weakref.WeakKeyDictionary[object, set[dist.ProcessGroup]] = weakref.W
 
 
 def fail_together(owner: object, groups: Iterable[dist.ProcessGroup]) -> None:
-    """While `owner` lives, or until its next call."""
+    """Makes abort() of one group abort all, while `owner` lives or until its next call."""
     _families[owner] = set(groups)
 
 
 def abort(group: dist.ProcessGroup, device: torch.device, error: object) -> None:
-    """With the groups that fail together with it, unless it has been closed before."""
+    """Aborts `group` and those that fail together with it, unless it has been closed before."""
     if (link := link_of(group)) is not None:
         link.lifeline.cut(f"a collective has failed ({error})")
     elif not is_aborted(backend_of(group, device)):

@@ -19,11 +19,11 @@ from .lifeline import link_of
 
 T = TypeVar("T")
 
-MOST_ORDERED_TERMS = 16  # each takes a kernel
+MOST_ORDERED_ROWS = 16  # each takes a kernel
 
 
 def _sum(rows: torch.Tensor) -> torch.Tensor:
-    return reduce(torch.add, rows.unbind()) if len(rows) <= MOST_ORDERED_TERMS else rows.sum(0)
+    return reduce(torch.add, rows.unbind()) if len(rows) <= MOST_ORDERED_ROWS else rows.sum(0)
 
 
 def _all_reduce(
@@ -41,7 +41,7 @@ def _all_reduce(
 
 
 def sum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
-    """In place. If it raises, long `values` are undefined."""
+    """Sums in place. If it raises, long `values` are undefined."""
     _all_reduce(Communicator(group, values.device), values, dist.ReduceOp.SUM, _sum)
 
 
@@ -68,7 +68,7 @@ def all_gather(group: dist.ProcessGroup | None, whole: torch.Tensor, own: torch.
 def all_to_all(
     comm: Communicator, sent: np.ndarray, send_sizes: list[int], receive_sizes: list[int]
 ) -> np.ndarray:
-    """Of bytes in host memory, which for NCCL pass through the device. Returns what has arrived."""
+    """Exchanges bytes in host memory, for NCCL through the device. Returns what has arrived."""
     message = torch.from_numpy(sent).to(comm.memory.device)
     arrived = comm.memory.new_empty(sum(receive_sizes))
     comm.run(dist.all_to_all_single, arrived, message, receive_sizes, send_sizes)

@@ -24,7 +24,7 @@ START_SECONDS = 2.0  # a start that takes longer waits for a peer, and only the 
 
 
 class _Access:
-    """To one NCCL communicator, which an abort frees."""
+    """Guards the use of one NCCL communicator, which an abort frees."""
 
     def __init__(self) -> None:
         self.is_aborted = False
@@ -40,7 +40,7 @@ def _access_to(backend: Any) -> _Access:
 
 
 def backend_of(group: dist.ProcessGroup | None, device: torch.device) -> Any:
-    """For a GPU. Keeps torch's Python object, and so what is known of it, as long as the group."""
+    """Returns the GPU backend. Its Python object, and so its _Access, lasts as long as `group`."""
     group = group or dist.group.WORLD
     return _backends.get(group) or _backends.setdefault(group, c10d.get_backend(group, device))
 
@@ -59,7 +59,7 @@ def _expect_open(backend: Any) -> None:
 
 @contextmanager
 def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
-    """Around the start of a collective. An abort waits for it, and none starts after an abort."""
+    """Encloses the start of a collective. An abort waits for it, and none starts afterwards."""
     if device.type != "cuda":
         yield
         return
@@ -70,7 +70,7 @@ def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[
 
 
 def abort_together(backends: Iterable[Any]) -> None:
-    """Of NCCL, whose abort of one communicator waits for the kernels of all others."""
+    """Aborts NCCL backends at once, since the abort of one waits for the kernels of all others."""
     with ExitStack() as held:
         accesses = {backend: _access_to(backend) for backend in sorted(backends, key=id)}
         for access in accesses.values():
@@ -115,7 +115,7 @@ def disconnect(backend: Any) -> None:
 
 
 def wait_for_ended(backend: Any, work: Any) -> None:
-    """For an NCCL collective that has ended. If it has failed, its wait aborts the communicator,
+    """Waits for an NCCL collective that has ended. A failed one's wait aborts the communicator,
     which another thread may be doing already. On the newer backend that would be without the
     others, for whose kernels it then waits, so a failed one is not waited for."""
     expect_no_error(backend)
@@ -130,14 +130,14 @@ def wait_for_ended(backend: Any, work: Any) -> None:
 
 @cache
 def _nccl() -> ctypes.CDLL:
-    """torch's copy."""
+    """Returns the NCCL library that torch has loaded."""
     library = ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD)
     library.ncclGetErrorString.restype = ctypes.c_char_p
     return library
 
 
 def expect_no_error(backend: Any) -> None:
-    """For an NCCL backend with blocking waits, which has no watchdog that could abort it meanwhile.
+    """Raises if an NCCL backend has failed. It needs blocking waits, or a watchdog may abort it.
 
     A collective that has failed ends like any other. The older backend's waits ask NCCL whether it
     has, and the newer one's do not."""

@@ -52,7 +52,7 @@ class _Launch:
 
 
 class Grouping:
-    """For one process group. Ranks may group all-to-alls differently, but not all-gathers."""
+    """Serves one process group. Ranks may group all-to-alls differently, but not all-gathers."""
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._new_launch = partial(_Launch, group, device)

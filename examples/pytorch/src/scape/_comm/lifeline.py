@@ -62,7 +62,7 @@ class Lifeline:
                 link.close()
 
     def branch(self) -> Lifeline:
-        """One that is cut with this one, and can be cut without it."""
+        """Returns a lifeline that is cut with this one, and can be cut without it."""
         with self._lock:
             self.check()
             self._branches.add(branch := Lifeline())
@@ -83,7 +83,7 @@ class Lifeline:
                     answers.put(None)
 
     def _gpu_links(self) -> list[Link]:
-        """With those of its branches."""
+        """Returns the NCCL links of this lifeline and of its branches."""
         with self._lock:
             own = [link for link in self._links if link.device.type == "cuda"]
             return own + [link for branch in self._branches for link in branch._gpu_links()]
@@ -160,7 +160,7 @@ class Link:
         lifeline.add(self)
 
     def close(self) -> None:
-        """This group alone."""
+        """Disconnects this group, and leaves the others of its lifeline open."""
         was_open, self.is_open = self.is_open, False
         if was_open:
             disconnect(self.backend)

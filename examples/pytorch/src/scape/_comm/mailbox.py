@@ -73,7 +73,7 @@ class _Slot:
 
 
 class _Works:
-    """Those of one exchange. The mailbox keeps them until they have ended."""
+    """The sends and receives of one exchange. The mailbox keeps them until they have ended."""
 
     def __init__(self) -> None:
         self.receives: deque[dist.Work] = deque()
@@ -200,7 +200,7 @@ class Mailbox:
         return transfer
 
     def release_if_dropped(self, transfer: Transfer) -> None:
-        """For an all-gather. A long mask in flight would otherwise keep the memory of a deleted
+        """Ends a dropped all-gather. Else a long mask in flight would keep the memory of a deleted
         optimizer until the group's next exchange."""
         number, works, marks = transfer.number, transfer.works, transfer.marks
 

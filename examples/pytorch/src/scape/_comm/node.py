@@ -56,10 +56,10 @@ class NodeCommunicator(Communicator):
 
     def average_rows(self, rows: int, mean: int, row_bytes: int) -> None:
         result = self.at(mean, row_bytes).view(self._sums)
-        terms = self.at(rows, self.size * row_bytes).view(self._sums)
+        partial_sums = self.at(rows, self.size * row_bytes).view(self._sums)
         self.received += (self.size - 1) * row_bytes
         with self._dense("reduce_scatter"):
-            self.run(dist.reduce_scatter_tensor, result, terms)
+            self.run(dist.reduce_scatter_tensor, result, partial_sums)
         result.div_(self.size)
 
     def end_step(self, values: torch.Tensor) -> None:

@@ -41,7 +41,7 @@ class _Groups:
         return None if self.user is None else self.user()
 
     def is_abandoned(self) -> bool:
-        """If so, they may have unmatched collectives."""
+        """Abandoned groups may have unmatched collectives."""
         user = self.live_user()
         return self.begun > self.ended and (user is None or user.abandoned_because is not None)
 

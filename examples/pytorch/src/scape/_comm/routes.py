@@ -22,7 +22,7 @@ _shares_a_machine: WeakKeyDictionary[dist.ProcessGroup, bool] = WeakKeyDictionar
 
 
 def machine() -> str:
-    """As NCCL tells machines apart."""
+    """Identifies this machine in the way that NCCL does."""
     boot = ""
     with suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text()
@@ -30,7 +30,7 @@ def machine() -> str:
 
 
 def allow_direct(group: dist.ProcessGroup | None, machines: Sequence[str]) -> None:
-    """For a group that has connected all pairs of ranks. Any other keeps the ring."""
+    """Call it for a group that has connected all pairs of ranks. Any other keeps the ring."""
     _shares_a_machine[group or dist.group.WORLD] = len(set(machines)) < len(machines)
 
 

@@ -45,7 +45,7 @@ def _factors(device: torch.device) -> torch.Tensor:
 
 
 def _checksums(words: torch.Tensor) -> torch.Tensor:
-    """Of each row of int64. Long rows are folded first, which bounds the temporary memory."""
+    """Hashes each row of int64. Long rows are folded first, which bounds the temporary memory."""
     if (length := words.shape[1]) > FOLD_WORDS:
         body, rest = words.tensor_split([length - length % FOLD_WORDS], 1)
         words = body.unflatten(1, (-1, FOLD_WORDS)).sum(1)

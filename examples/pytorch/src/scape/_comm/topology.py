@@ -50,7 +50,7 @@ def ranks_of(group: dist.ProcessGroup | None) -> Ranks:
 
 
 def group_of_one() -> dist.ProcessGroup:
-    """Of this rank alone. All ranks call it."""
+    """Makes a group of this rank alone. All ranks call it."""
     return dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
 

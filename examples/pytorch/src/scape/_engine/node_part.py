@@ -56,8 +56,8 @@ class NodePart:
         self.begins, rows = zip(*self.core.batches())
 
         mean = max(rows) * sums.itemsize
-        terms = comm.size * mean if batches else min(comm.size * mean, rows_bytes)
-        self.scratch_bytes: int = mean + terms * (2 if self.in_rank_order else 1)
+        partial_sums = comm.size * mean if batches else min(comm.size * mean, rows_bytes)
+        self.scratch_bytes: int = mean + partial_sums * (2 if self.in_rank_order else 1)
         self._fraction = sum(own.stop - own.start for own in self.slices) / max(sum(lengths), 1)
         self._density = torch.zeros(1, dtype=torch.float64, device=table.device)
         self._received, self._seconds = 0, dict[str, float]()

@@ -69,7 +69,7 @@ class ModelInventory:
         return bool(self.local) or len(self.entries) != len(self.synced)
 
     def facts(self) -> dict[str, Any]:
-        """For expect_agreement."""
+        """Returns what all replicas must agree on, for expect_agreement()."""
         part = " and ".join(f"part {dist.get_rank(g)} of {g.size()}" for g in self.split)
         facts: dict[str, Any] = {
             "the part of the model, which all ranks of process_group must share,": part or "all"
@@ -88,14 +88,14 @@ class ModelInventory:
         return facts
 
     def split_facts(self) -> dict[str, Any]:
-        """For the ranks that a model is split over, whose tensors may have other names."""
+        """Returns what the ranks of a split model must agree on. Their names may differ."""
         kinds = dict.fromkeys(
             (p.tensor.dtype, len(p.split_over()), bool(p.tied)) for p in self.synced
         )
         return {"the list of (dtype, dimensions split over, tied) of the parameters": [*kinds]}
 
     def tied_facts(self, group: dist.ProcessGroup) -> dict[str, Any]:
-        """For the stages that share tensors."""
+        """Returns what the stages that share tensors must agree on."""
         return {
             "the list of tied tensors": [_declared_kind(p) for p in self.synced if p.tied is group]
         }

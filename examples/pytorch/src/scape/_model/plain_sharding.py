@@ -21,7 +21,7 @@ ByGroup = Mapping[dist.ProcessGroup, Union[Entry, Iterable[Entry]]]
 def _selections(
     value: ByGroup | None, model: torch.nn.Module | None, option: str
 ) -> dict[dist.ProcessGroup, Selection]:
-    """Without the groups of this rank alone, which change nothing."""
+    """Resolves the argument. Leaves out the groups of this rank alone, which change nothing."""
     if not isinstance(value, (Mapping, type(None))):
         raise TypeError(
             f"{option} is a {type(value).__name__}, expected a dict from process groups to tensors"

@@ -77,7 +77,7 @@ class TensorTable:
                 self._expect_gradient(i, gradient)
 
     def expect_shapes(self) -> None:
-        """For saving the state, which describes the weights and does not read them."""
+        """Suffices for saving the state, which describes the weights and does not read them."""
         for i, tensor in enumerate(self._local_tensors()):
             if tensor.shape != self.packed[i].shape:
                 self._expect_weight(i, tensor)
@@ -115,7 +115,7 @@ class TensorTable:
             torch.autograd.graph.increment_version(p.tensor)
 
     def gradients(self) -> tuple[list[torch.Tensor], list[bool]]:
-        """Also returns which parameters have one. The others get an empty tensor."""
+        """Returns the gradients, and which parameters have one. The others get an empty tensor."""
         gradients, used = [self._absent] * len(self.parameters), [False] * len(self.parameters)
         for i in self._by_name if self._has_dtensors else range(len(used)):
             p = self.parameters[i]
@@ -125,7 +125,7 @@ class TensorTable:
         return gradients, used
 
     def gradient(self, i: int) -> torch.Tensor:
-        """Of one parameter that has one, outside autograd in any grad mode. It does not look at the
+        """Returns an existing gradient, outside autograd in any grad mode. It does not look at the
         weights, which may be offloaded. Collective if it has to redistribute a DTensor."""
         p = self.parameters[i]
         gradient = p.gradient()
@@ -144,7 +144,7 @@ class TensorTable:
             return self._copy(i, dense, dense.dtype if kept else self.dtype)
 
     def copied_bytes(self) -> int:
-        """Of the weights that weights() copies."""
+        """Returns the size of the weights that weights() copies."""
         return sum(
             tensor.nbytes
             for p, form, tensor in zip(self.parameters, self._weight_forms, self._local_tensors())

@@ -32,7 +32,7 @@ Check = Generator[Sequence[object], Sequence[bool], None]
 
 
 def listed(names: Collection[str]) -> str:
-    """For a message: the first few."""
+    """Quotes the first few names for a message."""
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(f"'{name}'" for name in list(names)[:3]) + more
 
@@ -53,7 +53,7 @@ def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
 
 
 def _weight_checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
-    """With OFFLOADED for those that are. Some offloaders leave an empty tensor."""
+    """An offloaded weight gets OFFLOADED. Some offloaders leave an empty tensor."""
     present = [tensor.numel() > 0 and not absence(tensor) for tensor in tensors]
     sums = iter(checksums([*compress(tensors, present)], device))
     return [next(sums) if is_present else OFFLOADED for is_present in present]
@@ -105,7 +105,7 @@ class Audit:
         self._due = True
 
     def succeed(self, earlier: Audit, step: int) -> None:
-        """After a change of ranks. Late in a run, only the first step is audited out of turn."""
+        """Continues `earlier` after a regroup. Late in a run, it adds an audit of one step only."""
         self._warned, self._steps = earlier._warned, 0 if step < PERIOD else PERIOD
 
     def warn(self, text: str, topic: object = None) -> None:
@@ -156,7 +156,7 @@ class Audit:
             )
 
     def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
-        """Collective. For after loading a state that does not have their values."""
+        """Collective. Call it after loading a state that lacks these parameters' values."""
         sums = _weight_checksums([p.tensor for p in parameters], self._device)
         same = sums and self._replicas.size > 1 and self._same(self._replicas.group, sums)
         if same and set(sums) != {OFFLOADED}:
@@ -166,7 +166,7 @@ class Audit:
             )
 
     def check_rank_local_shapes(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Collective. For frameworks, which load rank 0's model on every rank."""
+        """Collective. Frameworks call it, because they load rank 0's model on every rank."""
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
         if unlike := self._differing(self._replicas.group, shapes):
             self.warn(

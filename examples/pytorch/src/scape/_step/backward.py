@@ -47,11 +47,11 @@ class BackwardHooks:
         # Tensors are known by their ids, which are faster than their hashes.
         self._hooked: dict[int, tuple[torch.Tensor, RemovableHandle]] = {}
         # Learned from earlier passes.
-        self._most: dict[int, int] = {}  # gradients in one pass
-        self._absent: set[int] = set()  # from some pass
-        self._graphs: set[frozenset[tuple[str, int]]] = set()  # their _reentrant.suspects()
-        self._reentrant = False  # in some pass
-        # Of this pass.
+        self._most: dict[int, int] = {}  # the most gradients that a tensor got in one pass
+        self._absent: set[int] = set()  # tensors that got no gradient in some pass
+        self._graphs: set[frozenset[tuple[str, int]]] = set()  # their reentrant.suspects()
+        self._reentrant = False  # whether some pass ran a nested one
+        # The state of the current pass.
         self._counts: dict[int, int] = {}
         self._pending: Counter[str] = Counter()
         self._sends_early = False
@@ -91,7 +91,7 @@ class BackwardHooks:
             torch_guards.consumer_of.pop(key, None)
         _remove(self._hooked)
 
-    # _torch_guards calls these.
+    # torch_guards.py calls these.
 
     def is_in_step(self, key: int) -> bool:
         """Whether the tensor is a parameter of a step that has begun."""
@@ -148,7 +148,7 @@ class BackwardHooks:
         if (k := queue.places.get(key)) is None:
             return
         if queue.closed[k] or not self._counts:
-            self._expect_welcome(queue, k)
+            self._expect_acceptable(queue, k)
             self._begin_pass(queue)
         if internals.current_graph_task() not in self._tasks:
             self._await_end()
@@ -159,7 +159,7 @@ class BackwardHooks:
         elif last or not keeps:
             queue.add(k, last)
 
-    def _expect_welcome(self, queue: GradientQueue, k: int) -> None:
+    def _expect_acceptable(self, queue: GradientQueue, k: int) -> None:
         p = queue.parameters[k]
         try:
             queue.expect_usable()

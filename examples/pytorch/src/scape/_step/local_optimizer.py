@@ -37,7 +37,7 @@ class LocalOptimizer:
         self._packed = {p: p.packed() for p in parameters}
 
     def use(self, replicas: Communicator) -> None:
-        """After a change of ranks."""
+        """Switches to the replicas that a regroup has left."""
         self._replicas = replicas
 
     def _zero_state(self, tensor: torch.Tensor) -> State:

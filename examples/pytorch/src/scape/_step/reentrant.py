@@ -21,7 +21,7 @@ _reenters: dict[str, bool] = {}  # by function, once one of its nodes has run
 
 
 def _function(node: Any) -> str:
-    """By name, since a script may define the class anew in every call."""
+    """Identifies the node's function by name, since a script may define the class repeatedly."""
     kind = internals.function_class(node)
     return f"{kind.__module__} {kind.__qualname__}"
 

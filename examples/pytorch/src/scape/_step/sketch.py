@@ -50,7 +50,7 @@ def _pieces(table: TensorTable) -> Iterator[torch.Tensor]:
 
 
 class Sketch:
-    """Of this rank's gradient. All ranks add the same elements in the same way."""
+    """A sketch of this rank's gradient. All ranks add the same elements in the same way."""
 
     def __init__(self, device: torch.device) -> None:
         self._signs = _signs(device)
@@ -65,7 +65,7 @@ class Sketch:
             start += piece.numel()
 
     def add_batch(self, parameters: Sequence[Parameter], batch: Mapping[int, torch.Tensor]) -> None:
-        """For gradients by their place in `parameters`, which ranks may batch differently and add
+        """Adds gradients by their place in `parameters`, which ranks may batch differently and add
         any number of times. Short neighbours share their launches."""
         if self._starts[0] is not parameters:
             self._starts = parameters, [0, *accumulate(p.length for p in parameters)]

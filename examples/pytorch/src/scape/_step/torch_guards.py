@@ -30,7 +30,7 @@ _LIBRARIES = {
 
 
 class GradientConsumer(Protocol):
-    """What takes gradients out of `grad` during the backward pass. Keys are ids of tensors."""
+    """Takes gradients out of `grad` during the backward pass. Keys are ids of tensors."""
 
     def is_in_step(self, key: int) -> bool: ...
     def has_taken(self, key: int) -> bool: ...
@@ -106,7 +106,7 @@ def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 
 def _report_failure(consumer: GradientConsumer | None, error: BaseException, taken: int) -> None:
-    """A function of its own, so that the traceback does not keep `consumer` alive."""
+    """This is a separate function so that the traceback does not keep `consumer` alive."""
     if consumer is not None:
         consumer.on_failed_pass(error, taken)
 

@@ -20,7 +20,7 @@ from .._torch import internals
 Job = Callable[[], object]
 
 QUEUED_BYTES = 8 << 20  # of gradients, above which the backward pass waits for the thread
-PATIENCE_SECONDS = 0.25  # of that wait
+PATIENCE_SECONDS = 0.25  # that wait ends if the thread makes no progress for this long
 EXIT_SECONDS = 10.0  # for a job to end when the interpreter does
 
 
@@ -56,7 +56,7 @@ class Worker:
         """Call it at the end of a backward pass."""
 
     def stop(self) -> None:
-        """For good: drops the jobs that have not begun, and waits for the one that has."""
+        """Ends the worker: drops the jobs that have not begun, and waits for the one that has."""
 
 
 class _SideStream(Worker):
@@ -91,12 +91,12 @@ class StreamWorker(_SideStream):
 
     def __init__(self, device: torch.device, waits_for_peers: bool) -> None:
         """If jobs wait for other ranks' backward passes, this rank's must not wait for them in
-        turn, since a peer may be in a collective of the model. Then record_stream() it is."""
+        turn, since a peer may be in a collective of the model. Then it uses record_stream()."""
         super().__init__(device)
         self._holds = not waits_for_peers
         self._held: list[torch.Tensor] = []
         self._held_from: list[torch.cuda.Stream] = []
-        self._read = torch.cuda.Event()  # after the job of the held tensors
+        self._read = torch.cuda.Event()  # follows the job that reads the held tensors
 
     def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
         self.note_producer()
@@ -274,7 +274,7 @@ def _run_on(stream: torch.cuda.Stream, ready: Sequence[torch.cuda.Event], job: J
 def worker_beside(
     device: torch.device, waits_for_peers: bool, checks_waits: bool = False
 ) -> Worker:
-    """One that runs beside the model on `device`. `checks_waits` is its Communicator's."""
+    """Makes a worker beside the model on `device`. `checks_waits` is its Communicator's."""
     if device.type != "cuda":
         return ThreadWorker()
     return ThreadedStreamWorker(device) if checks_waits else StreamWorker(device, waits_for_peers)

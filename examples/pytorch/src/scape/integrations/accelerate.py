@@ -398,7 +398,7 @@ def _end_of(scheduler: Any) -> int | None:
 
 
 def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
-    """For an optimizer that the script has made itself."""
+    """Call it for an optimizer that the script has made itself."""
     if _host.stop_broadcasting_buffers(optimizer):
         _host.warn(
             optimizer,
@@ -408,7 +408,7 @@ def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
 
 
 def _keep_dense(optimizer: torch.optim.Optimizer) -> None:
-    """For a process without torch.distributed, which has nothing to send."""
+    """Keeps torch's optimizer in a process without torch.distributed, which has nothing to send."""
 
     def refuse_sharded_state(_: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
         if any("exp_avg" not in state for state in state_dict["state"].values()):

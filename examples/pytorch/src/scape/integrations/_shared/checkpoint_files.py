@@ -22,7 +22,7 @@ class CheckpointFiles:
         return f"{self._name}.{uuid.uuid4().hex[:8]}"
 
     def stems_in_use(self) -> set[str]:
-        """Of the rank files that are named after the checkpoint, those that it refers to."""
+        """Returns the stems of the rank files with the checkpoint's name that it refers to."""
         stems = set(self._all().values())
         if not (stems and self.folder.has(self._name)):
             return set()

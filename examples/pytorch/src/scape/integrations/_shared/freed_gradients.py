@@ -49,6 +49,6 @@ def refusing_gradients(optimizers: Iterable[object], hook: str) -> AbstractConte
 
 
 def allowing_gradients() -> AbstractContextManager[Any]:
-    """For scape's own functions, which a callback may call."""
+    """Lifts the refusal for scape's own functions, which a callback may call."""
     context: AbstractContextManager[Any] = internals.disable_torch_function()
     return context

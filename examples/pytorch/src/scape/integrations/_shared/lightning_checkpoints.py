@@ -47,7 +47,7 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         return state
 
     def _consolidates(self, optimizer: SparseOptimizer) -> bool:
-        """By default it does, because scripts, plugins and loggers copy a .ckpt file alone."""
+        """The default is yes, because scripts, plugins and loggers copy a .ckpt file alone."""
         if self._consolidate is False and type(self.checkpoint_io) is not TorchCheckpointIO:
             raise ValueError(
                 "scape: with consolidate_checkpoints=False the ranks' files would bypass "

@@ -80,7 +80,7 @@ def _expect_saveable(
 
 
 def remove_earlier_files(folder: rank_files.Folder, stem: str, state: dict[str, Any]) -> None:
-    """For a folder that is saved to again: deletes the rank files that `state` did not replace."""
+    """Deletes the rank files of an earlier save that `state` did not replace."""
     ranks = state[rank_files.INDEX]["ranks"] if rank_files.INDEX in state else 0
     current = {rank_files.file_name(stem, rank, ranks) for rank in range(ranks)}
     folder.remove(folder.rank_files(re.escape(stem)).keys() - current)
@@ -122,7 +122,7 @@ def _probe(
 
 
 def _missing_folders(folder: rank_files.Folder) -> list[str]:
-    """Of a folder on a disk and those above it, innermost first."""
+    """Returns which of a local folder and its parents do not exist, innermost first."""
     missing, path = [], folder.location
     while not rank_files.is_url(path) and not os.path.lexists(path):
         missing.append(path)

@@ -26,7 +26,7 @@ _MASTER_WEIGHTS = ("fp32_param", "param")
 
 
 class AdamEntries:
-    """Of one of the optimizers that Megatron chains, whose keys begin with `prefix`."""
+    """The checkpoint entries of one of Megatron's chained optimizers, which begin with `prefix`."""
 
     def __init__(self, groups: Groups, model_state: dict[str, Any], prefix: str) -> None:
         self._groups, self._prefix = groups, prefix
@@ -37,7 +37,7 @@ class AdamEntries:
         return self._has(keys, MOMENTS[0])
 
     def to_load(self, keys: Sequence[str]) -> dict[int, dict[str, Any]]:
-        """By the number of the parameter: its moments, and "master" if the checkpoint has that."""
+        """Maps each parameter's number to its moments, and to "master" if that was saved."""
         master = next((name for name in _MASTER_WEIGHTS if self._has(keys, name)), None)
         entries = {}
         for i, p in enumerate(self._parameters):
@@ -90,7 +90,7 @@ def saved_groups(groups: Groups) -> list[dict[str, Any]]:
 
 
 def steps_of(state: Mapping[str, Any]) -> int:
-    """Of a loaded state of Adam's, which has "param_groups"."""
+    """Returns the step count of a loaded state of Adam's, which has "param_groups"."""
     counts = [state.get("state", {}).get("common_step")]
     counts += [group.get("step") for group in state["param_groups"]]
     return next((int(count) for count in counts if count is not None), 0)

@@ -141,7 +141,7 @@ def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> d
 
 
 def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
-    """With the same lengths in every step, since Megatron may reuse the plan of an earlier save.
+    """Pads the parts to constant lengths, since Megatron may reuse the plan of an earlier save.
     The notes vary, and zlib ignores what follows them. With a delay the records vary too."""
     parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
     del parts["ranks"]

@@ -243,7 +243,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         return taken, self.get_grad_norm() if taken else None, None
 
     def get_grad_norm(self) -> float:
-        """Of the last step. Raises RuntimeError between a backward pass and the step."""
+        """Returns the last step's norm. Raises RuntimeError between backward pass and step."""
         if self._handover.has_new_gradients():
             raise RuntimeError(
                 f"scape: get_grad_norm() came before step(), and {NO_MEAN}; step() clips by "

@@ -198,7 +198,7 @@ class Delegate:
             self._unsure_until = 0
 
     def _has_ended(self, reports: list[Report]) -> bool:
-        """Those that have finished may yet go on, so only their exit ends a newcomer's wait."""
+        """Finished replicas may yet go on, so only their exit ends a newcomer's wait."""
         if finishers := {report.name for report in reports if report.finished}:
             self._finishers = finishers
             return self._is_done

@@ -39,7 +39,7 @@ def _check_arguments(optimizer: object, run: object, timeout: object) -> None:
 
 
 def _cause(error: BaseException) -> str:
-    """Without the advice to start again. A log record that kept the error would keep the group."""
+    """Returns the root cause without advice. A log record with the error would keep the group."""
     while error.__cause__ is not None:
         error = error.__cause__
     line = str(error).partition("\n")[0]
@@ -267,7 +267,7 @@ class Membership:
                 return False
 
     def _wait(self, failed: bool, done: bool) -> Offer | Ended | None:
-        """For the Lighthouse. None if this replica should leave without handing anything over."""
+        """Waits for the Lighthouse. None tells this replica to leave without a handover."""
         delegate, asked_to_leave = self._delegate, None
         since = warned = time.monotonic()
         answer: Offer | Ended | None = None

@@ -39,7 +39,7 @@ def address_towards(host: str, port: int) -> str:
 
 
 def listen_on(address: str) -> socket.socket:
-    """On any free port. Raises ValueError unless it is one address of this machine."""
+    """Listens on a free port. Raises ValueError unless it is given one address of this machine."""
     try:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         if socket.getaddrinfo(address, 0, family)[0][4][0] in ("0.0.0.0", "::"):

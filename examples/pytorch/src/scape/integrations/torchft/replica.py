@@ -52,7 +52,7 @@ class CutRelay:
                 self.announce(0)
 
     def announce(self, number: int) -> None:
-        """On the first rank: the groups of the offers up to this one have ended."""
+        """The first rank announces that the groups of the offers up to this one have ended."""
         if self._store is not None:
             with suppress(RuntimeError):  # the other ranks notice that too
                 self._store.set(self._key, str(number))
@@ -62,7 +62,7 @@ class CutRelay:
             self._thread.start()
 
     def lifeline(self, offer: Offer) -> _host.Lifeline:
-        """On the other ranks."""
+        """Gives any rank but the first a lifeline that announce() cuts."""
         return self._lifelines.setdefault(offer.number, _host.Lifeline())
 
     def close(self) -> None:

@@ -50,7 +50,7 @@ class Report:
     aside: bool = False
 
     def as_data(self) -> dict[Any, Any]:
-        """Without defaults, since each round sends every report to every replica."""
+        """Leaves out defaults, since each round sends every report to every replica."""
         defaults = asdict(Report("", {}))
         return {FORMAT: {key: x for key, x in asdict(self).items() if x != defaults[key]}}
 
@@ -65,7 +65,7 @@ class Plan(NamedTuple):
 
 
 def reports_in(participants: Sequence[Any]) -> list[Report]:
-    """In the order of a new group, which keeps the ranks of survivors in their order."""
+    """Returns the reports in the order of a new group, in which survivors keep their order."""
     reports = [Report(**p.data[FORMAT]) for p in participants if p.data and FORMAT in p.data]
     return sorted(reports, key=lambda r: (r.leaving, r.place is None, r.place or 0, r.name))
 
@@ -75,7 +75,7 @@ def _digest(value: object) -> str:
 
 
 def ruling_kind(reports: Sequence[Report]) -> dict[str, str]:
-    """That of most replicas that train, else of most that have, else of most, else of the first."""
+    """The majority decides: of replicas that train, then have trained, then all. Else the first."""
 
     def weight(report: Report) -> tuple[int, int, int]:
         alike = [other for other in reports if other.kind == report.kind]
@@ -100,7 +100,7 @@ def missing_from(key: str, names: Sequence[str], reports: Sequence[Report]) -> l
 
 
 def has_missed_changes(report: Report, quorum_id: int) -> bool:
-    """To be dropped and to come back are two. A Lighthouse that has restarted counts anew."""
+    """Being dropped and coming back are two changes. A restarted Lighthouse counts anew."""
     return report.place is not None and not 0 <= quorum_id - report.seen <= 1
 
 

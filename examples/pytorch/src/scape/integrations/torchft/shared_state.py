@@ -54,7 +54,7 @@ class SharedState:
         return _host.objects_of(group, [(step, data.getvalue()), *self._kept])
 
     def keep_furthest(self, states: Sequence[list[Saved]]) -> None:
-        """After a regroup that has failed, in which this rank may have got another's weights."""
+        """Call it after a failed regroup, in which this rank may have got another's weights."""
         every = [saved for each in states for saved in each]
         self._kept = [max(every, key=lambda saved: saved[0])] if every else []
 

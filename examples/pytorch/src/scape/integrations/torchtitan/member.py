@@ -142,7 +142,7 @@ class Member:
         self._positions, self._saved_step = state["positions"], state["saved_step"]
 
     def _note_position(self, ahead: int, tokens: int) -> None:
-        """Of the data loader as it is now, and of the trainer in so many steps and tokens."""
+        """Notes the data loader's position now, and the trainer's in so many steps and tokens."""
         engine, step = self._engine, _host.calls(self._optimizers.sparse) + ahead
         self._positions = {s: p for s, p in self._positions.items() if 0 < step - s < _POSITIONS}
         last_epoch = engine.optim.lr_schedulers.state_dict()["last_epoch"]
@@ -158,7 +158,7 @@ class Member:
         self._read_to = step
 
     def _move(self) -> bool:
-        """To the step that the replicas have agreed on. Returns whether one has taken that step,
+        """Moves to the step that the replicas agree on. Returns whether one has taken that step,
         and not loaded it."""
         engine, membership = self._engine, self._membership
         position, schedulers = self._positions[membership.step], engine.optim.lr_schedulers
@@ -174,5 +174,5 @@ class Member:
 
 
 def _tokens(groups: list[Any]) -> int:
-    """Those that the main loss counts."""
+    """Counts the tokens of the main loss."""
     return sum(int(batch.loss_token_counts.flatten()[0]) for group in groups for batch in group)

@@ -18,7 +18,7 @@ from .._shared.pretraining import Options
 
 
 def options_of(config: Trainer.Config) -> Options:
-    """Of its `scape`, with the defaults that follow from it. Raises TypeError or ValueError."""
+    """Reads `config.scape`, with defaults from `config`. Raises TypeError or ValueError."""
     options = Options({k: v for k, v in as_dict(config.scape).items() if k != "membership"})
     if refused := list(_unsupported(config)):
         raise ValueError(f"scape does not support {'; nor '.join(refused)}")
@@ -28,10 +28,10 @@ def options_of(config: Trainer.Config) -> Options:
             raise ValueError(f"scape does not support membership with {'; nor '.join(refused)}")
         arguments.setdefault("save_mean_residual", True)  # one replica gathers the checkpoint
     arguments.setdefault("ramp_steps", config.training.steps // 4)
-    obstacle = _obstacle_to_overlap(config)
-    arguments.setdefault("overlap_backward", not obstacle and arguments.get("lag") != 0)
-    if arguments["overlap_backward"] and obstacle:
-        raise ValueError(f"scape: overlap_backward does not work with {obstacle}")
+    refusal = _overlap_refusal(config)
+    arguments.setdefault("overlap_backward", not refusal and arguments.get("lag") != 0)
+    if arguments["overlap_backward"] and refusal:
+        raise ValueError(f"scape: overlap_backward does not work with {refusal}")
     return options
 
 
@@ -50,11 +50,11 @@ def membership_of(config: Trainer.Config) -> Mapping[str, Any] | None:
 
 def lost_overlap(config: Trainer.Config, overlap_masks: bool) -> str | None:
     """A warning for the log, if a setting has turned off the overlap that HSDP has."""
-    obstacle = _obstacle_to_overlap(config)
-    if obstacle is None or "overlap_backward" in (config.scape or {}):
+    refusal = _overlap_refusal(config)
+    if refusal is None or "overlap_backward" in (config.scape or {}):
         return None
     what = "only the masks' all-gather" if overlap_masks else "no communication between replicas"
-    return f"scape: {what} overlaps with the model: overlap_backward does not work with {obstacle}"
+    return f"scape: {what} overlaps with the model: overlap_backward does not work with {refusal}"
 
 
 def _unsupported(config: Trainer.Config) -> Iterator[str]:
@@ -104,7 +104,7 @@ def _unsupported_by_members(config: Trainer.Config, options: Options) -> Iterato
         yield "save_adamw_state: restart without membership for that"
 
 
-def _obstacle_to_overlap(config: Trainer.Config) -> str | None:
+def _overlap_refusal(config: Trainer.Config) -> str | None:
     if config.parallelism.pipeline_parallel_degree > 1:
         return "pipeline parallelism, where FSDP reduces gradients only after the backward passes"
     if config.sdc_replayer is not None:

@@ -16,6 +16,7 @@ from .._comm.communicator import PeerError
 from .._model.parallel import is_distributed
 from .._model.parameters import Parameter
 from .._torch import internals
+from .._torch.internals import current_graph_task, hooks_of
 from . import loss_scale, reentrant, torch_guards
 from .gradient_queue import CANNOT_DROP, GradientQueue, free_gradient, get_gradient
 
@@ -78,7 +79,7 @@ class BackwardHooks:
 
     def end_passes(self) -> None:
         """Call it before a step. A pass that is still open has failed where no guard saw it."""
-        if self._tasks and self._queue is not None and internals.current_graph_task() < 0:
+        if self._tasks and self._queue is not None and current_graph_task() < 0:
             self._queue.abandon("a backward pass ended early")
         self._forget_pass()
 
@@ -116,7 +117,7 @@ class BackwardHooks:
                 "run; register it before the step's first backward pass"
             )
         handle, (tensor, own) = register(), self._hooked[key]
-        hooks = internals.post_accumulate_hooks(tensor)
+        _, hooks = hooks_of(tensor)
         hooks[own.id] = hooks.pop(own.id)  # autograd ignores the order of move_to_end()
         return handle
 
@@ -131,14 +132,15 @@ class BackwardHooks:
         if self._queue is not None and self._queue.count != taken_before:
             text = str(error).partition("\n")[0]
             self._queue.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
-        if internals.current_graph_task() < 0:
+        if current_graph_task() < 0:
             self._forget_pass()
 
     # The backward pass runs these.
 
     def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
         queue, key = self._queue, id(tensor)
-        keeps = len(internals.post_accumulate_hooks(tensor)) > 1  # others expect the sum so far
+        hooks_before, hooks_after = hooks_of(tensor)  # before and after the accumulation
+        keeps = len(hooks_after) > 1  # other hooks expect the sum so far
         if keeps and self.accumulating and not self.has_taken(key):
             return
         if queue is None or not queue.in_step:
@@ -150,11 +152,11 @@ class BackwardHooks:
         if queue.closed[k] or not self._counts:
             self._expect_acceptable(queue, k)
             self._begin_pass(queue)
-        if internals.current_graph_task() not in self._tasks:
+        if current_graph_task() not in self._tasks:
             self._await_end()
         self._counts[key] = self._counts.get(key, 0) + 1
         last = not self.accumulating and self._sends_early and self._most.get(key) == 1
-        if not (keeps or internals.gradient_hooks(tensor)):
+        if not (keeps or hooks_before):
             queue.add_fresh(k, tensor, gradient, last)
         elif last or not keeps:
             queue.add(k, last)
@@ -201,14 +203,14 @@ class BackwardHooks:
             return False
         if self._reentrant or self._pending or is_distributed(tensor):
             return False  # this graph does not tell
-        if internals.current_graph_task() < 0:
+        if current_graph_task() < 0:
             return False
         with torch.enable_grad():
             node = torch.autograd.graph.get_gradient_edge(tensor).node
         return not internals.will_execute_node(node)
 
     def _await_end(self, *_: object) -> None:
-        task = internals.current_graph_task()
+        task = current_graph_task()
         if task not in self._tasks and task >= 0:
             self._tasks.add(task)
             internals.queue_final_callback(self._end_task)

@@ -17,8 +17,7 @@ current_graph_task = torch._C._current_graph_task_id  # returns -1 outside a bac
 current_node = torch._C._current_autograd_node
 will_execute_node = torch._C._will_engine_execute_node
 queue_final_callback = torch.autograd.Variable._execution_engine.queue_callback
-gradient_hooks = attrgetter("_backward_hooks")
-post_accumulate_hooks = attrgetter("_post_accumulate_grad_hooks")
+hooks_of = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 UNPATCHED_GRAD = torch._C.TensorBase.grad
 
 # Tensors.

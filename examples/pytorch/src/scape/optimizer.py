@@ -8,7 +8,7 @@ from typing import Any, Callable, Iterable, Iterator, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 
-from ._comm.communicator import expect_agreement
+from ._comm.consistency import expect_agreement
 from ._model.options import Options
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
@@ -29,6 +29,7 @@ from ._step.replica import Replica
 from ._step.second_optimizer import SecondOptimizer, named_parameters
 from ._step.step import take_step
 from ._step.worker import expect_no_capture
+from ._torch import internals
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -145,7 +146,6 @@ class SparseOptimizer(torch.optim.Optimizer):
             default they are those of `process_group`, like the timeout. gloo ignores them.
     """
 
-    _step_supports_amp_scaling = True  # GradScaler calls step() whatever it finds
     _rule: str  # names the C++ update rule
     _gradient_name = "grad"  # an integration may name its trainer's own buffer
 
@@ -228,7 +228,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             self.load_state_dict(optimizer.state_dict())
             optimizer.state.clear()
         optimizer.register_step_pre_hook(_refuse_step)
-        optimizer._opt_called = True  # or its schedulers warn that it has not stepped
+        internals.mark_stepped(optimizer)
         return self
 
     def __getstate__(self) -> dict[str, Any]:
@@ -427,7 +427,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             self._step_all(found_inf is not None or hasattr(self, "found_inf"))
             for optimizer in self._followers:
                 optimizer._stepped_by_leader = True
-                optimizer._opt_called = True  # or its schedulers warn that it has not stepped
+                internals.mark_stepped(optimizer)
         elif not self._stepped_by_leader:
             raise RuntimeError(
                 "scape: this optimizer is in another one's also_steps; call step() of that one"
@@ -485,6 +485,9 @@ class SparseOptimizer(torch.optim.Optimizer):
         """Bytes on this rank, besides the model's weights and gradients. With `offload_residual`,
         "residual" is in host memory."""
         return self._replica.memory()
+
+
+internals.set_step_unscales(SparseOptimizer, True)
 
 
 class SparseAdamW(SparseOptimizer):

@@ -16,13 +16,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
+
 CUT_TAG = 0x5CA9E002  # nothing is ever sent with it
-NCCL_IN_PROGRESS = 7
+NCCL_CUDA_ERROR, NCCL_IN_PROGRESS = 1, 7
 START_SECONDS = 2.0  # a start that takes longer waits for a peer, and only the abort ends it
 
 
 class _Access:
-    """To one NCCL communicator, which an abort frees."""
+    """Guards the use of one NCCL communicator, which an abort frees."""
 
     def __init__(self) -> None:
         self.is_aborted = False
@@ -38,9 +40,9 @@ def _access_to(backend: Any) -> _Access:
 
 
 def backend_of(group: dist.ProcessGroup | None, device: torch.device) -> Any:
-    """For a GPU. Keeps torch's Python object, and so what is known of it, as long as the group."""
+    """Returns the GPU backend. Its Python object, and so its _Access, lasts as long as `group`."""
     group = group or dist.group.WORLD
-    return _backends.get(group) or _backends.setdefault(group, group._get_backend(device))
+    return _backends.get(group) or _backends.setdefault(group, c10d.get_backend(group, device))
 
 
 def is_aborted(backend: Any) -> bool:
@@ -51,13 +53,13 @@ def _expect_open(backend: Any) -> None:
     if is_aborted(backend):
         raise dist.DistNetworkError("NCCL's communicator was aborted")
     # torch's next call would abort this communicator alone: see abort_together().
-    if is_nccl2(type(backend)) and (error := backend.get_error().name) != "SUCCESS":
+    if c10d.is_nccl2(type(backend)) and (error := backend.get_error().name) != "SUCCESS":
         raise dist.DistNetworkError(f"NCCL's communicator has failed: {error}")
 
 
 @contextmanager
 def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
-    """Around the start of a collective. An abort waits for it, and none starts after an abort."""
+    """Encloses the start of a collective. An abort waits for it, and none starts afterwards."""
     if device.type != "cuda":
         yield
         return
@@ -67,12 +69,8 @@ def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[
         yield
 
 
-def _abort(backend: Any) -> None:
-    (getattr(backend, "abort", None) or backend._shutdown)()  # the latter before torch 2.6
-
-
 def abort_together(backends: Iterable[Any]) -> None:
-    """Of NCCL, whose abort of one communicator waits for the kernels of all others."""
+    """Aborts NCCL backends at once, since the abort of one waits for the kernels of all others."""
     with ExitStack() as held:
         accesses = {backend: _access_to(backend) for backend in sorted(backends, key=id)}
         for access in accesses.values():
@@ -82,14 +80,14 @@ def abort_together(backends: Iterable[Any]) -> None:
             access.is_aborted = True
             if access.starting.acquire(timeout=START_SECONDS):
                 access.starting.release()
-        if len(living) < 2 or not all(is_nccl2(type(backend)) for backend in living):
-            run_together([partial(_abort, backend) for backend in living])
+        if len(living) < 2 or not all(c10d.is_nccl2(type(backend)) for backend in living):
+            run_together([partial(c10d.abort_backend, backend) for backend in living])
             return
         # These share a mutex if they are split from one parent, so threads would take turns.
         _nccl().ncclGroupStart()
         held.callback(_nccl().ncclGroupEnd)
         for backend in living:
-            _abort(backend)
+            c10d.abort_backend(backend)
 
 
 def run_together(aborts: Sequence[Callable[[], None]]) -> None:
@@ -117,11 +115,11 @@ def disconnect(backend: Any) -> None:
 
 
 def wait_for_ended(backend: Any, work: Any) -> None:
-    """For an NCCL collective that has ended. If it has failed, its wait aborts the communicator,
+    """Waits for an NCCL collective that has ended. A failed one's wait aborts the communicator,
     which another thread may be doing already. On the newer backend that would be without the
     others, for whose kernels it then waits, so a failed one is not waited for."""
     expect_no_error(backend)
-    for each in getattr(work, "works", [work]) if is_nccl2(type(backend)) else ():
+    for each in getattr(work, "works", [work]) if c10d.is_nccl2(type(backend)) else ():
         if (result := each.get_future_result()).done() and result.value() != 0:
             raise dist.DistNetworkError("a collective has timed out or failed")
     with _access_to(backend).aborting:
@@ -130,31 +128,27 @@ def wait_for_ended(backend: Any, work: Any) -> None:
     expect_no_error(backend)
 
 
-def is_nccl2(kind: type) -> bool:
-    """Whether it is the backend that torch has rewritten."""
-    return kind.__name__ == "ProcessGroupNCCL2"
-
-
 @cache
 def _nccl() -> ctypes.CDLL:
-    """torch's copy."""
+    """Returns the NCCL library that torch has loaded."""
     library = ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD)
     library.ncclGetErrorString.restype = ctypes.c_char_p
     return library
 
 
 def expect_no_error(backend: Any) -> None:
-    """For an NCCL backend with blocking waits, which has no watchdog that could abort it meanwhile.
+    """Raises if an NCCL backend has failed. It needs blocking waits, or a watchdog may abort it.
 
     A collective that has failed ends like any other. The older backend's waits ask NCCL whether it
     has, and the newer one's do not."""
     with _access_to(backend).aborting:
         _expect_open(backend)
-        if not is_nccl2(type(backend)):
+        if not c10d.is_nccl2(type(backend)):
             return
-        if not (communicator := backend._comm_ptr()):
+        if not (communicator := c10d.nccl_communicator(backend)):
             raise dist.DistNetworkError("NCCL's communicator was aborted")
         state = ctypes.c_int()
         result = _nccl().ncclCommGetAsyncError(ctypes.c_void_p(communicator), ctypes.byref(state))
     if (error := result or state.value) not in (0, NCCL_IN_PROGRESS):
-        raise dist.DistNetworkError(f"NCCL: {_nccl().ncclGetErrorString(error).decode()}")
+        kind = dist.DistBackendError if error == NCCL_CUDA_ERROR else dist.DistNetworkError
+        raise kind(f"NCCL: {_nccl().ncclGetErrorString(error).decode()}")

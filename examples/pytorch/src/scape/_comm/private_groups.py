@@ -12,10 +12,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .._torch import c10d
 from . import standalone, topology
 from .collectives import maximum_over, objects_of
-from .communicator import guarded
 from .connections import abort_together, backend_of
+from .failures import guarded
 from .journal import Started, catch_up
 from .lifeline import link_of
 from .mailbox import mailbox_of
@@ -40,7 +41,7 @@ class _Groups:
         return None if self.user is None else self.user()
 
     def is_abandoned(self) -> bool:
-        """If so, they may have unmatched collectives."""
+        """Abandoned groups may have unmatched collectives."""
         user = self.live_user()
         return self.begun > self.ended and (user is None or user.abandoned_because is not None)
 
@@ -82,10 +83,7 @@ class _Groups:
             return self.close()
         if self.device.type == "cuda" and not self.retired:
             for group in filter(None, (self.within, self.between)):
-                if abort := getattr(dist.distributed_c10d, "_abort_process_group", None):
-                    abort(group)
-                else:  # before torch 2.6, this aborts too
-                    dist.destroy_process_group(group)
+                c10d.abort_group(group)
         if self.device.type == "cpu" and (mailbox := mailbox_of(self.between)):
             mailbox.disconnect()
         self.retired = True
@@ -157,7 +155,7 @@ class PrivateGroups:
     ) -> None:
         """Collective."""
         parent = group or dist.group.WORLD
-        timeout = topology.options_of(parent, device)._timeout
+        timeout = c10d.timeout_of(topology.options_of(parent, device))
         kind = size, timeout, dist.get_backend(parent), topology.settings_key(node_options)
         made = _made_for(parent)
         taken = [g.kind != kind or g.live_user() is not None or g.retired for g in made]

@@ -8,6 +8,7 @@ from typing import Optional
 
 import torch
 
+from .._torch.internals import local_tensor
 from .parallel import is_distributed, placed_like
 from .parameters import DTYPES, Parameter, local, mark_shared
 from .storage import expect_gradient, expect_like
@@ -76,7 +77,7 @@ class TensorTable:
                 self._expect_gradient(i, gradient)
 
     def expect_shapes(self) -> None:
-        """For saving the state, which describes the weights and does not read them."""
+        """Suffices for saving the state, which describes the weights and does not read them."""
         for i, tensor in enumerate(self._local_tensors()):
             if tensor.shape != self.packed[i].shape:
                 self._expect_weight(i, tensor)
@@ -114,7 +115,7 @@ class TensorTable:
             torch.autograd.graph.increment_version(p.tensor)
 
     def gradients(self) -> tuple[list[torch.Tensor], list[bool]]:
-        """Also returns which parameters have one. The others get an empty tensor."""
+        """Returns the gradients, and which parameters have one. The others get an empty tensor."""
         gradients, used = [self._absent] * len(self.parameters), [False] * len(self.parameters)
         for i in self._by_name if self._has_dtensors else range(len(used)):
             p = self.parameters[i]
@@ -124,7 +125,7 @@ class TensorTable:
         return gradients, used
 
     def gradient(self, i: int) -> torch.Tensor:
-        """Of one parameter that has one, outside autograd in any grad mode. It does not look at the
+        """Returns an existing gradient, outside autograd in any grad mode. It does not look at the
         weights, which may be offloaded. Collective if it has to redistribute a DTensor."""
         p = self.parameters[i]
         gradient = p.gradient()
@@ -143,7 +144,7 @@ class TensorTable:
             return self._copy(i, dense, dense.dtype if kept else self.dtype)
 
     def copied_bytes(self) -> int:
-        """Of the weights that weights() copies."""
+        """Returns the size of the weights that weights() copies."""
         return sum(
             tensor.nbytes
             for p, form, tensor in zip(self.parameters, self._weight_forms, self._local_tensors())
@@ -158,7 +159,7 @@ class TensorTable:
         """This rank's part of a DTensor that is placed like its parameter, or else the argument."""
         placements = getattr(gradient, "placements", None)
         if placements is not None and placements == self.parameters[i].tensor.placements:
-            return gradient._local_tensor  # to_local() would go through autograd
+            return local_tensor(gradient)
         return gradient
 
     def _fits(self, form: _Form, tensor: torch.Tensor) -> bool:
@@ -184,7 +185,7 @@ class TensorTable:
         shape = p.tensor.shape if is_distributed(gradient) else self.packed[i].shape
         expect_gradient(gradient, shape, f"parameter '{p.name}'")
         if is_distributed(gradient) and gradient.placements == p.tensor.placements:
-            expect_gradient(gradient._local_tensor, self.packed[i].shape, f"parameter '{p.name}'")
+            expect_gradient(local_tensor(gradient), self.packed[i].shape, f"parameter '{p.name}'")
         if p.gradient_name != "grad" and gradient.dtype not in DTYPES:
             raise RuntimeError(
                 f"scape: {p.gradient_name} of parameter '{p.name}' is {gradient.dtype}, expected "

@@ -9,7 +9,8 @@ from typing import Any
 
 import torch
 
-from .._comm.communicator import PeerError, expect_agreement
+from .._comm.communicator import PeerError
+from .._comm.consistency import expect_agreement
 from .._model.groups import settings_of
 from .._regroup.transfer import equalize_copies
 from .._state import rank_files

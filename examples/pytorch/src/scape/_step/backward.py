@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
-from torch.autograd import Variable
 from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import PeerError
 from .._model.parallel import is_distributed
 from .._model.parameters import Parameter
+from .._torch import internals
+from .._torch.internals import current_graph_task, hooks_of
 from . import loss_scale, reentrant, torch_guards
 from .gradient_queue import CANNOT_DROP, GradientQueue, free_gradient, get_gradient
 
@@ -38,8 +39,8 @@ class BackwardHooks:
         queue_for: Callable[[torch.Tensor], GradientQueue | None],
         defers: Callable[[PeerError], bool] | None = None,
     ) -> None:
-        """The optimizer's method `queue_for` begins a step if necessary, or declines a gradient. Its
-        method `defers` hears of a failure, and returns whether the step raises it instead."""
+        """Both are methods of the optimizer. `queue_for` begins a step if necessary, or declines a
+        gradient. `defers` hears of a failure, and returns whether the step raises it instead."""
         self._queue_for = weakref.WeakMethod(queue_for)
         self._defers = None if defers is None else weakref.WeakMethod(defers)
         self.accumulating, self.displaced = 0, False
@@ -47,11 +48,11 @@ class BackwardHooks:
         # Tensors are known by their ids, which are faster than their hashes.
         self._hooked: dict[int, tuple[torch.Tensor, RemovableHandle]] = {}
         # Learned from earlier passes.
-        self._most: dict[int, int] = {}  # gradients in one pass
-        self._absent: set[int] = set()  # from some pass
-        self._graphs: set[frozenset[tuple[str, int]]] = set()  # their _reentrant.suspects()
-        self._reentrant = False  # in some pass
-        # Of this pass.
+        self._most: dict[int, int] = {}  # the most gradients that a tensor got in one pass
+        self._absent: set[int] = set()  # tensors that got no gradient in some pass
+        self._graphs: set[frozenset[tuple[str, int]]] = set()  # their reentrant.suspects()
+        self._reentrant = False  # whether some pass ran a nested one
+        # The state of the current pass.
         self._counts: dict[int, int] = {}
         self._pending: Counter[str] = Counter()
         self._sends_early = False
@@ -78,7 +79,7 @@ class BackwardHooks:
 
     def end_passes(self) -> None:
         """Call it before a step. A pass that is still open has failed where no guard saw it."""
-        if self._tasks and self._queue is not None and torch._C._current_graph_task_id() < 0:
+        if self._tasks and self._queue is not None and current_graph_task() < 0:
             self._queue.abandon("a backward pass ended early")
         self._forget_pass()
 
@@ -91,7 +92,7 @@ class BackwardHooks:
             torch_guards.consumer_of.pop(key, None)
         _remove(self._hooked)
 
-    # _torch_guards calls these.
+    # torch_guards.py calls these.
 
     def is_in_step(self, key: int) -> bool:
         """Whether the tensor is a parameter of a step that has begun."""
@@ -116,7 +117,7 @@ class BackwardHooks:
                 "run; register it before the step's first backward pass"
             )
         handle, (tensor, own) = register(), self._hooked[key]
-        hooks = tensor._post_accumulate_grad_hooks
+        _, hooks = hooks_of(tensor)
         hooks[own.id] = hooks.pop(own.id)  # autograd ignores the order of move_to_end()
         return handle
 
@@ -131,14 +132,15 @@ class BackwardHooks:
         if self._queue is not None and self._queue.count != taken_before:
             text = str(error).partition("\n")[0]
             self._queue.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
-        if torch._C._current_graph_task_id() < 0:
+        if current_graph_task() < 0:
             self._forget_pass()
 
     # The backward pass runs these.
 
     def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
         queue, key = self._queue, id(tensor)
-        keeps = len(tensor._post_accumulate_grad_hooks) > 1  # other hooks expect the sum so far
+        hooks_before, hooks_after = hooks_of(tensor)  # before and after the accumulation
+        keeps = len(hooks_after) > 1  # other hooks expect the sum so far
         if keeps and self.accumulating and not self.has_taken(key):
             return
         if queue is None or not queue.in_step:
@@ -148,18 +150,18 @@ class BackwardHooks:
         if (k := queue.places.get(key)) is None:
             return
         if queue.closed[k] or not self._counts:
-            self._expect_welcome(queue, k)
+            self._expect_acceptable(queue, k)
             self._begin_pass(queue)
-        if torch._C._current_graph_task_id() not in self._tasks:
+        if current_graph_task() not in self._tasks:
             self._await_end()
         self._counts[key] = self._counts.get(key, 0) + 1
         last = not self.accumulating and self._sends_early and self._most.get(key) == 1
-        if not (keeps or tensor._backward_hooks):
+        if not (keeps or hooks_before):
             queue.add_fresh(k, tensor, gradient, last)
         elif last or not keeps:
             queue.add(k, last)
 
-    def _expect_welcome(self, queue: GradientQueue, k: int) -> None:
+    def _expect_acceptable(self, queue: GradientQueue, k: int) -> None:
         p = queue.parameters[k]
         try:
             queue.expect_usable()
@@ -201,21 +203,21 @@ class BackwardHooks:
             return False
         if self._reentrant or self._pending or is_distributed(tensor):
             return False  # this graph does not tell
-        if torch._C._current_graph_task_id() < 0:
+        if current_graph_task() < 0:
             return False
         with torch.enable_grad():
             node = torch.autograd.graph.get_gradient_edge(tensor).node
-        return not torch._C._will_engine_execute_node(node)
+        return not internals.will_execute_node(node)
 
     def _await_end(self, *_: object) -> None:
-        task = torch._C._current_graph_task_id()
+        task = current_graph_task()
         if task not in self._tasks and task >= 0:
             self._tasks.add(task)
-            Variable._execution_engine.queue_callback(self._end_task)
+            internals.queue_final_callback(self._end_task)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_task(self) -> None:
-        if (outer := torch._C._current_autograd_node()) is None:
+        if (outer := internals.current_node()) is None:
             reentrant.end_pass()
             self._end_pass()
             return

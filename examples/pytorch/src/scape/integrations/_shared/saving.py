@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from ... import _host
 from ..._host import expect_in_memory, rank_files
+from ..._torch import c10d
 from ...optimizer import SparseOptimizer
 
 PATIENCE_SECONDS = 30.0
@@ -79,7 +80,7 @@ def _expect_saveable(
 
 
 def remove_earlier_files(folder: rank_files.Folder, stem: str, state: dict[str, Any]) -> None:
-    """For a folder that is saved to again: deletes the rank files that `state` did not replace."""
+    """Deletes the rank files of an earlier save that `state` did not replace."""
     ranks = state[rank_files.INDEX]["ranks"] if rank_files.INDEX in state else 0
     current = {rank_files.file_name(stem, rank, ranks) for rank in range(ranks)}
     folder.remove(folder.rank_files(re.escape(stem)).keys() - current)
@@ -121,7 +122,7 @@ def _probe(
 
 
 def _missing_folders(folder: rank_files.Folder) -> list[str]:
-    """Of a folder on a disk and those above it, innermost first."""
+    """Returns which of a local folder and its parents do not exist, innermost first."""
     missing, path = [], folder.location
     while not rank_files.is_url(path) and not os.path.lexists(path):
         missing.append(path)
@@ -150,7 +151,7 @@ def _meet(refusal: str | None = None) -> None:
     """Raises RuntimeError with another rank's `refusal`. A rank that gives up waiting withdraws, so
     that a later save of all ranks works."""
     global _meetings
-    store, key = dist.distributed_c10d._get_default_store(), f"scape/save/{_meetings}"
+    store, key = c10d.default_store(), f"scape/save/{_meetings}"
     problem = (
         "scape: other ranks have not begun to save this checkpoint. Each holds a part of the "
         "optimizer's state, so save on every rank, not only on the main process"

@@ -11,6 +11,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from ... import _host
+from ..._torch import c10d
 from .delegate import BEAT_SECONDS, Offer
 
 T = TypeVar("T")
@@ -46,12 +47,12 @@ class CutRelay:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="scape-lighthouse", daemon=True)
         if dist.get_world_size() > 1:
-            self._store = dist.distributed_c10d._get_default_store()
+            self._store = c10d.default_store()
             if dist.get_rank() == 0:
                 self.announce(0)
 
     def announce(self, number: int) -> None:
-        """On the first rank: the groups of the offers up to this one have ended."""
+        """The first rank announces that the groups of the offers up to this one have ended."""
         if self._store is not None:
             with suppress(RuntimeError):  # the other ranks notice that too
                 self._store.set(self._key, str(number))
@@ -61,7 +62,7 @@ class CutRelay:
             self._thread.start()
 
     def lifeline(self, offer: Offer) -> _host.Lifeline:
-        """On the other ranks."""
+        """Gives any rank but the first a lifeline that announce() cuts."""
         return self._lifelines.setdefault(offer.number, _host.Lifeline())
 
     def close(self) -> None:

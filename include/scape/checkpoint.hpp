@@ -3,9 +3,9 @@
 
 //! @file
 //! A training's checkpoints as files in a folder, for every optimizer and backend. For Unix.
+//! This is what the ranks do together; detail/checkpoint/folder.hpp has what each does alone.
 
 #include <algorithm>
-#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <exception>
@@ -14,20 +14,16 @@
 #include <limits>
 #include <optional>
 #include <ostream>
-#include <random>
 #include <span>
 #include <stdexcept>
 #include <string>
-#include <string_view>
 #include <system_error>
 #include <utility>
 #include <vector>
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/checkpoint/durable_file.hpp>
-#include <scape/detail/checkpoint/interrupted_set.hpp>
-#include <scape/detail/checkpoint/listing.hpp>
+#include <scape/detail/checkpoint/folder.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/checkpoint/set_reader.hpp>
@@ -77,10 +73,10 @@ class checkpoint_directory {
   //! `keep`: older complete sets that stay beside the one that was written last, at least 1. While
   //! one is written, there are keep + 2 on the disk.
   explicit checkpoint_directory(std::filesystem::path folder, int keep = 1)
-      : folder_(std::move(folder)), keep_(keep) {
+      : folder_{std::move(folder), keep} {
     detail::expect(keep >= 1, "checkpoint_directory",
                    [&] { return "keep is " + std::to_string(keep) + ", expected 1 or more"; });
-    detail::expect(!folder_.empty(), "checkpoint_directory", "the folder has no name");
+    detail::expect(!folder_.path.empty(), "checkpoint_directory", "the folder has no name");
   }
 
   //! Writes this rank's file of the optimizer's step, then deletes its files of sets that are no
@@ -141,7 +137,8 @@ class checkpoint_directory {
     gather_reports(who, ctx, optimizer, {});  // so no rank is still saving
     listing there;
     detail::interrupted_set failure;
-    auto const first = gather_reports(who, ctx, optimizer, scan(who, there, last, &failure));
+    auto const first =
+        gather_reports(who, ctx, optimizer, folder_.scan(who, there, last, &failure));
     auto untried = there.complete(last);
     auto ranks = first;
     loaded_checkpoint result;
@@ -150,20 +147,20 @@ class checkpoint_directory {
       result.set = interrupted ? failure.set : ranks[0].next;
       detail::staged_weights staged;
       std::optional<typename decltype(local)::loaded_state> state;
-      auto own = attempt(outcome::damaged, [&](report& r) {
+      auto own = detail::attempt(outcome::damaged, [&](report& r) {
         state.emplace(local.optimizer.start_load(ctx));
         auto const read = [&](auto reader) {
           staged = reader.read();
           r.balance = reader.balance();
         };
-        interrupted ? read(detail::interrupted_reader(who, folder_, failure, state->loader_))
-                    : read(detail::set_reader{who, folder_, result.set, state->loader_});
+        interrupted ? read(detail::interrupted_reader(who, folder_.path, failure, state->loader_))
+                    : read(detail::set_reader{who, folder_.path, result.set, state->loader_});
       });
       if (!interrupted)
         std::erase_if(untried, [&](checkpoint_set const& set) { return !(set < result.set); });
       if (!untried.empty()) own.next = untried.back();
       ranks = gather_reports(who, ctx, optimizer, own);
-      auto const why = why_unusable(result.set, ranks);
+      auto const why = folder_.why_unusable(result.set, ranks);
       if (why.empty()) {
         local.optimizer.restore(*state);
         auto& replicas = *detail::internals::of(local.optimizer).comm;
@@ -171,17 +168,17 @@ class checkpoint_directory {
                          [&] { staged.all_gather(who, ctx, replicas, detail::runs_of(all)); });
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         if (!detail::internals::of(local.optimizer).delays()) optimizer.deliver(ctx, weights);
-        begin_run(first, there, result.set, detail::is_format2(result.set));
+        folder_.begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
-          if (set.step > last && run_.may_delete(set, files))
-            detail::remove_own_files(who, folder_, set, files);
+          if (set.step > last && folder_.run.may_delete(set, files))
+            detail::remove_own_files(who, folder_.path, set, files);
         }
         if (who.rank == 0) {
-          detail::remove_interrupted(who, folder_,
+          detail::remove_interrupted(who, folder_.path,
                                      [&](auto const& s) { return s.set.step > last; });
         }
-        run_of(optimizer) = run_;
-        note_later_format2(there, last, result);
+        run_of(optimizer) = folder_.run;
+        folder_.note_later_format2(there, last, result);
         return loaded_checkpoint{.set = result.set,
                                  .passed_over = std::move(result.passed_over),
                                  .lost = state->loader_.lost_ranks()};
@@ -192,17 +189,20 @@ class checkpoint_directory {
     for (auto const& rank : ranks) {
       if (rank.next.ranks == 0) continue;
       detail::fail_checkpoint(who, "a rank sees a checkpoint of step " +
-                                       std::to_string(rank.next.step) + " in '" + folder_.string() +
+                                       std::to_string(rank.next.step) + " in '" +
+                                       folder_.path.string() +
                                        "', and rank 0 sees none; give all ranks the same folder");
     }
     if (!result.passed_over.empty()) {
       detail::fail_checkpoint(who, "no checkpoint can be used; " + result.passed_over);
     }
-    gather_reports(who, ctx, optimizer,
-                   attempt(outcome::failed, [&](report&) { expect_usable_or_empty(who, there); }));
-    begin_run(first, last == any_step ? there : listing{}, {}, false);  // later sets are to stay
+    gather_reports(who, ctx, optimizer, detail::attempt(outcome::failed, [&](report&) {
+                     folder_.expect_usable_or_empty(who, there);
+                   }));
+    folder_.begin_run(first, last == any_step ? there : listing{}, {},
+                      false);  // later sets are to stay
     expect_shared(who, ctx, optimizer);
-    run_of(optimizer) = run_;
+    run_of(optimizer) = folder_.run;
     return std::nullopt;
   }
   template <detail::library_optimizer Optimizer>
@@ -217,14 +217,16 @@ class checkpoint_directory {
   SCAPE_DEPRECATED("pass one of scape's optimizers")
   void save(host_context const& ctx, Optimizer& optimizer,
             std::span<float const> weights) requires(!detail::library_optimizer<Optimizer>) {
-    detail::custom_optimizer_checkpoints<Optimizer>::save(folder_, keep_, ctx, optimizer, weights);
+    detail::custom_optimizer_checkpoints<Optimizer>::save(folder_.path, folder_.keep, ctx,
+                                                          optimizer, weights);
   }
   template <class Optimizer>
   SCAPE_DEPRECATED("pass one of scape's optimizers")
   std::optional<checkpoint_set> load(
       host_context const& ctx, Optimizer& optimizer,
       std::span<float> weights) requires(!detail::library_optimizer<Optimizer>) {
-    return detail::custom_optimizer_checkpoints<Optimizer>::load(folder_, ctx, optimizer, weights);
+    return detail::custom_optimizer_checkpoints<Optimizer>::load(folder_.path, ctx, optimizer,
+                                                                 weights);
   }
 
   //! The newest set that is complete, if any. This and sets() throw checkpoint_error if the folder
@@ -235,35 +237,21 @@ class checkpoint_directory {
   }
   //! All complete sets, oldest first.
   [[nodiscard]] std::vector<checkpoint_set> sets() const {
-    return list("checkpoint_directory::sets").complete();
+    return folder_.list("checkpoint_directory::sets").complete();
   }
 
   //! The file of one rank. A set written `{step, ranks}`, as in release 0.2a, is looked up in the
   //! folder, which may throw as sets() does.
   [[nodiscard]] std::filesystem::path path(checkpoint_set const& set, int rank) const {
-    auto const named = set.ranks == 0 ? list("checkpoint_directory::path").resolve(set) : set;
-    return folder_ / detail::checkpoint_file_name(named, rank);
+    auto const named =
+        set.ranks == 0 ? folder_.list("checkpoint_directory::path").resolve(set) : set;
+    return folder_.file(named, rank);
   }
 
  private:
   using listing = detail::checkpoint_listing;
-
-  enum class outcome : std::int64_t {
-    good,
-    damaged,  //!< the set cannot be used
-    failed    //!< nothing is known of it
-  };
-  //! What a rank tells the others.
-  struct report {
-    outcome result = outcome::good;
-    std::int64_t runs = 0;      // the greatest number of one in the folder
-    std::uint64_t id = 0;       // for the new one; that of rank 0 counts
-    checkpoint_set next;        // the newest complete set that is untried
-    std::uint64_t balance = 0;  // see shared_reading.hpp
-    bool interrupted = false;   // such a set comes before `next`
-    saved_residuals residuals = saved_residuals::per_rank;
-    std::array<char, 512> why = {};
-  };
+  using report = detail::checkpoint_report;
+  using outcome = detail::checkpoint_outcome;
 
   template <class Optimizer>
   using runtime_of = detail::runtime<typename Optimizer::context_type>;
@@ -288,7 +276,7 @@ class checkpoint_directory {
                               Optimizer& optimizer, Weights& weights) {
     detail::expect(!runtime_of<Optimizer>::is_capturing(who, ctx), who,
                    "the stream is being captured; end the capture first");
-    auto& state = detail::internals::of(share_of(optimizer).optimizer);
+    auto& state = detail::internals::part_state(optimizer);
     detail::expect(Writes || !state.within_step(), who,
                    "gradients were added; finish the step first");
     state.join(ctx);
@@ -303,51 +291,7 @@ class checkpoint_directory {
   }
   template <class Optimizer>
   detail::checkpoint_run& run_of(Optimizer& optimizer) const {
-    return detail::run_in(detail::internals::of(share_of(optimizer).optimizer).runs,
-                          folder_.string());
-  }
-  void expect_own(detail::caller who, checkpoint_set const& set) const {
-    if (set.ranks == 0 || run_.owns(set)) return;
-    detail::fail_checkpoint(
-        who, "'" + folder_.string() + "' holds a checkpoint of another training, " +
-                 path(set, 0).filename().string() + "; go on from it, or use a folder of its own");
-  }
-
-  [[nodiscard]] listing list(detail::caller who) const {
-    return detail::list_checkpoints(who, folder_, run_);
-  }
-
-  //! Throws if the folder has checkpoint files but no complete set.
-  void expect_usable_or_empty(detail::caller who, listing const& there) const {
-    if (!there.complete().empty()) return;
-    auto const why = there.why_not_empty();
-    if (why.empty()) return;
-    detail::fail_checkpoint(who,
-                            "no checkpoint can be used in '" + folder_.string() + "': " + why +
-                                "; restore the files, or empty the folder to start from step 0");
-  }
-  //! Reports format 2 sets that have come further than the newer set that was loaded.
-  void note_later_format2(listing const& there, std::int64_t last,
-                          loaded_checkpoint& result) const {
-    if (detail::is_format2(result.set)) return;
-    for (auto const& set : there.complete(last)) {
-      if (!detail::is_format2(set) || set.step <= result.set.step) continue;
-      result.passed_over +=
-          (result.passed_over.empty() ? "'" : "; '") + path(set, 0).string() +
-          "' has a later step in an older format; move the run-* files away to continue from it";
-    }
-  }
-  //! What is wrong with a set that all ranks have tried to read; "" if nothing is.
-  [[nodiscard]] std::string why_unusable(checkpoint_set const& set,
-                                         std::span<report const> ranks) const {
-    std::uint64_t total = 0;
-    for (auto const& rank : ranks) {
-      if (rank.result == outcome::damaged) return rank.why.data();
-      total += rank.balance;
-    }
-    if (total == 0) return {};
-    return "the ranks have read different bytes from the set of '" + path(set, 0).string() +
-           "'; a copy of a file is corrupt, or the ranks' layouts or options differ";
+    return detail::run_in(detail::internals::part_state(optimizer).runs, folder_.path.string());
   }
 
   template <class Optimizer, class Weights>
@@ -355,29 +299,29 @@ class checkpoint_directory {
                   Optimizer& optimizer, Weights const& weights, saved_residuals residuals) {
     auto const all = checked_weights<false>(who, ctx, optimizer, weights);
     auto const own = share_of(optimizer);
-    if (run_.number == 0) run_ = run_of(optimizer);
+    if (folder_.run.number == 0) folder_.run = run_of(optimizer);
     auto const mean = begin_save(who, ctx, optimizer, residuals);
-    checkpoint_set now{run_.number, optimizer.calls(), run_.id, who.size};
-    if (now.run == 0 || now.step <= run_.saved) {  // new, or it may have gone back
+    checkpoint_set now{folder_.run.number, optimizer.calls(), folder_.run.id, who.size};
+    if (now.run == 0 || now.step <= folder_.run.saved) {  // new, or it may have gone back
       listing there;
-      auto const ranks = gather_reports(who, ctx, optimizer, scan(who, there));
+      auto const ranks = gather_reports(who, ctx, optimizer, folder_.scan(who, there));
       if (now.run == 0) {
         for (auto const& rank : ranks) {
           // Format 2 names carry no run, so only a later step reveals another training.
           if (detail::is_format2(rank.next) && rank.next.step <= now.step) continue;
-          expect_own(who, rank.next);
+          folder_.expect_own(who, rank.next);
         }
       }
       auto const sets = there.complete();
       auto const later = std::ranges::lower_bound(sets, now);
-      begin_run(ranks, there, later == sets.begin() ? checkpoint_set{} : *std::prev(later),
-                run_.migrated);
+      folder_.begin_run(ranks, there, later == sets.begin() ? checkpoint_set{} : *std::prev(later),
+                        folder_.run.migrated);
       expect_shared(who, ctx, optimizer);
-      now.run = run_.number;
-      now.id = run_.id;
+      now.run = folder_.run.number;
+      now.id = folder_.run.id;
     }
-    run_.saved = now.step;  // on all ranks, also where this fails
-    run_of(optimizer) = run_;
+    folder_.run.saved = now.step;  // on all ranks, also where this fails
+    run_of(optimizer) = folder_.run;
     listing there;
     std::exception_ptr failure;
     try {
@@ -389,10 +333,10 @@ class checkpoint_directory {
     }
     gather_reports(who, ctx, optimizer, {});  // so every rank that returns finds the others' files
     if (failure) std::rethrow_exception(failure);
-    if (there.first_save) end_first_save(who);
-    discard(who, there, now);
+    if (there.first_save) folder_.end_first_save(who);
+    folder_.discard(who, there, now);
     if (auto const before = there.complete(); who.rank == 0 && !before.empty()) {
-      detail::remove_interrupted(who, folder_,
+      detail::remove_interrupted(who, folder_.path,
                                  [&](auto const& set) { return !set.follows(before.back()); });
     }
   }
@@ -402,34 +346,23 @@ class checkpoint_directory {
     auto& state = detail::internals::part_state(optimizer);
     auto const reached = detail::halt(who, state, ctx);
     auto const all = detail::runs_of(checked_weights<false>(who, ctx, optimizer, weights));
-    if (run_.number == 0) run_ = run_of(optimizer);
-    if (run_.number == 0 && state.origin.generation == 0) {
-      for (auto const& set : list(who).complete()) {
-        if (!detail::is_format2(set) || set.step > reached.calls()) expect_own(who, set);
+    if (folder_.run.number == 0) folder_.run = run_of(optimizer);
+    if (folder_.run.number == 0 && state.origin.generation == 0) {
+      for (auto const& set : folder_.list(who).complete()) {
+        if (!detail::is_format2(set) || set.step > reached.calls()) folder_.expect_own(who, set);
       }
     }
-    checkpoint_set const now{std::max<std::int64_t>(run_.number, 1), reached.calls(),
+    checkpoint_set const now{std::max<std::int64_t>(folder_.run.number, 1), reached.calls(),
                              static_cast<std::uint32_t>(state.origin.job), who.size};
-    write_to(who, detail::interrupted_folder(folder_), now, [&](std::ostream& out) {
-      detail::write_part(who, out, state.where.part);
-      for (int shard = 0; shard < state.ranks(); ++shard) {
-        detail::write_weights(who, out, now, state.layout, state.where.runs, shard, all,
-                              runtime_of<Optimizer>::copy);
-      }
-      detail::save_state(state, ctx, out);
-    });
-  }
-  template <class Write>
-  static void write_to(detail::caller who, std::filesystem::path const& folder,
-                       checkpoint_set const& set, Write const& write, bool first_save = false) {
-    auto const name = folder / detail::checkpoint_file_name(set, who.rank);
-    try {
-      std::filesystem::create_directories(folder);
-      if (first_save) detail::create_if_missing(folder / detail::first_save_marker);
-      detail::write_durably(name, write);
-    } catch (std::system_error const& e) {
-      detail::fail_checkpoint(who, "cannot write '" + name.string() + "': " + e.code().message());
-    }
+    detail::write_rank_file(who, detail::interrupted_folder(folder_.path), now,
+                            [&](std::ostream& out) {
+                              detail::write_part(who, out, state.where.part);
+                              for (int shard = 0; shard < state.ranks(); ++shard) {
+                                detail::write_weights(who, out, now, state.layout, state.where.runs,
+                                                      shard, all, runtime_of<Optimizer>::copy);
+                              }
+                              detail::save_state(state, ctx, out);
+                            });
   }
 
   //! Collective, since a set without all ranks' files is of no use. Returns the state with the
@@ -441,11 +374,11 @@ class checkpoint_directory {
     bool const mean = residuals == saved_residuals::mean;
     detail::expect(mean || residuals == saved_residuals::per_rank, who,
                    "residuals is neither per_rank nor mean");
-    auto& state = detail::internals::of(share_of(optimizer).optimizer);
+    auto& state = detail::internals::part_state(optimizer);
     if (mean) state.expect_ready(who, ctx);
     report own;
     own.residuals = residuals;
-    own.next = {run_.number, run_.saved, run_.id};
+    own.next = {folder_.run.number, folder_.run.saved, folder_.run.id};
     auto const ranks = gather_reports(who, ctx, optimizer, own);
     for (auto const& rank : ranks) {
       detail::expect(rank.residuals == residuals, who,
@@ -453,10 +386,10 @@ class checkpoint_directory {
     }
     auto const [oldest, newest] = std::ranges::minmax(ranks, {}, &report::next);
     if (state.origin.generation > 0 && oldest.next < newest.next) {  // they begin a run together
-      run_ = detail::checkpoint_run{.number = newest.next.run,
-                                    .id = newest.next.id,
-                                    .migrated = run_.migrated,
-                                    .saved = any_step};
+      folder_.run = detail::checkpoint_run{.number = newest.next.run,
+                                           .id = newest.next.id,
+                                           .migrated = folder_.run.migrated,
+                                           .saved = any_step};
     }
     if (!mean) return std::nullopt;
     return between_replicas(optimizer, [&] {
@@ -479,11 +412,12 @@ class checkpoint_directory {
   listing write_file(detail::caller who, Context const& ctx, Share const& own,
                      Weights const& weights, std::optional<detail::mean_state> const& mean,
                      checkpoint_set const& now) const {
-    auto there = list(who);
+    auto there = folder_.list(who);
     for (auto const& [set, ranks] : there.sets) {
-      if (detail::is_complete(set, ranks) && set.run >= run_.number) expect_own(who, set);
+      if (detail::is_complete(set, ranks) && set.run >= folder_.run.number)
+        folder_.expect_own(who, set);
     }
-    discard_incomplete(who, there, now);
+    folder_.discard_incomplete(who, there, now);
     bool const first_save = who.size > 1 && there.complete().empty();
     auto const write = [&](std::ostream& out) {
       detail::write_part(who, out, own.part);
@@ -492,83 +426,11 @@ class checkpoint_directory {
                             weights, detail::runtime<Context>::copy);
       mean ? mean->save(who, out) : own.optimizer.save(ctx, out);
     };
-    write_to(who, folder_, now, write, first_save);
+    detail::write_rank_file(who, folder_.path, now, write, first_save);
     there.first_save = there.first_save || first_save;
     return there;
   }
-  //! Removes the marker once there is a complete set.
-  void end_first_save(detail::caller who) const {
-    if (list(who).complete().empty()) return;
-    std::error_code ignored;  // the next save tries again
-    std::filesystem::remove(folder_ / detail::first_save_marker, ignored);
-  }
 
-  //! Of the complete sets that this run has loaded or written, and older ones, the newest `keep`
-  //! stay. Deletes this rank's files of what is older than they are, and as rank 0 those of ranks
-  //! that are no more; but nothing of a set to which others have added a file since load().
-  void discard(detail::caller who, listing const& there, checkpoint_set const& now) const {
-    std::vector<checkpoint_set> good;
-    for (auto const& set : there.complete()) {
-      if (set != now && (run_.owns(set) || set <= run_.loaded)) good.push_back(set);
-    }
-    if (std::ssize(good) < keep_) return;
-    auto const oldest = good[good.size() - static_cast<std::size_t>(keep_)];
-    for (auto const& [set, ranks] : there.sets) {
-      if (set < oldest && run_.may_delete(set, ranks))
-        detail::remove_own_files(who, folder_, set, ranks);
-    }
-  }
-  //! Makes room: deletes the same rank's files of sets that no rank can complete any more, since
-  //! all have taken a step after they were to save them, or a new run has begun.
-  void discard_incomplete(detail::caller who, listing const& there,
-                          checkpoint_set const& now) const {
-    for (auto const& file : there.unfinished) detail::remove_abandoned(file);
-    for (auto const& [set, ranks] : there.sets) {
-      if (set < now && !detail::is_complete(set, ranks) && run_.may_delete(set, ranks))
-        detail::remove_own_files(who, folder_, set, ranks);
-    }
-  }
-
-  //! Calls f(report&) and reports what it throws; a checkpoint_error as `refused`.
-  template <class F>
-  static report attempt(outcome refused, F const& f) {
-    report result;
-    auto const explain = [&](outcome as, std::exception const& e) {
-      result.result = as;
-      std::string_view(e.what()).copy(result.why.data(), result.why.size() - 1);
-    };
-    try {
-      f(result);
-    } catch (checkpoint_error const& e) {
-      explain(refused, e);
-    } catch (std::exception const& e) {
-      explain(outcome::failed, e);
-    }
-    return result;
-  }
-  //! What a run has to know of the folder before it begins. `failure` gets the interrupted set to
-  //! continue from, if there is one.
-  report scan(detail::caller who, listing& there, std::int64_t last = any_step,
-              detail::interrupted_set* failure = nullptr) const {
-    return attempt(outcome::failed, [&](report& r) {
-      there = list(who);
-      for (auto const& file : there.unfinished) detail::remove_abandoned(file);
-      if (!there.sets.empty()) r.runs = there.sets.rbegin()->first.run;
-      auto const interrupted = detail::list_interrupted(who, folder_);
-      if (!interrupted.empty()) r.runs = std::max(r.runs, interrupted.back().set.run);
-      if (r.runs >= detail::most_checkpoint_runs) {
-        detail::fail_checkpoint(who, "'" + folder_.string() + "' has a file of run " +
-                                         std::to_string(r.runs) + ", after which none can come");
-      }
-      if (auto const all = there.complete(last); !all.empty()) r.next = all.back();
-      for (auto const& each : interrupted) {
-        if (failure == nullptr || each.set.step > last || !each.follows(r.next)) continue;
-        *failure = each;
-        r.interrupted = true;
-      }
-      r.id = std::random_device()();
-    });
-  }
   //! Collective. Throws on every rank if one failed.
   template <class Optimizer>
   static std::vector<report> gather_reports(detail::caller who,
@@ -589,23 +451,15 @@ class checkpoint_directory {
     }
     return ranks;
   }
-  void begin_run(std::span<report const> ranks, listing const& there, checkpoint_set const& loaded,
-                 bool migrated) {
-    run_ = {.id = static_cast<std::uint32_t>(ranks[0].id),
-            .loaded = loaded,
-            .seen = there.sets,
-            .migrated = migrated};
-    for (auto const& rank : ranks) run_.number = std::max(run_.number, rank.runs + 1);
-  }
 
   //! Collective: throws on every rank unless all see a file that rank 0 makes for a moment.
   template <class Optimizer>
   void expect_shared(detail::caller who, typename Optimizer::context_type const& ctx,
                      Optimizer& optimizer) {
-    auto const mark = path({run_.number, 0, run_.id, who.size}, 0).string() + ".tmp";
+    auto const mark = path({folder_.run.number, 0, folder_.run.id, who.size}, 0).string() + ".tmp";
     std::optional<detail::descriptor> held;  // the next run removes it if this process dies
     auto const on_all = [&](auto const& f) {
-      gather_reports(who, ctx, optimizer, attempt(outcome::failed, f));
+      gather_reports(who, ctx, optimizer, detail::attempt(outcome::failed, f));
     };
     auto const forget = [&] {
       std::error_code ignored;
@@ -614,26 +468,24 @@ class checkpoint_directory {
     try {
       on_all([&](report&) {
         if (who.rank != 0) return;
-        std::filesystem::create_directories(folder_);
+        std::filesystem::create_directories(folder_.path);
         held.emplace(detail::create_locked(mark));
       });
       on_all([&](report&) {
         if (std::filesystem::exists(mark)) return;
         throw std::runtime_error("rank " + std::to_string(who.rank) +
-                                 " does not see what rank 0 writes to '" + folder_.string() +
+                                 " does not see what rank 0 writes to '" + folder_.path.string() +
                                  "'; give all ranks the same folder");
       });
     } catch (...) {
       forget();
-      run_ = {};  // the next save looks again
+      folder_.run = {};  // the next save looks again
       throw;
     }
     forget();
   }
 
-  std::filesystem::path folder_;
-  int keep_;
-  detail::checkpoint_run run_;
+  detail::checkpoint_folder folder_;
 };
 
 }  // namespace scape

@@ -1,0 +1,155 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! What one rank does with a folder of checkpoints, without its peers or an optimizer.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <filesystem>
+#include <limits>
+#include <random>
+#include <span>
+#include <string>
+#include <system_error>
+#include <vector>
+
+#include <scape/detail/checkpoint/durable_file.hpp>
+#include <scape/detail/checkpoint/interrupted_set.hpp>
+#include <scape/detail/checkpoint/listing.hpp>
+#include <scape/detail/checkpoint/report.hpp>
+
+namespace scape::detail {
+
+template <class Write>
+void write_rank_file(caller who, std::filesystem::path const& folder, checkpoint_set const& set,
+                     Write const& write, bool first_save = false) {
+  auto const name = folder / checkpoint_file_name(set, who.rank);
+  try {
+    std::filesystem::create_directories(folder);
+    if (first_save) create_if_missing(folder / first_save_marker);
+    write_durably(name, write);
+  } catch (std::system_error const& e) {
+    fail_checkpoint(who, "cannot write '" + name.string() + "': " + e.code().message());
+  }
+}
+
+struct checkpoint_folder {
+  std::filesystem::path path;
+  int keep = 1;
+  checkpoint_run run = {};
+
+  [[nodiscard]] std::filesystem::path file(checkpoint_set const& set, int rank) const {
+    return path / checkpoint_file_name(set, rank);
+  }
+  void expect_own(caller who, checkpoint_set const& set) const {
+    if (set.ranks == 0 || run.owns(set)) return;
+    fail_checkpoint(who, "'" + path.string() + "' holds a checkpoint of another training, " +
+                             file(set, 0).filename().string() +
+                             "; go on from it, or use a folder of its own");
+  }
+
+  [[nodiscard]] checkpoint_listing list(caller who) const {
+    return list_checkpoints(who, path, run);
+  }
+
+  //! Throws if the folder has checkpoint files but no complete set.
+  void expect_usable_or_empty(caller who, checkpoint_listing const& there) const {
+    if (!there.complete().empty()) return;
+    auto const why = there.why_not_empty();
+    if (why.empty()) return;
+    fail_checkpoint(who, "no checkpoint can be used in '" + path.string() + "': " + why +
+                             "; restore the files, or empty the folder to start from step 0");
+  }
+  //! Reports format 2 sets that have come further than the newer set that was loaded.
+  void note_later_format2(checkpoint_listing const& there, std::int64_t last,
+                          loaded_checkpoint& result) const {
+    if (is_format2(result.set)) return;
+    for (auto const& set : there.complete(last)) {
+      if (!is_format2(set) || set.step <= result.set.step) continue;
+      result.passed_over +=
+          (result.passed_over.empty() ? "'" : "; '") + file(set, 0).string() +
+          "' has a later step in an older format; move the run-* files away to continue from it";
+    }
+  }
+  //! What is wrong with a set that all ranks have tried to read; "" if nothing is.
+  [[nodiscard]] std::string why_unusable(checkpoint_set const& set,
+                                         std::span<checkpoint_report const> ranks) const {
+    std::uint64_t total = 0;
+    for (auto const& rank : ranks) {
+      if (rank.result == checkpoint_outcome::damaged) return rank.why.data();
+      total += rank.balance;
+    }
+    if (total == 0) return {};
+    return "the ranks have read different bytes from the set of '" + file(set, 0).string() +
+           "'; a copy of a file is corrupt, or the ranks' layouts or options differ";
+  }
+
+  //! Removes the marker once there is a complete set.
+  void end_first_save(caller who) const {
+    if (list(who).complete().empty()) return;
+    std::error_code ignored;  // the next save tries again
+    std::filesystem::remove(path / first_save_marker, ignored);
+  }
+
+  //! Of the complete sets that this run has loaded or written, and older ones, the newest `keep`
+  //! stay. Deletes this rank's files of what is older than they are, and as rank 0 those of ranks
+  //! that are no more; but nothing of a set to which others have added a file since load().
+  void discard(caller who, checkpoint_listing const& there, checkpoint_set const& now) const {
+    std::vector<checkpoint_set> good;
+    for (auto const& set : there.complete()) {
+      if (set != now && (run.owns(set) || set <= run.loaded)) good.push_back(set);
+    }
+    if (std::ssize(good) < keep) return;
+    auto const oldest = good[good.size() - static_cast<std::size_t>(keep)];
+    for (auto const& [set, ranks] : there.sets) {
+      if (set < oldest && run.may_delete(set, ranks)) remove_own_files(who, path, set, ranks);
+    }
+  }
+  //! Makes room: deletes the same rank's files of sets that no rank can complete any more, since
+  //! all have taken a step after they were to save them, or a new run has begun.
+  void discard_incomplete(caller who, checkpoint_listing const& there,
+                          checkpoint_set const& now) const {
+    for (auto const& name : there.unfinished) remove_abandoned(name);
+    for (auto const& [set, ranks] : there.sets) {
+      if (set < now && !is_complete(set, ranks) && run.may_delete(set, ranks))
+        remove_own_files(who, path, set, ranks);
+    }
+  }
+
+  //! What a run has to know of the folder before it begins. `failure` gets the interrupted set to
+  //! continue from, if there is one.
+  checkpoint_report scan(caller who, checkpoint_listing& there,
+                         std::int64_t last = std::numeric_limits<std::int64_t>::max(),
+                         interrupted_set* failure = nullptr) const {
+    return attempt(checkpoint_outcome::failed, [&](checkpoint_report& r) {
+      there = list(who);
+      for (auto const& name : there.unfinished) remove_abandoned(name);
+      if (!there.sets.empty()) r.runs = there.sets.rbegin()->first.run;
+      auto const interrupted = list_interrupted(who, path);
+      if (!interrupted.empty()) r.runs = std::max(r.runs, interrupted.back().set.run);
+      if (r.runs >= most_checkpoint_runs) {
+        fail_checkpoint(who, "'" + path.string() + "' has a file of run " + std::to_string(r.runs) +
+                                 ", after which none can come");
+      }
+      if (auto const all = there.complete(last); !all.empty()) r.next = all.back();
+      for (auto const& each : interrupted) {
+        if (failure == nullptr || each.set.step > last || !each.follows(r.next)) continue;
+        *failure = each;
+        r.interrupted = true;
+      }
+      r.id = std::random_device()();
+    });
+  }
+  void begin_run(std::span<checkpoint_report const> ranks, checkpoint_listing const& there,
+                 checkpoint_set const& loaded, bool migrated) {
+    run = {.id = static_cast<std::uint32_t>(ranks[0].id),
+           .loaded = loaded,
+           .seen = there.sets,
+           .migrated = migrated};
+    for (auto const& rank : ranks) run.number = std::max(run.number, rank.runs + 1);
+  }
+};
+
+}  // namespace scape::detail

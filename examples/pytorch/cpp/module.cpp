@@ -116,10 +116,15 @@ void bind_regrouping(nb::module_& m) {
   using claim = scape::detail::state_claim;
   nb::class_<claim>(m, "Claim")
       .def(nb::new_([](std::uint64_t run, std::int64_t generation, std::uint64_t job, int rank,
-                       int size, std::int64_t steps, std::int64_t skipped) {
-             return claim{{run, generation, job}, rank, size, {steps, skipped}};
+                       int size, std::int64_t steps, std::int64_t skipped, bool has_stepped,
+                       bool is_pending) {
+             return claim{{run, generation, job}, rank,        size,
+                          {steps, skipped},       has_stepped, is_pending};
            }),
-           "run"_a, "generation"_a, "job"_a, "rank"_a, "size"_a, "steps"_a, "skipped"_a);
+           "run"_a, "generation"_a, "job"_a, "rank"_a, "size"_a, "steps"_a, "skipped"_a,
+           "has_stepped"_a, "is_pending"_a);
+  m.attr("OF_ANOTHER_RUN") = scape::detail::state_choice::other_run;
+  m.attr("LOADED_AHEAD") = scape::detail::state_choice::loaded_ahead;
   m.def(
       "choose_states",
       [](std::vector<std::vector<claim>> const& members) {

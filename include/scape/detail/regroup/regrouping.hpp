@@ -66,9 +66,8 @@ class regrouping {
 
     std::optional<held_state> own;
     auto* const given = contribute(choice.chosen[at(comm_->rank())], own);
-    auto moved =
-        move_state(op_, ctx_, *comm_, {given, next_.state, last_.state}, weights,
-                   leader.reached.calls() > 0 ? std::optional(leader.reached) : std::nullopt);
+    auto moved = move_state(op_, ctx_, *comm_, {given, next_.state, last_.state}, weights,
+                            leader.is_initial ? std::nullopt : std::optional(leader.reached));
     auto const id = members[0].nonce;
     confirm({leader.of.run != 0 ? leader.of.run : id, leader.of.generation + 1, id},
             leader.reached);
@@ -97,7 +96,12 @@ class regrouping {
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   static state_claim claim_of(optimizer_state<C> const& s, progress reached) {
-    return {s.origin, s.where.part.file_of(s.rank()), s.ranks() * s.where.part.count, reached};
+    return {.of = s.origin,
+            .rank = s.where.part.file_of(s.rank()),
+            .size = s.ranks() * s.where.part.count,
+            .reached = reached,
+            .has_stepped = s.origin.run != 0,
+            .is_initial = reached.calls() == 0};
   }
   [[nodiscard]] kept_states& kept() const {
     auto& opaque = last_.state->kept;
@@ -116,6 +120,7 @@ class regrouping {
       auto const& [current, pending] = kept();
       own.claims[at(own.claim_count++)] = current ? current->claim : claim_of(*last, reached_);
       if (pending) own.claims[at(own.claim_count++)] = pending->claim;
+      own.claims[1].is_pending = true;
     }
     return own;
   }

@@ -11,9 +11,6 @@ from .. import _core
 from .leader_settings import LeaderSettings
 from .lineage import Lineage, derived_id
 
-OF_ANOTHER_RUN = -2  # of choose_states
-MOST_STEPS_LOST = 2  # by a failure
-
 
 class Claim(NamedTuple):
     """A state that a rank has. `rank` and `size` count nodes."""
@@ -28,8 +25,12 @@ class Claim(NamedTuple):
     def calls(self) -> int:
         return self.steps + self.skipped
 
+    @property
+    def has_stepped(self) -> bool:
+        return self.lineage.began_at != self.calls
+
     def merged(self, other: Claim) -> Claim:
-        """With that of another rank of the same replica. Until they have regrouped, each group of a
+        """Combines the claims of two ranks of a replica. Until they have regrouped, each group of a
         split replica has ids of its own."""
         furthest = max(self, other, key=lambda claim: (claim.calls, claim.steps))
         return furthest._replace(lineage=min(self.lineage, other.lineage, key=lambda x: x.job))
@@ -61,7 +62,7 @@ class JoinRequest(NamedTuple):
     settings: list[LeaderSettings]
 
     def merged(self, others: Sequence[JoinRequest]) -> JoinRequest:
-        """With those of all ranks of its replica, so that all their groups decide alike."""
+        """Combines the requests of a replica's ranks, so that all their groups decide alike."""
         claims = self.claims
         for other in others:
             claims = [*map(Claim.merged, claims, other.claims)]
@@ -103,39 +104,19 @@ def _members(every: Sequence[JoinRequest], refused: Collection[int]) -> list[Mem
 
 def _running(members: Sequence[Member]) -> set[int]:
     """The runs that have taken a step."""
-    claims = (claim for member in members for claim in member.claims)
-    return {claim.lineage.run for claim in claims if claim.lineage.began_at != claim.calls}
+    return {claim.lineage.run for each in members for claim in each.claims if claim.has_stepped}
 
 
 def _choose(members: Sequence[Member]) -> tuple[int, list[int]]:
-    running = _running(members)
+    """The leader, and the claim that each member contributes: see detail/regroup/choice.hpp."""
 
-    def for_core(claim: Claim) -> _core.Claim:
-        run, generation, job, _ = claim.lineage
-        steps = claim.steps + 1  # a state that was AdamW's has moments before its first step
-        place = claim.rank, claim.size
-        return _core.Claim(
-            run if run in running else 0, generation, job, *place, steps, claim.skipped
-        )
+    def for_core(claim: Claim, is_pending: bool) -> _core.Claim:
+        (run, generation, job, _), *counts = claim
+        return _core.Claim(run, generation, job, *counts, claim.has_stepped, is_pending)
 
-    # What a failed call has given a newcomer stands second, as others' does, and must not lead.
-    has_others = any(each.claims and not each.is_new for each in members)
-    blanks = [int(has_others and each.is_new and bool(each.claims)) for each in members]
-    claims = [
-        [_core.Claim(0, 0, 0, 0, 0, 0, 0)] * count + [*map(for_core, each.claims)]
-        for each, count in zip(members, blanks)
-    ]
+    claims = [[for_core(c, m.is_new or i > 0) for i, c in enumerate(m.claims)] for m in members]
     leader, chosen = _core.choose_states(claims)
-    return leader, [index - count if index > 0 else index for index, count in zip(chosen, blanks)]
-
-
-def _loaded_ahead(member: Member, leader: Member) -> int | None:
-    """The step of a checkpoint that joining would give up for a run that has come less far."""
-    if member.is_new or not member.claims:
-        return None
-    claim = member.claims[0]
-    is_ahead = claim.calls > leader.claims[0].calls + MOST_STEPS_LOST
-    return claim.calls if is_ahead and claim.lineage.began_at == claim.calls else None
+    return leader, chosen
 
 
 def refusals(every: Sequence[JoinRequest]) -> dict[int, str]:
@@ -177,18 +158,18 @@ class Roster:
     def __init__(self, every: Sequence[JoinRequest], refused: dict[int, str]) -> None:
         self.every, self.refused = every, dict(refused)
         members = _members(every, refused)
-        leader, chosen = _choose(members) if members else (-1, [])
+        leader, chosen = _choose(members)
         self._given: dict[int, int] = {}  # the job whose state a rank contributes
         for member, index in zip(members, chosen):
-            if index == OF_ANOTHER_RUN:
+            if index == _core.OF_ANOTHER_RUN:
                 reason = (
                     f"it has taken its {member.claims[0].calls} steps in another run than rank "
                     f"{members[leader].ranks[0]}; a newcomer calls regroup before its first step"
                 )
                 self.refused.update(dict.fromkeys(member.ranks, reason))
-            elif index < 0 and (step := _loaded_ahead(member, members[leader])):
+            elif index == _core.LOADED_AHEAD:
                 reason = (
-                    f"it has loaded step {step}, and the run is only at step "
+                    f"it has loaded step {member.claims[0].calls}, and the run is only at step "
                     f"{members[leader].claims[0].calls}; start all again, each from that checkpoint"
                 )
                 self.refused.update(dict.fromkeys(member.ranks, reason))
@@ -230,12 +211,12 @@ class Roster:
         return jobs.index(self._given[rank]) if rank in self._given else None
 
     def settings(self, position: int) -> LeaderSettings:
-        """For the ranks at this position in their nodes."""
+        """The leader's settings for the ranks at this position in their nodes."""
         source = self.leader + position
         return self.every[source].settings[self.contribution(source) or 0]
 
     def lineage(self) -> Lineage:
-        """Of the new state."""
+        """The lineage of the new state."""
         job = derived_id(*(each.nonce for each in self.every))
         if self.claim is None:
             return Lineage.begin(job)

@@ -20,7 +20,7 @@ class memory_stream : std::streambuf, public std::istream {
   }
 };
 
-//! For std::ostream::write().
+//! Appends to a string what std::ostream::write() is given.
 class appending_buffer : public std::streambuf {
  public:
   explicit appending_buffer(std::string& target) : target_(&target) {}

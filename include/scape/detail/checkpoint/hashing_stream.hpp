@@ -32,7 +32,7 @@ void expect_in_file(caller who, std::string_view what, Number got, Number want) 
                            ", expected " + std::to_string(want));
 }
 
-//! Of the texts in a file, so that a damaged length takes no memory to speak of.
+//! Limits the texts in a file, so that a damaged length takes no memory to speak of.
 inline constexpr std::size_t longest_text = 1 << 16;
 
 using magic_bytes = std::array<char, 8>;

@@ -70,7 +70,7 @@ void remove_interrupted(caller who, std::filesystem::path const& folder, Outdate
   }
 }
 
-//! As set_reader, for these files.
+//! Reads an interrupted set, as set_reader reads a complete one.
 class interrupted_reader {
  public:
   //! Refers to `found` and `state`.

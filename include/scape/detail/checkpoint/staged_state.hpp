@@ -120,7 +120,7 @@ class staged_state {
     if (sections_[section].kind == spread::masks) return std::as_bytes(masks());
     return copies_[section];
   }
-  //! Not for the masks.
+  //! Where a section other than the masks is staged.
   [[nodiscard]] std::span<std::byte> memory(std::size_t section) noexcept {
     return copies_[section].empty() ? sections_[section].bytes : std::span(copies_[section]);
   }

@@ -56,7 +56,7 @@ class staged_weights {
   }
 
  private:
-  //! Of each slice in one round, which gathers a small part of the weights and up to 16 MiB.
+  //! A slice's length in one round, which gathers a small part of the weights and up to 16 MiB.
   [[nodiscard]] std::int64_t piece_for(int replicas) const noexcept {
     constexpr std::int64_t rounds = 32, shortest = 256, longest_round = 1 << 22;
     return std::max(std::min(slice_ / rounds, longest_round / replicas), shortest);

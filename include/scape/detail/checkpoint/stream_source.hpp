@@ -55,7 +55,7 @@ class stream_source {
     }
   }
 
-  //! Before anything else is read.
+  //! Gives the header to the loader. Call it before anything else is read.
   void describe() { loader_->describe(number_, files_, part_, header_); }
   [[nodiscard]] bool is_interrupted() const noexcept {
     return header_.version == interrupted_checkpoint_version;

@@ -24,7 +24,7 @@ namespace scape::detail {
 //! Runs of the model's elements, in ascending order, that stand end to end in some array.
 using run_list = std::vector<index_range>;
 
-//! Of buckets and their shards: 16 bytes of a mask.
+//! Buckets and their shards begin at multiples of this, which is 16 bytes of a mask.
 inline constexpr std::int64_t bucket_alignment = 128;
 
 //! At least one range and at most `buckets`, nearly equal.
@@ -134,7 +134,7 @@ struct geometry {
     }
     return result;
   }
-  //! Of one rank's block in a mask.
+  //! The length of one rank's block in a mask.
   [[nodiscard]] std::int64_t words_per_rank() const {
     std::int64_t longest = 0;
     for (int p = 0; p < ranks; ++p) longest = std::max(longest, length_of(owned(p)));
@@ -146,7 +146,7 @@ struct geometry {
 struct state_placement {
   layout const* model = nullptr;  //!< in a hierarchy; it must outlive the optimizer
   model_part part = {};
-  //! Of the buckets' shards, as in geometry. If there are none, the shards are balanced.
+  //! Where the buckets' shards begin, as in geometry. If there are none, the shards are balanced.
   std::vector<std::int64_t> boundaries = {};
 };
 

@@ -54,7 +54,7 @@ struct node_cut {
   }
 };
 
-//! In the model's order, with a batch for each of `parts`, and one piece in each.
+//! Cuts in the model's order, with a batch for each of `parts`, and one piece in each.
 [[nodiscard]] inline node_cut cut_in_order(layout const& model, model_part part,
                                            std::vector<node_parts> const& parts) {
   node_cut cut{part};
@@ -78,7 +78,7 @@ struct node_cut {
   return cut;
 }
 
-//! hierarchical_optimizer's: each bucket is a batch.
+//! hierarchical_optimizer's cut: each bucket is a batch.
 [[nodiscard]] inline node_cut cut_by_bucket(layout const& model, model_part part, int buckets) {
   std::vector<node_parts> parts;
   for (auto const& bucket : cut_buckets(model.size(), part.count, buckets))
@@ -86,12 +86,12 @@ struct node_cut {
   return cut_in_order(model, part, parts);
 }
 
-//! The PyTorch package's without buckets: equal parts of the model, but for the last ones.
+//! The PyTorch package's cut without buckets: equal parts of the model, but for the last ones.
 [[nodiscard]] inline node_cut cut_evenly(layout const& model, model_part part) {
   return cut_in_order(model, part, {node_parts::covering(model.size(), part.count, 128)});
 }
 
-//! The PyTorch package's with buckets: each rank takes a slice of every tensor, which is a piece.
+//! The PyTorch package's cut with buckets: each rank takes a slice of every tensor as a piece.
 //! Consecutive tensors form about so many `batches`, and slices are padded to equal lengths.
 [[nodiscard]] inline node_cut cut_by_tensor(layout const& model, model_part part, int batches) {
   auto const spans = model.spans();

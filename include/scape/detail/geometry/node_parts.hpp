@@ -20,7 +20,7 @@ struct node_parts {
   int count;
   std::int64_t block = size / count / alignment * alignment;
 
-  //! With blocks that leave no tail, so the last parts may be short or empty.
+  //! Cuts into blocks that leave no tail, so the last parts may be short or empty.
   [[nodiscard]] static node_parts covering(std::int64_t size, int count,
                                            std::int64_t multiple) noexcept {
     auto const unit = multiple * count;

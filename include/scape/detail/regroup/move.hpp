@@ -17,7 +17,7 @@
 
 namespace scape::detail {
 
-//! With so much, a move on a stream takes no other device memory for its messages.
+//! With so much scratch memory, a move on a stream takes no other device memory for its messages.
 inline constexpr std::size_t move_scratch_bytes = 2 * exchange_round_bytes + (1U << 20);
 
 struct moved_state {

@@ -118,19 +118,19 @@ class weight_transfer {
   //! returns the bytes that it has received.
   std::int64_t run(weight_offer const& own, run_list const& wants) {
     auto const members = gather_members(own, wants);
-    auto const lots = lots_of(members);
-    auto const differs = compare(lots, wants);
+    auto const source_ranges = source_ranges_of(members);
+    auto const differs = compare(source_ranges, wants);
 
     run_traffic traffic{.holders = std::vector<int>(members.size()),
                         .element = weights_->element(),
                         .is_sum = false};
     std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
     for (int target = 0; target < comm_->size(); ++target) {
-      for (std::size_t i = 0; i < lots.size(); ++i) {
-        int const source = static_cast<int>(i / lots_per_member);
-        if (differs[at(target) * lots.size() + i] == 0) continue;
+      for (std::size_t i = 0; i < source_ranges.size(); ++i) {
+        int const source = static_cast<int>(i / ranges_per_member);
+        if (differs[at(target) * source_ranges.size() + i] == 0) continue;
         if (source != comm_->rank() && target != comm_->rank()) continue;
-        for (auto const& run : common_runs(lots[i], members[at(target)].wants)) {
+        for (auto const& run : common_runs(source_ranges[i], members[at(target)].wants)) {
           (source == comm_->rank() ? traffic.out : traffic.in)
               .push_back({source, target, run.begin, run.begin, run.size()});
         }
@@ -161,7 +161,7 @@ class weight_transfer {
     run_list wants;
   };
   //! A member gives its own shard, and lost ones.
-  static constexpr std::size_t lots_per_member = 2;
+  static constexpr std::size_t ranges_per_member = 2;
 
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
   template <class T>
@@ -191,16 +191,16 @@ class weight_transfer {
     return members;
   }
 
-  //! What each member is the source of.
-  [[nodiscard]] std::vector<run_list> lots_of(std::span<member const> members) const {
-    std::vector<run_list> lots(members.size() * lots_per_member);
+  //! The weights that each member is the source of: its own shard, and then lost ones.
+  [[nodiscard]] std::vector<run_list> source_ranges_of(std::span<member const> members) const {
+    std::vector<run_list> source_ranges(members.size() * ranges_per_member);
     run_list given;
-    auto const give = [&](std::size_t lot, run_list const& runs) {
-      lots[lot] = common_runs(runs, weights_->present());
+    auto const give = [&](std::size_t entry, run_list const& runs) {
+      source_ranges[entry] = common_runs(runs, weights_->present());
       given.insert(given.end(), runs.begin(), runs.end());
     };
     for (std::size_t m = 0; m < members.size(); ++m)
-      give(m * lots_per_member, members[m].offer.owned);
+      give(m * ranges_per_member, members[m].offer.owned);
     std::vector<std::size_t> order(members.size());
     std::iota(order.begin(), order.end(), 0);
     std::ranges::stable_sort(order, {}, [&](std::size_t m) { return -members[m].offer.calls; });
@@ -208,29 +208,29 @@ class weight_transfer {
     for (auto const m : order) {
       auto const found = common_runs(lost, members[m].offer.valid);
       if (found.empty()) continue;
-      give(m * lots_per_member + 1, found);
+      give(m * ranges_per_member + 1, found);
       lost = other_runs(given, weights_->size());
     }
-    return lots;
+    return source_ranges;
   }
 
-  //! By member and lot: whether the member needs it.
-  [[nodiscard]] std::vector<char> compare(std::span<run_list const> lots,
+  //! For each member and each entry of `source_ranges`: whether the member needs those weights.
+  [[nodiscard]] std::vector<char> compare(std::span<run_list const> source_ranges,
                                           run_list const& wants) const {
-    std::vector<std::uint64_t> own(lots.size());
-    std::vector<char> differs(lots.size());
-    for (std::size_t i = 0; i < lots.size(); ++i) {
-      bool const gives = i / lots_per_member == at(comm_->rank());
-      differs[i] = !gives && overlap_of(lots[i], wants) > 0;
+    std::vector<std::uint64_t> own(source_ranges.size());
+    std::vector<char> differs(source_ranges.size());
+    for (std::size_t i = 0; i < source_ranges.size(); ++i) {
+      bool const gives = i / ranges_per_member == at(comm_->rank());
+      differs[i] = !gives && overlap_of(source_ranges[i], wants) > 0;
       if (!gives && differs[i] == 0) continue;
       xxh64 hash;
-      for (auto const& run : lots[i])
+      for (auto const& run : source_ranges[i])
         weights_->for_each(run, [&](auto bytes) { add_to_hash<context_type>(who_, hash, bytes); });
       own[i] = hash.value();
     }
-    auto const first = own.begin() + comm_->rank() * std::ptrdiff_t{lots_per_member};
-    auto const right = gather(std::vector(first, first + lots_per_member));
-    for (std::size_t i = 0; i < lots.size(); ++i)
+    auto const first = own.begin() + comm_->rank() * std::ptrdiff_t{ranges_per_member};
+    auto const right = gather(std::vector(first, first + ranges_per_member));
+    for (std::size_t i = 0; i < source_ranges.size(); ++i)
       differs[i] = differs[i] != 0 && own[i] != right[i];
     return gather(differs);
   }

@@ -10,7 +10,7 @@ from .._comm.communicator import digest
 
 
 def random_id() -> int:
-    """Of 63 bits, and not 0. It leaves the script's generators alone."""
+    """An id of 63 bits that is not 0. It leaves the script's generators alone."""
     return secrets.randbits(63) | 1
 
 
@@ -20,7 +20,7 @@ def derived_id(*sources: object) -> int:
 
 
 class Lineage(NamedTuple):
-    """The same on all ranks of a process group.
+    """Where a state comes from. All ranks of a process group have the same.
 
     Attributes:
         run: identifies the training, from a start or a load on.

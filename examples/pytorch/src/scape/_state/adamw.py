@@ -95,7 +95,7 @@ def _scatter(
 
 
 def master_weights(replica: Replica) -> dict[torch.Tensor, torch.Tensor]:
-    """Collective. Of the plain 16-bit parameters, in float32 on the CPU."""
+    """Collective. The master weights of the plain 16-bit parameters, in float32 on the CPU."""
     expect_delivered(replica, "reading the master weights")
     for parameter_set in replica.parameter_sets:
         if parameter_set.table.dtype != torch.float32:
@@ -110,7 +110,7 @@ def master_weights(replica: Replica) -> dict[torch.Tensor, torch.Tensor]:
 
 
 def set_master_weights(replica: Replica, masters: Mapping[torch.Tensor, torch.Tensor]) -> None:
-    """Of plain parameters. The model must have its weights: scape keeps the difference."""
+    """Takes plain parameters only. The model must have its weights: scape keeps the difference."""
     replica.settle("setting the master weights")
     expect_delivered(replica, "setting the master weights")
     for parameter_set in replica.parameter_sets:

@@ -82,7 +82,7 @@ def encode(values: Tensors, state: dict[str, Tensors]) -> torch.Tensor:
 
 
 def warn_of_rank_0(names: Collection[str], lacking: str) -> None:
-    """For when a model was loaded from a checkpoint without each rank's own values of `names`."""
+    """Warns that a model was loaded from a checkpoint without each rank's own `names`."""
     if names:
         warnings.warn(
             f"scape: the checkpoint has only rank 0's {listed(names)}, which all ranks now have; "

@@ -24,7 +24,7 @@ class Match(NamedTuple):
 
 
 def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
-    """Without the strides, and numbered: a placeholder has the name of a parameter before it."""
+    """The names without strides, numbered, since a placeholder repeats an earlier name."""
     seen: Counter[str] = Counter()
     keys = []
     for name in (_STRIDES.sub("", name) for name in names):

@@ -165,7 +165,7 @@ def is_index(state_dict: object) -> bool:
 
 
 def located(state_dict: Any, file: Location) -> Any:
-    """For a state_dict that was read from `file`. An index then refers to the rank files beside
+    """Notes that a state_dict was read from `file`. An index then refers to the rank files beside
     that, or beside the target of a link. If the file was moved alone, they are where they were."""
     if not is_index(state_dict):
         return state_dict

@@ -56,8 +56,8 @@ def all_replicas(keys: Iterable[str], part: str) -> list[str]:
 
 
 def ranks_to_load(keys: Iterable[str], own: ReplicaKey) -> list[str]:
-    """Of the saved ranks: the one in this one's place, or with another number of replicas all that
-    had its part. Empty if `keys` do not tell."""
+    """The saved rank in this one's place, or with another number of replicas all that had its
+    part. Empty if `keys` do not tell."""
     keys = list(keys)
     if own.key in keys:
         return [own.rank]

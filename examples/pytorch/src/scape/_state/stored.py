@@ -56,7 +56,7 @@ Entry = Union[torch.Tensor, Stored]
 
 
 def in_memory(entry: Entry) -> torch.Tensor:
-    """On the CPU."""
+    """The entry as a tensor on the CPU."""
     if not isinstance(entry, Stored):
         return entry.cpu()
     tensor = torch.empty(len(entry), dtype=torch.uint8, device="cpu")
@@ -66,7 +66,7 @@ def in_memory(entry: Entry) -> torch.Tensor:
 
 
 def stored_tensor(read: Read, offset: int, length: int, size: int) -> Stored:
-    """For `length` bytes at `offset` that are torch.save of `size` bytes. Reads nothing yet."""
+    """The tensor of `size` bytes whose torch.save is `length` bytes at `offset`. Reads nothing."""
     inner = cache(lambda: read_saved(_shifted(read, offset), length))
     return Stored(lambda begin, end: inner()._read(begin, end), size)
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-// The loader's three sources agree, ranks read little, and the residuals' mean can be saved.
+// The loader's sources agree, ranks read little, and the residuals' mean can be saved.
 #include <doctest/doctest.h>
 
 #include <algorithm>
@@ -16,7 +16,6 @@
 #include <vector>
 
 #include <scape/detail/checkpoint/communicator_source.hpp>
-#include <scape/detail/checkpoint/memory_source.hpp>
 
 #include "support/bucket_rig.hpp"
 #include "support/collective_checks.hpp"
@@ -116,12 +115,6 @@ void load_files(rig& r, std::vector<std::string> const& files) {
   for (auto& stream : streams) all.push_back(&stream);
   r.opt.load(all);
 }
-detail::checkpoint_loader from_memory(rig& r, views const& states) {
-  auto loader = detail::loader_of(r.part_state(), r.opt.context());
-  detail::load_memory(loader, states);
-  detail::restore_state(r.part_state(), loader);
-  return loader;
-}
 std::optional<detail::checkpoint_loader> from_peers(rig* r, thread_communicator& comm,
                                                     state_view const* own) {
   std::optional<detail::checkpoint_loader> loader;
@@ -133,7 +126,7 @@ std::optional<detail::checkpoint_loader> from_peers(rig* r, thread_communicator&
   return loader;
 }
 
-TEST_CASE("files, memory and a communicator give the same bits") {
+TEST_CASE("files and a communicator give the same bits") {
   sweep points;
   auto const check = [&](job const& from, job const& to) {
     if (points.skips()) return;
@@ -141,7 +134,7 @@ TEST_CASE("files, memory and a communicator give the same bits") {
     from.while_alive([&](views const& states, auto const& files) {
       to.beside(std::max(from.ranks() - to.ranks(), 0), [&](rig* r, auto& comm) {
         auto const source = at((comm.rank() + 1) % comm.size());
-        from_peers(r, comm, source < states.size() ? states[source] : nullptr);
+        auto const loader = from_peers(r, comm, source < states.size() ? states[source] : nullptr);
         if (r == nullptr) return;
         auto const saved = [&] {  // without the other ranks of the node
           std::ostringstream out;
@@ -151,8 +144,7 @@ TEST_CASE("files, memory and a communicator give the same bits") {
         auto const received = saved();
         load_files(*r, files);
         CHECK((saved() == received));
-        CHECK(from_memory(*r, states).lost(route::sharded).empty());
-        CHECK((saved() == received));
+        CHECK(loader->lost(route::sharded).empty());
       });
     });
   };
@@ -161,6 +153,25 @@ TEST_CASE("files, memory and a communicator give the same bits") {
   check({2, 2, 3}, {5, 1, 0});
   check({3, 2, 0}, {1, 3, 4});
   check({1, 1, 0}, {1, 1, 2});
+}
+
+TEST_CASE("a failed step's residuals reach the node parts that their ranks owned nothing of") {
+  job const from{4, 1, 0}, to{1, 2, 0};
+  std::vector<std::string> healthy(4), failed(4);
+  from.run([&](rig& r) {
+    from.train(r, 4);
+    healthy[at(r.ranks.rank())] = r.saved();
+    auto left = detail::interrupted_state("test", r.part_state(), {.steps = 4});
+    std::ostringstream out;
+    detail::save_checkpoint("test", out, left.view().header, left.view().sections);
+    failed[at(r.ranks.rank())] = out.str();
+  });
+  to.run([&](rig& r) {
+    load_files(r, healthy);
+    auto const expected = residual_of(r);
+    load_files(r, failed);
+    CHECK((residual_of(r) == expected));
+  });
 }
 
 TEST_CASE("a missing source is reported as lost, and all else keeps its bits") {
@@ -173,11 +184,9 @@ TEST_CASE("a missing source is reported as lost, and all else keeps its bits") {
       auto const& part = r->opt.part_optimizer();
       std::vector want(part.first_moment().begin(), part.first_moment().end());
       auto residual = residual_of(*r);
-      auto const masks = from_memory(*r, states).masks_hash();
-      auto const in_memory = r->saved();
 
       auto const loader = from_peers(r, comm, states[at(comm.rank() == 1 ? 3 : comm.rank())]);
-      CHECK((r->saved() == in_memory));
+      auto const masks = loader->masks_hash();
       for (auto const& run : loader->lost(route::sharded)) {
         CHECK(run.source == 1);
         std::fill_n(want.begin() + run.to, run.length, 0.0F);
@@ -188,8 +197,8 @@ TEST_CASE("a missing source is reported as lost, and all else keeps its bits") {
       if (comm.rank() == 1) std::ranges::fill(residual, 0.0F);
       CHECK(residual_of(*r) == residual);
       CHECK(std::ranges::count(gather(host_context{}, comm, masks), masks) == 3);
-      if (comm.rank() != 0) return;
-      CHECK(raises<checkpoint_error>([&] { from_memory(*r, views(4)); }, {"no rank has a state"}));
+      CHECK(
+          raises<checkpoint_error>([&] { from_peers(r, comm, nullptr); }, {"no rank has a state"}));
     });
     auto const all = buckets::model_layout(4).size();
     auto kept = std::int64_t{0};

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from forking import Failure
-from saved_jobs import HALVES, NODES, OVERLAP, Job, by_tensor, expect_equal
+from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, by_tensor, expect_equal
 from scape._comm import standalone
 from scape._state import rank_files
 from torch import nn
@@ -143,6 +143,37 @@ def test_the_survivors_states_load(ranks, tmp_path, count, lost, unaware, sizes,
         ranks(size, resume, tmp_path, lost, options)
 
 
+def convert(folder, options, changes):
+    def load(**options):
+        job = Job(**options)
+        with pytest.warns(UserWarning, match="are lost"):
+            job.optimizer.load_state_dict([file["optimizer"] for file in files_in(folder)])
+        moments = [each.engine.second_moment for each in job.optimizer._replica.parameter_sets]
+        dist.all_reduce(restarting := torch.cat(moments).signbit().sum())  # they are -0
+        return by_tensor(job.optimizer), restarting, job.next_steps()
+
+    expected, restarting, (later, counts) = load(**options)
+    for changed in changes:
+        found, its_restarting, (its_later, its_counts) = load(**changed)
+        expect_equal(found, expected)
+        assert its_restarting == restarting > 0 and its_counts == counts
+        # An element's age shows whether the mask had it.
+        assert all(torch.equal(its_later[key], later[key]) for key in later if key[1] == "age")
+
+
+@kills
+@pytest.mark.parametrize(
+    ("count", "lost", "options", "changes"),
+    [
+        (3, [1], {}, [{**NODES, **LAST}, OVERLAP]),
+        pytest.param(4, [0], {**NODES, **OVERLAP}, [LAST, NODES], marks=pytest.mark.slow),
+    ],
+)
+def test_the_survivors_states_convert(ranks, tmp_path, count, lost, options, changes):
+    survive(ranks, count, fail, tmp_path, lost, [], options, lost=lost)
+    ranks(2, convert, tmp_path, options, changes)
+
+
 def refusals(folder):
     failed = [file["optimizer"] for file in files_in(folder)]
     job, rank = Job(), dist.get_rank()
@@ -165,9 +196,6 @@ def refusals(folder):
         with pytest.raises(ValueError, match=text):
             job.optimizer.load_state_dict(states)
     expect_equal(by_tensor(job.optimizer), before)
-    for options in {"memory_format": torch.channels_last}, OVERLAP, {"ranks_per_node": 3}:
-        with pytest.raises(ValueError, match="load it with the ranks_per_node, overlap_backward"):
-            Job(**options).optimizer.load_state_dict(failed)
     record = failed[1]["state"][0]["scape"]
     record["1"] = record["1"].clone()
     record["1"][-100] ^= 1

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from saved_jobs import HALVES, LAST, NODES, OVERLAP, SHAPES, Job
+from saved_jobs import HALVES, LAST, NODES, OVERLAP, SAVED_AT, SHAPES, Job
+from scape.engine import Engine
 from scape.engine_state import EngineState, compose
 from scape.saved_state import parse_state
 from scape.state import bucket_key, read_notes
@@ -114,6 +115,26 @@ def round_trip(options):
 @pytest.mark.parametrize("options", [{}, {**OVERLAP, **HALVES, "lag": 2}])
 def test_an_engine_reads_and_saves_a_composed_state_bitwise(ranks, options):
     ranks(2, round_trip, options)
+
+
+def read_all():
+    saved = Job().train().whole_state()
+    alone, _ = dist.new_subgroups(1)
+    job, twin = Job(process_group=alone), Job(process_group=alone)
+    twin.optimizer.load_state_dict(saved)
+    for b, buckets in enumerate(zip(*(j.optimizer._replica.parameter_sets for j in (job, twin)))):
+        engine, expected = (bucket.engine for bucket in buckets)
+        states = [saved["state"][0]["scape"][bucket_key(rank, b)] for rank in range(2)]
+        with pytest.raises(RuntimeError, match="the number of ranks"):
+            Engine.read_all(engine, states[:1])
+        step, restore = Engine.read_all(engine, states=states)
+        assert step == SAVED_AT and not engine.first_moment.any()
+        restore()
+        assert torch.equal(engine.core.save(0), expected.core.save(0))
+
+
+def test_an_engine_reshards_the_states_of_all_ranks(ranks):
+    ranks(2, read_all)
 
 
 def conversions(optimizer, saved, held, exchange):

@@ -10,12 +10,13 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, Saved, by_tensor, expect_equal
+from scape import _core
 from scape._state import rank_files
-from scape._state.record import RESIDUAL, Record
 from scape._state.stored import Stored
 
 pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
+RESIDUAL = "residual"
 MEAN = {"save_mean_residual": True}
 WAYS = ("dcp", "rank files")
 N = 1 << 16
@@ -44,7 +45,7 @@ def save_a_matrix(folder, checksums):
     for step in range(3):
         job.step(100 * step + dist.get_rank())
     state = job.optimizer.state_dict()
-    if not checksums:  # as before release 0.5
+    if not checksums:  # as earlier releases saved it
         del state["state"][0]["scape"][f"{dist.get_rank()}-checksums"]
     with mock.patch.object(job.optimizer, "state_dict", return_value=state):
         index = write(folder, job.optimizer)
@@ -52,20 +53,29 @@ def save_a_matrix(folder, checksums):
 
 
 def count_reads(folder, index, expected):
-    """For each way: the elements by old rank and section, the shard's length, and the bytes."""
+    """For each way: the floats by old rank and section, the shard's length, and the bytes."""
     found = []
     for way in WAYS:
         optimizer, elements, sizes = Job(shapes=MATRIX).optimizer, Counter(), []
 
-        def values(record, name, first, count, counts=elements, original=Record.values):
-            counts[record.rank, name] += count
-            return original(record, name, first, count)
+        def open_record(read, *args, counts=elements, original=_core.Record):
+            header = {"sections": {}}
+
+            def counted(begin, end):
+                for name, (offset, size) in header["sections"].items():
+                    if offset <= begin < offset + size:
+                        counts[header["rank"], name] += (end - begin) // 4
+                return read(begin, end)
+
+            record = original(counted, *args)
+            header.update(record.header())
+            return record
 
         def get(stored, part, sizes=sizes, original=Stored.__getitem__):
             sizes.append(len(data := original(stored, part)))
             return data
 
-        with mock.patch.object(Record, "values", values):  # noqa: SIM117
+        with mock.patch.object(_core, "Record", open_record):  # noqa: SIM117
             with mock.patch.object(Stored, "__getitem__", get):
                 read(folder, index, way, optimizer)
         expect_equal(by_tensor(optimizer), expected)

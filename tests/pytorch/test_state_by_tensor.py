@@ -43,7 +43,7 @@ def convert(before, *afters):
 
 
 def to_and_from_buckets():
-    with mock.patch("scape._state.transfer.CHUNK", 1500):
+    with mock.patch("scape._state.reshard.CHUNK", 1500):
         saved = Saved(**OVERLAP, **NODES, **HALVES, lag=2)
         saved.expect_in(saved.own, **LAST, lag=2)
         saved = Saved(**NODES, **LAST)

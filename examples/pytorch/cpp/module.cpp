@@ -206,12 +206,6 @@ NB_MODULE(_core, m) {
       .def("all_gather", &optimizer::all_gather, "stream"_a, without_gil)
       .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
-      .def(
-          "other_boundaries",
-          [](optimizer const& self, bytes const& state) {
-            return self.other_boundaries(view(state));
-          },
-          "state"_a)
       .def("memory",
            [](optimizer const& self) {
              auto const s = self.memory();
@@ -252,24 +246,6 @@ NB_MODULE(_core, m) {
             return unlocked([&] { return self.read(view(state), stream); });
           },
           "state"_a, "stream"_a, nb::keep_alive<0, 1>())
-      .def(
-          "read_pieces",
-          [](optimizer& self, nb::iterable const& pieces, address stream) {
-            piece_stream in(pieces);
-            return unlocked([&] { return self.read(in, stream); });
-          },
-          "pieces"_a, "stream"_a, nb::keep_alive<0, 1>())
-      .def(
-          "read_all",
-          [](optimizer& self, std::vector<std::optional<bytes>> const& states, address stream,
-             std::int64_t steps, std::int64_t skipped) {
-            std::vector<std::optional<std::string_view>> views;
-            views.reserve(states.size());
-            for (auto const& state : states)
-              views.push_back(state ? std::optional(view(*state)) : std::nullopt);
-            return unlocked([&] { return self.read_all(views, {steps, skipped}, stream); });
-          },
-          "states"_a, "stream"_a, "steps"_a, "skipped"_a, nb::keep_alive<0, 1>())
       .def_prop_ro("failed", &optimizer::failed)
       .def("interrupt", &optimizer::interrupt)
       .def(

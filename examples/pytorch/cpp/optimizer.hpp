@@ -14,7 +14,6 @@
 #include <cstdint>
 #include <functional>
 #include <istream>
-#include <list>
 #include <memory>
 #include <optional>
 #include <ostream>
@@ -40,6 +39,8 @@ struct loaded_state {
   std::int64_t calls;             //!< steps taken and skipped
   std::function<void()> restore;  //!< takes it over
 };
+
+using state_source = std::function<void(detail::checkpoint_loader&)>;
 
 //! Of the weights, and of the gradients that check() takes.
 enum class element_type : std::uint8_t { float32, bfloat16, float16 };
@@ -121,17 +122,10 @@ class optimizer {
   [[nodiscard]] virtual std::size_t state_bytes() const = 0;
   [[nodiscard]] virtual step_report report(address stream) = 0;
   [[nodiscard]] virtual std::string save(address stream) = 0;
-  //! See embedded_optimizer.
-  [[nodiscard]] virtual counts other_boundaries(std::string_view state) const = 0;
   //! The state that this rank has saved.
   [[nodiscard]] virtual loaded_state read(std::string_view state, address stream) = 0;
-  //! Likewise from a stream, which need not be seekable.
-  [[nodiscard]] virtual loaded_state read(std::istream& in, address stream) = 0;
-  //! The states of all ranks of a job that has failed, to continue at `reached`. Lost ranks have
-  //! none.
-  [[nodiscard]] virtual loaded_state read_all(
-      std::vector<std::optional<std::string_view>> const& states, detail::progress reached,
-      address stream) = 0;
+  //! The state that `source` gives to a loader.
+  [[nodiscard]] virtual loaded_state read_from(state_source const& source, address stream) = 0;
 
   //! After a failure only save(), read(), progress() and move_state() go on.
   [[nodiscard]] virtual bool failed() const = 0;
@@ -322,27 +316,17 @@ class optimizer_of final : public optimizer {
     optimizer_->save(context(stream), out);
     return state;
   }
-  [[nodiscard]] counts other_boundaries(std::string_view state) const override {
-    memory_stream in(state);
-    return optimizer_.other_boundaries(in);
-  }
   [[nodiscard]] loaded_state read(std::string_view state, address stream) override {
     memory_stream in(state);
-    return read(in, stream);
-  }
-  [[nodiscard]] loaded_state read(std::istream& in, address stream) override {
     select(stream);
     return loaded(optimizer_->read(context(stream), in));
   }
-  [[nodiscard]] loaded_state read_all(std::vector<std::optional<std::string_view>> const& states,
-                                      detail::progress reached, address stream) override {
+  [[nodiscard]] loaded_state read_from(state_source const& source, address stream) override {
     select(stream);
-    std::list<memory_stream> streams;
-    std::vector<std::istream*> files;
-    files.reserve(states.size());
-    for (auto const& state : states)
-      files.push_back(state ? &streams.emplace_back(*state) : nullptr);
-    return {reached.calls(), optimizer_.read_interrupted(context(stream), files, reached)};
+    auto const loader =
+        std::make_shared<detail::checkpoint_loader>(optimizer_.loader(context(stream)));
+    source(*loader);
+    return {loader->calls(), [this, loader] { optimizer_.restore(*loader); }};
   }
 
   [[nodiscard]] bool failed() const override { return optimizer_.has_failed(); }

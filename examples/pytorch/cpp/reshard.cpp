@@ -1,23 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What scape._core has for resharding: the plan, and a saved record's header and checksum.
+//! What scape._core has for saved states: records, their resharding, and the residuals' mean.
 #include "reshard.hpp"
 
-#include <nanobind/stl/array.h>
+#include <nanobind/stl/function.h>
+#include <nanobind/stl/map.h>
+#include <nanobind/stl/optional.h>
+#include <nanobind/stl/pair.h>
+#include <nanobind/stl/shared_ptr.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/vector.h>
 
-#include <array>
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <new>
+#include <functional>
+#include <list>
+#include <map>
+#include <memory>
+#include <numeric>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <string>
+#include <string_view>
+#include <utility>
 #include <vector>
 
-#include <scape/detail/embedding.hpp>
-
-#include "saved_state.hpp"
+#include "optimizer.hpp"
+#include "record_source.hpp"
+#include "tensor_match.hpp"
 
 namespace scape::pytorch {
 namespace {
@@ -25,9 +36,57 @@ namespace {
 namespace nb = nanobind;
 using namespace nb::literals;
 
+using numpy_bytes = nb::ndarray<nb::numpy, std::uint8_t, nb::ndim<1>>;
+
+//! An array that owns the bytes of `values`.
+template <class Container>
+numpy_bytes array_of(Container values) {
+  nb::gil_scoped_acquire const acquire;
+  auto* const held = new Container(std::move(values));
+  nb::capsule const owner(held, [](void* p) noexcept { delete static_cast<Container*>(p); });
+  return {held->data(), {std::span(*held).size_bytes()}, owner};
+}
+
+//! What write(std::ostream&) writes. It makes room for `expected` bytes.
+numpy_bytes written(std::size_t expected, auto const& write) {
+  std::string bytes;
+  bytes.reserve(expected);  // a string that grows holds its content twice
+  appending_buffer buffer(bytes);
+  std::ostream out(&buffer);
+  write(out);
+  return array_of(std::move(bytes));
+}
+
+using host_all_to_all =
+    std::function<host_bytes(numpy_bytes sent, counts const& send, counts const& receive)>;
+
+//! A group for messages in host memory on any backend, over a blocking all-to-all of Python's.
+process_group host_group(int rank, int size, host_all_to_all const& all_to_all) {
+  auto const total = [](counts const& sizes) {
+    return static_cast<std::size_t>(std::reduce(sizes.begin(), sizes.end()));
+  };
+  auto const exchange = [=](address send, counts const& sent, address recv,
+                            counts const& received) {
+    auto const* const first = reinterpret_cast<char const*>(send);
+    // Python gets a copy, since a failed collective may outlive the caller's buffer.
+    auto const arrived =
+        all_to_all(array_of(std::string(first, first + total(sent))), sent, received);
+    detail::expect(arrived.size() == total(received), "all_to_all", "the result has another size");
+    std::ranges::copy(span_of(arrived), reinterpret_cast<std::byte*>(recv));
+    return waiter();
+  };
+  auto const all_gather = [=](address send, address recv, counts const& sizes) {
+    counts const sent(sizes.size(), sizes[static_cast<std::size_t>(rank)]);
+    std::string copies;
+    for (auto const count : sent)
+      copies.append(reinterpret_cast<char const*>(send), static_cast<std::size_t>(count));
+    return exchange(reinterpret_cast<address>(copies.data()), sent, recv, sizes);
+  };
+  return {rank, size, nullptr, all_gather, exchange};
+}
+
 //! Calls f(key, member) for what Python sees of a header.
-void for_each_field(detail::stored_header& header, auto const& f) {
-  f("version", header.version);
+void for_each_field(auto& header, auto const& f) {
   f("rank", header.rank);
   f("ranks", header.ranks);
   f("lag", header.lag);
@@ -40,39 +99,16 @@ void for_each_field(detail::stored_header& header, auto const& f) {
   f("beta1", header.beta1);
 }
 
-//! The fields, and the header's "size" in bytes. Validates only its version and its checksum.
-nb::dict read_header(nb::iterable const& pieces) {
-  piece_stream in(pieces);
-  detail::hashing_reader from("load_state_dict", in);
-  from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
-  auto const version = from.value(std::uint32_t{});
-  if (version < detail::checkpoint_version || version > detail::interrupted_checkpoint_version)
-    from.expect_same("the format version", version, detail::checkpoint_version);
-  auto header = detail::read_header(from, version);
-  nb::dict fields;
-  for_each_field(header, [&](char const* key, auto const& value) { fields[key] = value; });
-  fields["size"] = in.consumed();
+//! The fields, and as "sections" each one's offset and size in bytes.
+nb::dict header_of(record const& saved) {
+  nb::dict fields, sections;
+  for_each_field(saved.header(), [&](char const* key, auto const& value) { fields[key] = value; });
+  for (auto const& [name, offset, size] : saved.sections()) {  // a corrupt name may be no UTF-8
+    auto const text = nb::bytes(name.data(), name.size()).attr("decode")("utf-8", "replace");
+    sections[text] = nb::make_tuple(offset, size);
+  }
+  fields["sections"] = sections;
   return fields;
-}
-
-nb::bytes write_header(nb::dict const& fields) {
-  detail::stored_header header;
-  for_each_field(header,
-                 [&]<class T>(char const* key, T& value) { value = nb::cast<T>(fields[key]); });
-  detail::expect(header.ranks > 0 && header.names.size() == header.lengths.size(), "write_header",
-                 "the header is incomplete");
-  std::string text;
-  appending_buffer buffer(text);
-  std::ostream out(&buffer);
-  detail::hashing_writer to("write_header", out);
-  to.write(detail::checkpoint_magic);
-  to.value(header.version);
-  detail::write_header(to, header.version, header);
-  return nb::bytes(text.data(), text.size());
-}
-
-std::span<std::byte const> span_of(host_bytes const& bytes) {
-  return std::as_bytes(std::span(bytes.data(), bytes.size()));
 }
 
 std::vector<std::uint64_t> hash_blocks(host_bytes const& bytes, std::size_t block) {
@@ -88,66 +124,129 @@ std::vector<std::uint64_t> hash_blocks(host_bytes const& bytes, std::size_t bloc
   return hashes;
 }
 
-//! For each array, the (begin, end, at) of its runs.
-using holdings = std::vector<std::vector<std::array<std::int64_t, 3>>>;
-
-std::vector<detail::holding> held(holdings const& arrays) {
-  std::vector<detail::holding> result;
-  for (auto const& runs : arrays) {
-    auto& holding = result.emplace_back();
-    for (auto const& [begin, end, at] : runs) holding.push_back({begin, end, at});
+//! By how many bytes a step in flight can make the record longer than it is.
+std::size_t room_for_flight(record const& saved) {
+  auto const bytes = [&](std::string_view name) {
+    return 2 * sizeof(std::uint64_t) + name.size() + saved.shard_length() * sizeof(std::uint32_t);
+  };
+  auto room = bytes(std::ranges::max(detail::stored_flight::section_names, {}, bytes));
+  for (auto const& section : saved.sections()) {
+    if (detail::stored_flight::kind_of(section.name) != detail::stored_flight::none)
+      room -= bytes(section.name);
   }
-  return result;
+  return room;
 }
 
-//! Source, target, from, to and length of each run that one rank takes, or else gives.
-template <bool Takes>
-std::vector<std::int64_t> runs_of(detail::reshard_plan const& plan, detail::route how, int rank) {
-  detail::expect(rank >= 0 && rank < (Takes ? plan.to() : plan.from()).ranks(), "reshard_plan",
-                 "there is no such rank");
-  std::vector<std::int64_t> rows;
-  auto const add = [&](detail::reshard_run const& run) {
-    rows.insert(rows.end(), {run.source, run.target, run.from, run.to, run.length});
+//! Collective, unless no step was taken, as when dcp.load asks for a state to fill.
+numpy_bytes mean_shard(record& own, process_group const& nodes, std::size_t round_bytes) {
+  if (own.header().step + own.header().skipped == 0)
+    return array_of(std::vector<float>(own.shard_length()));
+  group_communicator<host_context> comm(nodes);
+  return array_of(detail::residual_mean("state_dict", host_context{}, comm, own.geometry(),
+                                        own.view().sections.at(0), round_bytes));
+}
+
+//! The record in format 8, with the result of mean_shard().
+numpy_bytes with_mean(record& own, host_bytes const& mean) {
+  auto state = own.view();
+  std::ranges::stable_partition(state.sections,
+                                [](auto const& s) { return s.kind != detail::spread::sharded; });
+  std::span const values(reinterpret_cast<float const*>(mean.data()), mean.size() / sizeof(float));
+  detail::mean_state const result("state_dict", own.geometry(), std::move(state),
+                                  {values.begin(), values.end()});
+  auto const &residual = own.sections().at(0), &last = own.sections().back();
+  return written(last.offset + last.size - residual.size + mean.size() + 1024,
+                 [&](std::ostream& out) { result.save("state_dict", out); });
+}
+
+//! See load_ranges(). After a failed step the job continues with the steps and skipped steps that
+//! it has `reached`, and may have `lost` ranks.
+loaded_state read_ranges(optimizer& core, address stream, detail::tensor_map const& map, int first,
+                         record_opener const& open, std::vector<int> const& lost,
+                         std::optional<std::pair<std::int64_t, std::int64_t>> reached) {
+  auto const source = [&](detail::checkpoint_loader& loader) {
+    loader.set_map(map);
+    loader.set_lost(lost);
+    if (reached) loader.set_interrupted();
+    load_ranges(loader, map.from, first, open);
+    if (reached) loader.set_progress(reached->first, reached->second);
   };
-  if constexpr (Takes) {
-    plan.for_each_run_to(how, rank, add);
-  } else {
-    plan.for_each_run_from(how, rank, add);
+  return core.read_from(source, stream);
+}
+
+//! See load_from_peers().
+loaded_state read_from_peers(optimizer& core, address stream, detail::tensor_map const& map,
+                             record& own, process_group const& peers, std::size_t round_bytes) {
+  auto const source = [&](detail::checkpoint_loader& loader) {
+    group_communicator<host_context> comm(peers);
+    loader.set_map(map);
+    load_from_peers(loader, map.from, own, comm, round_bytes);
+  };
+  return core.read_from(source, stream);
+}
+
+// Only _compat calls these two.
+
+loaded_state read_all(optimizer& core, address stream, std::vector<host_bytes> const& states) {
+  std::list<memory_stream> streams;
+  std::vector<std::istream*> files;
+  for (auto const& state : states) {
+    std::string_view const bytes(reinterpret_cast<char const*>(state.data()), state.size());
+    files.push_back(&streams.emplace_back(bytes));
   }
-  return rows;
+  return core.read_from([&](auto& loader) { detail::load_streams(loader, files); }, stream);
+}
+
+numpy_bytes write_record(nb::dict const& fields, std::map<std::string, host_bytes> const& arrays) {
+  detail::stored_header header;
+  for_each_field(header,
+                 [&]<class T>(char const* key, T& value) { value = nb::cast<T>(fields[key]); });
+  bool const has_shard = header.rank >= 0 && header.rank < header.ranks &&
+                         header.ranks < std::ssize(header.boundaries);
+  detail::expect(has_shard && header.names.size() == header.lengths.size(), "write_record",
+                 "the header is incomplete");
+  std::vector<detail::checkpoint_section> sections;
+  sections.reserve(arrays.size());
+  for (auto const& [name, bytes] : arrays)
+    sections.push_back(section_of(header, name, span_of(bytes)));
+  return written(0, [&](auto& out) { detail::save_checkpoint("compose", out, header, sections); });
 }
 
 }  // namespace
 
 void bind_resharding(nb::module_& m) {
   nb::call_guard<nb::gil_scoped_release> const without_gil;
-  m.def("read_header", read_header, "pieces"_a);
-  m.def("write_header", write_header, "fields"_a);
+  nb::keep_alive<0, 1> const keeps_optimizer;
+  m.attr("MOST_STEPS_APART") = detail::most_steps_apart;
   m.def("hash_blocks", hash_blocks, "bytes"_a, "block"_a, without_gil);
-  nb::class_<detail::xxh64>(m, "Hash")
-      .def(nb::init<>())
-      .def(
-          "add", [](detail::xxh64& self, host_bytes const& bytes) { self.add(span_of(bytes)); },
-          "bytes"_a, without_gil)
-      .def("value", &detail::xxh64::value);
+  m.def("host_group", host_group, "rank"_a, "size"_a, "all_to_all"_a);
 
-  nb::enum_<detail::route>(m, "Route")
-      .value("sharded", detail::route::sharded)
-      .value("summed", detail::route::summed)
-      .value("replicated", detail::route::replicated)
-      .value("gathered", detail::route::gathered);
-  nb::class_<detail::reshard_plan>(m, "ReshardPlan")
-      .def(
-          "__init__",
-          [](detail::reshard_plan* self, holdings const& old_parts, holdings const& old_owned,
-             holdings const& new_parts, holdings const& new_owned) {
-            new (self) detail::reshard_plan({held(old_parts), held(old_owned)},
-                                            {held(new_parts), held(new_owned)});
-          },
-          "old_parts"_a, "old_owned"_a, "new_parts"_a, "new_owned"_a)
-      .def("residual_scale", &detail::reshard_plan::residual_scale, "unit"_a)
-      .def("runs_to", runs_of<true>, "route"_a, "target"_a)
-      .def("runs_from", runs_of<false>, "route"_a, "source"_a);
+  nb::class_<record>(m, "Record")
+      .def(nb::init<record::range_reader, std::size_t, std::size_t, bool, std::string>(), "read"_a,
+           "size"_a, "block"_a = 1 << 16, "is_verified"_a = false, "key"_a = "")
+      .def("header", header_of)
+      .def("has_mean",
+           [](record const& r) { return r.header().version == detail::mean_checkpoint_version; })
+      .def("shard_length", &record::shard_length)
+      .def("verify", &record::verify, without_gil)
+      .def("room_for_flight", room_for_flight)
+      .def("mean_shard", mean_shard, "nodes"_a, "round_bytes"_a, without_gil)
+      .def("with_mean", with_mean, "mean"_a, without_gil);
+
+  nb::class_<placed_vector>(m, "PlacedVector")
+      .def(nb::init<counts, counts, counts, int>(), "begins"_a, "lengths"_a, "boundaries"_a,
+           "ranks"_a);
+  nb::class_<transposed_tensor>(m, "TransposedTensor")
+      .def(nb::init<std::int64_t, std::int64_t, decltype(transposed_tensor::dimensions)>(),
+           "begin"_a, "end"_a, "dimensions"_a);
+  nb::class_<detail::tensor_map>(m, "TensorMap")
+      .def(nb::new_(&map_tensors), "old"_a, "own"_a, "rank"_a, "transposed"_a);
+  m.def("read_ranges", read_ranges, "core"_a, "stream"_a, "map"_a, "first"_a, "open"_a, "lost"_a,
+        "reached"_a.none(), keeps_optimizer, without_gil);
+  m.def("read_from_peers", read_from_peers, "core"_a, "stream"_a, "map"_a, "own"_a, "peers"_a,
+        "round_bytes"_a, keeps_optimizer, without_gil);
+  m.def("read_all", read_all, "core"_a, "stream"_a, "states"_a, keeps_optimizer, without_gil);
+  m.def("write_record", write_record, "fields"_a, "arrays"_a);
 }
 
 }  // namespace scape::pytorch

@@ -6,12 +6,9 @@
 //! from a checkpoint, the hierarchy over its own collectives, and the parts of a resharding and of
 //! a regrouping.
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
-#include <istream>
-#include <memory>
 #include <optional>
 #include <span>
 #include <string_view>
@@ -19,9 +16,9 @@
 #include <vector>
 
 #include <scape/detail/base/xxh64.hpp>
-#include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/embedding/embedded_node.hpp>
-#include <scape/detail/geometry/reshard_plan.hpp>
 #include <scape/detail/regroup/choice.hpp>
 #include <scape/detail/regroup/move.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
@@ -57,13 +54,13 @@ class embedded_optimizer {
   type const* operator->() const noexcept { return &optimizer_; }
 
   [[nodiscard]] bool has_buckets() const noexcept { return state().intake != nullptr; }
-  //! Of every bucket's shards.
+  //! Where the shards of every bucket begin, and the vector's length.
   [[nodiscard]] std::span<std::int64_t const> boundaries() const noexcept {
     return state().where.boundaries;
   }
-  //! Of options.residual_format.
+  //! The residual's elements have options.residual_format.
   [[nodiscard]] std::byte* residual() const noexcept { return state().arrays.residual.data; }
-  //! Of the last update, without synchronizing.
+  //! The density of the last update, without synchronizing.
   [[nodiscard]] double density() const noexcept { return state().report.density; }
 
   //! step_arguments::flush, for a caller that writes the other arguments itself.
@@ -136,16 +133,6 @@ class embedded_optimizer {
   [[nodiscard]] progress halt(context_type const& ctx) {
     return detail::halt(state().who("regroup"), state(), ctx);
   }
-  //! Reads the states of a failed job, of which lost ranks have none. The result restores them.
-  [[nodiscard]] std::function<void()> read_interrupted(context_type const& ctx,
-                                                       std::span<std::istream* const> files,
-                                                       progress reached) {
-    auto const loader = std::make_shared<checkpoint_loader>(loader_of(state(), ctx));
-    loader->set_interrupted();
-    load_streams(*loader, files);
-    loader->set_progress(reached.steps, reached.skipped);
-    return [this, loader] { restore_state(state(), *loader); };
-  }
   //! move_state() from `last`, which is halted, to `next`. One may be null. Without
   //! `own`, its progress, `last` gives nothing. `weights` is a table.
   template <class Weights>
@@ -164,23 +151,11 @@ class embedded_optimizer {
     return move_state(op, ctx, comm, ends, {runs_of(all), std::ssize(all)}, reached);
   }
 
-  //! The boundaries() of a state that this rank has saved, or none if they are the optimizer's or
-  //! of another number of buckets. Throws checkpoint_error if its header is corrupt or of another
-  //! model.
-  [[nodiscard]] boundary_list other_boundaries(std::istream& in) const {
-    auto const& s = state();
-    hashing_reader from(s.who("sparse_optimizer::load"), in);
-    from.expect_magic(checkpoint_magic, "a saved optimizer state");
-    auto const version = from.value(std::uint32_t{});
-    if (version != checkpoint_version && version != bucket_checkpoint_version)
-      return {};  // read() decides
-    auto const saved = read_header(from, version, s.ranks(), std::ssize(s.layout.spans()));
-    expect_model(from, saved, rule_of<Rule>::name, s.layout,
-                 lengths_within(s.layout, s.where.runs));
-    bool const fits = saved.boundaries.size() == boundaries().size();
-    return fits && !std::ranges::equal(saved.boundaries, boundaries()) ? saved.boundaries
-                                                                       : boundary_list{};
+  //! A loader for a source of the caller's. Nothing changes until restore().
+  [[nodiscard]] checkpoint_loader loader(context_type const& ctx) {
+    return loader_of(state(), ctx);
   }
+  void restore(checkpoint_loader& loaded) { restore_state(state(), loaded); }
 
  private:
   [[nodiscard]] state_type& state() noexcept { return internals::of(optimizer_); }

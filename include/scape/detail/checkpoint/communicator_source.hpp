@@ -64,7 +64,7 @@ class communicator_source {
     }
     return result;
   }
-  //! Of the states, from other ranks.
+  //! The bytes of state that have come from other ranks.
   [[nodiscard]] std::int64_t received_bytes() const noexcept { return received_bytes_; }
 
  private:
@@ -133,7 +133,7 @@ class communicator_source {
     return received;
   }
 
-  //! As a file has it, but without the rank, so that it is the same for all of a part.
+  //! The header as a file has it, but without the rank, so that all of a part have the same.
   [[nodiscard]] std::string own_header() const {
     if (own_ == nullptr) return {};
     std::ostringstream out;
@@ -145,7 +145,7 @@ class communicator_source {
   }
   [[nodiscard]] offer own_offer(std::string const& header) const {
     offer result;
-    if (loader_ != nullptr) {
+    if (loader_ != nullptr && !loader_->has_map()) {  // a map's job is only one of the parts
       result.target = loader_->rank();
       result.targets = loader_->target().ranks * loader_->target().part.count;
     }

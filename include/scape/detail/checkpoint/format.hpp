@@ -129,7 +129,7 @@ struct state_view {
   stored_header header;
   std::vector<checkpoint_section> sections;
 
-  //! Of the whole job.
+  //! The number of ranks in the whole job.
   [[nodiscard]] int ranks() const noexcept { return static_cast<int>(header.ranks) * part.count; }
 };
 
@@ -163,7 +163,7 @@ void write_header(Writer& to, std::uint32_t version, stored_header const& header
   to.hash();
 }
 
-//! Chooses the version itself.
+//! Writes a record, in the format that version_for() chooses.
 template <class = void>
 void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
                      std::span<checkpoint_section const> sections) {
@@ -208,12 +208,17 @@ stored_header read_header(Reader& from, std::uint32_t version, std::optional<int
   return header;
 }
 
+template <class Reader>
+void expect_rule(Reader const& from, stored_header const& file, std::string_view rule) {
+  if (file.rule != rule)
+    from.fail("the update rule in the file is " + file.rule + ", expected " + std::string(rule));
+}
+
 //! Refuses another rule or model. The file must have `lengths` elements of the model's tensors.
 template <class Reader>
 void expect_model(Reader const& from, stored_header const& file, std::string_view rule,
                   layout const& model, std::span<std::int64_t const> lengths) {
-  if (file.rule != rule)
-    from.fail("the update rule in the file is " + file.rule + ", expected " + std::string(rule));
+  expect_rule(from, file, rule);
   auto const spans = model.spans();
   auto const text = [](std::string const& name, std::int64_t length) {
     return "'" + name + "' of " + std::to_string(length) + " elements";

@@ -4,7 +4,7 @@
 //! @file
 //! Assembles one rank's optimizer state by a reshard_plan, from the state of any earlier job.
 //!
-//! A source (stream_source.hpp, memory_source.hpp, communicator_source.hpp) drives the loader:
+//! A source (stream_source.hpp, communicator_source.hpp, or a binding's) drives the loader:
 //!
 //!     describe()  an old rank's header, which is checked against the optimizer and the others
 //!     open()      one of its sections, whose size is checked
@@ -17,6 +17,8 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <functional>
+#include <map>
 #include <optional>
 #include <span>
 #include <string>
@@ -59,6 +61,16 @@ void for_each_cut(std::span<reshard_run const> runs, std::size_t element, std::i
   }
 }
 
+//! Both jobs' arrays, from a caller that has matched their tensors itself, as by name.
+struct tensor_map {
+  using visitor = std::function<void(reshard_run const&)>;
+
+  job_geometry from, to;  //!< `to` has one part: the optimizer's vector
+  //! Splits a run of the plan into runs of the optimizer's array, whose order of a tensor's
+  //! elements may differ from the old one.
+  std::function<void(route, reshard_run const&, visitor const&)> scatter;
+};
+
 //! Ranks are numbered node by node, as a checkpoint's files are. The optimizer stays as it is until
 //! commit(). Every refusal is a checkpoint_error. A template so that only a program that loads
 //! compiles it.
@@ -86,13 +98,16 @@ class basic_checkpoint_loader {
   // Before describe().
   //! Old ranks whose state no source has: see lost_shard.hpp.
   void set_lost(std::vector<int> sources) { lost_ = std::move(sources); }
-  //! See reshard_plan.
+  //! The new node that takes each old node's residual.
   void set_heirs(std::vector<int> nodes) { heirs_ = std::move(nodes); }
   //! Some of the states are of a failed step. The furthest then gives the step, each gives the
   //! masks of its own shard, and what is in flight is dropped.
   void set_interrupted() noexcept { interrupted_ = true; }
-  //! For a new optimizer on the host, which is of no use if the load fails: saves the copy.
+  //! Loads without a copy into a new optimizer on the host, which is of no use if the load fails.
   void set_in_place() noexcept { in_place_ = true; }
+  //! The map replaces the comparison of the headers with the model, and must fit them. The source
+  //! must cut all terms of the residual into the same pieces.
+  void set_map(tensor_map map) { map_ = std::move(map); }
 
   //! The header of old rank `source` of so many, which has `part` of the model. A source may be
   //! described more than once.
@@ -100,10 +115,15 @@ class basic_checkpoint_loader {
     auto const nodes = sources / part.count;
     expect_same("the rank within the node", part.index, source % part.count);
     expect_same("the number of ranks", file.ranks, nodes);
-    auto const buckets = static_cast<int>((std::ssize(file.boundaries) - 1) / nodes);
-    geometry const there{part, nodes, part_runs(model_->size(), part, buckets), file.boundaries};
-    if (file.version != nameless_checkpoint_version)
-      expect_model(*this, file, header_.rule, *model_, lengths_within(*model_, there.runs));
+    auto there = geometry_of_shards(nodes, file.boundaries);
+    there.part = part;
+    if (map_) {
+      expect_rule(*this, file, header_.rule);
+    } else {
+      there.runs = part_runs(model_->size(), part, static_cast<int>(there.runs.size()));
+      if (file.version != nameless_checkpoint_version)
+        expect_model(*this, file, header_.rule, *model_, lengths_within(*model_, there.runs));
+    }
     expect_same("the rank", file.rank, source / part.count);
     expect_same("the lag", file.lag, header_.lag);
     constexpr auto most = std::int64_t{1} << 53;
@@ -123,7 +143,8 @@ class basic_checkpoint_loader {
   //! Whether this rank takes anything of an old one, whose part was described.
   [[nodiscard]] bool needs(int source) const {
     auto const takes = [&](route how) { return plan().count(how, source, rank()) > 0; };
-    if (has_mean() || interrupted_) return takes(route::gathered);
+    if (has_mean()) return takes(route::gathered);
+    if (interrupted_) return takes(route::gathered) || takes(route::summed);
     return takes(route::sharded) || takes(route::summed) || takes(route::replicated);
   }
 
@@ -149,19 +170,17 @@ class basic_checkpoint_loader {
   //! compared with those of the other ranks.
   void take(stored_array const& array, reshard_run const& piece, std::span<std::byte const> bytes) {
     if (array.masks) return take_masks(array, bytes);
-    if (array.section == sections_.size()) return put_flight(array, piece, bytes);
-    if (array.how == route::sharded) return staged_.put(array.section, piece.to, bytes);
-    auto const unit = ranks_[at(array.source)].unit;
-    bool const mean = array.how == route::gathered;
-    staged_.add(array.section, piece.to, bytes, array.element,
-                mean ? unit : plan().residual_scale(unit),
-                mean || plan().from().node_of(array.source) == first_term_);
+    if (array.how != route::sharded) return take_residual(array, piece, bytes);
+    scatter(array.how, piece, array.element, bytes, [&](std::int64_t to, auto values) {
+      if (array.section == sections_.size()) return put_flight(array, to, values);
+      staged_.put(array.section, to, values);
+    });
   }
 
   void finish() {
     std::int64_t covered = 0;
     for (auto const& part : parts_) covered += overlap_of(part.where.runs, to_->runs);
-    if (!plan_ || covered != to_->size()) fail("the files do not have the whole shard");
+    if (!plan_ || (!map_ && covered != to_->size())) fail("the files do not have the whole shard");
     for (int source = 0; source < plan().from().ranks(); ++source) {
       if (!plan().is_lost(source)) expect_sections(source);
     }
@@ -169,8 +188,10 @@ class basic_checkpoint_loader {
     if (other_masks_) fail("the masks are not those of the other ranks");
     if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
     staged_.finish(*model_);
-    if (auto const v = index_of(second_moment_section); v < sections_.size())
-      restart_second_moment(staged_.memory(v), lost(route::sharded));
+    if (auto const v = index_of(second_moment_section); v < sections_.size()) {
+      auto const restart = [&](auto const& run) { restart_second_moment(staged_.memory(v), run); };
+      for (auto const& run : lost(route::sharded)) scatter(route::sharded, run, restart);
+    }
     if (masks().empty()) return;
     xxh64 hash;
     hash.add(std::as_bytes(masks()));
@@ -191,13 +212,14 @@ class basic_checkpoint_loader {
   [[nodiscard]] layout const& model() const noexcept { return *model_; }
   [[nodiscard]] geometry const& target() const noexcept { return *to_; }
   [[nodiscard]] checkpoint_header const& header() const noexcept { return header_; }
+  [[nodiscard]] bool has_map() const noexcept { return map_.has_value(); }
   [[nodiscard]] bool has(std::string_view name) const noexcept {
     return index_of(name) < sections_.size();
   }
   [[noreturn]] void fail(std::string const& what) const { fail_checkpoint(who_, what); }
 
   // After describe().
-  //! It knows the old parts that were described, and the shards of this rank's part.
+  //! The plan knows the old parts that were described, and the shards of this rank's part.
   [[nodiscard]] reshard_plan const& plan() const noexcept {
     return *plan_;  // NOLINT(bugprone-unchecked-optional-access)
   }
@@ -205,12 +227,10 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<int> const& lost_ranks() const noexcept { return lost_; }
   [[nodiscard]] bool has_mean() const noexcept { return version_ == mean_checkpoint_version; }
   [[nodiscard]] geometry const& old_part(int source) const { return part_of(source).where; }
-  //! Also of a part that was not described.
+  //! The model's elements in an old part, which need not have been described.
   [[nodiscard]] run_list old_runs(model_part part) const {
     return part_runs(model_->size(), part, buckets_);
   }
-  //! Steps taken.
-  [[nodiscard]] std::int64_t steps() const noexcept { return header_.step; }
   //! Steps taken and skipped.
   [[nodiscard]] std::int64_t calls() const noexcept { return header_.step + header_.skipped; }
   //! The runs that this rank would have taken from lost ranks.
@@ -222,7 +242,7 @@ class basic_checkpoint_loader {
   }
 
   // After finish().
-  //! For a caller that knows of other interrupted states, which may have come further.
+  //! Overrides the step counts, since other optimizers of a failed job may have come further.
   void set_progress(std::int64_t steps, std::int64_t skipped) noexcept {
     header_.step = steps;
     header_.skipped = skipped;
@@ -261,8 +281,9 @@ class basic_checkpoint_loader {
     return parts_[at(source) % parts_.size()];
   }
   [[nodiscard]] std::int64_t shard_length(int source) const {
-    auto const& owned = plan().from().owned_by(source);
-    return owned.empty() ? 0 : owned.back().at + owned.back().end - owned.back().begin;
+    std::int64_t length = 0;
+    for (auto const& run : plan().from().owned_by(source)) length += run.end - run.begin;
+    return length;
   }
   [[nodiscard]] bool has_all_masks(int source) const noexcept {
     return ranks_[at(source)].version < mean_checkpoint_version;
@@ -292,7 +313,7 @@ class basic_checkpoint_loader {
       first_term_ = node;
       ++terms;
     }
-    staged_ = {*to_, sections_, !has_mean() && terms > 1, in_place_};
+    staged_ = {*to_, sections_, !has_mean() && !map_ && terms > 1, in_place_};
   }
   void accept_progress(stored_header const& file) {
     bool const mixes = interrupted_ && file.version != nameless_checkpoint_version &&
@@ -317,12 +338,13 @@ class basic_checkpoint_loader {
   }
   void accept_part(geometry const& there) {
     constexpr auto differ = "the files are of runs with different shards";
-    if (at(there.part.count) != parts_.size() || std::ssize(there.runs) != buckets_) fail(differ);
+    if (at(there.part.count) != parts_.size()) fail(differ);
+    if (!map_ && std::ssize(there.runs) != buckets_) fail(differ);
     auto& known = parts_[at(there.part.index)];
     if (known.where.runs.empty()) {
       bool const first = !plan_;
-      auto old_job = with_part(first ? job_geometry{} : plan().from(), there);
-      plan_.emplace(std::move(old_job), new_job_, lost_, heirs_);
+      auto old_job = map_ ? map_->from : with_part(first ? job_geometry{} : plan().from(), there);
+      plan_.emplace(std::move(old_job), map_ ? map_->to : new_job_, lost_, heirs_);
       if (first) make_staging();
       known.words_per_rank = there.words_per_rank();
       known.where = there;
@@ -389,9 +411,38 @@ class basic_checkpoint_loader {
     if (flight_.kind != stored_flight::none && opened >> sections_.size() == 0) fail(other_flights);
   }
 
-  void put_flight(stored_array const& array, reshard_run const& piece,
-                  std::span<std::byte const> bytes) {
-    auto const words = std::span(flight_.words).subspan(at(piece.to), bytes.size() / array.element);
+  template <class F>
+  void scatter(route how, reshard_run const& run, F const& f) const {
+    map_ ? map_->scatter(how, run, f) : f(run);
+  }
+  //! Calls f(offset in the optimizer's array, values) for the `bytes` of a piece.
+  template <class F>
+  void scatter(route how, reshard_run const& piece, std::size_t element,
+               std::span<std::byte const> bytes, F const& f) const {
+    scatter(how, piece, [&](reshard_run const& run) {
+      f(run.to, bytes.subspan(at(run.from - piece.from) * element, at(run.length) * element));
+    });
+  }
+
+  void take_residual(stored_array const& array, reshard_run const& piece,
+                     std::span<std::byte const> bytes) {
+    auto const unit = ranks_[at(array.source)].unit;
+    auto const scale = has_mean() ? unit : plan().residual_scale(unit);
+    if (!map_) {
+      bool const first = has_mean() || plan().from().node_of(array.source) == first_term_;
+      return staged_.add(array.section, piece.to, bytes, array.element, scale, first);
+    }
+    // Summing piece by piece spares a bfloat16 residual its copy in floats.
+    auto const [sum, first] = open_sums_.try_emplace(piece.to, at(piece.length) * sizeof(float));
+    add_residual<float>(bytes, array.element, scale, first, sum->second.data());
+    if (!has_mean() && !plan().is_last_term(array.source)) return;
+    scatter(array.how, piece, sizeof(float), sum->second, [&](std::int64_t to, auto values) {
+      staged_.add(array.section, to, values, sizeof(float), 1, true);
+    });
+    open_sums_.erase(sum);
+  }
+  void put_flight(stored_array const& array, std::int64_t to, std::span<std::byte const> bytes) {
+    auto const words = std::span(flight_.words).subspan(at(to), bytes.size() / array.element);
     std::ranges::copy(bytes, std::as_writable_bytes(words).begin());
     if (flight_.kind != stored_flight::sums) return;
     auto const scale = plan().residual_scale(ranks_[at(array.source)].unit);
@@ -429,8 +480,10 @@ class basic_checkpoint_loader {
     for (std::size_t slot = 0; slot < at(slots()); ++slot) {
       auto const bits = masks.subspan(slot * (masks.size() / at(slots())) + first, words);
       stray_bits_ |= count_bits(bits) != count_bits(bits, {0, shard_length(owner)});
-      plan().for_each_run(route::gathered, owner, rank(), [&](reshard_run const& run) {
-        staged_.add_mask_bits(slot, run.to, bits.data(), run.from, run.length);
+      plan().for_each_run(route::gathered, owner, rank(), [&](reshard_run const& whole) {
+        scatter(route::gathered, whole, [&](reshard_run const& run) {
+          staged_.add_mask_bits(slot, run.to, bits.data(), run.from, run.length);
+        });
       });
     }
   }
@@ -441,6 +494,7 @@ class basic_checkpoint_loader {
   geometry const* to_;
   std::vector<checkpoint_section> sections_;
   job_geometry new_job_;
+  std::optional<tensor_map> map_;
   std::vector<int> lost_, heirs_;
   bool interrupted_ = false, in_place_ = false;
 
@@ -448,6 +502,7 @@ class basic_checkpoint_loader {
   std::optional<reshard_plan> plan_;
   staged_state<Unused> staged_;
   stored_flight flight_;
+  std::map<std::int64_t, std::vector<std::byte>> open_sums_;  // floats, by their piece's offset
   std::vector<known_part> parts_;
   std::vector<old_rank> ranks_;
   std::uint32_t version_ = 0;

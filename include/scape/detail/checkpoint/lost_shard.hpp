@@ -20,17 +20,14 @@ namespace scape::detail {
 //! A failure leaves the ranks at most so far apart: one step, and one more that is delayed.
 inline constexpr std::int64_t most_steps_apart = 2;
 
-//! `lost` are runs into the floats of `v`.
-inline void restart_second_moment(std::span<std::byte> v,
-                                  std::span<reshard_run const> lost) noexcept {
+//! `lost` is a run into the floats of `v`.
+inline void restart_second_moment(std::span<std::byte> v, reshard_run const& lost) noexcept {
   constexpr std::uint32_t negative_zero = 0x8000'0000U;
-  for (auto const& run : lost) {
-    for (auto i = run.to; i < run.to + run.length; ++i)
-      std::memcpy(&v[static_cast<std::size_t>(i) * sizeof(float)], &negative_zero, sizeof(float));
-  }
+  for (auto i = lost.to; i < lost.to + lost.length; ++i)
+    std::memcpy(&v[static_cast<std::size_t>(i) * sizeof(float)], &negative_zero, sizeof(float));
 }
 
-//! For the warning of a load.
+//! The warning that loading a failed step's state gives.
 [[nodiscard]] inline std::string describe_interruption(std::int64_t step,
                                                        std::span<int const> lost) {
   auto text = concat({"this state was saved after a failure, and continues at step ", step});

@@ -20,21 +20,46 @@
 
 namespace scape::detail {
 
-//! Keeps these two on the host, and refers to the rest of the optimizer's state.
+//! Returns this rank's shard of the residuals' mean. Collective over the ranks that share the part
+//! `where`. The mean is the residual of a job of one node, whose parts are the shards.
+template <communicator C>
+[[nodiscard]] std::vector<float> residual_mean(caller who, typename C::context_type const& ctx,
+                                               C& comm, geometry where,
+                                               checkpoint_section const& residual,
+                                               std::size_t round_bytes) {
+  where.part = {};
+  auto const job = with_part({}, where);
+  reshard_plan const plan(job, {job.owned, job.owned});
+  run_traffic traffic{std::vector<int>(job.owned.size()), residual.element, &residual};
+  std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
+  plan.for_each_run_from(route::summed, comm.rank(),
+                         [&](auto const& run) { traffic.out.push_back(run); });
+  plan.for_each_run_to(route::summed, comm.rank(),
+                       [&](auto const& run) { traffic.in.push_back(run); });
+  std::vector<float> mean(static_cast<std::size_t>(length_of(where.owned(comm.rank()))));
+  run_exchange(who, ctx, comm, traffic, round_bytes).run([&](auto const& piece, auto bytes) {
+    add_residual<float>(bytes, residual.element, plan.residual_scale(), piece.source == 0,
+                        reinterpret_cast<std::byte*>(mean.data() + piece.to));
+  });
+  return mean;
+}
+
+//! Keeps the shards of the mean and the masks on the host, and refers to the rest of the state.
 class mean_state {
  public:
-  //! Collective over the ranks that share the part `where`. Changes nothing of the state.
+  //! Collective, as residual_mean() is. The residual is the state's first section.
   template <communicator C>
-  mean_state(caller who, typename C::context_type const& ctx, C& comm, geometry where,
-             state_view state, std::size_t round_bytes = exchange_round_bytes)
-      : state_(std::move(state)) {
-    where.part = {};
+  mean_state(caller who, typename C::context_type const& ctx, C& comm, geometry const& where,
+             state_view const& state, std::size_t round_bytes = exchange_round_bytes)
+      : mean_state(who, where, state,
+                   residual_mean(who, ctx, comm, where, state.sections[0], round_bytes)) {}
+  mean_state(caller who, geometry const& where, state_view state, std::vector<float> mean)
+      : state_(std::move(state)), mean_(std::move(mean)) {
     for (auto& section : state_.sections) {
       if (section.kind == spread::summed) {
-        average(who, ctx, comm, where, section, round_bytes);
         section = {mean_section, spread::sharded, std::span(mean_)};
       } else if (section.kind == spread::masks) {
-        copy_own_masks(who, where, comm.rank(), section);
+        copy_own_masks(who, where, static_cast<int>(state_.header.rank), section);
         section = {masks_section, spread::masks, std::span(masks_)};
       }
     }
@@ -50,24 +75,6 @@ class mean_state {
  private:
   static std::size_t at(std::int64_t i) noexcept { return static_cast<std::size_t>(i); }
 
-  //! The mean is the residual of a job of one node, whose parts are the shards.
-  template <class C>
-  void average(caller who, typename C::context_type const& ctx, C& comm, geometry const& where,
-               checkpoint_section const& residual, std::size_t round_bytes) {
-    auto const job = with_part({}, where);
-    reshard_plan const plan(job, {job.owned, job.owned});
-    run_traffic traffic{std::vector<int>(at(comm.size())), residual.element, &residual};
-    std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
-    plan.for_each_run_from(route::summed, comm.rank(),
-                           [&](auto const& run) { traffic.out.push_back(run); });
-    plan.for_each_run_to(route::summed, comm.rank(),
-                         [&](auto const& run) { traffic.in.push_back(run); });
-    mean_.resize(at(length_of(where.owned(comm.rank()))));
-    run_exchange(who, ctx, comm, traffic, round_bytes).run([&](auto const& piece, auto bytes) {
-      add_residual<float>(bytes, residual.element, plan.residual_scale(), piece.source == 0,
-                          reinterpret_cast<std::byte*>(&mean_[at(piece.to)]));
-    });
-  }
   void copy_own_masks(caller who, geometry const& where, int rank, checkpoint_section const& all) {
     auto const block = at(where.words_per_rank()) * sizeof(mask_word);
     auto const words = at(mask_words(length_of(where.owned(rank))));

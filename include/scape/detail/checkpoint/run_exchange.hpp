@@ -16,9 +16,10 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
-#include <scape/detail/checkpoint/memory_source.hpp>
+#include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/comm/gather_values.hpp>
 #include <scape/detail/comm/sealed.hpp>
+#include <scape/detail/geometry/reshard_plan.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {
@@ -26,7 +27,21 @@ namespace scape::detail {
 //! The most that a rank sends in one round, and the most that it receives.
 inline constexpr std::size_t exchange_round_bytes = std::size_t{8} << 20;
 
-//! What one rank does. Targets are ranks of the communicator.
+//! Calls take(piece, bytes on the host) for consecutive pieces of a run of `from`.
+template <class Take>
+void copy_run(caller who, checkpoint_section const& from, reshard_run run, Take const& take) {
+  auto const bytes = from.bytes.subspan(static_cast<std::size_t>(run.from) * from.element,
+                                        static_cast<std::size_t>(run.length) * from.element);
+  if (from.copy == runtime<host_context>::copy) return take(run, std::as_bytes(bytes));
+  for_each_piece(who, from.copy, std::as_bytes(bytes), [&](std::span<std::byte const> piece) {
+    run.length = static_cast<std::int64_t>(piece.size() / from.element);
+    take(run, piece);
+    run.from += run.length;
+    run.to += run.length;
+  });
+}
+
+//! What one rank sends and receives. Targets are ranks of the communicator.
 struct run_traffic {
   std::vector<int> holders;                 //!< by source, the rank that has it; no rank has two
   std::size_t element = 1;                  //!< bytes, alike on all ranks
@@ -107,7 +122,7 @@ class run_exchange {
  private:
   using backend = runtime<context_type>;
   static constexpr bool on_host = std::same_as<context_type, host_context>;
-  //! Of what travels.
+  //! Bounds on the runs that travel between ranks.
   struct extent {
     std::int64_t end = 0;    // of the positions
     std::int64_t peers = 1;  // that one rank sends to, or receives from

@@ -118,7 +118,7 @@ struct set_reader {
         file.describe();
         if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())
           fail_checkpoint(who, "the file goes on after its end");
-        auto const step = is_format2(set) ? state.steps() : state.calls();
+        auto const step = is_format2(set) ? state.header().step : state.calls();
         if (step != set.step) fail_checkpoint(who, "its parts do not fit");
       });
     }

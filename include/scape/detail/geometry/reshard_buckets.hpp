@@ -7,6 +7,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <vector>
 
 #include <scape/detail/geometry/buckets.hpp>
 #include <scape/detail/geometry/reshard_plan.hpp>
@@ -21,6 +22,16 @@ template <class = void>
     result.push_back({run.begin, run.end, at});
     at += run.size();
   }
+  return result;
+}
+
+//! The geometry of a vector with these shards, as if that vector were the whole model.
+template <class = void>
+[[nodiscard]] geometry geometry_of_shards(int ranks, std::vector<std::int64_t> const& boundaries) {
+  geometry result{{}, ranks, {}, boundaries};
+  auto const shards = static_cast<std::size_t>(ranks);
+  for (auto end = shards; end < boundaries.size(); end += shards)
+    result.runs.push_back({boundaries[end - shards], boundaries[end]});
   return result;
 }
 

@@ -96,7 +96,15 @@ class reshard_plan {
   [[nodiscard]] int heir_of(int old_node) const noexcept {
     return heirs_.empty() ? old_node % to_.nodes() : heirs_[static_cast<std::size_t>(old_node)];
   }
-  //! `unit` converts between two values of beta1.
+  //! Whether no later old rank adds to the sums that `source` adds to.
+  [[nodiscard]] bool is_last_term(int source) const noexcept {
+    auto const heir = heir_of(from_.node_of(source)), count = from_.ranks_per_node();
+    for (auto rank = source + count; rank < from_.ranks(); rank += count) {
+      if (heir_of(from_.node_of(rank)) == heir && !is_lost(rank)) return false;
+    }
+    return true;
+  }
+  //! The factor of each term of a residual. `unit` converts between two values of beta1.
   [[nodiscard]] float residual_scale(float unit = 1) const noexcept {
     return unit * static_cast<float>(to_.nodes()) / static_cast<float>(from_.nodes());
   }

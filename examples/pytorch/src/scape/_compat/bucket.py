@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from .. import _core
 from .._engine import engine, parameter_set
 from .._engine.parameter_set import Held, ParameterSet
 from .._model.groups import Settings
@@ -23,6 +24,11 @@ class Engine(engine.Engine):
         """`last` may come in any order here, so the buckets are sent by the step's check()."""
         if gradient is not None:
             self.add_gradients({i: gradient})
+
+    def read_all(self, states: list[torch.Tensor]) -> engine.Validated:
+        """Like read_own, for the states of any number of ranks, which are resharded."""
+        loaded = _core.read_all(self.core, self.stream(), states)
+        return loaded.calls, loaded.restore
 
 
 class Bucket(ParameterSet):

@@ -10,19 +10,36 @@ from typing import Any
 import numpy as np
 import torch
 
-from .._engine.resharding import Hash, write_header
-from .._state.record import _COMMON, MASKS, RESIDUAL, SHARDED, Header, Record, joined, write_record
-from .state_layout import Layout, current
+from .. import _core
+from .._state.record import COMMON, Record
+from .state_layout import Layout
+
+Header = dict[str, Any]
+
+RESIDUAL, MASKS = "residual", "masks"
+SHARDED: dict[str, Any] = {
+    "first moment": np.float32,
+    "age": np.uint16,
+    "second moment": np.float32,
+    "rest of weights": np.float32,
+    **dict.fromkeys(("changes in flight", "weights in flight", "sums in flight"), np.uint32),
+}
+
+
+def widened(residual: np.ndarray) -> np.ndarray:
+    """The residual as float32. numpy has no bfloat16, so uint16 stands for it."""
+    if residual.dtype == np.uint16:
+        return (residual.astype(np.uint32) << 16).view(np.float32)
+    return residual
 
 
 def parse_state(state: torch.Tensor) -> Header:
     """The header for EngineState. Its "sections" are each one's offset and size in bytes."""
     record = Record(state)
-    if record.has_mean:
+    record.core.verify()
+    if record.core.has_mean():
         raise ValueError("the state has the residuals' mean, which only load_state_dict() reads")
-    header = {**record.common, **asdict(record.layout), "rank": record.rank}
-    del header["starts"]
-    return {**header, "sections": dict(sorted(record._sections.items()))}
+    return {**record.header, "sections": dict(sorted(record.header["sections"].items()))}
 
 
 class EngineState:
@@ -37,7 +54,7 @@ class EngineState:
     def __init__(self, state: torch.Tensor, header: Header, starts: list[int]) -> None:
         names, lengths, boundaries = (list(header[k]) for k in ("names", "lengths", "boundaries"))
         self.layout = layout = Layout(names, starts, lengths, boundaries, header["ranks"])
-        self.bytes, self.common = state, {field: header[field] for field in _COMMON}
+        self.bytes, self.common = state, {field: header[field] for field in COMMON}
         self._rank: int = header["rank"]
         data, n, masks = state.numpy(), sum(lengths), _mask_names(header)
         self._sections = {k: data[at : at + size] for k, (at, size) in header["sections"].items()}
@@ -66,12 +83,12 @@ class EngineState:
         return values
 
     def checksum(self) -> int:
-        """Of the layout and the masks, which engines that sync with each other share."""
+        """A CRC of the layout and the masks, which engines that sync with each other share."""
         return zlib.crc32(self._sections[MASKS], zlib.crc32(repr(self.layout).encode()))
 
 
 def zeros(name: str, length: int) -> np.ndarray:
-    """For an array that compose() takes."""
+    """An array of the type that compose() takes."""
     return np.zeros(length, np.float32 if name == RESIDUAL else SHARDED.get(name, np.uint8))
 
 
@@ -81,24 +98,15 @@ def compose(
     """The inverse of EngineState. Empties `arrays`, to free them."""
     masks = [_packed(arrays.pop(name), layout) for name in _mask_names(common)]
     arrays[MASKS] = np.concatenate(masks)
-    sections = {name: (arrays[name].nbytes, [arrays.pop(name)]) for name in sorted(arrays)}
-    _, *body, _ = write_record(common, current(layout), rank, sections)
-
-    # write_record() always writes format 7. 0.4 did so only where format 6 does not suffice.
-    halves = 0 < sections.get(RESIDUAL, (0,))[0] == 2 * layout.boundaries[-1]
-    version = 7 if halves or len(layout.boundaries) > layout.ranks + 1 else 6
-    header = write_header({**common, **asdict(layout), "rank": rank, "version": version})
-    pieces, checksum = [np.frombuffer(header, np.uint8), *body], Hash()
-    for piece in pieces:
-        checksum.add(piece)
-    return joined([*pieces, np.array([checksum.value()], np.uint64).view(np.uint8)])
+    sections = {name: np.ascontiguousarray(arrays.pop(name)).view(np.uint8) for name in [*arrays]}
+    header = {**common, **asdict(layout), "rank": rank}
+    return torch.from_numpy(_core.write_record(header, sections))
 
 
 def _mask_names(header: Header) -> list[str]:
     return [f"mask {slot}" for slot in range(max(header["lag"], 1))]
 
 
-# Unlike the masks of record.py, these may have pieces that begin within a byte.
 def _unpacked(packed: np.ndarray, layout: Layout) -> np.ndarray:
     mask = np.empty(sum(layout.lengths), np.uint8)
     for rank, block in enumerate(np.split(packed, layout.ranks)):

@@ -26,10 +26,6 @@ class AdamWState(adamw.AdamWState):
 class SavedState(load.SavedState):
     __init__ = renamed(load.SavedState.__init__, replica="sync")
 
-    def read(self) -> None:  # type: ignore[override]
-        """Collective."""
-        super().read(self._sets[0].engine._options["beta1"])
-
 
 class Match(NamedTuple):
     bucket: int

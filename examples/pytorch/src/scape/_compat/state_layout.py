@@ -1,10 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""`scape.state_layout` of 0.4, whose Layout answers by tensor. Today's answers by array."""
+"""`scape.state_layout` of 0.4, whose Layout finds each tensor in a record's arrays."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import astuple, dataclass
 from functools import cached_property
+from itertools import accumulate
 from typing import NamedTuple
 
 from .._engine.parameter_set import ParameterSet
@@ -33,43 +35,38 @@ class Layout:
         return current(self).covers_alike(current(other))
 
     def pieces(self, rank: int) -> list[slice]:
-        return [slice(*piece) for piece in current(self).pieces(rank)]
+        begins, ends = self.boundaries[rank :: self.ranks], self.boundaries[rank + 1 :: self.ranks]
+        return [*map(slice, begins, ends)]
 
     def owned_length(self, rank: int) -> int:
-        return current(self).owned_length(rank)
+        return sum(piece.stop - piece.start for piece in self.pieces(rank))
 
     def mask_bytes(self) -> int:
-        """Of one rank's block of a mask."""
-        return current(self).mask_bytes()
+        """The size of one rank's block of a mask."""
+        return (max(map(self.owned_length, range(self.ranks))) + 63) // 64 * 8
 
     def covered(self, i: int) -> list[Run]:
         """Tensor i in an array of all covered elements, such as the residual."""
-        return [run for run, _ in self._covered[i]]
+        start, length = self.starts[i], self.lengths[i]
+        return [Run(start, start + length, self._offsets[i])] if length else []
 
     def owned(self, i: int) -> dict[int, list[Run]]:
         """By rank, tensor i in an array of that rank's pieces, such as a moment."""
         runs: dict[int, list[Run]] = {}
-        for run, rank in sorted(self._owned[i]):
-            runs.setdefault(rank, []).append(run)
+        first, end = self._offsets[i : i + 2]
+        shift = self.starts[i] - first
+        while first < end:
+            piece = bisect_right(self.boundaries, first) - 1
+            (bucket, rank), last = divmod(piece, self.ranks), min(end, self.boundaries[piece + 1])
+            before = sum(each.stop - each.start for each in self.pieces(rank)[:bucket])
+            at = before + first - self.boundaries[piece]
+            runs.setdefault(rank, []).append(Run(first + shift, last + shift, at))
+            first = last
         return runs
 
     @cached_property
-    def _covered(self) -> list[list[tuple[Run, int]]]:
-        return self._by_tensor([current(self).covered()])
-
-    @cached_property
-    def _owned(self) -> list[list[tuple[Run, int]]]:
-        return self._by_tensor(current(self).owned())
-
-    def _by_tensor(self, arrays: list[geometry.Runs]) -> list[list[tuple[Run, int]]]:
-        """Each tensor's runs, with the index of their array."""
-        found: list[list[tuple[Run, int]]] = [[] for _ in self.lengths]
-        for index, runs in enumerate(arrays):
-            at = 0
-            for i, start, stop in runs:
-                found[i].append((Run(start, stop, at), index))
-                at += stop - start
-        return found
+    def _offsets(self) -> list[int]:
+        return [0, *accumulate(self.lengths)]
 
 
 def current(old: Layout) -> geometry.Layout:

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from .._core import (
     NodeGroup,
     Optimizer,
     ProcessGroup,
+    Record,
     Tensor,
     device_problem,
     make_optimizer,
@@ -104,7 +105,7 @@ class Engine:
         return torch.cuda.current_stream(memory.device).cuda_stream if memory.is_cuda else 0
 
     def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
-        """For an engine with buckets. The gradients need not have the dtype of the weights."""
+        """Needs buckets. The gradients need not have the dtype of the weights."""
         by_dtype: dict[torch.dtype, dict[int, int]] = defaultdict(dict)
         for i, gradient in gradients.items():
             by_dtype[gradient.dtype][i] = gradient.data_ptr()
@@ -127,7 +128,7 @@ class Engine:
         return torch.cat([self.nonfinite, self.squared_norm])
 
     def is_intact(self) -> torch.Tensor:
-        """On the device: false after a broken seal, which leaves the outcome undefined."""
+        """A device flag that is false after a broken seal, which leaves the outcome undefined."""
         return self._comm.at(self.core.intact(self.stream()), 1).view(torch.bool)
 
     def set_max_norm(self, max_norm: float) -> None:
@@ -158,22 +159,22 @@ class Engine:
             torch.cuda.current_stream().synchronize()
         self._residual[elements] = 0
 
+    def can_adopt(self, boundaries: Sequence[int]) -> bool:
+        """Whether these cut a vector of this length into as many pieces as the engine has."""
+        return len(boundaries) == len(self.boundaries) and boundaries[-1] == self._length
+
     def read_own(self, state: torch.Tensor) -> Validated:
         """Validates this rank's state and changes nothing. Top-k is per shard, so an exact resume
         has to adopt the saved shards."""
-        boundaries = self.core.other_boundaries(state)
-        if not boundaries:
+        saved = Record(lambda begin, end: state[begin:end], len(state)).header()
+        boundaries = saved["boundaries"]
+        if boundaries == self.boundaries or not self.can_adopt(boundaries):
             loaded = self.core.read(state, self.stream())
             return loaded.calls, loaded.restore
         # Validate on the host, because a GPU may have no room for two optimizers.
         host = Communicator(self._comm.group, torch.device("cpu"))
         step = self._make(host, boundaries, residual=0).read(state, 0).calls
         return step, partial(self._adopt, boundaries, state)
-
-    def read_pieces(self, pieces: Iterable[object]) -> Validated:
-        """Like read_own, for a state with this engine's shards that comes as arrays of bytes."""
-        loaded = self.core.read_pieces(pieces, self.stream())
-        return loaded.calls, loaded.restore
 
     def memory(self) -> dict[str, int]:
         comm, residual = self._comm, self._residual_bytes

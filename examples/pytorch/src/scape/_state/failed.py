@@ -1,98 +1,50 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Loads the parts that the survivors of a failed step have saved, each on its own.
-
-The engines do the resharding, with the code that a regrouping uses. So they alone know how a lost
-shard restarts, and they need the tensors as they were saved.
-"""
+"""Loads the parts that the survivors of a failed step have saved, each on its own."""
 
 from __future__ import annotations
 
 import warnings
-from typing import Any
-
-import torch
 
 from .._comm.collectives import objects_of
-from .._engine.resharding import read_header
+from .._core import MOST_STEPS_APART
 from .._model.parameters import Parameter
 from .._step.replica import Replica
-from .format import Parts, read_notes, record_key
-from .geometry import layout_of
+from .format import Parts
 from .load import SavedState
 from .local import OverwriteWarning
-from .names import match_sets
-from .record import BLOCK_BYTES
+from .record import Record
 from .replica_keys import replicas_in, this_replica
-from .stored import Entry, Stored, in_memory
-
-_MOST_STEPS_APART = 2  # with a delay; else one
-_ADVICE = (
-    "load it with the ranks_per_node, overlap_backward, buckets, order and memory formats that it "
-    "was saved with. The state of that optimizer converts to others"
-)
-
-
-def _header(entry: Entry) -> dict[str, Any]:
-    data = entry if isinstance(entry, Stored) else in_memory(entry).numpy()
-    firsts = range(0, len(data), BLOCK_BYTES)
-    return dict(read_header(data[first : first + BLOCK_BYTES] for first in firsts))
-
-
-def _calls(header: dict[str, Any]) -> int:
-    return int(header["steps"] + header["skipped"])
 
 
 class FailedState(SavedState):
-    """For parts of which at least one is of a failed step. Every rank needs all that exist."""
+    """A state of which at least one part is of a failed step. Every rank needs all that exist."""
 
     def __init__(self, parts: Parts, replica: Replica) -> None:
-        self._parts, self._replica, self._sets = parts, replica, replica.parameter_sets
-        self._ranks = int(parts["ranks"])
-        self._keys = self._find_keys()
-        self._headers = {key: _header(parts[key]) for key in parts if f"{key}-checksums" in parts}
-        # Of all engines of all parts of the model, since they are to go on in step.
-        self._furthest = max(self._headers.values(), key=lambda h: (_calls(h), h["steps"]))
-        self.step = _calls(self._furthest)
-        for key, header in self._headers.items():
-            if _calls(header) < self.step - _MOST_STEPS_APART:
+        # The engines of all parts of the model count, since they are to go on in step.
+        records = (key for key in parts if f"{key}-checksums" in parts)
+        headers = {key: Record(parts[key], key=key).header for key in records}
+        self._calls = {key: header["steps"] + header["skipped"] for key, header in headers.items()}
+        furthest, steps = max((self._calls[key], headers[key]["steps"]) for key in headers)
+        for key, calls in self._calls.items():
+            if calls < furthest - MOST_STEPS_APART:
                 raise ValueError(
-                    f"the entry '{key}' is of step {_calls(header)} and others are of step "
-                    f"{self.step}, so they were not saved after the same failure"
+                    f"the entry '{key}' is of step {calls} and others are of step {furthest}, so "
+                    "they were not saved after the same failure"
                 )
-
-        ahead = max(self._keys.values(), key=lambda key: _calls(self._headers[key]))
-        notes = read_notes(parts[f"{ahead}-notes"])
-        self._notes = {k: v for k, v in notes.items() if k not in ("in_flight", "outcomes")}
-        self._ranks_per_node = int(notes["ranks_per_node"])
+        self._reached = steps, furthest - steps
+        super().__init__(parts, replica)
+        self._notes = {k: v for k, v in self._notes.items() if k not in ("in_flight", "outcomes")}
         self.groups = None
-        same = self._ranks == replica.replicas.size
-        self._read_local(parts, self._keys.get(replica.replicas.rank, "") if same else ahead, same)
-        self._check_notes()
-        saved = [self._headers[record_key(ahead, b)] for b in range(len(self._sets))]
-        self._matches = match_sets([header["names"] for header in saved], self._sets)
-        if self._ranks_per_node != replica.ranks_per_node:
-            raise ValueError(
-                f"the state is of a failed step with ranks_per_node={self._ranks_per_node}; "
-                f"{_ADVICE}"
-            )
-        self._sources = [*map(self._sources_of, range(len(self._sets)))]
-        self._read = []
 
-    def read(self, beta1: float) -> None:
+    def read(self) -> None:
         """Collective."""
-        given = sorted((rank, _calls(self._headers[key])) for rank, key in self._keys.items())
+        given = sorted((rank, self._calls[key]) for rank, key in self._keys.items())
         if any(other != given for other in objects_of(self._replica.replicas.group, given)):
             raise ValueError(
                 "the ranks were given different parts of a failed step's state; give each one the "
                 "list of all survivors' states"
             )
-        counts = self._furthest["steps"], self._furthest["skipped"]
-        for parameter_set, keys in zip(self._sets, self._sources):
-            engine = parameter_set.engine
-            records: list[torch.Tensor | None]
-            records = [None if key is None else in_memory(self._parts[key]) for key in keys]
-            loaded = engine.core.read_all(records, engine.stream(), *counts)
-            self._read.append((loaded.calls, loaded.restore))
+        super().read()
 
     def restore(self) -> OverwriteWarning | None:
         """Collective. The survivors' weights may differ by a step, so all take rank 0's."""
@@ -124,22 +76,5 @@ class FailedState(SavedState):
             )
         return keys
 
-    def _sources_of(self, b: int) -> list[str | None]:
-        """The keys of the records for a set's engine, one per saved node."""
-        saved_set, layout = self._matches[b].parameter_set, layout_of(self._sets[b])
-        position = self._replica.replicas.rank % self._ranks_per_node
-        keys: list[str | None] = []
-        for rank in range(position, self._ranks, self._ranks_per_node):
-            if rank not in self._keys:
-                keys.append(None)
-                continue
-            keys.append(key := record_key(self._keys[rank], saved_set))
-            starts = read_notes(self._parts[f"{self._keys[rank]}-notes"])["buckets"][saved_set]
-            found = self._headers[key]["names"], self._headers[key]["lengths"], starts["starts"]
-            if found != (layout.names, layout.lengths, layout.starts):
-                raise ValueError(
-                    f"the state is of a failed step, with another layout of the tensors; {_ADVICE}"
-                )
-        if not any(keys):
-            raise ValueError(f"the state has no part of any node's rank {position}")
-        return keys
+    def _reference_rank(self) -> int:
+        return max(self._keys, key=lambda rank: self._calls[self._keys[rank]])

@@ -40,7 +40,7 @@ from .in_flight import delay_notes
 from .local import LocalState, expect_packable, pack
 from .record import Record, checksums_of
 from .replica_keys import replicas_in, this_replica
-from .reshard import mean_shard
+from .reshard import in_rounds
 from .stored import Entry, in_memory
 
 KEY = "scape"
@@ -149,7 +149,7 @@ def pad_records(parts: Parts) -> None:
     if has_failed(parts):  # no step is in flight, and the trainer's next collective will raise
         return
     for key in [key for key in parts if f"{key}-checksums" in parts]:
-        if room := Record(parts[key]).room_for_flight():
+        if room := Record(parts[key]).core.room_for_flight():
             _put_record(parts, key, torch.cat([parts[key], parts[key].new_zeros(room)]))
 
 
@@ -163,10 +163,10 @@ def _own_records(replica: Replica, means: list[np.ndarray] | None) -> list[torch
     saved = [each.engine.core.save(each.engine.stream()) for each in sets]
     if means is None or sets[0].comm.size == 1 or replica.interrupted:
         return saved
-    records = [*map(Record, saved)]  # all are saved by now, so no mask is in flight
+    records = [Record(each).core for each in saved]  # all are saved by now, so no mask is in flight
     if not means:
-        means += [mean_shard(record, each.comm) for record, each in zip(records, sets)]
-    return [record.with_mean(mean) for record, mean in zip(records, means)]
+        means += [record.mean_shard(*in_rounds(each.comm)) for record, each in zip(records, sets)]
+    return [torch.from_numpy(record.with_mean(mean)) for record, mean in zip(records, means)]
 
 
 def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
@@ -186,7 +186,7 @@ def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
 
 
 def find_parts(state: dict[Any, Any]) -> Parts | None:
-    """In the "state" of a state_dict of any release."""
+    """Finds scape's entries in the "state" of a state_dict of any release."""
     if "ranks" in state:
         return state
     entries = (entry.get(KEY) for entry in state.values() if isinstance(entry, dict))

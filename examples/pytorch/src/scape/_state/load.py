@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import zlib
-from collections import deque
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -26,7 +25,7 @@ from .names import ADVICE, match_sets
 from .record import Record
 from .replica_keys import all_replicas, replicas_in, this_replica
 from .reshard import Resharding, Summary
-from .stored import in_memory
+from .stored import Stored, in_memory
 
 
 class SavedState:
@@ -38,6 +37,8 @@ class SavedState:
         groups: the options of the groups as this rank saved them, if the state has them.
     """
 
+    _reached: tuple[int, int] | None = None  # after a failed step: the steps and skipped steps
+
     def __init__(self, parts: Parts, replica: Replica) -> None:
         for key in filter(lambda key: torch.is_tensor(parts[key]), parts):
             expect_present(parts[key], f"the state's entry '{key}'", ValueError)
@@ -45,12 +46,12 @@ class SavedState:
         self._ranks = int(parts["ranks"])
         self._same = self._ranks == replica.replicas.size
         self._keys = self._find_keys()
-        self._index = replica.replicas.rank % self._ranks
+        self._index = self._reference_rank()
         own, sets = self._keys[self._index], range(len(self._sets))
 
         self._notes = read_notes(parts.get(f"{own}-notes"))
         self._ranks_per_node = int(self._notes.get("ranks_per_node", 1))
-        self._read_local(parts, own, self._same)
+        self._read_local(self._keys.get(replica.replicas.rank, "") if self._same else own)
         self._check_notes()
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
         for key in (record_key(own, b) for b in sets if self._same):  # an engine may take it whole
@@ -58,37 +59,33 @@ class SavedState:
         self._records: dict[tuple[int, int], Record] = {}  # by saved rank and saved set
         saved = [self._open(self._index, b) for b in sets]
         self._matches = match_sets([record.layout.names for record in saved], self._sets)
-        self.step: int = saved[0].common["steps"] + saved[0].common["skipped"]
+        self.step: int = sum(self._reached) if self._reached else saved[0].calls
         self._fitting = [*map(self._fits, sets)]
-        self._summaries = [{r: Summary.of(self._record(b, r)) for r in self._share()} for b in sets]
+        self._summaries = [*map(self._summarize, sets)]
         self._read: list[Validated] = []
 
-    def read(self, beta1: float) -> None:
-        """Collective. May raise on some ranks only, after the last collective. `beta1` is that of
-        the engines."""
+    def read(self) -> None:
+        """Collective. May raise on some ranks only, after the last collective."""
         replicas = self._replica.replicas
         run = zlib.crc32(repr((self._ranks, self._ranks_per_node, self._matches)).encode())
         every = objects_of(replicas.group, (run, len(self._keys), self._fitting))
         if any(other != run for other, _, _ in every):
             raise ValueError("the ranks were given the states of different runs")
-        exchange = any(held < self._ranks for _, held, _ in every)
-        converted = {}
+        exchange = not self._reached and any(held < self._ranks for _, held, _ in every)
+        reshardings = {}
         for b, (each, match) in enumerate(zip(self._sets, self._matches)):
             if not all(fitting[b] for _, _, fitting in every):
-                sources = self._summaries[b], partial(self._record, b), replicas, exchange
-                converted[b] = Resharding(each, match.indices, *sources).pieces(beta1)
-        try:
-            for b, each in enumerate(self._sets):
-                if b in converted:
-                    self._read.append(each.engine.read_pieces(converted[b]))
-                else:
-                    self._read.append(each.engine.read_own(self._own_bytes(b)))
-        finally:
-            for pieces in converted.values() if exchange else ():  # the others need this rank's
-                deque(pieces, maxlen=0)
+                sources = self._summaries[b], partial(self._record, b), replicas
+                reshardings[b] = Resharding(each, match.indices, *sources)
+        converted = {
+            b: resharding.read(self._sets[b].engine, self._index, exchange, self._reached)
+            for b, resharding in reshardings.items()
+        }
+        for b, each in enumerate(self._sets):
+            self._read.append(converted.get(b) or each.engine.read_own(self._own_bytes(b)))
         for b, summaries in enumerate(self._summaries):
             for rank in summaries:
-                self._record(b, rank).verify()
+                self._record(b, rank).core.verify()
 
     def restore(self) -> OverwriteWarning | None:
         """Collective."""
@@ -109,8 +106,8 @@ class SavedState:
         return self._restore_local()
 
     def _find_keys(self) -> dict[int, str]:
-        """Of the parts that this rank can use, by their rank among the replicas that saved them:
-        all of them, or its own."""
+        """The keys of the parts that this rank can use, by their rank among the replicas that saved
+        them: all of them, or its own."""
         replica = this_replica(self._replica)
         if len(every := all_replicas(self._parts, replica.part)) == self._ranks:
             return dict(enumerate(every))
@@ -137,6 +134,19 @@ class SavedState:
             )
         return dict(enumerate(saved))  # perhaps of a group of other ranks
 
+    def _reference_rank(self) -> int:
+        """The saved rank whose notes and names this rank goes by."""
+        return int(self._replica.replicas.rank) % self._ranks
+
+    def _summarize(self, b: int) -> dict[int, Summary]:
+        failed, per_node = self._reached is not None, self._ranks_per_node
+        present = sorted(self._keys) if failed else range(self._ranks)
+        first = {rank % per_node: rank for rank in reversed(present)}  # by position in a node
+        if missing := set(range(per_node)) - first.keys():
+            raise ValueError(f"the state has no part of any node's rank {min(missing)}")
+        ranks = (rank for rank in self._share() if rank in present)
+        return {r: Summary.of(self._record(b, r), r in first.values(), failed) for r in ranks}
+
     def _share(self) -> list[int]:
         """The saved ranks whose records this rank vouches for. Each has one such reader, which also
         takes its residual, unless the nodes have another size."""
@@ -154,7 +164,9 @@ class SavedState:
         if (rank, saved_set) not in self._records:
             key = record_key(self._keys[rank], saved_set)
             record = Record(self._parts[key], self._parts.get(f"{key}-checksums"), key)
-            found = record.rank, record.layout.ranks * self._ranks_per_node
+            if not isinstance(self._parts[key], Stored):  # read() verifies those in files
+                record.core.verify()
+            found = record.header["rank"], record.layout.ranks * self._ranks_per_node
             if found != (rank // self._ranks_per_node, self._ranks):
                 raise ValueError(
                     f"part {rank} of the state's {self._ranks} was saved by another rank, or with "
@@ -164,7 +176,7 @@ class SavedState:
         return self._records[rank, saved_set]
 
     def _record(self, b: int, rank: int) -> Record:
-        """Of a saved rank, with the parameters of set `b` and with its whole layout."""
+        """A saved rank's record of the parameters of set `b`, with its whole layout."""
         saved_set, indices = self._matches[b]
         record = self._open(rank, saved_set)
         if not record.layout.starts:
@@ -182,13 +194,12 @@ class SavedState:
         saved, layout = self._record(b, self._index), layout_of(self._sets[b])
         if not self._same or self._ranks_per_node != self._replica.ranks_per_node:
             return False
-        if saved.has_mean or not saved.layout.covers_alike(layout):
+        if self._reached or saved.core.has_mean() or not saved.layout.covers_alike(layout):
             return False
-        if saved.layout.boundaries == layout.boundaries:
-            return True
-        return bool(self._sets[b].engine.core.other_boundaries(self._own_bytes(b)))  # to adopt
+        return self._sets[b].engine.can_adopt(saved.layout.boundaries)
 
-    def _read_local(self, parts: Parts, own: str, same: bool) -> None:
+    def _read_local(self, own: str) -> None:
+        parts, same = self._parts, self._same
         self._local: LocalState | None = None
         self._local_is_lost = not same and any(key.endswith("-local") for key in parts)
         if (packed := parts.get(f"{own}-local")) is None:
@@ -229,7 +240,7 @@ class SavedState:
         return warning
 
     def _check_restarted(self, parameters: list[Parameter]) -> None:
-        """Collective. Of the rank-local parameters that the state does not have."""
+        """Collective. Audits the rank-local parameters that the state does not have."""
         self._replica.audit.check_rank_local(parameters)
 
     def _check_notes(self) -> None:

@@ -1,0 +1,132 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Turns Python's match of a state's tensors with the parameters into the loader's tensor_map.
+//! The model is the whole parameters end to end, each in the order of its memory.
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <iterator>
+#include <map>
+#include <utility>
+#include <vector>
+
+#include <scape/detail/embedding.hpp>
+
+namespace scape::pytorch {
+
+//! The vector of the engines that sync with each other.
+struct placed_vector {
+  std::vector<std::int64_t> begins;   //!< in the model, of what the vector has of each tensor
+  std::vector<std::int64_t> lengths;  //!< of the same
+  std::vector<std::int64_t> boundaries;
+  int ranks = 1;
+
+  [[nodiscard]] detail::holding whole() const { return holding_of({{0, boundaries.back()}}); }
+  [[nodiscard]] detail::holding shard(int rank) const {
+    return holding_of(detail::geometry_of_shards(ranks, boundaries).owned(rank));
+  }
+  //! The array that has these ranges of the vector. No run spans two tensors.
+  [[nodiscard]] detail::holding holding_of(detail::run_list const& ranges) const {
+    detail::holding result;
+    index_range tensor{0, 0};
+    for (std::size_t t = 0; t < lengths.size(); ++t) {
+      tensor = {tensor.end, tensor.end + lengths[t]};
+      detail::for_each_overlap({&tensor, 1}, ranges, [&](auto first, auto at, auto count) {
+        result.push_back({begins.at(t) + first, begins.at(t) + first + count, at});
+      });
+    }
+    std::ranges::sort(result, {}, &detail::held_run::begin);
+    return result;
+  }
+};
+
+//! A parameter whose memory format has changed.
+struct transposed_tensor {
+  std::int64_t begin = 0, end = 0;  //!< in the model
+  //! The size and the new stride of each dimension, from the innermost of the old format on.
+  std::vector<std::pair<std::int64_t, std::int64_t>> dimensions;
+
+  //! The index in the model of the element that was at `offset` in the tensor's memory.
+  [[nodiscard]] std::int64_t new_index(std::int64_t offset) const noexcept {
+    auto index = begin;
+    for (auto const& [size, stride] : dimensions) {
+      index += offset % size * stride;
+      offset /= size;
+    }
+    return index;
+  }
+};
+
+//! An array of the new optimizer. What it has of a transposed tensor is scattered over all of the
+//! old one, so the plan delivers that tensor whole, to offsets beyond the array's end.
+class target_array {
+ public:
+  //! `transposed` ascends in the model.
+  target_array(detail::holding const& held, std::vector<transposed_tensor> const& transposed) {
+    std::int64_t end = 0;
+    for (auto const& run : held) end += run.end - run.begin;
+    for (auto const& run : held) {
+      auto const t = std::ranges::upper_bound(transposed, run.begin, {}, &transposed_tensor::end);
+      if (t == transposed.end() || run.begin < t->begin) {
+        planned_.push_back(run);
+        continue;
+      }
+      if (planned_.empty() || planned_.back().begin != t->begin) {
+        planned_.push_back({t->begin, t->end, ++end});  // the gap keeps the plan's runs apart
+        beyond_[end].tensor = *t;
+        end += t->end - t->begin;
+      }
+      beyond_[planned_.back().at].held.push_back(run);
+    }
+  }
+
+  [[nodiscard]] detail::holding const& planned() const noexcept { return planned_; }
+  //! See tensor_map::scatter.
+  void scatter(detail::reshard_run const& run, detail::tensor_map::visitor const& visit) const {
+    auto const next = beyond_.upper_bound(run.to);
+    if (next == beyond_.begin()) return visit(run);
+    auto const& [at, whole] = *std::prev(next);
+    for (std::int64_t i = 0; i < run.length; ++i) {
+      auto const index = whole.tensor.new_index(run.to - at + i);
+      auto const own = std::ranges::upper_bound(whole.held, index, {}, &detail::held_run::end);
+      if (own != whole.held.end() && own->begin <= index)
+        visit({run.source, run.target, run.from + i, own->at + index - own->begin, 1});
+    }
+  }
+
+ private:
+  struct whole_tensor {
+    transposed_tensor tensor;
+    detail::holding held;  // what the array has of it
+  };
+  detail::holding planned_;
+  std::map<std::int64_t, whole_tensor> beyond_;  // by offset in the plan
+};
+
+//! The map for the engine of `rank` with the vector `own`. `old` has the vector of each position in
+//! an old node.
+[[nodiscard]] inline detail::tensor_map map_tensors(
+    std::vector<placed_vector> const& old, placed_vector const& own, int rank,
+    std::vector<transposed_tensor> const& transposed) {
+  detail::tensor_map map;
+  for (auto const& part : old) {
+    detail::expect(part.ranks == old[0].ranks, "load_state_dict", "the numbers of nodes differ");
+    map.from.parts.push_back(part.whole());
+  }
+  for (int node = 0; node < old.at(0).ranks; ++node) {
+    for (auto const& part : old) map.from.owned.push_back(part.shard(node));
+  }
+  target_array const whole(own.whole(), transposed), shard(own.shard(rank), transposed);
+  map.to.parts = {whole.planned()};
+  map.to.owned.resize(static_cast<std::size_t>(own.ranks));
+  map.to.owned[static_cast<std::size_t>(rank)] = shard.planned();
+  map.scatter = [whole, shard](detail::route how, auto const& run, auto const& visit) {
+    (how == detail::route::sharded ? shard : whole).scatter(run, visit);
+  };
+  return map;
+}
+
+}  // namespace scape::pytorch

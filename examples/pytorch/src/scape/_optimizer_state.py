@@ -160,7 +160,7 @@ class OptimizerWithState(OptimizerBase):
         expect_agreement(everyone, facts, error)
         if isinstance(saved, SavedState):
             try:
-                saved.read(self._options["beta1"])
+                saved.read()
             except Exception as e:
                 error = e
             expect_agreement(everyone, {}, error)

@@ -30,10 +30,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.control": ("_step.agreement", {"Control": "StepAgreement"}),
     "scape.declared": ("_model.plain_sharding", {"Declared": "PlainSharding"}),
     "scape.engine": ("_engine.engine", _from("bucket", "Engine")),
-    "scape.engine_state": (
-        "_state.record",
-        _from("engine_state", "EngineState", "compose", "zeros"),
-    ),
+    "scape.engine_state": ("_compat.engine_state", {}),
     "scape.feed": ("_step.gradient_queue", _from("feed", "Feed")),
     "scape.flat_gradient": ("_compat.flat_gradient", {}),
     "scape.gradient_watch": ("_step.gradient_watch", {}),
@@ -91,7 +88,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.sliced_node": ("_compat.sliced_node", {}),
     "scape.state": ("_state.format", _from("state", "SavedState", "bucket_key", "own_parts")),
     "scape.state_conversion": (
-        "_state.transfer",
+        "_state.reshard",
         {"Conversion": "_compat.state_conversion:Conversion"},
     ),
     "scape.state_layout": ("_state.geometry", _from("state_layout", "Layout", "Run", "layout_of")),

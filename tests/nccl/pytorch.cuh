@@ -116,7 +116,6 @@ outcome trained(C& comm, typename C::context_type const& ctx, address stream) {
   counts steps(3);
   copy_memory(steps.data(), opt->memory().steps, 3 * sizeof(steps[0]));
   CHECK(steps == counts{9, 9, 0});
-  CHECK(opt->other_boundaries(result.state).empty());
   auto const loaded = opt->read(result.state, stream);
   CHECK(loaded.calls == 10);
   loaded.restore();

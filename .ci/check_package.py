@@ -25,12 +25,7 @@ from typing import Literal, NamedTuple
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
     *("_version", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state", "_regroup"),
-    *("_optimizer_base", "_optimizer_state", "_optimizer_regroup", "optimizer", "amp"),
-    *("checkpoint", "_host", "integrations", "_compat", ""),
-)
-OPTIMIZER = (
-    *("scape._optimizer_base", "scape._optimizer_state", "scape._optimizer_regroup"),
-    "scape.optimizer",
+    *("_optimizer", "optimizer", "amp", "checkpoint", "_host", "integrations", "_compat", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -91,10 +86,10 @@ def import_fault(module: str, target: str) -> str | None:
     return None
 
 
-def private_attributes(trees: Collection[ast.AST]) -> set[str]:
+def private_attributes(tree: ast.AST) -> set[str]:
     """What the classes define, or set on `self`."""
     found = set()
-    for kind in (n for tree in trees for n in ast.walk(tree) if isinstance(n, ast.ClassDef)):
+    for kind in (n for n in ast.walk(tree) if isinstance(n, ast.ClassDef)):
         for member in kind.body:
             if isinstance(member, ast.FunctionDef):
                 found.add(member.name)
@@ -209,7 +204,7 @@ def faults(sources: Mapping[str, str], aliases: Collection[str]) -> Iterator[str
     }
     trees = {modules[path]: ast.parse(text) for path, text in sources.items()}
     known = {*trees, *aliases, "scape._core"}
-    private = private_attributes([trees[module] for module in OPTIMIZER])
+    private = private_attributes(trees["scape.optimizer"])
     graph: dict[str, set[str]] = {module: set() for module in trees}
     for path, module in modules.items():
         tree, layer = trees[module], layer_of(module)
@@ -279,7 +274,7 @@ PLANTED = (
 
 
 def check_self() -> None:
-    clean = {f"{name.replace('.', '/')}.py": "" for name in OPTIMIZER}
+    clean = {}
     clean["scape/optimizer.py"] = "class A:\n    def _build(self):\n        self._replica = 1"
     clean["scape/__init__.py"] = clean["scape/_step/a.py"] = clean["scape/integrations/b.py"] = ""
     clean["scape/_step/b.py"] = "from . import a"

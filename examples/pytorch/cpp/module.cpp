@@ -116,10 +116,15 @@ void bind_regrouping(nb::module_& m) {
   using claim = scape::detail::state_claim;
   nb::class_<claim>(m, "Claim")
       .def(nb::new_([](std::uint64_t run, std::int64_t generation, std::uint64_t job, int rank,
-                       int size, std::int64_t steps, std::int64_t skipped) {
-             return claim{{run, generation, job}, rank, size, {steps, skipped}};
+                       int size, std::int64_t steps, std::int64_t skipped, bool has_stepped,
+                       bool is_pending) {
+             return claim{{run, generation, job}, rank,        size,
+                          {steps, skipped},       has_stepped, is_pending};
            }),
-           "run"_a, "generation"_a, "job"_a, "rank"_a, "size"_a, "steps"_a, "skipped"_a);
+           "run"_a, "generation"_a, "job"_a, "rank"_a, "size"_a, "steps"_a, "skipped"_a,
+           "has_stepped"_a, "is_pending"_a);
+  m.attr("OF_ANOTHER_RUN") = scape::detail::state_choice::other_run;
+  m.attr("LOADED_AHEAD") = scape::detail::state_choice::loaded_ahead;
   m.def(
       "choose_states",
       [](std::vector<std::vector<claim>> const& members) {
@@ -201,12 +206,6 @@ NB_MODULE(_core, m) {
       .def("all_gather", &optimizer::all_gather, "stream"_a, without_gil)
       .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
-      .def(
-          "other_boundaries",
-          [](optimizer const& self, bytes const& state) {
-            return self.other_boundaries(view(state));
-          },
-          "state"_a)
       .def("memory",
            [](optimizer const& self) {
              auto const s = self.memory();
@@ -247,24 +246,6 @@ NB_MODULE(_core, m) {
             return unlocked([&] { return self.read(view(state), stream); });
           },
           "state"_a, "stream"_a, nb::keep_alive<0, 1>())
-      .def(
-          "read_pieces",
-          [](optimizer& self, nb::iterable const& pieces, address stream) {
-            piece_stream in(pieces);
-            return unlocked([&] { return self.read(in, stream); });
-          },
-          "pieces"_a, "stream"_a, nb::keep_alive<0, 1>())
-      .def(
-          "read_all",
-          [](optimizer& self, std::vector<std::optional<bytes>> const& states, address stream,
-             std::int64_t steps, std::int64_t skipped) {
-            std::vector<std::optional<std::string_view>> views;
-            views.reserve(states.size());
-            for (auto const& state : states)
-              views.push_back(state ? std::optional(view(*state)) : std::nullopt);
-            return unlocked([&] { return self.read_all(views, {steps, skipped}, stream); });
-          },
-          "states"_a, "stream"_a, "steps"_a, "skipped"_a, nb::keep_alive<0, 1>())
       .def_prop_ro("failed", &optimizer::failed)
       .def("interrupt", &optimizer::interrupt)
       .def(

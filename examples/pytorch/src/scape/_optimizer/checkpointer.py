@@ -163,7 +163,7 @@ class Checkpointer:
         expect_agreement(everyone, facts, error)
         if isinstance(saved, SavedState):
             try:
-                saved.read(options.beta1)
+                saved.read()
             except Exception as e:
                 error = e
             expect_agreement(everyone, {}, error)

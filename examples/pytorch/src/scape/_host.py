@@ -24,15 +24,16 @@ from ._comm.handlers import handler as handler
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
 from ._comm.standalone import connect as connect
-from ._comm.topology import check_request, ranks_of
+from ._comm.topology import check_request as check_request
 from ._comm.topology import checked_options as checked_options
 from ._comm.topology import group_of_one as group_of_one
 from ._comm.topology import inherited as inherited
+from ._comm.topology import ranks_of
 from ._model.rank_local import RankLocal as RankLocal
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
-from ._optimizer.regrouper import Regrouping as Regrouping
+from ._optimizer.regrouper import Regrouping
 from ._state import adamw, replica_keys
 from ._state import local as local_state
 from ._state import rank_files as rank_files
@@ -54,7 +55,6 @@ from ._state.replica_keys import replicas_in as replicas_in
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
 from ._step.sketch import Sketch
-from ._torch import internals
 from .optimizer import SparseOptimizer
 
 # The step
@@ -80,11 +80,6 @@ def steps_taken(optimizer: SparseOptimizer) -> int:
 def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
     """Collective. Keeps the state, and with it the count of steps."""
     optimizer._training.set_ramp_steps(steps)
-
-
-def leave_skipping_to_scaler(optimizer: SparseOptimizer) -> None:
-    """From now on a GradScaler that has found an overflow does not call `step`."""
-    internals.set_step_unscales(optimizer, False)
 
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:
@@ -217,15 +212,6 @@ class NormEstimate:
 # Process groups
 
 
-def check_ranks_per_node(value: object) -> None:
-    """Raises the ValueError that an optimizer would for this argument with any process group."""
-    check_request(value)
-
-
-def replica_count(optimizer: SparseOptimizer) -> int:
-    return int(optimizer._replica.replicas.size)
-
-
 def replica_ranks(optimizer: SparseOptimizer) -> tuple[int, ...]:
     """The ranks of its process group, as numbered in the default group."""
     return ranks_of(optimizer._replica.replicas.group)
@@ -322,7 +308,7 @@ def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
 
 def saved_residual_bytes(optimizer: SparseOptimizer) -> int:
     """The rough size of all replicas' residuals in a consolidated state."""
-    copies = 1 if optimizer._training.options.save_mean_residual else replica_count(optimizer)
+    copies = 1 if optimizer._training.options.save_mean_residual else len(replica_ranks(optimizer))
     return copies * optimizer.memory()["residual"]
 
 

@@ -23,7 +23,6 @@ from ._state.dcp import extend_default_planner
 from ._state.format import Part as Part  # was defined here
 from ._step.audit import listed
 from ._step.gradient_queue import CANNOT_DROP
-from ._step.joint import optimizers_of
 from ._step.life_cycle import Status
 from ._step.replica import Replica
 from ._step.second_optimizer import SecondOptimizer, named_parameters
@@ -47,8 +46,18 @@ def _refuse_step(replaced: torch.optim.Optimizer, *_: object) -> None:
         )
 
 
-def _shares_step(optimizer: SparseOptimizer) -> bool:
-    return optimizer._training.shares_step()
+def _followers_of(value: object, kind: type[Self]) -> list[Self]:
+    """The argument `also_steps` as a list. Raises TypeError or ValueError, on this rank only."""
+    given = [] if value is None else [*value] if isinstance(value, Iterable) else [value]
+    for i, other in enumerate(given):
+        if not isinstance(other, kind):
+            raise TypeError(
+                f"also_steps has a {type(other).__name__}, expected scape's optimizers; others "
+                "join with average_gradients()"
+            )
+        if other in given[:i] or other._training.shares_step():
+            raise ValueError("also_steps has an optimizer that already shares its step")
+    return given
 
 
 class SparseOptimizer(torch.optim.Optimizer):
@@ -190,7 +199,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         try:
             options = Options.of(locals(), self._rule, self._gradient_name)
             declared = PlainSharding(split, tied, model)
-            self._followers = optimizers_of(also_steps, SparseOptimizer, _shares_step)
+            self._followers = _followers_of(also_steps, SparseOptimizer)
             own = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)

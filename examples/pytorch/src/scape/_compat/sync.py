@@ -18,11 +18,11 @@ from .._model.groups import Settings
 from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter
-from .._step import joint, second_optimizer
+from .._step import second_optimizer
 from .._step.audit import Audit
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
-from ..optimizer import SparseOptimizer, _shares_step
+from ..optimizer import SparseOptimizer, _followers_of
 from .bucket import Bucket
 from .feed import Feed
 
@@ -88,11 +88,12 @@ class Request(NamedTuple):
 
 
 def optimizers_of(value: object, kind: type[SparseOptimizer]) -> list[SparseOptimizer]:
-    return joint.optimizers_of(value, kind, _shares_step)
+    return _followers_of(value, kind)
 
 
 def expect_joinable(leader: SparseOptimizer, parts: ModelParts) -> None:
-    leader._training.expect_joinable(parts)
+    for other in leader._training.followers:
+        leader._training.expect_joinable(other, parts)
 
 
 class SecondOptimizer(second_optimizer.SecondOptimizer):

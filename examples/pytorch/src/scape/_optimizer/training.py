@@ -13,10 +13,10 @@ from typing import Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 
-from .._comm import topology
 from .._comm.communicator import Communicator, PeerError, expect_backend
 from .._comm.consistency import expect_agreement
 from .._comm.private_groups import PrivateGroups, end_abandoned
+from .._comm.topology import check_request, node_size, ranks_of
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model.groups import Settings, settings_of, unsupported
 from .._model.inventory import ModelInventory
@@ -34,7 +34,6 @@ from .._step.compiled_graphs import CompiledGraphs
 from .._step.delay import TailGroups
 from .._step.gradient_queue import GradientQueue, Observer
 from .._step.group_tracker import GroupTracker
-from .._step.joint import Member, expect_joinable
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from .._step.step import Request
@@ -129,13 +128,34 @@ class Training:
             "broadcast_buffers": not self.rank_local.all_buffers,
         }
 
-    def expect_joinable(self, parts: ModelParts) -> None:
-        for other in self.followers:
-            expect_joinable(self._as_member(parts), other._as_member(other.replica.parts))
-
-    def _as_member(self, parts: ModelParts) -> Member:
-        start = first_delayed_step(self.options.for_engine())
-        return Member(parts, self.options.overlap_backward, self.optimizer.max_grad_norm, start)
+    def expect_joinable(self, other: Training, parts: ModelParts) -> None:
+        """Raises ValueError, on this rank only, unless `other` can share this one's steps."""
+        theirs, limit = other.replica.parts, other.optimizer.max_grad_norm
+        if other.options.overlap_backward != self.options.overlap_backward:
+            raise ValueError("overlap_backward must be the same for the optimizers of also_steps")
+        if len({first_delayed_step(each.options.for_engine()) for each in (self, other)}) > 1:
+            raise ValueError(
+                "delay, and the step at which it starts, must be the same for the optimizers of "
+                "also_steps"
+            )
+        if limit not in (None, self.optimizer.max_grad_norm):
+            raise ValueError(
+                f"an optimizer of also_steps has max_grad_norm={limit}; leave it out "
+                "there, since this one's applies to all"
+            )
+        if theirs.pipeline is not None and (
+            parts.pipeline is None or ranks_of(theirs.pipeline) != ranks_of(parts.pipeline)
+        ):
+            raise ValueError(
+                "an optimizer of also_steps has another pipeline_group; leave it out there, since "
+                "this one's applies to all"
+            )
+        if theirs.stage_size() != parts.stage_size():
+            raise ValueError(
+                f"process_group and split cover {parts.stage_size()} ranks here and "
+                f"{theirs.stage_size()} in an optimizer of also_steps, so ranks would get "
+                "different norms; give that one split={expert-parallel group: its parameters}"
+            )
 
     # Making a replica
 
@@ -199,12 +219,13 @@ class Training:
             if inventory.device.type == "cuda":
                 expect_kernels()
             split = (p.tensor for p in inventory.synced if p.split_over())
-            topology.check_request(options.ranks_per_node, any(map(is_distributed, split)), group)
+            check_request(options.ranks_per_node, any(map(is_distributed, split)), group)
             facts.update(inventory.facts())
             parts = ModelParts(group, options.pipeline_group)
             parts.include((p.tensor for p in inventory.synced), declared.split_groups)
             declared.check_groups(group, parts.pipeline)
-            self.expect_joinable(parts)
+            for other in self.followers:
+                self.expect_joinable(other, parts)
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)
@@ -217,18 +238,18 @@ class Training:
         declared, engine, error = self.declared, self.options.for_engine(), None
         stages = [] if parts.pipeline is None else [parts.pipeline]
         try:
-            node_size = topology.node_size(self.options.ranks_per_node, group)
+            size = node_size(self.options.ranks_per_node, group)
         except ValueError as e:
             error = e
         expect_agreement([*declared.split_groups, *stages], {}, error)
-        nodes = {"the number of replicas per node": node_size}  # else copies would drift apart
+        nodes = {"the number of replicas per node": size}  # else copies would drift apart
         delayed = {"the first delayed step": first_delayed_step(engine)}
         expect_agreement(stages, {"max_grad_norm": self.optimizer.max_grad_norm, **delayed})
         expect_agreement(declared.split_groups, {**inventory.split_facts(), **nodes, **delayed})
         for tied in declared.tied_groups:
             options = {**engine, "buckets": self.options.buckets, **nodes}
             expect_agreement([tied], {**inventory.tied_facts(tied), **options})
-        return node_size
+        return size
 
     def make_replica(
         self,

@@ -14,8 +14,8 @@ from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
-from .agreement import StepAgreement
 from .._torch import internals
+from .agreement import StepAgreement
 from .audit import checksum
 from .delay import Delay
 from .worker import Job, Worker, expect_no_capture, worker_beside

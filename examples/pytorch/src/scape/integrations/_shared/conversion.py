@@ -128,4 +128,4 @@ def share_loss_scale(scaler: torch.amp.GradScaler | None, optimizer: SparseOptim
             f"scape: the scaler is {type(scaler).__name__}, which would have another scale on each "
             "rank; derive it from scape.GradScaler"
         )
-    _host.leave_skipping_to_scaler(optimizer)
+    internals.set_step_unscales(optimizer, False)

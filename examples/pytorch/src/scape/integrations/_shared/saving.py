@@ -47,7 +47,7 @@ def state_to_save(
 def _may_write_rank_files(optimizer: SparseOptimizer, consolidate: bool | None) -> bool:
     if consolidate or dist.get_world_size() == 1:
         return False
-    has_all_ranks = bool(_host.replica_count(optimizer) == dist.get_world_size())
+    has_all_ranks = bool(len(_host.replica_ranks(optimizer)) == dist.get_world_size())
     if consolidate is False and not has_all_ranks:
         raise ValueError("scape: consolidate_checkpoints=False needs a process_group of all ranks")
     return has_all_ranks

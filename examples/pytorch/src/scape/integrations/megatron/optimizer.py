@@ -50,7 +50,7 @@ def get_megatron_optimizer(
     error = None
     try:
         options = Options(scape, with_nodes=True)
-        _host.check_ranks_per_node(options.arguments.get("ranks_per_node", 1))
+        _host.check_request(options.arguments.get("ranks_per_node", 1))
         groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
         expect_supported(config, model_chunks, groups, options)
         if dump_param_to_param_group_map is not None:

@@ -169,3 +169,35 @@ def forgets_what_it_consolidated():
 @pytest.mark.gloo_only("bookkeeping on the host")
 def test_a_consolidated_state_lasts_until_the_state_changes(ranks):
     ranks(2, forgets_what_it_consolidated)
+
+
+def ends_in_a_finalizer():
+    saved = []
+
+    class Tagged(torch.optim.Optimizer):
+        def state_dict(self):
+            state = super().state_dict()
+            state["param_groups"][0]["tag"] = "saved"
+            return state
+
+        def load_state_dict(self, state_dict):
+            saved.append(state_dict["param_groups"][0]["tag"])
+            super().load_state_dict(state_dict)
+
+    class Mixed(scape.SparseAdamW, Tagged):
+        pass
+
+    class Trainer:
+        def __del__(self):
+            self.optimizer.load_state_dict(self.optimizer.state_dict())
+
+    model, trainer = mlp(), Trainer()
+    trainer.itself, trainer.optimizer = trainer, Mixed(model.parameters(), ramp_steps=0)
+    del trainer
+    gc.collect()
+    return saved
+
+
+@pytest.mark.gloo_only("bookkeeping on the host")
+def test_a_finalizer_can_save_and_a_mixin_takes_part(ranks):
+    assert ranks(1, ends_in_a_finalizer) == [["saved"]]

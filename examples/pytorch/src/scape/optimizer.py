@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from contextlib import contextmanager
 from typing import Any, Callable, Iterable, Iterator, NamedTuple, TypeVar
 
@@ -207,11 +208,18 @@ class SparseOptimizer(torch.optim.Optimizer):
             expect_agreement([process_group], {}, error)  # raises here, and in the others' build()
             raise
         followers = [other._training for other in self._followers]
-        self._training: Training = Training(self, options, own, declared, followers)
+        self._own_training: Training = Training(self, options, own, declared, followers)
         self._regrouper = Regrouper(self._training)
         self._checkpointer = Checkpointer(self._training, self._regrouper.note_loaded)
         self._training.build(process_group)
         extend_default_planner()
+
+    @property
+    def _training(self) -> Training:
+        # The garbage collector clears weak references before a script's finalizer may save.
+        if self._own_training.optimizer is None:
+            self._own_training.owner = weakref.ref(self)
+        return self._own_training
 
     @property
     def _replica(self) -> Replica:
@@ -370,6 +378,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         with hidden_gradients([p for opt in optimizers for p in opt._training.parameters]):
             self._step_all(scaled=False, flush=True, lr_scale=lr_scale)
 
+    @on_own_device
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
         rank; on one that `consolidate_state_dict` chose, the whole state.
@@ -379,8 +388,9 @@ class SparseOptimizer(torch.optim.Optimizer):
 
         After a PeerError it gives what this rank has left, without communication. See
         `load_state_dict`."""
-        return self._checkpointer.state_dict()
+        return self._checkpointer.state_dict(super().state_dict)
 
+    @on_own_device
     def load_state_dict(self, state_dict: dict[str, Any] | list[dict[str, Any]]) -> None:
         """Restores what `state_dict` gave: this rank's part, or the whole state, which may be of
         another number of ranks. Tensors are matched by name, so the options for buckets and nodes
@@ -394,8 +404,9 @@ class SparseOptimizer(torch.optim.Optimizer):
         A list of several ranks' parts stands for the whole state. It may lack some only if one was
         saved after a PeerError: the moments of the missing ranks then restart, with a warning, a
         step in flight is dropped, and all ranks get rank 0's weights."""
-        self._checkpointer.load_state_dict(state_dict)
+        self._checkpointer.load_state_dict(state_dict, super().load_state_dict)
 
+    @on_own_device
     def consolidate_state_dict(self, to: int = 0) -> None:
         """Brings the state of all ranks to rank `to` of the group, whose `state_dict` is then the
         whole one, until the next step. Every rank calls it."""
@@ -403,7 +414,7 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     def release_consolidated_state(self) -> None:
         """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
-        self._checkpointer.release_consolidated_state()
+        self._replica.saved.whole_state = None
 
     def regroup(
         self, process_group: dist.ProcessGroup | None, *, leave: bool = False
@@ -449,7 +460,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         optimizers = [self, *self._followers]
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]
         for optimizer in optimizers:
-            optimizer._checkpointer.forget()
+            optimizer._checkpointer.end_overwrite_warning()
         take_step(requests, self._training.max_norm(), getattr(self, "grad_scale", None), flush)
         for optimizer in optimizers:
             optimizer._training.resets = 0

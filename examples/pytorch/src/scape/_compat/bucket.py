@@ -57,7 +57,7 @@ class Bucket(ParameterSet):
 def sort_into_buckets(
     parameters: Sequence[Parameter], order: Sequence[Parameter] | None = None
 ) -> list[list[Parameter]]:
-    return parameter_set.sort_into_buckets(parameters, order)
+    return parameter_set.sort_into_sets(parameters, order)
 
 
 class Listing(GroupTracker):

@@ -38,7 +38,7 @@ class Held(NamedTuple):
     still: Sequence[int] = ()
 
 
-def sort_into_buckets(
+def sort_into_sets(
     parameters: Sequence[Parameter], order: Sequence[Parameter] | None
 ) -> list[list[Parameter]]:
     """A replicated tensor must not compete in a top-k with split ones: its copies would part.

@@ -35,42 +35,27 @@ from .training import Training, on_own_device
 
 
 class Checkpointer:
-    """SparseOptimizer's methods of the same names document these.
-
-    What a collective save has gathered is kept until the state changes, so that it does not matter
-    which ranks ask for it again."""
+    """SparseOptimizer's methods of the same names document these. They pass in `inherited`, the
+    method of their base class, which handles the parameter groups and the hooks."""
 
     def __init__(self, training: Training, on_load: Callable[[], None]) -> None:
         self._training, self._on_load = training, on_load
         self._overwrite_warning: OverwriteWarning | None = None
-        self._clear_cache()
 
     @property
     def _replica(self) -> Replica:
         return self._training.replica
 
-    def forget(self) -> None:
-        """Frees what the last save and the last load have left, before a step or a load."""
-        self._clear_cache()
+    def end_overwrite_warning(self) -> None:
         if self._overwrite_warning is not None:
             self._overwrite_warning.remove()
             self._overwrite_warning = None
 
-    def _clear_cache(self, revision: object = None) -> None:
-        self._revision = revision
-        self._consolidated: dict[str, Any] = {}
-        self._residual_means: list[Any] = []
-
-    def _drop_stale_cache(self) -> None:
-        if self._revision != (revision := self._training.revision()):
-            self._clear_cache(revision)
-
-    @on_own_device
     def consolidate_state_dict(self, to: int) -> None:
         replica = self._training.settle("consolidate_state_dict()")
         self.expect_consolidation(to)
-        self.release_consolidated_state()
-        self._consolidated = gather_parts(self._own_parts(), replica.replicas, to) or {}
+        replica.saved.whole_state = None
+        replica.saved.whole_state = gather_parts(self._own_parts(), replica.replicas, to)
 
     @on_own_device
     def gathered_parts(self, to: int) -> dict[str, Any] | None:
@@ -93,13 +78,9 @@ class Checkpointer:
         """Raises what state_dict() would on this rank, without copying the state."""
         expect_describable(self._training.settle("saving a checkpoint"))
 
-    def release_consolidated_state(self) -> None:
-        self._consolidated = {}
-
-    @on_own_device
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, inherited: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         parts = self._parts_to_save()
-        packed = torch.optim.Optimizer.state_dict(self._training.optimizer)
+        packed = inherited()
         indices = sorted(i for i in packed["state"] if isinstance(i, int))
         state: dict[int, Any] = {i: {KEY: torch.tensor(0, device="cpu")} for i in indices}
         state[indices[0]][KEY] = parts
@@ -110,17 +91,16 @@ class Checkpointer:
             try:
                 self._replica.settle("state_dict()")
                 self._training.follow_changes()
-                self._drop_stale_cache()
                 own = dict if self._replica.replicas.size == 1 else Part
-                return {**self._consolidated} if self._consolidated else own(self._own_parts())
+                whole = self._replica.saved.whole_state
+                return {**whole} if whole else own(self._own_parts())
             except PeerError as error:  # of the masks or the step in flight, or of the mean
                 self._replica.interrupt(error)
                 warnings.warn(f"{error}; state_dict() gives a failed step's state", stacklevel=5)
         self._replica.settle()
         return self._own_parts()
 
-    @on_own_device
-    def load_state_dict(self, state_dict: dict[str, Any] | list[dict[str, Any]]) -> None:
+    def load_state_dict(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
         training = self._training
         replica = training.settle("load_state_dict()")
         group, had_placeholders = replica.replicas.group, training.placeholders
@@ -134,12 +114,14 @@ class Checkpointer:
             if placeholders != had_placeholders:
                 training.change_layout(placeholders)
         try:
-            self._restore(*self._validate(state_dict))
+            self._restore(*self._validate(state_dict, inherited))
         except ValueError:
             training.use(replica, had_placeholders)
             raise
 
-    def _validate(self, state_dict: Any) -> tuple[SavedState | AdamWState, list[dict[str, Any]]]:
+    def _validate(
+        self, state_dict: Any, inherited: Callable[[Any], None]
+    ) -> tuple[SavedState | AdamWState, list[dict[str, Any]]]:
         """Collective, and changes nothing. Also returns the options of the parameter groups."""
         optimizer, options = self._training.optimizer, self._training.options
         groups, state, error = optimizer.param_groups, optimizer.state, None
@@ -149,7 +131,7 @@ class Checkpointer:
                 state_dict = merged(state_dict, self._replica)
             saved = self._read(state_dict or {})
             packed = self._own_groups(state_dict["param_groups"], saved.groups)
-            torch.optim.Optimizer.load_state_dict(optimizer, {"state": {}, "param_groups": packed})
+            inherited({"state": {}, "param_groups": packed})
             loaded = [{**old, **new} for old, new in zip(groups, optimizer.param_groups)]
             for group in loaded:
                 settings_of(group, options.density)
@@ -171,7 +153,8 @@ class Checkpointer:
 
     def _restore(self, saved: SavedState | AdamWState, loaded: list[dict[str, Any]]) -> None:
         training = self._training
-        self.forget()
+        self._replica.note_state_changed()
+        self.end_overwrite_warning()
         self._overwrite_warning = saved.restore()
         for adopt in equalize_copies(self._replica) if isinstance(saved, FailedState) else ():
             adopt()
@@ -219,7 +202,6 @@ class Checkpointer:
 
     def _own_parts(self) -> dict[str, Any]:
         training = self._training
-        self._drop_stale_cache()
-        means = self._residual_means if training.options.save_mean_residual else None
+        means = self._replica.saved.residual_means if training.options.save_mean_residual else None
         groups = training.optimizer.param_groups
         return own_parts(self._replica, groups, training.placeholders, means)

@@ -82,11 +82,10 @@ class Training:
         declared: PlainSharding,
         followers: list[Training],
     ) -> None:
-        self._optimizer = weakref.ref(optimizer)  # so that `del` frees its memory and its hooks
+        self.owner = weakref.ref(optimizer)  # so that `del` frees its memory and its hooks
         self.options, self.rank_local, self.declared = options, rank_local, declared
         self.followers = followers
         self._leader: Callable[[], Training | None] = lambda: None
-        self._edits = 0  # of `opt.state`, in all steps
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:
@@ -95,7 +94,7 @@ class Training:
     @property
     def optimizer(self) -> torch.optim.Optimizer:
         """Has what scripts may replace: `param_groups`, `state` and `max_grad_norm`."""
-        return self._optimizer()
+        return self.owner()
 
     @property
     def leader(self) -> Training | None:
@@ -105,10 +104,6 @@ class Training:
 
     def shares_step(self) -> bool:
         return bool(self.followers or self.leader)
-
-    def revision(self) -> object:
-        """Changes whenever the state does, except by a load."""
-        return weakref.ref(self.replica), self.replica.calls, self.replica.in_flight, self._edits
 
     def settings(self) -> list[Settings]:
         return [settings_of(group, self.options.density) for group in self.optimizer.param_groups]
@@ -324,12 +319,12 @@ class Training:
                     replica.settle(f"removing the entry of '{p.name}' from opt.state")
                     parameter_set.forget(i)
                     self.resets += 1
-                    self._edits += 1
+                    replica.note_state_changed()
         for p in replica.local.parameters:
             if p.listed and not state.get(p.tensor):
                 replica.local.load(p, {})
                 state[p.tensor] = {KEY: 0}
-                self._edits += 1
+                replica.note_state_changed()
 
     def settle(self, call: str) -> Replica:
         """Brings the state up to date for `call`, which needs a running replica between steps."""

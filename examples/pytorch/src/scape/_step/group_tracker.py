@@ -34,7 +34,7 @@ class GroupTracker:
         self._remember(groups)
 
     def expect_frozen(self) -> None:
-        """Raises RuntimeError if a parameter that is in no bucket needs a gradient by now."""
+        """Raises RuntimeError if a parameter that is not trained needs a gradient by now."""
         if any(p.requires_grad for p in self._untrained):
             raise RuntimeError(
                 "scape: a parameter needs a gradient that needed none when the optimizer was made; "

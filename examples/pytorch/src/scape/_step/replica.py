@@ -7,6 +7,7 @@ import math
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,7 +22,7 @@ from .._comm.consistency import expect_agreement
 from .._comm.lifeline import link_of
 from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
-from .._engine.parameter_set import ParameterSet, sort_into_buckets
+from .._engine.parameter_set import ParameterSet, sort_into_sets
 from .._model.groups import Settings
 from .._model.options import Options
 from .._model.parallel import ModelParts
@@ -63,9 +64,17 @@ def _release(
 class OwnGroups(NamedTuple):
     """The process groups that an optimizer has to itself, where it needs them."""
 
-    private: PrivateGroups | None = None  # for the engines, with overlap_backward or a delay
+    private: PrivateGroups | None = None  # for the engines, with an overlap or regrouped nodes
     tail: TailGroups | None = None  # with a delay
     parts: PrivateParts | None = None  # once it has regrouped
+
+
+@dataclass
+class SaveCache:
+    """What a collective save has gathered, so that any rank may ask again without the others."""
+
+    whole_state: dict[str, Any] | None = None
+    residual_means: list[Any] = field(default_factory=list)
 
 
 class Replica:
@@ -92,7 +101,7 @@ class Replica:
     ) -> None:
         self.replicas, self.parts, self.audit, self.groups = replicas, parts, audit, groups
         self.local, self.ranks_per_node = local, ranks_per_node
-        self.status, self.calls = Status.RUNNING, 0
+        self.status, self.calls, self.saved = Status.RUNNING, 0, SaveCache()
         self._failure = "scape: the optimizer was interrupted; call regroup() with a new group"
         private, tail, copies = groups
         self.step_parts = copies.parts if copies else parts
@@ -115,7 +124,7 @@ class Replica:
         order = None if options.buckets == 0 else in_forward_order(parameters, model)
         self.parameter_sets = [
             ParameterSet(members, between, self.within, options.buckets, divisor, parts.meshes)
-            for members in sort_into_buckets(parameters, order)
+            for members in sort_into_sets(parameters, order)
         ]
         self.delay = None if tail is None else Delay(tail, device)
         self.queue: GradientQueue | None = None
@@ -173,6 +182,9 @@ class Replica:
     @property
     def has_failed(self) -> bool:
         return self.status in (Status.FAILED, Status.STOPPED_AFTER_FAILURE)
+
+    def note_state_changed(self) -> None:
+        self.saved = SaveCache()
 
     def succeed(self, old: Replica) -> None:
         """Takes over what scripts and integrations have registered with `old`."""
@@ -319,6 +331,7 @@ class Replica:
 
     def deliver(self) -> None:
         """Collective. Applies the changes of a delayed step, or those of a loaded state."""
+        self.note_state_changed()  # every step passes here
         if not self.in_flight:
             return
         self.join()
@@ -338,6 +351,7 @@ class Replica:
     ) -> None:
         """Lets `queue` take gradients. The step calls it if nothing else has."""
         if self.queue is not None and not self.queue.in_step:
+            self.note_state_changed()
             self.queue.begin(settings, max_norm, scale, self.audit.is_next_due())
 
     def set_ramp_steps(self, steps: int) -> None:

@@ -252,7 +252,7 @@ class _Step:
             self._queue.end_step()
 
     def nonfinite(self) -> torch.Tensor:
-        """Nonzero if a bucket of this stage skips, or if a norm outside them is not finite."""
+        """Nonzero if an engine of this stage skips, or if a norm outside them is not finite."""
         first, *flags = (engine.nonfinite for engine in self.engines)
         total = first.clone()
         for other in [*flags, *(~square.isfinite() for _, square in self._squares)]:
@@ -295,7 +295,7 @@ class _Step:
             sum_over(self._within, values)
 
     def _announce_flush(self) -> None:
-        """Call it after a change of densities, which replaces the engines."""
+        """Call it after a change of densities, which replaces the engines' cores."""
         if self.flush:
             self.replica.settle()
             for parameter_set in self._sets:
@@ -311,7 +311,7 @@ class _Step:
                     parameter_set.engine.set_spans(parameter_set.spans(self._settings))
 
     def _step_dense(self) -> None:
-        """Clips the gradients that are in no bucket, and updates the rank-local parameters."""
+        """Clips the gradients that no engine has, and updates the rank-local parameters."""
         replica, scale, factor = self.replica, self._scale, None
         if self.max_norm > 0:
             factor = (self.max_norm / replica.gradient_norm()).clamp(max=1).nan_to_num(1)

@@ -26,7 +26,7 @@ def own_script():
     run.optimizer = OWN_SCRIPT(
         config=run.optimizer.config, model_chunks=run.chunks, steps=8
     ).optimizer
-    assert run.train(4).copies_are_equal()
+    assert run.train(8).copies_are_equal()  # beyond the warm-up
     return run.optimizer.optimizer.report()["density"]
 
 

@@ -193,7 +193,7 @@ def overflow(folder):
                 for gradient in batch.values():
                     gradient.fill_(torch.inf)
 
-        trainer.engine.optim.optimizers.sparse._gradient_observers.append(spoil)
+        trainer.engine.optim.optimizers.sparse._training.observers.append(spoil)
 
     with pytest.raises(RuntimeError, match="not finite"):
         train(small_config(folder), SPARSE, prepare=prepare, checkpointer=checkpointer("run", 1))

@@ -92,7 +92,8 @@ class transfer {
       pack_shards<Codes>(ctx, shards_.only(to.first, to.last - to.first), messages, source);
       if (last) sent_ = {format_, buffers.others.data(), trailer, who_.rank, buffers.own.data()};
       wait_for(earlier_, ctx);  // two rounds travel together, so that they take one trip
-      earlier_.swap(handle_);
+      if (handle_) earlier_.emplace(std::move(*handle_));  // GCC 12 warns of swap()
+      handle_.reset();
       if constexpr (is_signed) {
         for_each_trailer(who_, ctx, shards_, messages,
                          sign_exchange{signature_, who_.rank, recv.data(), sizes_.own});

@@ -33,7 +33,8 @@ def attend_within_each_rank():
 def between_nodes(**options):
     """The bytes of a step without an audit, summed over the ranks."""
     run, size = Run({**SPARSE, **options}, hidden_size=128).train(5), dist.get_world_size() // 2
-    with sent_to([r for r in range(2 * size) if r // size != dist.get_rank() // size]) as sent:
+    others = [r for r in range(2 * size) if r // size != dist.get_rank() // size]
+    with sent_to(others, run.optimizer.optimizer) as sent:
         run.train(1)
     total = torch.tensor(sent.bytes)
     dist.all_reduce(total)

@@ -16,7 +16,8 @@ EVEN = {"moe_token_dispatcher_type": "allgather"}  # gloo gathers only blocks of
 
 def bytes_between_replicas(run):
     """In a step without an audit, summed over the ranks."""
-    with sent_to(dist.get_process_group_ranks(parallel_state.get_data_parallel_group())) as sent:
+    replicas = dist.get_process_group_ranks(parallel_state.get_data_parallel_group())
+    with sent_to(replicas, run.optimizer.optimizer) as sent:
         run.train(3)
     total = torch.tensor(sent.bytes)
     dist.all_reduce(total)

@@ -8,27 +8,41 @@ from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 
 import torch.distributed as dist
+from scape.optimizer import SparseOptimizer
 
-BYTES_SENT = struct.Struct("200xQ")  # tcpi_bytes_sent of Linux's struct tcp_info
+# Of Linux's struct tcp_info: tcpi_notsent_bytes, tcpi_bytes_sent and tcpi_bytes_retrans.
+COUNTERS = struct.Struct("144xI52xQQ")
 
 
 def connections():
-    """The payload sent so far, by (own address, peer's address)."""
+    """The payload written so far, by (own address, peer's address). A busy machine retransmits
+    even over loopback."""
     found = {}
     for name in os.listdir("/proc/self/fd"):
         with suppress(OSError):  # not an open TCP connection
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(name))) as own:
-                    info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_SENT.size)
-                    found[own.getsockname(), own.getpeername()] = BYTES_SENT.unpack(info)[0]
+                    info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, COUNTERS.size)
+                    queued, sent, resent = COUNTERS.unpack(info)
+                    found[own.getsockname(), own.getpeername()] = queued + sent - resent
     return found
 
 
+def await_masks(optimizer):
+    """Their all-gather outlasts a step, and is to count exactly once."""
+    if isinstance(optimizer, SparseOptimizer):
+        optimizer._replica.settle()
+        for parameter_set in optimizer._replica.parameter_sets:
+            parameter_set.engine.core.wait_for_masks(0)
+
+
 @contextmanager
-def sent_to(ranks):
+def sent_to(ranks, optimizer):
     """Collective. Afterwards `.bytes` is what went to these global ranks, gloo's headers too."""
+    await_masks(optimizer)
     sent, before = SimpleNamespace(), connections()
     yield sent
+    await_masks(optimizer)
     after = connections()
     every = [None] * dist.get_world_size()
     dist.all_gather_object(every, list(after))

@@ -144,21 +144,12 @@ def train(config, options=None, *, until=None, prepare=None, **changes):
     replicas = engine.parallelism_context.get_optional_mesh("dp_replicate")
     run = SimpleNamespace(losses=[], norms=[], metrics=None, bytes=0)
 
-    def await_masks():
-        """Their all-gather outlasts a step, and is to count exactly once."""
-        if options is not None:
-            replica = engine.optim.optimizers.sparse._replica
-            replica.settle()
-            for parameter_set in replica.parameter_sets:
-                parameter_set.engine.core.wait_for_masks(0)
-
     def counted_step(batches):
         if engine.num_completed_steps + 1 < last or replicas is None or machine.on_gpu():
             return step(batches)
-        await_masks()
-        with sent_to(replicas.mesh.tolist()) as sent:
+        sparse = None if options is None else engine.optim.optimizers.sparse
+        with sent_to(replicas.mesh.tolist(), sparse) as sent:
             step(batches)
-            await_masks()
         run.bytes = sent.bytes
 
     def log(step, loss, max_loss, norm, extra_metrics):

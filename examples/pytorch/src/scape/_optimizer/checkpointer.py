@@ -54,7 +54,7 @@ class Checkpointer:
     def consolidate_state_dict(self, to: int) -> None:
         replica = self._training.settle("consolidate_state_dict()")
         self.expect_consolidation(to)
-        replica.saved.whole_state = None
+        replica.saved.whole_state = None  # frees the last one before the next arrives
         replica.saved.whole_state = gather_parts(self._own_parts(), replica.replicas, to)
 
     @on_own_device

@@ -1,0 +1,134 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads the TCP settings of this host and of a socket, and tunes a socket. It needs Linux, and
+changes no setting of the system."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import struct
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+SWITCH = "SCAPE_BBR"
+LONG_SECONDS = 0.001  # a round trip below it is a data centre's, where a loss costs little
+PROBES = 127  # the most unanswered keepalive probes that Linux allows
+PROBE_SECONDS = 2, 30  # the least and the most between two probes
+ADVICE = (
+    "sysctl -w net.ipv4.tcp_congestion_control=bbr net.ipv4.tcp_slow_start_after_idle=0 "
+    "net.ipv4.tcp_rmem='4096 131072 134217728' net.ipv4.tcp_wmem='4096 16384 134217728'"
+)
+
+# Of struct tcp_info: notsent_bytes, min_rtt, bytes_sent and bytes_retrans.
+_INFO = struct.Struct("=144xII48xQQ")
+_NO_SAMPLE = 0xFFFFFFFF
+
+
+class HostSettings(NamedTuple):
+    """Those of this network namespace. What the system does not tell is None or empty.
+
+    Attributes:
+        congestion: the default congestion control.
+        allowed: those that a process may choose without privileges.
+        send_buffer, receive_buffer: the bytes to which a socket's buffers can grow.
+    """
+
+    congestion: str | None
+    allowed: list[str]
+    send_buffer: int | None
+    receive_buffer: int | None
+    slow_start_after_idle: bool | None
+
+
+class SocketState(NamedTuple):
+    """What the system does not tell is None or 0.
+
+    Attributes:
+        keepalive: the idle seconds before a probe, or None if it sends none.
+        round_trip: the shortest of the last minutes, in seconds.
+        written, resent: the bytes that the process has written, and that TCP has sent again.
+    """
+
+    congestion: str | None = None
+    keepalive: int | None = None
+    round_trip: float = 0.0
+    written: int = 0
+    resent: int = 0
+
+    @property
+    def has_bbr(self) -> bool:
+        return (self.congestion or "").startswith("bbr")
+
+
+def _sysctl(name: str) -> list[str]:
+    try:
+        return Path(f"/proc/sys/net/ipv4/tcp_{name}").read_text().split()
+    except OSError:
+        return []
+
+
+def host_settings() -> HostSettings:
+    names = "wmem", "rmem", "slow_start_after_idle"
+    send, receive, slow = (int(words[-1]) if words else None for words in map(_sysctl, names))
+    default = next(iter(_sysctl("congestion_control")), None)
+    allowed = _sysctl("allowed_congestion_control")
+    return HostSettings(default, allowed, send, receive, None if slow is None else bool(slow))
+
+
+def state_of(connection: socket.socket) -> SocketState:
+    if sys.platform != "linux":
+        return SocketState()
+    try:
+        name = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
+        idle = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+        probes = connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    except OSError:
+        return SocketState()
+    unsent, microseconds, sent, resent = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
+    return SocketState(
+        congestion=name.partition(b"\0")[0].decode(),
+        keepalive=idle if probes else None,
+        round_trip=0.0 if microseconds == _NO_SAMPLE else microseconds / 1e6,
+        written=sent - resent + unsent,
+        resent=resent,
+    )
+
+
+def bbr_from() -> float:
+    """The round trip from which a connection is to use BBR. Raises ValueError for a bad switch."""
+    choices = {"auto": LONG_SECONDS, "0": math.inf, "1": 0.0}
+    if (value := os.environ.get(SWITCH) or "auto") not in choices:
+        raise ValueError(f"the environment variable {SWITCH} is {value!r}, expected 0, 1 or auto")
+    return choices[value]
+
+
+def keep_alive(connection: socket.socket, timeout: float) -> None:
+    """Lets the kernel probe an idle connection, so that firewalls remember it. Unanswered probes
+    end it only after `timeout` seconds, or else after an hour."""
+    if sys.platform != "linux":
+        return
+    least, most = PROBE_SECONDS
+    seconds = max(least, math.ceil(min(timeout / PROBES, most)))
+    with suppress(OSError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def tune(connection: socket.socket, timeout: float) -> bool:
+    """Gives a connected socket keepalive, and BBR as the switch says. Returns False if the system
+    has refused BBR."""
+    keep_alive(connection, timeout)
+    state = state_of(connection)
+    if state.round_trip < bbr_from() or state.has_bbr or state.congestion is None:
+        return True
+    try:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+    except OSError:
+        return False
+    return True

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable
 from functools import partial, reduce
 from typing import Any, TypeVar
@@ -12,9 +11,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from . import routes
+from . import plain, routes
 from .communicator import Communicator
-from .failures import guarded
 from .lifeline import link_of
 
 T = TypeVar("T")
@@ -77,34 +75,24 @@ def all_to_all(
     return result
 
 
-def _for_objects(group: dist.ProcessGroup | None) -> Communicator | None:
-    """None unless objects would travel between GPUs."""
-    backends = dist.get_backend_config(group)
-    if "cpu:" in backends or "cuda:nccl" not in backends or dist.get_world_size(group) == 1:
-        return None
+def _for_objects(group: dist.ProcessGroup | None) -> Communicator:
+    """Objects travel between GPUs only if the group has no backend for the host."""
+    if "cpu:" in dist.get_backend_config(group) or dist.get_world_size(group) == 1:
+        return Communicator(group, torch.device("cpu"))
     link = link_of(group)
     device = link.device if link else torch.device("cuda", torch.cuda.current_device())
     return Communicator(group, device)
 
 
 def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
-    """Every rank's `own`, in the group's order."""
-    if comm := _for_objects(group):
-        return comm.gather_objects(own)
-    every = [own] * dist.get_world_size(group)
-    with guarded(group):
-        dist.all_gather_object(every, own, group)
-    return every
+    """Every rank's `own`, in the group's order. plain.py says what it may be."""
+    return _for_objects(group).gather_objects(own)
 
 
 def first_object(group: dist.ProcessGroup | None, own: Any) -> Any:
-    if comm := _for_objects(group):
-        data = torch.frombuffer(bytearray(pickle.dumps(own)), dtype=torch.uint8)
-        size = comm.gather_sealed(torch.tensor(len(data), device="cpu"), on_host=True)[0]
-        data = data if comm.rank == 0 else data.new_empty(int(size))
-        comm.broadcast_together([data])
-        return pickle.loads(data.numpy().tobytes())
-    first = [own]
-    with guarded(group):
-        dist.broadcast_object_list(first, dist.get_global_rank(group or dist.group.WORLD, 0), group)
-    return first[0]
+    comm, data = _for_objects(group), plain.encode(own)
+    if comm.size > 1:
+        size = comm.gather_sizes(len(data))[0]
+        data = data if comm.rank == 0 else bytearray(size)
+        comm.broadcast_together([torch.frombuffer(data, dtype=torch.uint8)])
+    return plain.decode(data)

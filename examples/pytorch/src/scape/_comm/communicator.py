@@ -6,7 +6,7 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import itertools
-import pickle
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Callable, Iterable, Sequence
 
@@ -14,12 +14,13 @@ import torch
 import torch.distributed as dist
 
 from .._torch import internals
-from . import routes
+from . import plain, routes, sockets
 from .aborts import abort
 from .connections import starting
 from .failures import explain_errors as explain_errors
 from .failures import guarded
 from .grouped import Grouping
+from .hashes import hashes_of
 from .journal import Started
 from .heap import off_main_heap
 from .lifeline import PeerError as PeerError
@@ -32,6 +33,7 @@ Waiter = Callable[[bool], bool]  # see cpp/optimizer.hpp
 
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
 BATCH_BYTES = 1 << 25  # of tensors that are copied into one broadcast
+COMPARED_BYTES = 1 << 16  # fewer are sent sooner than compared
 
 _UNSENT = "a collective was aborted on some rank, and what has arrived is not what was sent"
 
@@ -47,6 +49,11 @@ def digest(value: object) -> bytes:
 
 def _split(memory: memoryview, counts: Sequence[int]) -> list[memoryview]:
     return [memory[end - count : end] for count, end in zip(counts, itertools.accumulate(counts))]
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    strided = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided
+    return strided and not tensor.is_quantized and 0 not in tensor.stride()
 
 
 class Communicator:
@@ -84,6 +91,9 @@ class Communicator:
         `direct` is for a group that crosses the slow link: see routes.py."""
         if self.size == 1:
             return
+        if link_of(self.group) is None:
+            with guarded(self.group):
+                sockets.tune_on_host(self.group, self.memory.device)
         if mailbox := self._mailbox():
             with guarded(self.group):
                 mailbox.connect()
@@ -101,11 +111,20 @@ class Communicator:
         if direct and self.nccl:
             routes.allow_direct(self.group, self.gather_objects(routes.machine()))
             self.run(dist.all_to_all, [*arrived.split(4)], [*sent.split(4)])
+        if self.nccl:
+            sockets.tune_nccl(self.group, self.memory.device, self.gather_objects)
+
+    def _tuning(self, *kind: object) -> AbstractContextManager[None]:
+        """NCCL connects anew for each peer and algorithm, which it chooses by the length."""
+        if self.seals and sockets.is_first(self.group, kind):
+            return sockets.tuning_new(self.group, self.memory.device)
+        return nullcontext()
 
     def run(self, collective: Callable[..., Any], *args: Any) -> None:
         """Calls one of torch's collectives on this group, and waits as wait_for() does."""
         group, on = self.group, self.memory.device
-        with guarded(group):
+        length = args[0].numel() if args and torch.is_tensor(args[0]) else 0
+        with self._tuning(collective, length.bit_length()), guarded(group):
             if link_of(group) is not None or (self.nccl and checks_waits(group, on)):
                 expect_working(group, on)
                 with starting(group, on):
@@ -218,13 +237,29 @@ class Communicator:
         self._wait([work])
         return self._verified(message, on_host).values(own)
 
+    def _gather_bytes(self, own: bytearray, sizes: Sequence[int]) -> list[bytearray]:
+        if mailbox := self._mailbox():
+            rows, sent = [*map(bytearray, sizes)], [memoryview(own)] * self.size
+            self._wait([self._post(mailbox, "objects", sent, [*map(memoryview, rows)])])
+            return rows
+        padded = torch.frombuffer(own.ljust(max(sizes)), dtype=torch.uint8)
+        if self.nccl:
+            every = self.gather_sealed(padded, on_host=True).cpu()
+        else:
+            every = [torch.empty_like(padded) for _ in sizes]
+            self.run(dist.all_gather, every, padded)
+        return [bytearray(bytes_of(row[:size])) for row, size in zip(every, sizes)]
+
+    def gather_sizes(self, own: int) -> list[int]:
+        rows = self._gather_bytes(bytearray(own.to_bytes(8, "little")), [8] * self.size)
+        return [int.from_bytes(row, "little") for row in rows]
+
     def gather_objects(self, own: Any) -> list[Any]:
-        """Over NCCL. torch's all_gather_object would unpickle whatever an abort has left."""
-        data = bytearray(pickle.dumps(own))
-        sizes = self.gather_sealed(torch.tensor(len(data), device="cpu"), on_host=True).tolist()
-        padded = torch.frombuffer(data.ljust(max(sizes)), dtype=torch.uint8)
-        rows = self.gather_sealed(padded, on_host=True).cpu().numpy()
-        return [pickle.loads(row[:size].tobytes()) for row, size in zip(rows, sizes)]
+        """Every rank's `own`, which must be data that plain.py can encode."""
+        rows = [data := plain.encode(own)]
+        if self.size > 1:
+            rows = self._gather_bytes(data, self.gather_sizes(len(data)))
+        return [*map(plain.decode, rows)]
 
     def confirm(self, on_host: bool = False) -> None:
         """Collective. Call it between a collective that has no seal and the use of its result.
@@ -346,7 +381,7 @@ class Communicator:
     def _point_to_point(self, start: Callable[..., Any], tensor: torch.Tensor, peer: int) -> None:
         """In a batch, because for a plain send NCCL may make and keep a communicator per pair."""
         operation = dist.P2POp(start, tensor, self.global_rank(peer), self.group)
-        with guarded(self.group):
+        with self._tuning(start, peer), guarded(self.group):
             with starting(self.group, tensor.device):
                 works = dist.batch_isend_irecv([operation])
             wait_for(self.group, works, tensor.device)
@@ -372,14 +407,21 @@ class Communicator:
         if self.rank != 0:
             self._verified(message)
 
+    def _unequal(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Collective. Leaves out those that all ranks have alike."""
+        dense = {i: t for i, t in enumerate(tensors) if _is_dense(t) and t.numel() > 0}
+        if self.size == 1 or sum(t.nbytes for t in dense.values()) < COMPARED_BYTES:
+            return tensors
+        same = dict(zip(dense, self.same(hashes_of([*dense.values()], self.memory.device))))
+        return [tensor for i, tensor in enumerate(tensors) if not same.get(i)]
+
     def broadcast_all(self, tensors: Iterable[torch.Tensor]) -> None:
         """From rank 0, in few messages of bounded size."""
         batches: list[list[torch.Tensor]] = []
         room = 0
-        for tensor in tensors:
-            plain = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided
-            plain = plain and not tensor.is_quantized and 0 not in tensor.stride()
-            if not plain or tensor.nbytes > BATCH_BYTES // 2:
+        received = self.received  # which counts steps
+        for tensor in self._unequal([*tensors]):
+            if not _is_dense(tensor) or tensor.nbytes > BATCH_BYTES // 2:
                 self.broadcast(tensor)
             elif tensor.nbytes > 0:
                 if tensor.nbytes > room:
@@ -387,7 +429,6 @@ class Communicator:
                     room = BATCH_BYTES
                 batches[-1].append(tensor.detach())
                 room -= tensor.nbytes
-        received = self.received  # which counts steps
         for batch in batches:
             self.broadcast_together(batch)
         self.received = received

@@ -16,15 +16,18 @@ from .failures import explain_errors
 from .lifeline import job_rank, job_ranks
 from .mailbox import mailbox_of
 
+# Each value travels as its repr(), which is compared, and its str(), which is shown.
+Texts = Mapping[str, tuple[str, str]]
 
-def _difference(own: Mapping[str, Any], theirs: Mapping[str, Any], rank: int) -> str | None:
+
+def _difference(own: Texts, theirs: Texts, rank: int) -> str | None:
     for what, other in itertools.zip_longest(own, theirs):
         if what is not None and what not in theirs:
             return f"{what} exists here and not on rank {rank}"
         if other is not None and other not in own:
             return f"{other} exists on rank {rank} and not here"
-        if repr(own[what]) != repr(theirs[what]):  # a NaN differs from itself
-            return f"{what} is {own[what]}, which differs from {theirs[what]} on rank {rank}"
+        if own[what][0] != theirs[what][0]:
+            return f"{what} is {own[what][1]}, which differs from {theirs[what][1]} on rank {rank}"
     return None
 
 
@@ -45,9 +48,10 @@ def expect_agreement(
             (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])
             if same:
                 continue
-        facts = first_object(group, own if error is None else None)
+        texts = {what: (repr(value), str(value)) for what, value in own.items()}
+        facts = first_object(group, texts if error is None else None)
         if text is None and facts is not None:
-            difference = _difference(own, facts, job_ranks(group)[0])
+            difference = _difference(texts, facts, job_ranks(group)[0])
             text = difference and f"rank {rank}: {difference}"
         text = next((found for found in objects_of(group, text) if found is not None), None)
     if text is not None:

@@ -14,9 +14,7 @@ torchft 0.2.0 and torch 2.16, on two ranks over loopback and a busy machine:
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -28,6 +26,8 @@ from .communicator import digest
 from .connections import disconnect
 from .failures import explain_errors
 from .lifeline import Lifeline, Link, link_of, links
+from .rendezvous import connect_gloo, environment
+from .sockets import keep_store_alive
 
 # The thread that waits learns of a failure, and no watchdog ends the process.
 _SURVIVING = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
@@ -37,20 +37,6 @@ def disown(group: dist.ProcessGroup) -> None:
     """Lets a group of dist.new_group() end when nothing refers to it, as a standalone one does."""
     if link_of(group) is None and c10d.is_registered(group):
         c10d.disown(group)
-
-
-@contextmanager
-def _environment(values: dict[str, str]) -> Iterator[None]:
-    before = {name: os.environ.get(name) for name in values}
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value
 
 
 def _is_open(group: dist.ProcessGroup) -> bool:
@@ -75,11 +61,12 @@ def _make(
         if nccl:
             backend = c10d.new_nccl(store, rank, size, timeout, options, device)
         else:
-            backend = c10d.new_gloo(store, rank, size, timeout, address)
+            backend = connect_gloo(store, rank, size, timeout, address)
+        keep_store_alive(store, timeout)
         return Link(backend, store, device, address, job_ranks, job_size, lifeline)
 
     try:
-        with _environment(_SURVIVING if nccl else {}), explain_errors():
+        with environment(_SURVIVING if nccl else {}), explain_errors():
             made = lifeline.run(link)
     except RuntimeError as error:
         lifeline.cut(f"its ranks could not connect ({error})")

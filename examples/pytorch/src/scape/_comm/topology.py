@@ -9,6 +9,7 @@ import socket
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from numbers import Integral
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -16,11 +17,12 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
-from .._torch.c10d import get_backend, timeout_of, without_other_ranks
+from .._torch.c10d import default_store, get_backend, timeout_of, without_other_ranks
 from . import standalone
 from .collectives import objects_of
 from .failures import explain_errors
 from .lifeline import job_ranks, job_size, link_of
+from .rendezvous import reading_at_once
 
 Ranks = tuple[int, ...]
 Subgroups = tuple[dist.ProcessGroup, dist.ProcessGroup]
@@ -203,7 +205,9 @@ def _new_group(
         how["sort_ranks"] = False
     options, backend = options_of(parent, device), dist.get_backend(parent)
     settings = inherited(settings or options)
-    return dist.new_group([*ranks], timeout_of(options), backend, settings, **how)
+    timeout, has_gloo = timeout_of(options), "gloo" in dist.get_backend_config(parent)
+    with reading_at_once(default_store(), timeout) if has_gloo else nullcontext():
+        return dist.new_group([*ranks], timeout, backend, settings, **how)
 
 
 def new_part(

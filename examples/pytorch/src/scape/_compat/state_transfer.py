@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import pickle
+import warnings
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -16,8 +18,11 @@ Receiver = Callable[[np.ndarray], None]
 
 
 def gather_objects(own: T, comm: Communicator) -> list[T]:
-    """Collective."""
-    return objects_of(comm.group, own)
+    """Collective. It takes any object, as it always has, so scape itself never calls it."""
+    warnings.warn(
+        "scape: gather_objects unpickles what peers send, so they can run code here", stacklevel=2
+    )
+    return [*map(pickle.loads, objects_of(comm.group, pickle.dumps(own)))]
 
 
 class Transfer:

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from .._comm.plain import load_tensors
 from .._model.parameters import Parameter, local
 from .._model.rank_local import RankLocal
 from .._model.selection import full_name, named_tensors
@@ -100,7 +101,7 @@ class LocalState:
         crc, content = int.from_bytes(data[:_CRC_BYTES], "little"), data[_CRC_BYTES:]
         if zlib.crc32(content) != crc:
             raise ValueError("the state's rank-local tensors are corrupt")
-        saved = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
+        saved = load_tensors(content)
         self.values: Tensors = saved["values"]
         self.state: dict[str, Tensors] = saved["state"]
 

@@ -89,11 +89,10 @@ class Folder:
             torch.save(content, file)
 
     def read(self, name: str) -> Any:
-        options = {"map_location": "cpu", "weights_only": True}
         if not is_url(self.location):  # a machine's ranks then share the pages
-            return torch.load(self.path(name), mmap=True, **options)
+            return torch.load(self.path(name), map_location="cpu", weights_only=True, mmap=True)
         with self.fs.open(self.path(name), "rb") as file:
-            return torch.load(file, **options)
+            return torch.load(file, map_location="cpu", weights_only=True)
 
     def read_lazily(self, name: str) -> Any:
         """Like read(), but tensors of bytes stay in the file until ranges of them are asked for."""

@@ -7,7 +7,7 @@ import hashlib
 import itertools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from operator import attrgetter, methodcaller
 from typing import Any
@@ -22,6 +22,7 @@ _IsOpen = Callable[[dist.ProcessGroup], bool]
 _numbers = itertools.count()
 
 default_store = distributed_c10d._get_default_store
+store_of = distributed_c10d._get_process_group_store
 set_default_group = distributed_c10d._update_default_pg
 coalescing = distributed_c10d._coalescing_manager
 # Before torch 2.6, destroying a group aborts it.
@@ -38,6 +39,19 @@ def backends_of(group: dist.ProcessGroup) -> list[Any]:
     return [group._get_backend(device) for device in group._device_types]
 
 
+def unwrapped_backend(group: dist.ProcessGroup, device: torch.device) -> Any:
+    """Without the wrapper of TORCH_DISTRIBUTED_DEBUG=DETAIL."""
+    backend = group._get_backend(device)
+    return getattr(backend, "wrapped_pg", backend)
+
+
+def group_timeout(group: dist.ProcessGroup | None, device: torch.device) -> timedelta:
+    """torch's default for a backend that does not tell, such as MPI."""
+    with suppress(AttributeError, RuntimeError):
+        return timeout_of(unwrapped_backend(group or dist.group.WORLD, device).options)
+    return timedelta(minutes=30)
+
+
 def abort_backend(backend: Any) -> None:
     (getattr(backend, "abort", None) or backend._shutdown)()  # the latter before torch 2.6
 
@@ -47,12 +61,27 @@ def is_nccl2(kind: type) -> bool:
     return kind.__name__ == "ProcessGroupNCCL2"
 
 
-def new_gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str | None) -> Any:
+def gloo_interfaces(backend: Any) -> int:
+    return len(backend.options._devices)
+
+
+def gloo_address_key(rank: int) -> str:
+    """Where gloo stores the address of a rank's first interface."""
+    return f"0/{rank}"
+
+
+def has_lazy_gloo() -> bool:
+    return "lazy_init" in (dist.ProcessGroupGloo.create_device.__doc__ or "")
+
+
+def new_gloo(
+    store: dist.Store, rank: int, size: int, timeout: timedelta, host: str | None, **how: bool
+) -> Any:
     if host is None:
         return dist.ProcessGroupGloo(store, rank, size, timeout)
     options = dist.ProcessGroupGloo._Options()
     options._timeout = timeout
-    options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname=host, **how)]
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 

@@ -1,0 +1,116 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What ranks receive from each other is data, and is never unpickled."""
+
+import enum
+import io
+import json
+import pickle
+from fractions import Fraction
+
+import numpy as np
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from reference import equal_on_all_ranks, mlp, ours, train
+from scape._comm import collectives, mailbox, plain
+from scape._comm.journal import Started
+from scape._state.geometry import Layout
+from scape._step.life_cycle import Status
+
+VALUES = [
+    [None, True, -(1 << 70), -0.0, float("nan"), float("inf"), "\udc80é", b"", b"\0\xff"],
+    {(1, 2): {3}, None: frozenset(), 4: ["tuple", ()]},
+    [np.float64(0.1), np.float32(0.1), np.int8(-3), torch.bfloat16],
+    [torch.tensor(True), torch.ones(0, 2), torch.arange(6).bfloat16().view(2, 3).t()],
+    [Started("all_gather", [1], [2]), Layout(["a"], [0], [1], [0, 1], 1), Status.LEFT],
+    [ValueError("refused"), scape.PeerError("gone")],
+]
+
+
+def test_values_keep_their_types():
+    assert repr(plain.decode(plain.encode(VALUES))) == repr(VALUES)
+    with pytest.raises(TypeError, match="a function is not plain data"):
+        plain.encode([mlp])
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        ["scape", "builtins", "print"],
+        ["scape", "scape._comm.tcp", "Path", "a"],
+        ["scape", "scape._comm.tcp", "host_settings"],
+        ["scape", "scape._comm.lifeline", "Lifeline"],
+        ["scape", "scape._comm.journal", "Started", 1],
+        ["scape", "this", "s"],
+        ["error", "print", "a"],
+        ["error", "SystemExit", "a"],
+        ["dtype", "load"],
+        ["numpy", "O", ["bytes", 0, 8]],
+        ["tensor", ["dtype", "uint8"], ["tuple", 9], ["bytes", 0, 8]],
+        ["bytes", 0, 9],
+        [],
+    ],
+    ids=str,
+)
+def test_a_message_names_only_records(node):
+    text = json.dumps(node).encode()
+    with pytest.raises(ValueError, match="cannot be read"):
+        plain.decode(len(text).to_bytes(8, "little") + text + bytes(8))
+
+
+def test_other_formats_are_refused():
+    with pytest.raises(ValueError, match="cannot be read"):
+        plain.decode(pickle.dumps(VALUES[0]))
+    torch.save(torch.ones(1), legacy := io.BytesIO(), _use_new_zipfile_serialization=False)
+    writer = torch.PyTorchFileWriter(script := io.BytesIO())
+    writer.write_record("constants.pkl", "a", 1)
+    writer.write_end_of_file()
+    for file in legacy, script:
+        with pytest.raises(ValueError, match="no archive of tensors"):
+            plain.load_tensors(file.getvalue())
+
+
+def exchange(most_ranks):
+    mailbox.MAX_RANKS, mailbox.EAGER_BYTES = most_ranks, 4096
+    every = [bytes(5000), VALUES, None]
+    assert repr(collectives.objects_of(None, every[dist.get_rank()])) == repr(every)
+    assert collectives.first_object(None, every[dist.get_rank()]) == every[0]
+    dist.barrier()
+
+
+@pytest.mark.gloo_only
+@pytest.mark.parametrize("most_ranks", [64, 2], ids=["mailbox", "ring"])
+def test_objects_of_unequal_lengths(ranks, most_ranks):
+    ranks(3, exchange, most_ranks)
+
+
+class Phase(str, enum.Enum):
+    EARLY, LATE = "early", "late"
+
+
+class Rate(float):
+    pass
+
+
+def unusual_options():
+    pickle.loads = dist.distributed_c10d._unpickler = None
+    model, rank = mlp(), dist.get_rank()
+    optimizer = ours(model, max_grad_norm=Fraction(1, 2))
+    (group,), phase = optimizer.param_groups, Phase.EARLY if rank else Phase.LATE
+    group.update(lr=np.float64(0.01), phase=phase, phases=[phase], rate=Rate(rank), hook=mlp)
+    group.update({7: rank, Rate: "a class as the key", "scale": torch.tensor(rank + 1.0)})
+    train(model, optimizer, 1)
+    optimizer.regroup(None)
+    assert group["phase"] is group["phases"][0] is Phase.LATE and group["hook"] is mlp
+    assert type(group["lr"]) is np.float64 and type(group["rate"]) is Rate
+    assert (group["rate"], group[7], group["scale"], optimizer.max_grad_norm) == (0, 0, 1, 0.5)
+    assert group.pop(Rate)
+    optimizer.consolidate_state_dict()
+    optimizer.load_state_dict(optimizer.state_dict())
+    train(model, optimizer, 1)
+    assert equal_on_all_ranks(model)
+
+
+def test_a_run_with_unusual_options_needs_no_pickle(ranks):
+    ranks(2, unusual_options)

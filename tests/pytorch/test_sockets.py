@@ -1,0 +1,194 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Which sockets get keepalive and BBR, and how many requests a new group makes."""
+
+import os
+import socket
+import warnings
+from datetime import timedelta
+from unittest import mock
+
+import machine
+import pytest
+import torch
+import torch.distributed as dist
+from reference import mlp, ours, train
+from scape._comm import collectives, rendezvous, sockets, standalone, tcp
+from scape._comm.communicator import Communicator
+from scape._torch import c10d
+
+HOST, LONG = "127.0.0.1", timedelta(minutes=10)
+DELAYED = {"overlap_backward": True, "delay": 1}
+
+
+def script_socket():
+    """Between ranks 0 and 1, with the option that gloo and NCCL set too."""
+    with socket.create_server((HOST, 0)) as server:
+        address = collectives.objects_of(None, server.getsockname())[0]
+        end = socket.create_connection(address) if dist.get_rank() else server.accept()[0]
+    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return end
+
+
+def tcp_store():
+    """Returns this rank's server, and a client of rank 0's."""
+    listener = socket.create_server((HOST, 0))
+    port = listener.getsockname()[1]
+    how = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
+    server = dist.TCPStore(HOST, port, **how)
+    return server, dist.TCPStore(HOST, collectives.objects_of(None, port)[0])
+
+
+def probing():
+    return {ends for ends, each in sockets.connections().items() if each.state.keepalive}
+
+
+def only_its_own(per_group):
+    end, _ = script_socket(), dist.new_group()
+    others, before = set(sockets.connections()), probing()
+    socket.setdefaulttimeout(1000)
+    optimizer = ours(mlp(), process_group=dist.new_group(), **DELAYED)
+    own = set(sockets.connections()) - others
+    assert probing() - before == own and len(own) == 3 * per_group
+    assert os.get_blocking(end.fileno())
+    optimizer.regroup(dist.new_group())
+    assert probing() - before == set(sockets.connections()) - others
+    dist.barrier()
+
+
+@pytest.mark.gloo_only
+@pytest.mark.parametrize(("interfaces", "lazy"), [("lo", "0"), ("lo,lo", "0"), ("lo", "1")])
+def test_all_its_connections_stay_alive_and_no_other_is_touched(ranks, interfaces, lazy):
+    ranks.environment = lambda _: {"GLOO_SOCKET_IFNAME": interfaces, "TORCH_GLOO_LAZY_INIT": lazy}
+    ranks(2, only_its_own, interfaces.count("lo"))
+
+
+def between_the_ranks():
+    own = [*sockets.connections()]
+    theirs = collectives.objects_of(None, own)[1 - dist.get_rank()]
+    return {ends for ends in own if ends[::-1] in theirs}
+
+
+def over_nccl():
+    end, model = script_socket(), mlp()
+    comm = Communicator(dist.new_group(), machine.device())
+    comm.connect(pairwise=False)
+    optimizer = ours(model, **DELAYED)
+    train(model, optimizer, 1)
+    optimizer.deliver()
+    before = between_the_ranks()
+    if comm.rank:  # as at a save, for which NCCL connects only now
+        comm.send_state(torch.zeros(8, dtype=torch.uint8, device="cpu"), 0)
+    else:
+        comm.receive_state(1)
+    assert (after := between_the_ranks()) > before
+    assert after - probing() == {(end.getsockname(), end.getpeername())}
+    dist.barrier()
+
+
+@pytest.mark.gpu_only
+@pytest.mark.nvidia
+def test_nccls_connections_stay_alive(ranks):
+    # RAS connects on a thread of its own, and sends its own probes.
+    ranks.environment = lambda rank: {"NCCL_HOSTID": f"host{rank}", "NCCL_RAS_ENABLE": "0"}
+    ranks(2, over_nccl)
+
+
+def stores(is_standalone):
+    (_server, store), rank = tcp_store(), dist.get_rank()
+    timeout = store.timeout
+    if is_standalone:
+        group = standalone.connect(store, rank, 2, machine.device(), LONG, address=HOST)
+    else:
+        dist.destroy_process_group()
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+        group, timeout = None, store.timeout
+    before = probing()
+    _optimizer = ours(mlp(), process_group=group, **DELAYED)
+    clients = {ends for ends in sockets.connections() if ends[1] == (HOST, store.port)}
+    assert clients and clients <= probing()
+    assert len(probing() - before - clients) == 3 - is_standalone
+    assert store.timeout == timeout and "GLOO_ENABLE_STORE_V2_API" not in os.environ
+    dist.barrier()
+
+
+@pytest.mark.gloo_only
+@pytest.mark.parametrize("is_standalone", [False, True], ids=["torch's", "standalone"])
+def test_the_store_stays_alive(ranks, is_standalone):
+    ranks(2, stores, is_standalone)
+
+
+def congestion(switch, is_long, is_allowed):
+    """Returns the requests for BBR and the warnings, on a host whose default is CUBIC."""
+    os.environ[tcp.SWITCH], requests = switch, []
+    state_of, set_option = tcp.state_of, socket.socket.setsockopt
+    tcp.state_of = lambda s: state_of(s)._replace(congestion="cubic", round_trip=0.05 * is_long)
+
+    def setsockopt(self, *args):
+        if args != (socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr"):
+            return set_option(self, *args)
+        requests.append(args)
+        if not is_allowed:
+            raise PermissionError
+
+    socket.socket.setsockopt, before = setsockopt, probing()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        _optimizer = ours(mlp(), **DELAYED)
+    assert len(probing() - before) == 3
+    dist.barrier()
+    return len(requests), sum(tcp.ADVICE in str(each.message) for each in caught)
+
+
+@pytest.mark.gloo_only
+@pytest.mark.parametrize(
+    ("switch", "is_long", "is_allowed", "expected"),
+    [
+        ("", True, True, (3, 0)),
+        ("", True, False, (3, 1)),
+        ("", False, False, (0, 0)),
+        ("0", True, False, (0, 0)),
+        ("1", False, True, (3, 0)),
+    ],
+)
+def test_long_links_get_bbr_or_one_warning(ranks, switch, is_long, is_allowed, expected):
+    assert ranks(2, congestion, switch, is_long, is_allowed) == [expected] * 2
+
+
+def bad_switch():
+    os.environ[tcp.SWITCH] = "off" if dist.get_rank() else "0"
+    with pytest.raises(ValueError, match=r"rank 1: .* SCAPE_BBR is 'off', expected 0, 1 or auto"):
+        ours(mlp())
+
+
+@pytest.mark.gloo_only
+def test_a_bad_switch_is_refused_on_all_ranks(ranks):
+    ranks(2, bad_switch)
+
+
+@pytest.mark.parametrize("timeout", [1, 600, 3600])
+def test_probes_are_frequent_and_outlast_the_timeout(monkeypatch, timeout):
+    monkeypatch.setenv(tcp.SWITCH, "1")
+    with socket.create_server((HOST, 0)) as s, socket.create_connection(s.getsockname()) as end:
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+        assert tcp.tune(end, timeout) == tcp.state_of(end).has_bbr
+        assert tcp.state_of(end).has_bbr or "bbr" not in tcp.host_settings().allowed
+        options = socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
+        seconds, count = (end.getsockopt(socket.IPPROTO_TCP, option) for option in options)
+        assert tcp.state_of(end).keepalive == seconds <= 30 and seconds * count >= timeout
+
+
+def requests_of_a_group(is_lazy):
+    _server, store = tcp_store()
+    if is_lazy:
+        store = mock.Mock(wraps=store)
+    with mock.patch.object(c10d, "has_lazy_gloo", c10d.has_lazy_gloo if is_lazy else bool):
+        backend = rendezvous.connect_gloo(store, dist.get_rank(), 4, LONG, HOST)
+    backend.allreduce([total := torch.ones(1)]).wait()
+    assert total == 4 and (not is_lazy or len(store.mock_calls) == 3)
+    dist.barrier()
+
+
+@pytest.mark.gloo_only
+@pytest.mark.parametrize("is_lazy", [True, False], ids=["lazy", "older torch"])
+def test_a_new_group_makes_no_request_per_peer(ranks, is_lazy):
+    ranks(4, requests_of_a_group, is_lazy)

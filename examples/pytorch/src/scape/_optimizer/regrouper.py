@@ -362,6 +362,7 @@ class Regrouper:
             group = new.replica.comm.group
         else:
             group = attempt.subgroup(ranks, device)
+            Communicator(group, device).connect(pairwise=True)
         lost: list[int] = []
         received, replica = 0, None if new is None else new.replica
         if roster.claim is not None:

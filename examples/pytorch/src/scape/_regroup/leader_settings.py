@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from .._comm import plain
 from .._engine.parameter_set import ParameterSet
 from .._state.format import plain_options
 
@@ -62,11 +63,11 @@ class LeaderSettings(NamedTuple):
                 if torch.is_tensor(group.get(name)):
                     group[name].fill_(value)
                 else:
-                    group[name] = value
+                    group[name] = plain.like(group.get(name), value)
 
 
 def options_of(group: dict[str, Any]) -> dict[str, Any]:
     """A parameter group's plain options, without the names of its parameters."""
     options = {**plain_options(group), "betas": tuple(map(float, group["betas"]))}
     options.pop("param_names", None)
-    return options
+    return {name: value for name, value in options.items() if plain.arrives_equal(name)}

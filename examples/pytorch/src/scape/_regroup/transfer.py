@@ -12,6 +12,7 @@ import torch
 from .. import _core
 from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, explain_errors
+from .._comm.plain import load_tensors
 from .._engine.parameter_set import ParameterSet
 from .._model.parameters import local
 from .._model.storage import absence
@@ -85,7 +86,7 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
                 comm.send_state(torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8), rank)
         elif comm.rank in targets:
             data = comm.receive_state(source)
-            present[name].copy_(torch.load(io.BytesIO(data.numpy()), weights_only=True))
+            present[name].copy_(load_tensors(data.numpy().tobytes()))
             received += data.nbytes
     return received
 

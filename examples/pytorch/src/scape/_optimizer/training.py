@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from .._comm import tcp
 from .._comm.communicator import Communicator, PeerError, expect_backend
 from .._comm.consistency import expect_agreement
 from .._comm.private_groups import PrivateGroups, end_abandoned
@@ -211,6 +212,7 @@ class Training:
                     "their own"
                 )
             expect_backend(group, inventory.device)
+            tcp.bbr_from()  # refuses a bad switch
             if inventory.device.type == "cuda":
                 expect_kernels()
             split = (p.tensor for p in inventory.synced if p.split_over())

@@ -9,6 +9,7 @@
 4. Only `_comm` calls torch's collectives.
 5. Only `_torch` patches torch or uses a private name of torch's. Source does not show an object's
    type, so any private name counts as torch's unless the package defines it or NOT_TORCH lists it.
+6. Nothing unpickles or evaluates, or calls a collective that does, unless MAY_LOAD lists it.
 """
 
 from __future__ import annotations
@@ -51,6 +52,25 @@ COLLECTIVE = re.compile(
     r"_?(all_(gather|reduce|to_all)|reduce|broadcast|gather|scatter|(monitored_)?barrier|i?send"
     r"|i?recv|batch_isend_irecv|new_(sub)?groups?|split_group)(_\w+)?"
 )
+RUNS_CODE = re.compile(
+    r"(_?pickle|cloudpickle|dill|joblib|marshal|shelve)(\..+)?|eval|exec|numpy\.load"
+    r"|torch\.((serialization|jit|export)\.)?load|torch\.distributed\.rpc(\..+)?"
+    r"|.*\b((all_)?gather_object|\w+_object_list|_tensor_to_object|strategy\.broadcast)"
+)
+HARMLESS = re.compile(r"pickle(\.(dumps?|\w+Error))?")
+WEIGHTS_ONLY = "torch.load(weights_only=True)"
+# What a peer sends goes through _comm/plain.py, since weights_only has gaps before torch 2.6.
+MAY_LOAD = {
+    "scape._comm.plain": [WEIGHTS_ONLY],
+    # Files of checkpoints.
+    "scape._state.rank_files": [WEIGHTS_ONLY],
+    "scape._state.stored": ["pickle.Unpickler"],  # with a list of the classes that it accepts
+    "scape.integrations._shared.untrained_models": [WEIGHTS_ONLY],
+    "scape.integrations.trainer": [WEIGHTS_ONLY],
+    # A released script's own objects, with a warning.
+    "scape._compat.state_transfer": ["pickle.loads"],
+    "scape.integrations.torchft.shared_state": [WEIGHTS_ONLY, "torch.load"],
+}
 
 
 def layer_of(module: str) -> str:
@@ -121,6 +141,17 @@ def collectives(tree: ast.AST, names: Mapping[str, str]) -> Iterator[tuple[int, 
             name = full_name(node, names)
             if name.startswith("torch.distributed.") and COLLECTIVE.fullmatch(name.split(".")[-1]):
                 yield node.lineno, name
+
+
+def loaders(tree: ast.AST, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+    """Finds what can turn bytes into code."""
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    safe = {call.func for call in calls if "weights_only=True" in map(ast.unparse, call.keywords)}
+    for node in ast.walk(tree):
+        if isinstance(node, (ast.Attribute, ast.Name)):
+            name = full_name(node, names)
+            if RUNS_CODE.fullmatch(name) and not HARMLESS.fullmatch(name):
+                yield node.lineno, f"{name}(weights_only=True)" if node in safe else name
 
 
 class Mention(NamedTuple):
@@ -226,6 +257,9 @@ def faults(sources: Mapping[str, str], aliases: Collection[str]) -> Iterator[str
         names = {local: whole for _, whole, local in imported}
         for line, name in collectives(tree, names) if layer != "_comm" else ():
             yield f"{path}:{line}: uses {name}, which only _comm may"
+        for line, name in loaders(tree, names):
+            if name not in MAY_LOAD.get(module, ()):
+                yield f"{path}:{line}: uses {name}, which can run a peer's code; see _comm/plain.py"
         of_torch = [(line, f"imports {name}") for line, name, _ in imported if IN_TORCH.match(name)]
         for line, use in (*of_torch, *uses_of_torch(tree, names)) if layer != "_torch" else ():
             yield f"{path}:{line}: {use}, which only _torch may"
@@ -270,6 +304,13 @@ PLANTED = (
     ("integrations/a.py", "checkpointer._should_save()", "NOT_TORCH"),
     ("_step/a.py", "from torch.nn import Module\nModule.zero_grad = f", "patches torch.nn"),
     ("_step/a.py", "import torch\nsetattr(torch.Tensor, name, f)", "patches torch.Tensor"),
+    ("_comm/a.py", "from pickle import loads as read\nmap(read, rows)", "peer's code"),
+    ("_comm/a.py", "import torch.distributed as d\nd.all_gather_object(a, b)", "peer's code"),
+    ("_comm/plain.py", "import torch\ntorch.load(data, weights_only=False)", "peer's code"),
+    ("_step/a.py", "import torch\ntorch.load(data, weights_only=True)", "peer's code"),
+    ("integrations/a.py", "accelerate.utils.broadcast_object_list(a)", "peer's code"),
+    ("integrations/a.py", "trainer.strategy.broadcast(a)", "peer's code"),
+    ("integrations/a.py", "eval(store.get(key))", "peer's code"),
 )
 
 

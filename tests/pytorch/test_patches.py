@@ -46,6 +46,10 @@ CASES = {
     Patch.SHUTDOWN: ("_end_tails", lambda _: dist.destroy_process_group(dist.new_group())),
     Patch.PLANNER: ("_set_up_planner", reload),
     Patch.READER: ("_read_data", reload),
+    Patch.ASYNC_SAVE: (
+        "_execute_save",
+        lambda m: dcp.async_save(m.state_dict(), checkpoint_id="saved").result(),
+    ),
     Patch.GROUP_NAME: ("fixed_name", lambda _: topology.subgroup(dist.group.WORLD, [0], CPU)),
 }
 
@@ -54,6 +58,8 @@ CASES = {
 def patch(request):
     if request.param is Patch.CLIP and torch.__version__ < "2.6":
         pytest.skip("needs torch 2.6")
+    if request.param is Patch.ASYNC_SAVE and torch.__version__ < "2.7":
+        pytest.skip("needs torch 2.7")
     return request.param
 
 

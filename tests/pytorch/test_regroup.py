@@ -409,6 +409,7 @@ def from_the_manual(folder: str) -> tuple[int, bytes] | None:
 
     names = block(opt=opt, loss_of=loss_of, find_survivors=find_survivors, steps=8, backend="gloo")
     assert names.lost == [1] and names.scheduler.last_epoch == 8
+    assert opt.param_groups[0]["lr"] == opt.defaults["lr"] / 16
     return names.step, flat(model).numpy().tobytes(), opt.param_groups[0]["lr"]
 
 

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
+from functools import wraps
 from typing import Any, Iterable
 
 import torch
@@ -17,6 +18,12 @@ class GradScaler(HookedGradScaler):
     With torch's own all ranks skip the step too, but each has a scale of its own.
     `overlap_backward` needs this one, which tells the backward pass its scale.
     """
+
+    @wraps(HookedGradScaler.__init__, assigned=())
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if self.is_enabled():
+            loss_scale.scalers.add(self)
 
     def scale(self, outputs: Any) -> Any:
         if not (self.is_enabled() and any_hooks()):

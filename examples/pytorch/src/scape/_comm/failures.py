@@ -4,10 +4,12 @@
 from __future__ import annotations
 
 import re
+import traceback
 from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint import CheckpointException
 
 from .connections import expect_no_error
 from .handlers import handler
@@ -32,6 +34,9 @@ _REMOTE_CAUSE = (
     r"(?i)time[d ]* ?out|connection (closed|reset|refused)|broken pipe|socket"
     r"|remote ?(error|process)|was aborted|gloo/transport"
 )
+_GLOO_CAUSE = (
+    r"gloo/transport|timeout caused pair closure"  # the latter is how scape closes a group
+)
 
 
 def is_peer_lost(
@@ -49,10 +54,35 @@ def is_peer_lost(
     if isinstance(error, (PeerError, dist.DistNetworkError, dist.DistStoreError)):
         return True
     if from_script:
-        return isinstance(error, dist.DistError) or "gloo/transport" in str(error)
+        return isinstance(error, dist.DistError) or bool(re.search(_GLOO_CAUSE, str(error)))
     if _explains_itself(error) or _local_cause(error):
         return False
     return re.search(_REMOTE_CAUSE, str(error)) is not None
+
+
+def may_deliver_garbage(group: dist.ProcessGroup | None) -> bool:
+    """Whether a standalone group over NCCL has failed. A script's collectives on it may then have
+    ended without an error. Does not wait for the device."""
+    if (link := link_of(group)) is None or link.device.type != "cuda":
+        return False
+    try:
+        expect_no_error(link.backend)
+    except dist.DistNetworkError:
+        return True
+    return link.lifeline.reason is not None
+
+
+def has_script_lost_peer(error: BaseException, group: dist.ProcessGroup | None) -> bool:
+    """Like is_peer_lost(), for whatever a script raises that uses a standalone `group`. Once that
+    has failed, torch's collectives can raise anything, as when they unpickle what never came."""
+    if isinstance(error, CheckpointException):
+        return all(has_script_lost_peer(cause, group) for cause, _ in error.failures.values())
+    if isinstance(error, RuntimeError) and is_peer_lost(error, from_script=True):
+        return True
+    if not isinstance(error, Exception) or not may_deliver_garbage(group):
+        return False
+    modules = (f.f_globals.get("__name__", "") for f, _ in traceback.walk_tb(error.__traceback__))
+    return is_peer_lost(error) or any(name.startswith("torch.distributed.") for name in modules)
 
 
 def _explains_itself(error: Exception) -> bool:

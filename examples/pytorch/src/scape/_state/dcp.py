@@ -24,6 +24,7 @@ from torch.distributed.checkpoint import FileSystemReader, LoadPlan, Metadata
 from torch.distributed.checkpoint.metadata import MetadataIndex
 
 from .._torch.patches import Patch, wrap
+from .async_save import extend_async_save
 from .format import KEY, find_parts, has_failed, rank_of
 from .replica_keys import all_replicas, ranks_to_load, replicas_in
 from .stored import Read, Stored, stored_tensor
@@ -44,9 +45,11 @@ class Template(dict[str, Any]):
 
 
 def extend_default_planner() -> None:
-    """Wraps the default planner and reader, once. Only scape's states are affected."""
+    """Wraps the default planner and reader and async_save, once. Only scape's states and groups
+    are affected."""
     wrap(Patch.PLANNER, _set_up_planner)
     wrap(Patch.READER, _read_data)
+    extend_async_save()
 
 
 def _set_up_planner(

@@ -99,7 +99,7 @@ class Delay:
         self.has_arrived = False
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
-        self.sent_bytes = self.delivered_bytes = 0
+        self.sent_bytes = self.delivered_bytes = self._calls = 0
         self._started: dict[Communicator, torch.Tensor] = {}
         self._warning: weakref.finalize[[int], Delay] | None = None
 
@@ -123,12 +123,18 @@ class Delay:
         self.delivered.copy_(outcome)
         self.skipped = self.overflowed = outcome[0] != 0
 
-    def note_delayed(self, received: int) -> None:
+    def note_delayed(self, received: int, calls: int) -> None:
         """Call it between the last tail and this step's. If the last call lowered the scale, its
         own gradient still had the old one, and must not lower it again."""
         self.sent_bytes, self.skipped = received, self.sent[0] != 0
         self.overflowed = self.skipped & ~self.overflowed
+        self._calls = calls
         self._warning = self._warning or weakref.finalize(self, _warn_of_lost_step, os.getpid())
+
+    def overflow_due(self, calls: int) -> bool:
+        """Whether the call after so many has to report an overflow. No tail may be running."""
+        is_repeated = calls < self._calls
+        return bool(self.overflowed if is_repeated else (self.sent[0] != 0) & ~self.overflowed)
 
     def note_accounted_for(self) -> None:
         """The step in flight is delivered, saved or replaced by a load, so no end can lose it."""

@@ -1,15 +1,31 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Tells an optimizer that works during the backward pass by how much that pass is scaled."""
+"""What an optimizer knows of loss scalers: which there are, and by how much a backward pass is
+scaled."""
 
 from __future__ import annotations
 
+import weakref
 from functools import partial
 
 import torch
 
 from .._torch.internals import queue_final_callback
+from .._torch.scaler import forget_step
 
 _current: list[torch.Tensor] = []
+scalers: weakref.WeakSet[torch.amp.GradScaler] = weakref.WeakSet()  # scape's that are enabled
+
+
+def drop_arguments(optimizer: torch.optim.Optimizer) -> None:
+    """Call it when a step raises. GradScaler would multiply its next scale by the one left here."""
+    for name in "grad_scale", "found_inf":
+        vars(optimizer).pop(name, None)
+
+
+def restart_step(optimizer: torch.optim.Optimizer) -> None:
+    """Call it when the gradients are dropped, so that scape's scalers unscale the next ones."""
+    for scaler in scalers:
+        forget_step(scaler, optimizer)
 
 
 def current() -> torch.Tensor | None:

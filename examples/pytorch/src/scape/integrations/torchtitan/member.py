@@ -19,6 +19,8 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 from ... import _host
 from ..._torch import internals
 from ..torchft import Membership
+from ..torchft._objects import warn_of_pickle
+from ._cursors import can_run_code
 from .optimizers import Optimizers
 
 _POSITIONS = 4  # a regrouping goes back by two steps at most, or ahead by the one that has failed
@@ -30,6 +32,8 @@ class Member:
     Attributes:
         moves: how often the data loader has been set to another position.
     """
+
+    _scape_follows_step = True  # its state has the positions of several steps
 
     def __init__(
         self, engine: TrainingEngine, dataloader: BaseDataLoader, options: Mapping[str, Any]
@@ -139,6 +143,10 @@ class Member:
         return {"positions": self._positions, "saved_step": self._saved_step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        if can_run_code(state):
+            if not can_run_code(self._positions):
+                raise ValueError("their position in the data needs pickle, and this one does not")
+            warn_of_pickle("the position in the data")
         self._positions, self._saved_step = state["positions"], state["saved_step"]
 
     def _note_position(self, ahead: int, tokens: int) -> None:

@@ -1,0 +1,191 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps the objects in a Membership's `state` at its step.
+
+Each step begins with a snapshot. After a change all replicas load the leader's latest snapshot that
+is not ahead of the optimizer. If that is behind, a failure has come between the weights' update
+and the end of the loop's body. The body then runs again, and the optimizer leaves the update out.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import zip_longest
+from typing import NamedTuple
+
+import torch.distributed as dist
+
+from ... import _host
+from ...optimizer import SparseOptimizer
+from ._copies import Copy
+from ._objects import Stateful, StateObjects
+from .replica import of_all_ranks
+
+_MOST_REPEATS = 2  # of a body that fails after its update, as in too long an evaluation
+
+log = logging.getLogger("scape")
+
+
+class _Snapshot(NamedTuple):
+    step: int
+    copies: list[Copy]
+
+
+class _Label(NamedTuple):
+    """What a rank tells the others of a snapshot.
+
+    Attributes:
+        job: if it has arrived in a change that then failed, the optimizer's state of that change.
+        is_running: whether it is from a replica that had joined the run.
+    """
+
+    step: int
+    digests: list[bytes]
+    job: int | None
+    overflows: _host.Overflows
+    is_running: bool
+
+
+def _choose(labels: Sequence[_Label], job: int | None, step: int) -> _Label:
+    arrived = [label for label in labels if label.job == job]
+    fitting = arrived or [label for label in labels if label.job is None]
+    return min(fitting, key=lambda label: (label.step > step, abs(step - label.step)))
+
+
+class History:
+    def __init__(self, optimizer: SparseOptimizer, objects: Iterable[Stateful]) -> None:
+        self._optimizer, self._objects = optimizer, StateObjects(optimizer, objects)
+        self._snapshots: list[_Snapshot] = []
+        self._arrived: list[tuple[_Label, _Snapshot]] = []
+        self._run = _host.run_of(optimizer)
+        self._is_in_loop = self._has_attempted = self._has_joined = False
+        self._is_from_run = self._is_held = False
+        self._failures = 0  # after the update, since the last snapshot
+
+    def classes(self) -> str:
+        return self._objects.classes
+
+    # Following the script
+
+    def note_attempt(self) -> None:
+        self._has_attempted = True
+
+    def note_failure(self) -> None:
+        self._objects.allow_updates()
+
+    def note_loop_ended(self) -> None:
+        """What the script does until its next step cannot be repeated, so it is not taken back."""
+        self._is_in_loop = False
+
+    def note_loop_skipped(self) -> None:
+        """What a newcomer's script does after a loop that the others have ended, they have done."""
+        self._is_held = self._is_from_run
+        self._is_in_loop = False
+
+    def before_step(self, group: dist.ProcessGroup | None) -> None:
+        if self._objects.follows_step:
+            return
+        if self._can_repeat():
+            accumulates = self._has_attempted and self._snapshots[-1].step == self._next_step()
+            if accumulates or _host.may_deliver_garbage(group):
+                return
+        self._take_snapshot()
+
+    def before_change(self, group: dist.ProcessGroup | None, failed: bool) -> None:
+        if self._can_repeat() and (failed or _host.may_deliver_garbage(group)):
+            step = self._snapshots[-1].step
+            self._failures += self._next_step() > step
+            if self._failures <= _MOST_REPEATS:
+                return
+            log.warning(
+                "scape: step %d has failed %d times after its update, so the rest of it is left "
+                "out, with any change to the objects in state",
+                *(step, self._failures),
+            )
+        self._take_snapshot()
+
+    def _next_step(self) -> int:
+        return _host.calls(self._optimizer)
+
+    def _can_repeat(self) -> bool:
+        has_loaded = self._run != _host.run_of(self._optimizer)
+        return self._is_in_loop and not (has_loaded or self._objects.follows_step)
+
+    def _take_snapshot(self) -> None:
+        optimizer, step, old = self._optimizer, self._next_step(), self._snapshots
+        if self._is_held:
+            self._objects.load(old[-1].copies)
+        states = self._objects.read()
+        # The step before may yet be lost, or have failed on another rank of this replica.
+        needs_last = _host.delays(optimizer) or dist.get_world_size() > 1
+        kept = [s for s in old if s.step < step and needs_last and self._can_repeat()][-1:]
+        spare = next((s.copies for s in old if s not in kept), [])
+        copies = [state.copy(memory) for state, memory in zip_longest(states, spare)]
+        self._snapshots, self._run = [*kept, _Snapshot(step, copies)], _host.run_of(optimizer)
+        self._is_in_loop, self._failures = True, 0
+        self._has_attempted = self._is_held = self._is_from_run = False
+
+    # A change of replicas
+
+    def transfer(self) -> _host.ScriptTransfer:
+        """Collective within the replica. For regroup(), after whose success load() must follow."""
+        every = of_all_ranks([snapshot.step for snapshot in self._snapshots])
+        common = [s for s in self._snapshots if all(s.step in steps for steps in every)]
+        return _host.ScriptTransfer(partial(self._offer, common or self._snapshots), self._move)
+
+    def load(self) -> None:
+        label, snapshot = self._arrived[-1]
+        self._restore(snapshot, label.overflows)
+        self._has_joined, self._is_from_run = True, label.is_running
+
+    def settle(self) -> None:
+        """For a replica that leaves with its state, which it may save. Does not communicate."""
+        if self._has_joined and self._can_repeat() and _host.failed(self._optimizer):
+            step = _host.updates(self._optimizer)
+            known = [*self._snapshots, *(snapshot for _, snapshot in self._arrived)]
+            if fitting := [snapshot for snapshot in known if snapshot.step <= step]:
+                self._restore(max(fitting, key=lambda snapshot: snapshot.step), (False, False))
+
+    def _offer(self, snapshots: Sequence[_Snapshot]) -> list[tuple[object, ...]]:
+        rest = None, _host.overflows(self._optimizer), self._has_joined
+        own = [_Label(s.step, [copy.digest for copy in s.copies], *rest) for s in snapshots]
+        return [tuple(label) for label in (*own, *(label for label, _ in self._arrived))]
+
+    def _move(self, route: _host.ScriptRoute) -> None:
+        """Collective. A copy travels only to the ranks that lack it."""
+        comm, source = route.comm, route.source
+        offers = {r: [_Label(*x) for x in route.offers[r]] for r in (source, *route.targets)}
+        if comm.rank not in offers:
+            return
+        label, copies = _choose(offers[source], route.from_job, route.step), []
+        known = [*self._snapshots, *(snapshot for _, snapshot in self._arrived)]
+        for i, digest in enumerate(label.digests):
+            lacking = [r for r in route.targets if all(x.digests[i] != digest for x in offers[r])]
+            if comm.rank in lacking:
+                copies.append(Copy.unpack(comm.receive_state(source)))
+                continue
+            copies.append(next(s.copies[i] for s in known if s.copies[i].digest == digest))
+            if comm.rank == source and lacking:
+                data = copies[-1].pack()
+                for rank in lacking:
+                    comm.send_state(data, rank)
+        if not self._has_joined and comm.rank != source:
+            self._expect_loadable(copies)
+        self._arrived.append((label._replace(job=route.to_job), _Snapshot(label.step, copies)))
+
+    def _expect_loadable(self, copies: Sequence[Copy]) -> None:
+        """A newcomer that failed to load them later would take its shard's moments with it."""
+        try:
+            self._objects.load(copies)
+        except ValueError:
+            self._objects.load(self._snapshots[-1].copies)
+            raise
+
+    def _restore(self, snapshot: _Snapshot, overflows: _host.Overflows) -> None:
+        optimizer = self._optimizer
+        self._objects.load(snapshot.copies)
+        if not self._objects.follows_step:
+            _host.repeat_from(optimizer, snapshot.step, overflows)
+        self._snapshots, self._arrived = [snapshot._replace(step=self._next_step())], []
+        self._run, self._is_in_loop, self._has_attempted = _host.run_of(optimizer), True, False

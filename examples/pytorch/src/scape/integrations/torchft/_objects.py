@@ -1,0 +1,198 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads and loads the objects in a Membership's `state`.
+
+They may hold the model, the optimizer or a GradScaler. regroup() moves the weights and the
+optimizer's state, so both are left out here, and only the options of the groups are kept.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import islice
+from numbers import Real
+from typing import Any, Protocol, runtime_checkable
+
+import torch
+from torch.amp import GradScaler
+
+from ... import _host
+from ..._torch import scaler as scaler_internals
+from ...optimizer import SparseOptimizer
+from ._copies import Copy, Decoder, Encoder, needs_pickle
+
+_SEARCH_DEPTH, _SEARCH_WIDTH = 3, 64  # for scalers, in objects that may hold a whole data set
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> Any: ...
+
+
+def checked(objects: Iterable[Stateful]) -> list[Stateful]:
+    if not isinstance(objects, Iterable) or isinstance(objects, (Stateful, Mapping)):
+        raise TypeError(f"scape: state is a {type(objects).__name__}, expected a list of them")
+    objects = [*objects]
+    for i, each in enumerate(objects):
+        if not isinstance(each, Stateful):
+            raise TypeError(
+                f"scape: state[{i}] is a {type(each).__name__}, which lacks state_dict() or "
+                "load_state_dict()"
+            )
+    return objects
+
+
+def warn_of_pickle(what: str) -> None:
+    warnings.warn(
+        f"scape: {what} needs pickle, so whoever can join the run can run code on this replica; "
+        "keep it to plain data and tensors",
+        stacklevel=2,
+    )
+
+
+def _scalers_in(value: object, depth: int = _SEARCH_DEPTH) -> Iterator[GradScaler]:
+    if isinstance(value, GradScaler):
+        yield value
+    elif depth > 0:
+        held = value if isinstance(value, (dict, list, tuple)) else getattr(value, "__dict__", ())
+        for child in islice(held.values() if isinstance(held, dict) else held, _SEARCH_WIDTH):
+            yield from _scalers_in(child, depth - 1)
+
+
+@contextmanager
+def _overriding(owner: object, **methods: object) -> Iterator[None]:
+    attributes = vars(owner)
+    before = {name: attributes[name] for name in methods if name in attributes}
+    attributes.update(methods)
+    try:
+        yield
+    finally:
+        for name in methods:
+            del attributes[name]
+        attributes.update(before)
+
+
+def _is_option(value: Any) -> bool:
+    if isinstance(value, (tuple, list)):
+        return all(map(_is_option, value))
+    is_scalar = type(value) is torch.Tensor and value.numel() == 1
+    return is_scalar or value is None or isinstance(value, (str, Real))
+
+
+class _Options:
+    """What schedulers write into an optimizer."""
+
+    def __init__(self, optimizer: SparseOptimizer) -> None:
+        self._optimizer = optimizer
+
+    def state_dict(self) -> Any:
+        return self._optimizer.max_grad_norm, [
+            {k: v for k, v in group.items() if k not in ("params", "param_names") and _is_option(v)}
+            for group in self._optimizer.param_groups
+        ]
+
+    def load_state_dict(self, state: Any) -> None:
+        self._optimizer.max_grad_norm, options = state
+        _host.set_options(self._optimizer.param_groups, options)
+
+
+class StateObjects:
+    """The objects, followed by the options of the optimizers.
+
+    Attributes:
+        follows_step: whether there is nothing to take back, or the objects see to that themselves.
+    """
+
+    def __init__(self, optimizer: SparseOptimizer, objects: Iterable[Stateful]) -> None:
+        given = checked(objects)
+        self._optimizer, self._optimizers = optimizer, _host.stepped_by(optimizer)
+        self.classes = f"[{', '.join(type(each).__name__ for each in given)}]"
+        self.follows_step = all(hasattr(each, "_scape_follows_step") for each in given)
+        groups = {id(each.param_groups) for each in self._optimizers}
+        self._named: dict[str, Stateful] = {
+            f"state[{i}] ({type(each).__name__})": each
+            for i, each in enumerate(given)
+            if not (isinstance(each, torch.optim.Optimizer) and id(each.param_groups) in groups)
+        }
+        for i, each in enumerate(() if self.follows_step else self._optimizers):
+            self._named[f"the options of optimizer {i}"] = _Options(each)
+        self._scalers = {s for each in given for s in _scalers_in(each) if s.is_enabled()}
+        self._pickled: set[str] = set()
+
+    def read(self) -> list[Encoder]:
+        """Does not wait for the device, unless a state_dict() of the script's does."""
+        numbers: set[int] = set()
+        with self._without_optimizers() as stack:
+            for scaler in self._scalers:
+                found = scaler_internals.device_numbers(scaler)
+                numbers.update(map(id, found.values()))
+                stack.enter_context(
+                    _overriding(scaler, **{k: partial(found.get, k) for k in found})
+                )
+            states = [(each, each.state_dict()) for each in self._named.values()]
+        return [Encoder(state, partial(self._weights_for, each), numbers) for each, state in states]
+
+    def load(self, copies: Sequence[Copy]) -> None:
+        """Raises ValueError if an object cannot load its copy."""
+        own = self.read()
+        self._note_pickled(own)
+        with self._without_optimizers() as stack:
+            for scaler in self._scalers:
+                scaler_internals.forget_step(scaler)
+                load = partial(_load_unless_disabled, scaler.load_state_dict)
+                stack.enter_context(_overriding(scaler, load_state_dict=load))
+            for (name, each), copy, present in zip(self._named.items(), copies, own):
+                how = self._weights_for(each), present.sharded, name in self._pickled
+                try:
+                    each.load_state_dict(Decoder(copy, *how).state_dict())
+                except torch.cuda.OutOfMemoryError:
+                    raise
+                except Exception as error:
+                    raise ValueError(
+                        f"scape: this replica is refused: {name} cannot load the state of the "
+                        f"run's replicas ({type(error).__name__}: {error})"
+                    ) from error
+
+    def allow_updates(self) -> None:
+        """A script may update its scaler after a block that has ended early."""
+        for scaler in self._scalers:
+            scaler_internals.allow_update(scaler, self._optimizer, _host.device_of(self._optimizer))
+
+    def _note_pickled(self, own: Sequence[Encoder]) -> None:
+        """Only what an object has on this rank decides whether a peer's copy is unpickled."""
+        for name, state in zip(self._named, own):
+            held = next((held for held in state.objects if needs_pickle(held.value)), None)
+            if held is not None and name not in self._pickled:
+                self._pickled.add(name)
+                warn_of_pickle(f"the {type(held.value).__name__} in {name}")
+
+    def _without_optimizers(self) -> ExitStack:
+        stack = ExitStack()
+        for each in self._optimizers:
+            empty = partial(torch.optim.Optimizer.state_dict, each)
+            stack.enter_context(_overriding(each, state_dict=empty, load_state_dict=_ignore))
+        return stack
+
+    def _weights_for(self, owner: Stateful) -> list[torch.Tensor]:
+        """The tensors that are regroup()'s concern, or each rank's own."""
+        groups = (group for each in self._optimizers for group in each.param_groups)
+        listed = [p for group in groups for p in group["params"]]
+        trained = {p for p in listed if p.requires_grad}
+        if isinstance(owner, torch.nn.Module) and trained.isdisjoint(owner.parameters()):
+            return []  # such as an average, which may be a part of the model
+        model, own = _host.model_of(self._optimizer), _host.rank_local_tensors(self._optimizer)
+        return [*listed, *(() if model is None else model.parameters()), *own.values()]
+
+
+def _ignore(state_dict: object) -> None:
+    pass
+
+
+def _load_unless_disabled(load: Any, state_dict: Mapping[str, Any]) -> None:
+    """A disabled scaler has an empty state. Replicas need not share a scale."""
+    if state_dict:
+        load(state_dict)

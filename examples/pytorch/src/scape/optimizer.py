@@ -22,9 +22,11 @@ from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
 from ._state.dcp import extend_default_planner
 from ._state.format import Part as Part  # was defined here
+from ._step import loss_scale
 from ._step.audit import listed
 from ._step.gradient_queue import CANNOT_DROP
 from ._step.life_cycle import Status
+from ._step.repeat import take_repeated_step
 from ._step.replica import Replica
 from ._step.second_optimizer import SecondOptimizer, named_parameters
 from ._step.step import take_step
@@ -330,7 +332,11 @@ class SparseOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._take_step()
+        try:
+            self._take_step()
+        except BaseException:
+            loss_scale.drop_arguments(self)
+            raise
         return loss
 
     @torch.compiler.disable
@@ -458,6 +464,8 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     def _step_all(self, scaled: bool, flush: bool = False, lr_scale: float = 1) -> None:
         optimizers = [self, *self._followers]
+        if take_repeated_step([opt._replica for opt in optimizers]):
+            return
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]
         for optimizer in optimizers:
             optimizer._checkpointer.end_overwrite_warning()
@@ -472,7 +480,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._replica.expect_working()
         device = self._replica.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
-        if not self.overlap_backward and not self._replica.delays():
+        asks_now = self._training.all_scale and not self._replica.repeats
+        if asks_now and not self.overlap_backward and not self._replica.delays():
             for other in self._followers:
                 other._replica.local.expect_gradients()
                 for bucket in other._replica.parameter_sets:

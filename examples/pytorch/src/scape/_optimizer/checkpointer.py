@@ -154,6 +154,7 @@ class Checkpointer:
     def _restore(self, saved: SavedState | AdamWState, loaded: list[dict[str, Any]]) -> None:
         training = self._training
         self._replica.note_state_changed()
+        self._replica.repeats = 0
         self.end_overwrite_warning()
         self._overwrite_warning = saved.restore()
         for adopt in equalize_copies(self._replica) if isinstance(saved, FailedState) else ():

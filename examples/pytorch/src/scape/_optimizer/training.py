@@ -32,7 +32,7 @@ from .._step.audit import Audit, listed
 from .._step.backward import BackwardHooks, displace_others
 from .._step.compiled_graphs import CompiledGraphs
 from .._step.delay import TailGroups
-from .._step.gradient_queue import GradientQueue, Observer
+from .._step.gradient_queue import GradientQueue, Observer, free_gradient
 from .._step.group_tracker import GroupTracker
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
@@ -69,6 +69,7 @@ class Training:
         resets: how many entries a script has removed from `opt.state` since the last step.
         placeholders: whether the layout is that of a loaded state with placeholders.
         found_inf: the flag of a GradScaler, if the next step has to write it.
+        all_scale: false if only some replicas have scape's GradScaler, which then sends nothing.
         node: identifies this rank's node across changes of ranks.
     """
 
@@ -84,7 +85,7 @@ class Training:
     ) -> None:
         self.owner = weakref.ref(optimizer)  # so that `del` frees its memory and its hooks
         self.options, self.rank_local, self.declared = options, rank_local, declared
-        self.followers = followers
+        self.followers, self.all_scale = followers, True
         self._leader: Callable[[], Training | None] = lambda: None
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
@@ -358,6 +359,9 @@ class Training:
     def _queue_for(self, tensor: torch.Tensor) -> GradientQueue | None:
         """Begins a step with the first gradient of a backward pass. None leaves it in `grad`."""
         if (optimizer := self.optimizer) is None or self.replica.interrupted:
+            return None
+        if self.replica.repeats:
+            free_gradient(tensor)
             return None
         if not self.has_state and self.tracker.follow(optimizer.param_groups) is not None:
             return None  # step() builds the optimizer anew, which changes weights

@@ -129,6 +129,7 @@ def own_parts(
             for parameter_set in replica.parameter_sets
         ],
         **delay_notes(replica),
+        **({"repeats": replica.repeats} if replica.repeats else {}),
     }
     own_key = this_replica(replica)
     rank = own_key.rank

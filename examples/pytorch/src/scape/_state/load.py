@@ -102,6 +102,7 @@ class SavedState:
                 engine.steps.fill_(step - engine.core.report(engine.stream())["skipped_steps"])
                 parameter_set.withheld = set()
         self._replica.calls = self.step
+        self._replica.repeats = int(self._notes.get("repeats", 0))
         restore_delay(self._replica, self._notes, self._matches)
         return self._restore_local()
 

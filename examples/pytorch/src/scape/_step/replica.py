@@ -84,6 +84,7 @@ class Replica:
         queue: gives the engines their gradients, if they have buckets.
         comm: the first parameter set's, which also carries the StepAgreement.
         calls: the steps taken or skipped, as the engines count them.
+        repeats: how many of those the script has yet to run again; see repeat.py.
         step_parts: `parts`, or the private copies of its groups that a regrouped one steps on.
         wants_change: asked in each step of a regrouped one; `change` is the answer of all ranks.
     """
@@ -102,6 +103,7 @@ class Replica:
         self.replicas, self.parts, self.audit, self.groups = replicas, parts, audit, groups
         self.local, self.ranks_per_node = local, ranks_per_node
         self.status, self.calls, self.saved = Status.RUNNING, 0, SaveCache()
+        self.repeats = 0
         self._failure = "scape: the optimizer was interrupted; call regroup() with a new group"
         private, tail, copies = groups
         self.step_parts = copies.parts if copies else parts

@@ -217,7 +217,7 @@ class _Step:
         delay = self.delay
         assert delay is not None
         delay.worker, delay.agreement, delay.has_arrived = worker, self._agreement, False
-        delay.note_delayed(self.replica.replicas.received)
+        delay.note_delayed(self.replica.replicas.received, self.replica.calls)
         memory = (t for s in self._sets for t in (s.comm.memory, s.comm.staging))
         worker.share(*self._started.values(), delay.sent, *memory)
         with explain_errors():

@@ -25,6 +25,7 @@ version_of = attrgetter("_version")  # counts the changes in place
 local_tensor = attrgetter("_local_tensor")  # a DTensor's to_local() would go through autograd
 raw_indices, raw_values = methodcaller("_indices"), methodcaller("_values")  # need no coalesce()
 is_zero_tensor = methodcaller("_is_zerotensor")  # such a tensor needs no storage
+foreach_copy_ = torch._foreach_copy_
 foreach_div_ = torch._foreach_div_
 foreach_neg = torch._foreach_neg
 foreach_norm = torch._foreach_norm

@@ -38,6 +38,12 @@ class Patch(Enum):
     # _state/dcp.py
     PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
     READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"
+    # _state/async_save.py
+    ASYNC_SAVE = (
+        "distributed.checkpoint._async_thread_executor._ThreadBasedAsyncCheckpointExecutor"
+        ".execute_save",
+        "run dcp.async_save beside the steps of a Membership",
+    )
     # _torch/c10d.py, only while it makes a group
     GROUP_NAME = "distributed.distributed_c10d._process_group_name", "make a group of some ranks"
 
@@ -45,7 +51,7 @@ class Patch(Enum):
 # Before torch 2.7.
 _OLDER_TARGETS = {Patch.SHUTDOWN: ["distributed.distributed_c10d._shutdown_backend"]}
 # An older torch has no such target under any name. The manual says so, and nothing warns.
-_FIRST_VERSIONS = {Patch.CLIP: "2.6"}
+_FIRST_VERSIONS = {Patch.CLIP: "2.6", Patch.ASYNC_SAVE: "2.7"}
 
 
 @functools.cache

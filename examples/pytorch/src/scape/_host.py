@@ -19,7 +19,8 @@ from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
 from ._comm.consistency import expect_agreement as expect_agreement
 from ._comm.failures import explain_errors as explain_errors
-from ._comm.failures import is_peer_lost as is_peer_lost
+from ._comm.failures import has_script_lost_peer as has_script_lost_peer
+from ._comm.failures import may_deliver_garbage as may_deliver_garbage
 from ._comm.handlers import handler as handler
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
@@ -34,6 +35,9 @@ from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
 from ._optimizer.regrouper import Regrouping
+from ._regroup.leader_settings import set_options as set_options
+from ._regroup.script import ScriptRoute as ScriptRoute
+from ._regroup.script import ScriptTransfer as ScriptTransfer
 from ._state import adamw, replica_keys
 from ._state import local as local_state
 from ._state import rank_files as rank_files
@@ -52,8 +56,10 @@ from ._state.local import own_tensors as own_tensors
 from ._state.local import warn_of_rank_0 as warn_of_rank_0
 from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
+from ._step import repeat
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
+from ._step.repeat import Overflows as Overflows
 from ._step.sketch import Sketch
 from .optimizer import SparseOptimizer
 
@@ -107,8 +113,9 @@ def delays(optimizer: SparseOptimizer) -> bool:
 
 
 def calls(optimizer: SparseOptimizer) -> int:
-    """The steps taken or skipped, also those of a loaded state of scape's."""
-    return optimizer._replica.calls
+    """The steps taken or skipped, also those of a loaded state of scape's, less those that
+    the script has yet to repeat."""
+    return optimizer._replica.calls - optimizer._replica.repeats
 
 
 def in_flight(optimizer: SparseOptimizer) -> bool:
@@ -239,9 +246,10 @@ def regroup(
     group: dist.ProcessGroup | None,
     leave: bool = False,
     run: str | None = None,
+    script: ScriptTransfer | None = None,
 ) -> Regrouping:
     """Collective. Like optimizer.regroup(), with more results. Ranks must share the name `run`."""
-    result: Regrouping = optimizer._regrouper.regroup(group, leave, run)
+    result: Regrouping = optimizer._regrouper.regroup(group, leave, run, script)
     return result
 
 
@@ -265,6 +273,35 @@ def interrupt(optimizer: SparseOptimizer) -> None:
 def failed(optimizer: SparseOptimizer) -> bool:
     """Whether the optimizer has to regroup before it can step."""
     return optimizer._replica.interrupted
+
+
+# Repeated steps
+
+
+def stepped_by(optimizer: SparseOptimizer) -> list[SparseOptimizer]:
+    """It and its `also_steps`."""
+    return [optimizer, *optimizer._followers]
+
+
+def run_of(optimizer: SparseOptimizer) -> int:
+    """An id that changes when it loads a state."""
+    return optimizer._training.lineage.run
+
+
+def updates(optimizer: SparseOptimizer) -> int:
+    """Like calls(), with the steps that the script has yet to repeat."""
+    return optimizer._replica.calls
+
+
+def overflows(optimizer: SparseOptimizer) -> Overflows:
+    """Waits for the device. No step may be in flight."""
+    return repeat.overflows(optimizer._replica)
+
+
+def repeat_from(optimizer: SparseOptimizer, step: int, flags: Overflows) -> None:
+    """Takes calls() back to `step`. Until it is at updates() again, steps change nothing."""
+    for each in stepped_by(optimizer):
+        repeat.repeat_from(each._replica, step, flags)
 
 
 # Rank-local tensors

@@ -22,6 +22,8 @@ from .._regroup.admission import admit, all_or_none
 from .._regroup.leader_settings import LeaderSettings, SetNotes, options_of
 from .._regroup.lineage import Lineage, random_id
 from .._regroup.roster import Claim, JoinRequest, Roster
+from .._regroup.script import ScriptRoute, ScriptTransfer
+from .._step import loss_scale
 from .._step.delay import TailGroups
 from .._step.life_cycle import Status
 from .._step.private_parts import PrivateParts
@@ -124,18 +126,26 @@ class Regrouper:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @torch.no_grad()  # type: ignore[untyped-decorator]
     @on_own_device
-    def regroup(self, group: dist.ProcessGroup | None, leave: bool, run: str | None) -> Regrouping:
+    def regroup(
+        self,
+        group: dist.ProcessGroup | None,
+        leave: bool,
+        run: str | None,
+        script: ScriptTransfer | None = None,
+    ) -> Regrouping:
         """Collective. `run` is a name that all must share."""
         attempt = _Attempt(self._expect_group(group, leave))
         try:
-            return self._change_ranks(attempt, leave, run)
+            return self._change_ranks(attempt, leave, run, script)
         except PeerError:
             attempt.give_up()
             self._replica.stop()
             self._has_failed_in_regroup = True
             raise
 
-    def _change_ranks(self, attempt: _Attempt, leave: bool, run: str | None) -> Regrouping:
+    def _change_ranks(
+        self, attempt: _Attempt, leave: bool, run: str | None, script: ScriptTransfer | None
+    ) -> Regrouping:
         group, device, refusal = attempt.group, self._training.device, self._refusal()
         if refusal is None:
             self._come_to_rest()
@@ -143,6 +153,7 @@ class Regrouper:
             parameter_set.table.keep_forms()
         facts = {**self._shared_facts(), "the name of the run": run}
         own = self._join_request(leave, refusal, digest(facts))
+        own = own._replace(scales=bool(loss_scale.scalers), script=script and script.offer())
         roster = admit(group, self._replica.parts, own, facts, attempt.give_up)
         comm = Communicator(group, device)
         if comm.rank in roster.refused:
@@ -155,11 +166,16 @@ class Regrouper:
         for rank, reason in sorted(roster.refused.items()):
             warnings.warn(f"scape: regroup goes on without rank {rank}: {reason}", stacklevel=7)
 
+        if script is not None:
+            with all_or_none(self._replica.parts, attempt.give_up):
+                script.move(ScriptRoute.of(roster, comm))
+        self._training.all_scale = len({roster.every[r].scales for r in roster.staying}) == 1
         contribution = roster.contribution(comm.rank)
         if self._pending is not None and contribution == int(self._training.has_state):
             self._take(self._pending)
         self._replica.stop()
         self._training.optimizer.zero_grad()
+        loss_scale.restart_step(self._training.optimizer)
         new, lost, received = self._hand_over(attempt, roster, comm, contribution is not None)
         if new is None:
             self._replica.note_left()

@@ -54,15 +54,19 @@ class LeaderSettings(NamedTuple):
         ]
 
     def set_options(self, groups: Sequence[dict[str, Any]]) -> None:
-        """Writes in place, since schedulers and compiled steps refer to groups and tensors."""
-        for group, options in zip(groups, self.options):
-            if "density" not in options:
-                group.pop("density", None)
-            for name, value in options.items():
-                if torch.is_tensor(group.get(name)):
-                    group[name].fill_(value)
-                else:
-                    group[name] = value
+        set_options(groups, self.options)
+
+
+def set_options(groups: Sequence[dict[str, Any]], to: Sequence[dict[str, Any]]) -> None:
+    """Writes in place, since schedulers and compiled steps refer to groups and tensors."""
+    for group, options in zip(groups, to):
+        if "density" not in options:
+            group.pop("density", None)
+        for name, value in options.items():
+            if torch.is_tensor(group.get(name)):
+                group[name].fill_(value.item() if torch.is_tensor(value) else value)
+            else:
+                group[name] = value
 
 
 def options_of(group: dict[str, Any]) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from .. import _core
 from .leader_settings import LeaderSettings
@@ -47,6 +47,8 @@ class JoinRequest(NamedTuple):
         is_new: whether it has neither stepped nor loaded a state.
         claims: its state unless it is new, and then perhaps one that a failed call has made.
         settings: one for each of those, or else one.
+        scales: whether it has scape's GradScaler, enabled.
+        script: the offer of a ScriptTransfer.
     """
 
     nonce: int
@@ -60,6 +62,8 @@ class JoinRequest(NamedTuple):
     is_new: bool
     claims: list[Claim]
     settings: list[LeaderSettings]
+    scales: bool = False
+    script: Any = None
 
     def merged(self, others: Sequence[JoinRequest]) -> JoinRequest:
         """Combines the requests of a replica's ranks, so that all their groups decide alike."""

@@ -19,9 +19,10 @@ from ... import _host
 from ..._host import PeerError
 from ...optimizer import SparseOptimizer
 from . import network
+from ._history import History
+from ._objects import Stateful
 from .delegate import Delegate, Ended, Offer, log
 from .replica import CutRelay, from_first_rank, of_all_ranks
-from .shared_state import SharedState, Stateful
 
 TOTAL = "the total of steps()"
 WAIT_SECONDS = 0.5  # for an offer, after which the ranks of a replica hear from each other again
@@ -58,8 +59,8 @@ class Membership:
         timeout: the seconds that a replica waits for the others in a collective, and that it trains
             without an answer from the Lighthouse. It must exceed the longest pause between two
             steps, and the Lighthouse's heartbeat timeout.
-        state: small objects with state_dict() and load_state_dict(), such as a scheduler. After a
-            change all replicas have the state of one that was furthest.
+        state: objects with state_dict() and load_state_dict(), such as a scheduler. They are
+            copied before each step, and after a change all replicas have those of `step`.
         address: on which this rank listens. The default is the one that reaches the Lighthouse.
         pg_options: NCCL's settings for the groups between the replicas. gloo ignores them.
 
@@ -89,7 +90,7 @@ class Membership:
         _check_arguments(optimizer, run, timeout)
         self._pg_options = _host.checked_options("scape: pg_options", pg_options)
         endpoint = network.endpoint_of(lighthouse)
-        self._state = SharedState(state)
+        self._state = History(optimizer, state)
         self._address = network.address_towards(*endpoint) if address is None else address
         network.listen_on(self._address).close()
         self._optimizer, self._run, self._timeout = optimizer, run, float(timeout)
@@ -142,6 +143,7 @@ class Membership:
             self._kind[TOTAL] = str(total)
         while True:
             if self.group is not None and self.step > total:  # the others are in a later loop
+                self._state.note_loop_skipped()
                 return
             done = self.group is not None and self.step >= total
             changed = self.sync(done=done)
@@ -159,10 +161,11 @@ class Membership:
                 "scape: attempt() is for a replica that trains with the others: after the first "
                 "steps() or sync(), and before it has left"
             )
+        self._state.note_attempt()
         try:
             yield
-        except RuntimeError as error:
-            if not _host.is_peer_lost(error, from_script=True):
+        except BaseException as error:
+            if not _host.has_script_lost_peer(error, self.group):
                 raise
             self._note_failure(error)
 
@@ -185,7 +188,9 @@ class Membership:
         optimizer = self._optimizer
         healthy = self.group is not None and not (self._has_failed or _host.failed(optimizer))
         if healthy and not done and not _host.change_agreed(optimizer):
+            self._state.before_step(self.group)
             return False
+        self._state.before_change(self.group, failed=not healthy)
         delivered = False
         if healthy and done:
             with self.attempt():
@@ -201,9 +206,11 @@ class Membership:
             self.close()
             raise
         if self.left and not self._has_left_with_all:
+            self._state.settle()
             self.close()
         elif not changed:
             self._set_finished(True)
+            self._state.note_loop_ended()
         return changed
 
     def leave(self) -> None:
@@ -239,20 +246,20 @@ class Membership:
     def _barrier(self) -> None:
         _host.maximum_over(self.group, torch.zeros(1, device=self._device))
 
-    def _note_failure(self, error: RuntimeError) -> None:
+    def _note_failure(self, error: BaseException) -> None:
         log.warning("scape: waiting for a new group at step %d: %s", self.step, _cause(error))
         self._has_failed = True
+        self._state.note_failure()
         _host.interrupt(self._optimizer)
 
     def _change(self, failed: bool, done: bool) -> bool:
         """Returns False if the others have finished, as this replica has."""
-        step = self.step  # an attempt that fails may yet advance the optimizer
         while True:
             if failed:
                 _host.interrupt(self._optimizer)
             answer = self._wait(failed, done)
             if isinstance(answer, Offer):
-                if self._join(answer, step):
+                if self._join(answer):
                     self._has_failed = False
                     return True
                 failed = True
@@ -321,8 +328,8 @@ class Membership:
             (self._delegate or self._relay).lifeline(offer).cut("a change of replicas has failed")
         return all(of_all_ranks(error is None))
 
-    def _join(self, offer: Offer, step: int) -> bool:
-        """False if it takes another offer. The objects in `state` are those of `step`."""
+    def _join(self, offer: Offer) -> bool:
+        """False if it takes another offer."""
         optimizer, width = self._optimizer, len(self._ranks)
         leaves = offer.place >= offer.plan.staying
         if offer.plan.staying == 0:  # so each keeps its own state, which can be saved
@@ -338,28 +345,25 @@ class Membership:
             return True
         try:
             group = self._connect(offer)
-            states = self._state.exchange(group, step)
         except PeerError as error:
             return self._succeeds(offer, error)
         if not self._succeeds(offer, None):
             return False
+        script = self._state.transfer()
         try:
-            result = _host.regroup(optimizer, group, leave=leaves, run=self._run or None)
+            result = _host.regroup(optimizer, group, leaves, self._run or None, script)
         except PeerError as error:
-            self._state.keep_furthest(states)
             return self._succeeds(offer, error)
         if not self._succeeds(offer, None):
-            self._state.keep_furthest(states)
             return False
         self.lost, self.received_bytes = [*result.lost], result.received_bytes
         if leaves:
             self.left = True
             return True
-        leader = result.leader // width * width + self._ranks.index(dist.get_rank())
-        self._state.load(states[leader], result.step)
+        self._state.load()
         self.group, self.rank, self.size = result.group, result.rank // width, result.size // width
         if self._delegate is not None:
             self._delegate.joined(offer, [member // width for member in result.members[::width]])
         lost = f"; the state of ranks {self.lost} is lost" if self.lost else ""
-        log.info("scape: replica %d of %d at step %d%s", self.rank, self.size, result.step, lost)
+        log.info("scape: replica %d of %d at step %d%s", self.rank, self.size, self.step, lost)
         return True

@@ -13,6 +13,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from reference import batch, loss, mlp, no_warning, one_warning, ours, theirs
 from scape._comm import topology
+from scape._comm.script_collectives import guard_script_collectives
 from scape._torch import patches
 from scape._torch.patches import Patch
 from torch.nn.utils import clip_grad_norm_
@@ -49,6 +50,10 @@ CASES = {
     Patch.ASYNC_SAVE: (
         "_execute_save",
         lambda m: dcp.async_save(m.state_dict(), checkpoint_id="saved").result(),
+    ),
+    Patch.COLLECTIVES: (
+        "_start_collective",
+        lambda _: (guard_script_collectives(), dist.barrier()),
     ),
     Patch.GROUP_NAME: ("fixed_name", lambda _: topology.subgroup(dist.group.WORLD, [0], CPU)),
 }

@@ -251,6 +251,17 @@ def test_a_peer_is_lost_in_a_collective_of_the_script(fleet, tmp_path, during, n
     assert (tmp_path / "at 4" / ".metadata").exists() == during.endswith("save")
 
 
+@slow
+@pytest.mark.gpu_only
+def test_a_gpu_is_lost_in_a_save(fleet, device_type, capfd, tmp_path):
+    need_gpus(2)
+    how = {"script": lose_a_peer, "how": {"options": {}}, "during": "save", "folder": tmp_path}
+    with lost_peers.expected(capfd):
+        a, _ = (fleet.start(gpu=gpu, number=signal.SIGKILL, **how) for gpu in range(2))
+        ends_of(a)
+    assert (tmp_path / "at 4" / ".metadata").exists()
+
+
 def train_in_epochs(replica, log, how, average=None, **arguments):
     """It logs what Fleet.together() compares."""
     script, epochs = Script(**how), Taken()
@@ -266,6 +277,10 @@ def train_in_epochs(replica, log, how, average=None, **arguments):
                 state = {"weights": zlib.crc32(both.numpy()), "schedule": script.options()}
                 place = {"rank": member.rank, "size": member.size, "lost": member.lost}
                 log(event="step", step=step, **place, **state)
+                if dist.get_rank() == 0:  # so the others do not see this failure
+                    if replica.flag.value:
+                        os.kill(os.getpid(), signal.SIGKILL)
+                    dist.all_reduce(torch.ones(1), group=member.group)
             time.sleep(0.1)
         epochs.append(epoch)
 
@@ -287,5 +302,5 @@ def test_a_sharded_average(fleet):
     how = {"script": train_in_epochs, "how": {"options": DELAY, "fsdp": True}, "ranks": 2}
     fleet.together(a := fleet.start(**how), steps=4)
     fleet.together(a, b := fleet.start(**how))
-    a.send(signal.SIGKILL)
+    a.flag.value = 1
     fleet.together(b)

@@ -26,9 +26,13 @@ def repeat_from(replica: Replica, step: int, flags: Overflows) -> None:
 
 
 def take_repeated_step(replicas: Sequence[Replica]) -> bool:
-    """Returns False if the step is a new one. Does not communicate."""
+    """Collective. Returns False, without a message, if the step is a new one."""
     if not replicas[0].repeats:
         return False
+    for replica in replicas:
+        replica.expect_working()
+        replica.audit.share_buffers()
+    replicas[0].end_call()
     for replica in replicas:
         replica.repeats -= 1
         replica.note_state_changed()

@@ -60,7 +60,8 @@ class History:
         self._arrived: list[tuple[_Label, _Snapshot]] = []
         self._run = _host.run_of(optimizer)
         self._is_in_loop = self._has_attempted = self._has_joined = False
-        self._is_from_run = self._is_held = False
+        self._is_from_run = self._is_held = self._is_cut_short = False
+        self._began_at: int | None = None
         self._failures = 0  # after the update, since the last snapshot
 
     def classes(self) -> str:
@@ -72,7 +73,12 @@ class History:
         self._has_attempted = True
 
     def note_failure(self) -> None:
+        self._is_cut_short = True
         self._objects.allow_updates()
+
+    def has_stepped(self) -> bool:
+        """Whether the optimizer has, since the script's last sync()."""
+        return self._began_at is not None and self._next_step() > self._began_at
 
     def note_loop_ended(self) -> None:
         """What the script does until its next step cannot be repeated, so it is not taken back."""
@@ -84,16 +90,18 @@ class History:
         self._is_in_loop = False
 
     def before_step(self, group: dist.ProcessGroup | None) -> None:
+        self._began_at = self._next_step()
         if self._objects.follows_step:
             return
         if self._can_repeat():
             accumulates = self._has_attempted and self._snapshots[-1].step == self._next_step()
-            if accumulates or _host.may_deliver_garbage(group):
+            if accumulates or self._is_spoilt(group):
                 return
         self._take_snapshot()
 
     def before_change(self, group: dist.ProcessGroup | None, failed: bool) -> None:
-        if self._can_repeat() and (failed or _host.may_deliver_garbage(group)):
+        self._began_at = None
+        if self._can_repeat() and (failed or self._is_spoilt(group)):
             step = self._snapshots[-1].step
             self._failures += self._next_step() > step
             if self._failures <= _MOST_REPEATS:
@@ -107,6 +115,9 @@ class History:
 
     def _next_step(self) -> int:
         return _host.calls(self._optimizer)
+
+    def _is_spoilt(self, group: dist.ProcessGroup | None) -> bool:
+        return self._is_cut_short or _host.may_deliver_garbage(group)
 
     def _can_repeat(self) -> bool:
         has_loaded = self._run != _host.run_of(self._optimizer)
@@ -124,7 +135,7 @@ class History:
         copies = [state.copy(memory) for state, memory in zip_longest(states, spare)]
         self._snapshots, self._run = [*kept, _Snapshot(step, copies)], _host.run_of(optimizer)
         self._is_in_loop, self._failures = True, 0
-        self._has_attempted = self._is_held = self._is_from_run = False
+        self._has_attempted = self._is_held = self._is_from_run = self._is_cut_short = False
 
     # A change of replicas
 
@@ -189,3 +200,4 @@ class History:
             _host.repeat_from(optimizer, snapshot.step, overflows)
         self._snapshots, self._arrived = [snapshot._replace(step=self._next_step())], []
         self._run, self._is_in_loop, self._has_attempted = _host.run_of(optimizer), True, False
+        self._began_at, self._is_cut_short = self._next_step(), False

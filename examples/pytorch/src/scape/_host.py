@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ._comm import standalone
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
 from ._comm.consistency import expect_agreement as expect_agreement
@@ -24,6 +25,7 @@ from ._comm.failures import may_deliver_garbage as may_deliver_garbage
 from ._comm.handlers import handler as handler
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
+from ._comm.script_collectives import guard_script_collectives as guard_script_collectives
 from ._comm.standalone import connect as connect
 from ._comm.topology import check_request as check_request
 from ._comm.topology import checked_options as checked_options
@@ -236,6 +238,11 @@ def overlaps_masks(optimizer: SparseOptimizer) -> bool:
 def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
     """Sets the timeout of the groups that overlap_backward, delay and regroup have made."""
     optimizer._replica.set_timeout(timeout)
+
+
+def close_group(group: dist.ProcessGroup | None) -> None:
+    """Makes what waits on it, and the next step, raise PeerError on all ranks."""
+    standalone.close(group)
 
 
 # Changes of ranks

@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -35,10 +36,12 @@ def expect_working(group: dist.ProcessGroup | None, device: torch.device) -> Non
             raise
 
 
-def _wait_on_host(group: dist.ProcessGroup, work: Any, device: torch.device) -> None:
+def _wait_on_host(
+    group: dist.ProcessGroup, work: Any, device: torch.device, limit: timedelta | None
+) -> None:
     """NCCL's kernels may go on waiting after it has seen an error."""
     backend = backend_of(group, device)
-    start, timeout = time.monotonic(), c10d.timeout_of(backend.options).total_seconds()
+    start, timeout = time.monotonic(), (limit or c10d.timeout_of(backend.options)).total_seconds()
     try:
         if not c10d.is_registered(group) and not is_aborted(backend):
             work.wait()  # destroy_process_group() has completed it
@@ -55,12 +58,17 @@ def _wait_on_host(group: dist.ProcessGroup, work: Any, device: torch.device) -> 
         raise
 
 
-def wait_for(group: dist.ProcessGroup | None, works: Sequence[Any], on: torch.device) -> None:
+def wait_for(
+    group: dist.ProcessGroup | None,
+    works: Sequence[Any],
+    on: torch.device,
+    nccl_timeout: timedelta | None = None,
+) -> None:
     """Call it within guarded(). Closing a standalone group ends the wait."""
     link = link_of(group)
     for work in works:
         if on.type == "cuda" and checks_waits(group, on):
-            _wait_on_host(group or dist.group.WORLD, work, on)
+            _wait_on_host(group or dist.group.WORLD, work, on, nccl_timeout)
         elif link is None or isinstance(work, Transfer):
             work.wait()
         else:

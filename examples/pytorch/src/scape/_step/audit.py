@@ -139,6 +139,12 @@ class Audit:
         if self._changing:
             self._replicas.broadcast_together([getattr(*place) for place in self._changing])
 
+    def share_buffers(self) -> None:
+        """Collective. What before_step() does to the buffers, for a step without an update."""
+        self._run(self._find_changing_buffers(self._rank_local.tensors()))
+        if self._changing:
+            self._replicas.broadcast_together([getattr(*place) for place in self._changing])
+
     def note_hyperparameters(self, differences: torch.Tensor) -> None:
         """Takes StepAgreement.differences(). A GPU keeps them until an audit is due."""
         if self._differences is not None and self._differences.shape == differences.shape:

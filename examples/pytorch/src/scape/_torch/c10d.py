@@ -21,6 +21,14 @@ from .patches import Patch, replaced
 _IsOpen = Callable[[dist.ProcessGroup], bool]
 _numbers = itertools.count()
 
+# Of a ProcessGroup, in any version of torch.
+COLLECTIVE_METHODS = (
+    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "scatter", "gather"),
+    *("gather_single", "allgather", "all_gather_single", "_allgather_base", "reduce_scatter"),
+    *("reduce_scatter_single", "_reduce_scatter_base"),
+    *("alltoall", "all_to_all_single", "alltoall_base"),
+)
+
 default_store = distributed_c10d._get_default_store
 set_default_group = distributed_c10d._update_default_pg
 coalescing = distributed_c10d._coalescing_manager

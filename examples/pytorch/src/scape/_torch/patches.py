@@ -35,6 +35,8 @@ class Patch(Enum):
     COMPILE = "_dynamo.output_graph.OutputGraph.call_user_compiler", "overlap with a compiled model"
     # _step/delay.py. destroy_process_group calls it first, however a script has imported that.
     SHUTDOWN = "distributed.ProcessGroup.shutdown", "finish a delayed step before its groups end"
+    # _comm/script_collectives.py, with the group's other collectives
+    COLLECTIVES = "distributed.ProcessGroup.allreduce", "abort NCCL safely in a script's collective"
     # _state/dcp.py
     PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
     READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"
@@ -84,15 +86,27 @@ def wrap(patch: Patch, around: Callable[..., Any]) -> bool:
     whether the target exists. A repeated call changes nothing."""
     if (place := find(patch)) is None:
         return False
-    original = getattr(*place)
+    _wrap_at(*place, around)
+    return True
+
+
+@functools.cache
+def wrap_with_siblings(patch: Patch, names: tuple[str, ...], around: Callable[..., Any]) -> None:
+    """Like wrap(), for those of `names` that the target's class has."""
+    if place := find(patch):
+        for name in filter(functools.partial(hasattr, place[0]), names):
+            _wrap_at(place[0], name, around)
+
+
+def _wrap_at(owner: object, name: str, around: Callable[..., Any]) -> None:
+    original = getattr(owner, name)
 
     @functools.wraps(original)
     def wrapped(*args: Any, **kwargs: Any) -> Any:
         return around(original, *args, **kwargs)
 
     never_compile(wrapped, around)
-    replace(patch, wrapped)
-    return True
+    setattr(owner, name, wrapped)
 
 
 @contextmanager

@@ -128,6 +128,8 @@ class Membership:
             raise error or ConnectionError(text)
         self._relay.start()
         _host.watch_membership(optimizer, self._wants_change)
+        if self._device.type == "cuda":
+            _host.guard_script_collectives()
         atexit.register(self.close)
 
     @property
@@ -248,8 +250,13 @@ class Membership:
 
     def _note_failure(self, error: BaseException) -> None:
         log.warning("scape: waiting for a new group at step %d: %s", self.step, _cause(error))
-        self._has_failed = True
         self._state.note_failure()
+        is_split = dist.get_world_size() > len(self._ranks)
+        if is_split and self._state.has_stepped() and not _host.failed(self._optimizer):
+            # The replica's other ranks may be in the next forward pass. All fail in its step.
+            _host.close_group(self.group)
+            return
+        self._has_failed = True
         _host.interrupt(self._optimizer)
 
     def _change(self, failed: bool, done: bool) -> bool:

@@ -1,0 +1,84 @@
+# SPDX-License-Identifier: Apache-2.0
+"""An ordinary script on four emulated hosts, through SCAPE_SOAK_EVENTS events of SCAPE_SOAK_SEED."""
+
+import gc
+import math
+import os
+from collections import defaultdict
+
+import lost_peers
+import namespaces
+import pytest
+import torch
+from fleet import Fleet
+from forking import need_gpus
+from soak_events import HOSTS, STEPS_PER_EVENT, Events, Run
+from soak_script import WIDTH, schedule_of
+
+SEED = int(os.environ.get("SCAPE_SOAK_SEED", "0"))
+EVENTS = os.environ.get("SCAPE_SOAK_EVENTS")
+SPARE_STEPS = 200
+MOST_REPEATED = 2  # steps, after a failure
+
+
+def learning_rates(steps):
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    schedule = schedule_of(optimizer, steps)
+    for _ in range(steps):
+        yield optimizer.param_groups[0]["lr"]
+        optimizer.step()
+        schedule.step()
+
+
+def expect_right_steps(records, steps):
+    rates, shared = [*learning_rates(steps)], {}
+    for e in records:
+        assert e.lr == rates[e.step] and e.counts == [e.step] * 3, e
+        assert shared.setdefault((e.group, e.step), e.shared) == e.shared, e
+
+
+def expect_one_run(records):
+    """Each group begins where all earlier ones have ended, also those that went on beside it."""
+    assert len({e.origin for e in records}) == 1
+    groups, reached = defaultdict(list), 0
+    for e in records:
+        groups[e.group].append(e.step)
+    for group, steps in sorted(groups.items()):
+        assert abs(min(steps) - reached) <= MOST_REPEATED, (group, min(steps), reached)
+        reached = max(reached, max(steps) + 1)
+
+
+def final_losses(folder, steps, events, on_gpus):
+    folder.mkdir()
+    with namespaces.hosts(HOSTS) as lighthouse, Fleet(lighthouse, folder) as fleet:
+        run = Run(fleet, steps, on_gpus, timeout=30 if on_gpus else 8)
+        Events(run, SEED).play(events)
+        ends = run.finish()
+    assert all(end.event == "end" and end.counts == [steps] * 3 for end in ends), ends
+    assert all(end.shared == ends[0].shared for end in ends), ends
+    records = [e for replica in fleet.replicas for e in replica.events("step")]
+    expect_right_steps(records, steps)
+    expect_one_run(records)
+    return ends[0].losses
+
+
+def soak(folder, events, on_gpus):
+    gc.freeze()
+    steps = events * STEPS_PER_EVENT + SPARE_STEPS
+    losses = final_losses(folder / "disturbed", steps, events, on_gpus)
+    calm = final_losses(folder / "calm", steps, 0, on_gpus=False)
+    assert losses == pytest.approx(calm, abs=0.03) and max(calm) < math.log(WIDTH) - 0.5
+    return f"{losses[0]:.4f} after {events} events in {steps} steps, {calm[0]:.4f} without"
+
+
+def test_a_run_outlives_random_events(tmp_path, record_property):
+    record_property("loss", soak(tmp_path, int(EVENTS or 14), on_gpus=False))
+
+
+@pytest.mark.gpu_only
+@pytest.mark.nvidia
+@pytest.mark.skipif(not EVENTS, reason="takes minutes; set SCAPE_SOAK_EVENTS")
+def test_a_run_on_gpus_outlives_random_events(tmp_path, record_property, device_type, capfd):
+    need_gpus(HOSTS)
+    with lost_peers.expected(capfd):
+        record_property("loss", soak(tmp_path, int(EVENTS), on_gpus=True))

@@ -134,7 +134,7 @@ class Delay:
     def overflow_due(self, calls: int) -> bool:
         """Whether the call after so many has to report an overflow. No tail may be running."""
         is_repeated = calls < self._calls
-        return bool(self.overflowed if is_repeated else (self.sent[0] != 0) & ~self.overflowed)
+        return bool(self.overflowed if is_repeated else (self.sent[0] >= 1) & ~self.overflowed)
 
     def note_accounted_for(self) -> None:
         """The step in flight is delivered, saved or replaced by a load, so no end can lose it."""

@@ -11,6 +11,9 @@ from .. import _core
 from .leader_settings import LeaderSettings
 from .lineage import Lineage, derived_id
 
+NOBODY_STAYS = "no rank would stay"
+STEPS_APART = 2  # the most by which a failure parts the ranks of a job
+
 
 class Claim(NamedTuple):
     """A state that a rank has. `rank` and `size` count nodes."""
@@ -47,6 +50,8 @@ class JoinRequest(NamedTuple):
         is_new: whether it has neither stepped nor loaded a state.
         claims: its state unless it is new, and then perhaps one that a failed call has made.
         settings: one for each of those, or else one.
+        follows_furthest: whether a service has chosen the ranks, as those of one training. Then the
+            furthest state wins, wherever it comes from, and no rank is refused for its own.
     """
 
     nonce: int
@@ -60,6 +65,7 @@ class JoinRequest(NamedTuple):
     is_new: bool
     claims: list[Claim]
     settings: list[LeaderSettings]
+    follows_furthest: bool = False
 
     def merged(self, others: Sequence[JoinRequest]) -> JoinRequest:
         """Combines the requests of a replica's ranks, so that all their groups decide alike."""
@@ -107,13 +113,34 @@ def _running(members: Sequence[Member]) -> set[int]:
     return {claim.lineage.run for each in members for claim in each.claims if claim.has_stepped}
 
 
-def _choose(members: Sequence[Member]) -> tuple[int, list[int]]:
+def _as_one_run(members: Sequence[Member]) -> list[Member]:
+    """Renumbers the generations, so that the latest is a state that has taken the most steps. Among
+    those that a failure may have parted, it is one that trains and not one that was loaded."""
+    running = _running(members)
+    furthest = max((m.claims[0].steps for m in members if m.claims and not m.is_new), default=0)
+
+    def standing(claim: Claim) -> tuple[bool, bool, int]:
+        is_recent = claim.steps >= furthest - STEPS_APART
+        return is_recent, claim.lineage.run in running, claim.lineage.generation
+
+    order = sorted({standing(claim) for member in members for claim in member.claims})
+
+    def renumbered(claim: Claim) -> Claim:
+        generation = order.index(standing(claim))
+        return claim._replace(lineage=Lineage(1, generation, claim.lineage.job, None))
+
+    return [member._replace(claims=[*map(renumbered, member.claims)]) for member in members]
+
+
+def _choose(every: Sequence[JoinRequest], members: Sequence[Member]) -> tuple[int, list[int]]:
     """The leader, and the claim that each member contributes: see detail/regroup/choice.hpp."""
 
     def for_core(claim: Claim, is_pending: bool) -> _core.Claim:
         (run, generation, job, _), *counts = claim
         return _core.Claim(run, generation, job, *counts, claim.has_stepped, is_pending)
 
+    if all(each.follows_furthest for each in every):
+        members = _as_one_run(members)
     claims = [[for_core(c, m.is_new or i > 0) for i, c in enumerate(m.claims)] for m in members]
     leader, chosen = _core.choose_states(claims)
     return leader, chosen
@@ -138,8 +165,9 @@ def refusals(every: Sequence[JoinRequest]) -> dict[int, str]:
 def reference(every: Sequence[JoinRequest], refused: Collection[int]) -> int | None:
     """The rank whose model and options count: the leader of a run, or else one of the most."""
     members = _members(every, refused)
-    if _running(members):
-        return members[_choose(members)[0]].ranks[0]
+    if running := _running(members):
+        members = [m for m in members if any(claim.lineage.run in running for claim in m.claims)]
+        return members[_choose(every, members)[0]].ranks[0]
     ranks = [member.ranks[0] for member in [m for m in members if m.claims] or members]
     counts = Counter(every[rank].facts for rank in ranks)
     return max(ranks, key=lambda rank: counts[every[rank].facts], default=None)
@@ -158,7 +186,7 @@ class Roster:
     def __init__(self, every: Sequence[JoinRequest], refused: dict[int, str]) -> None:
         self.every, self.refused = every, dict(refused)
         members = _members(every, refused)
-        leader, chosen = _choose(members)
+        leader, chosen = _choose(every, members)
         self._given: dict[int, int] = {}  # the job whose state a rank contributes
         for member, index in zip(members, chosen):
             if index == _core.OF_ANOTHER_RUN:
@@ -187,7 +215,7 @@ class Roster:
             others = "all ranks that have a state are refused"
             self.admitted = self.staying = self.leaving = []
         elif not self.staying:
-            others = "no rank would stay" if self.admitted else others
+            others = NOBODY_STAYS if self.admitted else others
             self.admitted = self.leaving = []
         for rank in set(range(len(every))).difference(self.admitted):
             self.refused.setdefault(rank, others)

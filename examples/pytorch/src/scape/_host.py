@@ -34,6 +34,8 @@ from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
 from ._optimizer.regrouper import Regrouping
+from ._regroup.roster import NOBODY_STAYS as NOBODY_STAYS
+from ._regroup.roster import STEPS_APART as STEPS_APART
 from ._state import adamw, replica_keys
 from ._state import local as local_state
 from ._state import rank_files as rank_files

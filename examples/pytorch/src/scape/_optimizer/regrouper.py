@@ -279,6 +279,7 @@ class Regrouper:
             is_new=not self._training.has_state,
             claims=claims,
             settings=[settings for _, _, settings in states] or [own],
+            follows_furthest=replica.wants_change is not bool,  # a service watches
         )
 
     def _hand_over(

@@ -13,19 +13,23 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
-from torchft.coordination import LighthouseClient
-
 from ... import _host
-from . import network, roster
-from .roster import Plan, Report
+from . import handover, network, roster
+from .beacon import Beacon
+from .lighthouse import Lighthouse, Round
+from .lookout import RETURN_SECONDS, Lookout
+from .report import Report, digest
+from .retries import MOST_TRIES, Retries
+from .roster import Plan
 
-POLL_SECONDS = 0.2  # between the rounds of a replica that trains
+POLL_SECONDS = 0.2  # at least, between the rounds of a replica that trains
 BEAT_SECONDS = 0.1
-CALL = timedelta(seconds=2)  # after which a call is repeated, or the thread can end
+QUORUM_SECONDS = (
+    6.0  # that a leaving replica waits for a round; above the default heartbeat timeout
+)
 
 log = logging.getLogger("scape")
 
@@ -41,7 +45,8 @@ class Offer(NamedTuple):
 class Ended(NamedTuple):
     """No offer will come. Without an error, the others have finished the run, as this one has."""
 
-    error: Exception | None = None
+    error: str | None = None
+    is_refusal: bool = False
 
 
 class _Group(NamedTuple):
@@ -54,7 +59,7 @@ class Delegate:
     """Speaks for one replica.
 
     Attributes:
-        wants_change: whether any replica waits for a new group.
+        wants_change: whether any replica waits for a new group, or trains in another.
     """
 
     def __init__(
@@ -64,27 +69,30 @@ class Delegate:
         kind: dict[str, str],
         timeout: float,
         on_cut: Callable[[int], None],
+        room: int = 0,
     ) -> None:
         """`on_cut` gets the number of an offer whose group has ended, with all before it."""
-        self._lighthouse, self._address, self._timeout = lighthouse, address, timeout
-        self._on_cut = on_cut
+        self._address, self._facts, self._timeout, self._on_cut = address, kind, timeout, on_cut
+        self._lighthouse = Lighthouse(lighthouse, timeout)
+        self._lookout, self._retries = Lookout(self._lighthouse, timeout), Retries(timeout)
+        self._beacon = Beacon(address, self._answer_peer)
         # The earlier of two newcomers sorts first.
-        self._report = Report(f"{time.time_ns() // 10**6:x}-{secrets.token_hex(3)}@{address}", kind)
+        name = f"{time.time_ns() // 10**6:x}-{secrets.token_hex(3)}@{address}"
+        self._report = Report(name, room=room, ports=self._beacon.ports)
         self.wants_change = False
         self._groups: list[_Group] = []
         self._server: Any = None
         self._answer: Offer | Ended | None = None
         self._crash: Ended | None = None
-        self._offers, self._last, self._finishers = 0, list[str](), set[str]()
+        self._joined: Plan | None = None  # the last with a quorum, and only those who went on
+        self._alike: list[Report] = []  # of the last round
+        self._offers = self._outages = self._times_aside = 0
+        self._finishers = set[str]()
         self._is_done = self._is_awaited = self._is_asking = self._has_news = False
-        self._unsure_until = self._aside_until = 0.0
-        self._aside_seconds = timeout
+        self._has_lapsed = False  # the lease, since the last offer
+        self._unsure_until = self._aside_until = self._unwatched_until = 0.0
         self._changed, self._closed = threading.Condition(), threading.Event()
-        try:
-            self._client: Any = LighthouseClient(lighthouse, timedelta(seconds=timeout))
-        except RuntimeError as error:
-            raise ConnectionError(f"scape: no Lighthouse at {lighthouse} ({error})") from error
-        self._heard = self._alive = time.monotonic()
+        self._heard = time.monotonic()
         self._threads = [
             threading.Thread(target=target, name="scape-lighthouse", daemon=True)
             for target in (self._poll, self._beat)
@@ -94,19 +102,28 @@ class Delegate:
 
     def note_step(self) -> None:
         """The lease is also checked here, for a process that has just woken."""
-        self._alive = time.monotonic()
-        if self._alive - self._heard > self._timeout:
+        self._retries.note_step()
+        if time.monotonic() - self._heard > self._timeout:
             self._check_lease()
 
-    def ask(self, failed: bool, leaving: bool, done: bool) -> None:
+    def note_loop(self, step: int, total: int) -> None:
+        with self._changed:
+            self._report.loops = [*self._report.loops[:1], [step, total]]
+
+    def ask(self, failed: bool, leaving: bool, done: bool, step: int = 0) -> None:
         """Begins to wait for a new group. `done`: this replica has taken the last step."""
         server = network.new_store(self._address)
         with self._changed:
             if failed:
                 self._cut(self._offers, "a step or a change of members has failed")
             report = self._report
-            report.store, report.leaving = [self._address, server.port], leaving
-            report.finished, report.probed, report.unreachable = False, "", []
+            report.kind, report.step = digest(sorted(self._facts.items())), step
+            report.store, report.leaving = server.port, leaving
+            report.finished, report.probed, report.unreachable = False, "", 0
+            report.complete = report.again = False
+            report.timed_out = failed and self._retries.is_overdue() and not self._has_lapsed
+            self._retries.note_wait(failed, step)
+            report.doublings = self._retries.doublings
             self._server, self._answer, self._is_done = server, None, done
             self._announce()
         for thread in self._threads:
@@ -118,6 +135,30 @@ class Delegate:
             self._changed.wait_for(lambda: self._answer is not None, seconds)
             return self._crash or self._answer
 
+    def hasten_exit(self) -> bool:
+        """Call it while a leaving replica has no answer. If no round will give one soon, it gets an
+        offer from its last group. Returns False if nobody needs this replica's state."""
+        with self._changed:
+            own, last = self._report, self._joined
+            own.leaving = True
+            has_rounds = time.monotonic() - self._heard < min(QUORUM_SECONDS, self._timeout - 0.5)
+            if last is None or not own.store:
+                return True
+            if has_rounds and (own.aside or any(report.saves for report in self._alike)):
+                return False
+            if has_rounds and any(r.current or not r.store for r in self._alike):
+                return True
+        members = handover.collect(last.beacons, last.names)
+        if not all(report.store for report in members):
+            return not any(report.saves for report in members)
+        if handover.is_outdated(members, self._lighthouse):
+            return False
+        is_first = own.name == next((r.name for r in members if r.leaving), None)
+        if is_first and not handover.propose(members):
+            with self._changed:
+                self._cut(self._offers, "a replica has not followed the plan for a handover")
+        return True
+
     def lifeline(self, offer: Offer) -> _host.Lifeline:
         with self._changed:
             for group in self._groups:
@@ -126,13 +167,18 @@ class Delegate:
         (ended := _host.Lifeline()).cut("a member has gone before it was made")
         return ended
 
-    def joined(self, offer: Offer, places: list[int]) -> None:
-        """These members of the plan go on, and the others have left or are refused."""
+    def joined(self, offer: Offer, places: list[int], step: int = 0) -> None:
+        """These members of the plan go on from `step`, and the others have left or are refused."""
+        self._beacon.open()
         with self._changed:
             self._cut(offer.number - 1, "a new group has replaced it")
-            self._last = [offer.plan.names[place] for place in places]
-            self._report.place, self._aside_seconds = places.index(offer.place), self._timeout
-            offer = offer._replace(plan=offer.plan._replace(names=self._last))
+            names = [offer.plan.names[place] for place in places]
+            beacons = [offer.plan.beacons[place] for place in places]
+            offer = offer._replace(plan=offer.plan._replace(names=names, beacons=beacons))
+            self._report.place, self._times_aside = places.index(offer.place), 0
+            self._retries.note_joined(names, step)
+            if offer.plan.has_quorum:  # it may have been dropped again since
+                self._joined, self._report.current = offer.plan, bool(self._groups)
             self._groups = [group._replace(offer=offer) for group in self._groups]
         self.note_step()
 
@@ -140,9 +186,16 @@ class Delegate:
         with self._changed:
             self._report.finished = finished
             self._announce()
+        self._check_lease()
+
+    def keep_for_saving(self) -> None:
+        """The present group takes no more steps, so it no longer depends on the Lighthouse."""
+        with self._changed:
+            self._report.saves = True
 
     def close(self) -> None:
-        """The Lighthouse has no farewell, and drops this replica when its heartbeat is overdue."""
+        """The Lighthouse drops this replica only when its heartbeat is overdue."""
+        self._beacon.close()
         self._closed.set()
         with self._changed:
             self._cut(self._offers, "this replica has left")
@@ -150,7 +203,9 @@ class Delegate:
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join()
-        self._client = self._server = None
+        self._lookout.reset()
+        self._lighthouse.close()
+        self._server = None
 
     # With the lock held
 
@@ -169,33 +224,44 @@ class Delegate:
 
     def _hangs(self) -> bool:
         """Whether the others have waited too long for the thread that trains."""
-        is_busy = self._report.store is None and not self._report.finished
-        is_late = time.monotonic() - self._alive > self._timeout
-        return is_busy and is_late and (self._is_awaited or not self._groups)
+        is_busy = not (self._report.store or self._report.finished or self._report.saves)
+        return is_busy and self._retries.is_overdue() and (self._is_awaited or not self._groups)
 
-    def _next_report(self) -> Report:
+    def _present_report(self) -> Report:
         for group in [*self._groups]:
             if group.lifeline.reason is not None:
                 self._cut(group.offer.number, group.lifeline.reason)
         report, now = self._report, time.monotonic()
-        report.count += 1
         report.groups = [group.offer.plan.key for group in self._groups]
-        report.last = self._last if report.store else []
         report.unsure, report.aside = now < self._unsure_until, now < self._aside_until
-        self._has_news = False
+        if self._outages != self._lighthouse.outages:
+            report.current, report.probed = False, ""
         return copy.deepcopy(report)
 
-    def _watch_groups(self, reports: list[Report], own: Report) -> None:
+    def _note_gaps(self, own: Report, quorum_id: int) -> None:
+        """Notes whether a group may have formed since the round before."""
+        now, was_out = time.monotonic(), self._outages != self._lighthouse.outages
+        if was_out:
+            self._outages, self._unwatched_until = self._lighthouse.outages, now + RETURN_SECONDS
+        if was_out or roster.has_missed_changes(own, quorum_id):
+            self._unsure_until = max(self._unsure_until, now + self._timeout)
+            self._report.current = False
+        self._report.seen = quorum_id
+
+    def _watch_groups(self, reports: list[Report]) -> None:
+        is_watched = time.monotonic() > self._unwatched_until and not self._report.saves
         for group in [*self._groups]:
             plan = group.offer.plan
-            if missing := roster.missing_from(plan.key, plan.names, reports):
+            missing = roster.missing_from(plan.key, plan.names, reports)
+            if missing and is_watched:
                 self._cut(group.offer.number, f"the replica {missing[0]} is gone from it")
+            elif not missing and plan.has_quorum:
+                self._unsure_until = 0
+                self._report.current |= plan is self._joined
         waiting = {report.name for report in reports if report.store and not report.aside}
-        self.wants_change = bool(waiting)
+        self.wants_change = bool(waiting) or roster.train_apart(reports)
         members = self._groups[-1].offer.plan.names if self._groups else []
         self._is_awaited = not waiting.isdisjoint(members)
-        if self._groups and own.groups:
-            self._unsure_until = 0
 
     def _has_ended(self, reports: list[Report]) -> bool:
         """Finished replicas may yet go on, so only their exit ends a newcomer's wait."""
@@ -207,98 +273,168 @@ class Delegate:
         return bool(self._finishers)
 
     def _settle(self, answer: Offer | Ended) -> None:
-        self._answer, self._report.store, self._server = answer, None, None
-        self._alive, self._is_awaited, self.wants_change = time.monotonic(), False, False
+        self._answer, self._report.store, self._server = answer, 0, None
+        self._is_awaited = self.wants_change = self._has_lapsed = False
         self._announce()
 
-    def _follow(self, plan: Plan) -> None:
-        if self._report.name in plan.names:
-            self._offers += 1
-            offer = Offer(self._offers, plan, plan.names.index(self._report.name))
-            server = self._server if offer.place == 0 else None
-            self._groups.append(_Group(offer, _host.Lifeline(), server))
-            self._settle(offer)
-            return
-        log.warning(
-            "scape: this replica (%s) and some of %s cannot reach each other. They go on without "
-            "it, and it tries again in %g s",
-            *(self._address, ", ".join(plan.names), self._aside_seconds),
-        )
-        self._cut(self._offers, "the others go on without this replica")
-        self._aside_until = time.monotonic() + self._aside_seconds
-        self._unsure_until = self._aside_until + self._timeout
-        self._aside_seconds *= 2  # each try holds the others up
-        self._report.probed = ""
+    def _refuse(self, reason: str) -> None:
+        self._settle(Ended(f"this replica is refused: {reason}", is_refusal=True))
 
-    def _take(self, own: Report, reports: list[Report], quorum_id: int) -> list[Report]:
-        """Acts on a round. Returns the replicas that this one should try to reach."""
-        if roster.has_missed_changes(own, quorum_id):
-            self._unsure_until = max(self._unsure_until, time.monotonic() + self._timeout)
-        self._report.seen = quorum_id
-        kind = roster.ruling_kind(reports)
-        alike = [report for report in reports if report.kind == own.kind]
-        self._watch_groups(alike, own)
+    def _follow(self, plan: Plan) -> None:
+        own = self._report
+        if reason := self._retries.note_plan(plan.names, plan.doublings, own.current):
+            self._settle(Ended(reason))
+            return
+        if own.timed_out and plan.doublings > own.doublings:
+            log.warning(
+                "scape: no replica was lost, so the timeout is too short for this link or step. It "
+                "is now %g s",
+                self._retries.timeout,
+            )
+        self._offers += 1
+        offer = Offer(self._offers, plan, plan.names.index(own.name))
+        server = self._server if offer.place == 0 else None
+        self._groups.append(_Group(offer, _host.Lifeline(), server))
+        self._settle(offer)
+
+    def _stand_aside(self, plan: Plan) -> None:
+        others = ", ".join(plan.names)
+        what = f"this replica ({self._address}) and some of {others} cannot reach each other"
+        seconds = self._timeout * 2**self._times_aside  # each try holds the others up
+        self._cut(self._offers, "the others go on without this replica")
+        self._times_aside += 1
+        if self._times_aside >= MOST_TRIES:
+            self._settle(Ended(f"{what}, after {MOST_TRIES} tries"))
+            return
+        log.warning("scape: %s. They go on without it, and it tries again in %g s", what, seconds)
+        self._aside_until = time.monotonic() + seconds
+        self._unsure_until = self._aside_until + self._timeout
+        self._report.current, self._report.probed = False, ""
+
+    def _take(self, own: Report, heard: Round) -> Callable[[], None] | None:
+        """Acts on a round. Returns what is left to do without the lock."""
+        self._note_gaps(own, heard.quorum_id)
+        alike = [report for report in heard.reports if report.kind == own.kind]
+        explains = len(alike) < len(heard.reports) and alike[0].name == own.name
+        self._report.facts = {**self._facts} if explains else {}
+        refused = roster.refusals(alike)
+        self._alike = alike = [report for report in alike if report.name not in refused]
+        self._watch_groups(alike)
         has_ended = self._has_ended(alike)
-        if own.store is None or own.store != self._report.store:
-            return []
-        candidates = [report for report in alike if not report.aside]
-        if why := roster.difference(own.kind, kind):
-            self._settle(Ended(ValueError(f"scape: this replica is refused: {why}")))
+        if not own.store or own.store != self._report.store:
+            return None
+        if heard.has_other_version and not own.has_joined:
+            self._refuse("other replicas have an earlier version of scape")
+        elif own.kind != (kind := roster.ruling_kind(heard.reports)):
+            if facts := next((r.facts for r in heard.reports if r.kind == kind and r.facts), None):
+                self._refuse(roster.difference(self._facts, facts))
+        elif own.name in refused:
+            self._refuse(refused[own.name])
+        elif has_ended and self._is_done:
+            self._settle(Ended())
         elif has_ended:
-            late = RuntimeError("scape: the others have finished the run without this replica")
-            self._settle(Ended(None if self._is_done else late))
+            return partial(self._end_unless_paused, alike)
+        else:
+            return self._seek_group(own, alike, heard.quorum_id)
+        return None
+
+    def _seek_group(
+        self, own: Report, alike: list[Report], quorum_id: int
+    ) -> Callable[[], None] | None:
+        candidates = [report for report in alike if not report.aside]
+        if len(candidates) < len(alike) and not any(r.has_joined or r.groups for r in candidates):
+            if own.aside:  # those that went on are gone, and newcomers must not begin without it
+                self._aside_until, self._unsure_until = 0, time.monotonic() + self._timeout
         elif own.aside or not all(report.store for report in candidates):
             pass
-        elif own.probed != roster.stores_key(candidates):
-            return candidates
+        elif own.probed != roster.stores_key(candidates, quorum_id):
+            return partial(self._probe, candidates, quorum_id)
         elif plan := roster.plan_for(candidates, quorum_id):
-            self._follow(plan)
+            self._lookout.reset()
+            (self._follow if own.name in plan.names else self._stand_aside)(plan)
         elif any(report.probed != own.probed for report in candidates):
             self._has_news = True  # the next round will have them
-        return []
+        return None
 
     # The threads
 
+    def _answer_peer(self, message: object) -> object:
+        """The beacon's side of a handover."""
+        members = handover.unpack(message)
+        with self._changed:
+            own, stores = self._report, {report.name: report.store for report in members}
+            if stores.get(own.name) == own.store and all(stores.values()):
+                self._unwatched_until = time.monotonic() + network.PROBE_SECONDS
+                self._follow(roster.plan_of(members, has_quorum=False))
+            report = self._present_report()
+            report.complete = report.again = False  # they were about the replicas of a round
+            return handover.pack([] if self._hangs() else [report])
+
     def _check_lease(self) -> None:
         with self._changed:
-            if time.monotonic() - self._heard > self._timeout:
+            if time.monotonic() - self._heard <= self._timeout:
+                return
+            self._has_lapsed = True
+            may_train = self._groups and self._groups[-1].offer.plan.has_quorum
+            if may_train and not (self._report.finished or self._report.saves):
                 reason = f"the Lighthouse has given no quorum for {self._timeout:g} s"
                 self._cut(self._offers, reason)
 
     def _round(self) -> None:
         with self._changed:
             if self._hangs():
-                self._cut(self._offers, f"this replica has taken no step for {self._timeout:g} s")
+                seconds, self._has_news = self._retries.timeout, False
+                self._cut(self._offers, f"this replica has taken no step for {seconds:g} s")
                 return
-            own = self._next_report()
-        if (client := self._client) is None:
-            client = self._client = LighthouseClient(self._lighthouse, CALL)
-        asked, self._is_asking = time.monotonic(), True
+        self._is_asking = True
+        latest = time.monotonic() + self._timeout / 4  # for the lease
+        while self._lighthouse.pause_before(self._report) > 0 and time.monotonic() < latest:
+            if self._closed.wait(min(self._lighthouse.pause_before(self._report), POLL_SECONDS)):
+                return
+        with self._changed:
+            self._report.count += 1
+            own, self._has_news = self._present_report(), False
+        asked = time.monotonic()
         try:
-            quorum = client.quorum(own.name, CALL, data=own.as_data())
+            heard = self._lighthouse.round(own)
         except TimeoutError:
             self._has_news = time.monotonic() - asked > POLL_SECONDS
             return
-        finally:
-            self._is_asking = False
-        reports = roster.reports_in(quorum.participants)
-        if own not in reports:  # an earlier call has overtaken this one
-            return
+        if not any((r.name, r.count) == (own.name, own.count) for r in heard.reports):
+            return  # an earlier call has overtaken this one
         self._check_lease()
         with self._changed:
-            self._heard = asked
-            others = [] if self._closed.is_set() else self._take(own, reports, quorum.quorum_id)
-        if others:
-            self._probe(others)
+            self._heard, offers = asked, self._offers
+            rest = None if self._closed.is_set() else self._take(own, heard)
+            plan = self._groups[-1].offer.plan if self._groups else None
+            is_new = offers != self._offers
+        is_whole = plan and (is_new or not roster.missing_from(plan.key, plan.names, heard.reports))
+        if plan and plan.has_quorum and is_whole:
+            self._lighthouse.note_group(plan.beacons)
+        if rest is not None:
+            rest()
 
-    def _probe(self, reports: list[Report]) -> None:
-        self._is_asking = True
-        stores = {r.name: r.store for r in reports if r.store and r.name != self._report.name}
-        unreachable = network.unreachable(stores)
-        self._is_asking = False
+    def _end_unless_paused(self, reports: list[Report]) -> None:
+        if not self._lookout.must_wait(reports):
+            with self._changed:
+                self._settle(Ended("the others have finished the run without this replica"))
+
+    def _probe(self, reports: list[Report], quorum_id: int) -> None:
+        """No group forms until all have done so. One is enough to look out for an absent run."""
+        own, names = self._report, [report.name for report in reports]
+        looks = names[0] == own.name or self._lookout.is_waiting
+        if (
+            looks
+            and not roster.has_the_run(reports, quorum_id)
+            and self._lookout.must_wait(reports)
+        ):
+            return
+        stores = {r.name: (r.host, r.store) for r in reports if r.name != own.name}
+        unreachable = sum(1 << names.index(name) for name in network.unreachable(stores))
         with self._changed:
-            self._report.probed, self._report.unreachable = roster.stores_key(reports), unreachable
-            self._has_news = True
+            own.probed, own.unreachable = roster.stores_key(reports, quorum_id), unreachable
+            own.complete = self._joined is not None and {*self._joined.names} <= {*names}
+            own.again, self._has_news = self._retries.tried == {*names}, True
 
     def _poll(self) -> None:
         try:
@@ -307,13 +443,15 @@ class Delegate:
                     self._round()
                 except RuntimeError:  # the Lighthouse is out of reach
                     self._closed.wait(BEAT_SECONDS)
+                finally:
+                    self._is_asking = False
                 with self._changed:
                     self._changed.wait_for(self._is_due, POLL_SECONDS)
         except Exception as error:
             reason = f"the thread that asks the Lighthouse has raised {error!r}"
             with self._changed:
                 self._cut(self._offers, reason)
-                self._crash = Ended(RuntimeError(f"scape: {reason}"))
+                self._crash = Ended(reason)
             raise
 
     def _is_due(self) -> bool:
@@ -322,8 +460,7 @@ class Delegate:
     def _beat(self) -> None:
         while not self._closed.wait(BEAT_SECONDS):
             self._check_lease()
-            if self._is_asking and (client := self._client) is not None:
-                with suppress(RuntimeError, TimeoutError):
-                    client.heartbeat(self._report.name, CALL)
-                    continue
-                self._client = None  # TCP takes minutes to give up a connection
+            if self._is_asking:
+                self._lighthouse.beat(self._report.name)
+        own = self._report
+        self._lighthouse.note_farewell(own.beacon, own.step if own.saves else 0)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import atexit
 import math
 import os
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -18,7 +19,7 @@ import torch.distributed as dist
 from ... import _host
 from ..._host import PeerError
 from ...optimizer import SparseOptimizer
-from . import network
+from . import network, open_files
 from .delegate import Delegate, Ended, Offer, log
 from .replica import CutRelay, from_first_rank, of_all_ranks
 from .shared_state import SharedState, Stateful
@@ -57,7 +58,8 @@ class Membership:
         run: a name. A replica with another one than those that train is refused.
         timeout: the seconds that a replica waits for the others in a collective, and that it trains
             without an answer from the Lighthouse. It must exceed the longest pause between two
-            steps, and the Lighthouse's heartbeat timeout.
+            steps, and the Lighthouse's heartbeat timeout. It doubles if it ends a step though no
+            replica is lost.
         state: small objects with state_dict() and load_state_dict(), such as a scheduler. After a
             change all replicas have the state of one that was furthest.
         address: on which this rank listens. The default is the one that reaches the Lighthouse.
@@ -73,6 +75,7 @@ class Membership:
 
     Raises:
         ConnectionError: if no Lighthouse answers within the timeout.
+        RuntimeError: if the limit on open files is too low.
     """
 
     def __init__(
@@ -100,12 +103,18 @@ class Membership:
                 "scape: the optimizer's process_group has ranks of other replicas; an optimizer "
                 "has one Membership, and is built on the ranks of its own replica"
             )
+        groups = 1 + (optimizer.overlap_backward or _host.has_delay(optimizer))
+        sizes = groups + _host.has_delay(optimizer), len(self._ranks), dist.get_world_size()
+        room, shortage = min(of_all_ranks(open_files.room(*sizes)))
+        if room < 2:
+            raise RuntimeError(shortage)
         self.rank, self.size, self.left = 0, 1, False
         self.group: dist.ProcessGroup | None = None
         self.lost: list[int] = []
         self.received_bytes = 0
         self._is_leaving = self._has_failed = self._is_finished = self._is_closed = False
         self._has_left_with_all = False
+        self._latest_total = 0  # of all replicas' calls of steps(), at the last change
         self._process, self._relay = os.getpid(), CutRelay()
         self._kind = kind = {
             "run": repr(run),
@@ -120,7 +129,7 @@ class Membership:
         if dist.get_rank() == 0:
             try:
                 how = self._address, kind, self._timeout, self._relay.announce
-                self._delegate = Delegate(lighthouse, *how)
+                self._delegate = Delegate(lighthouse, *how, room if room < open_files.PLENTY else 0)
             except ConnectionError as e:
                 error = e
         if (text := from_first_rank(error and str(error))) is not None:
@@ -136,12 +145,15 @@ class Membership:
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields `step` until all replicas have taken `total` steps, or this one has left. The
-        loop's body must step the optimizer, within attempt(). A replica whose first call has
-        another `total` than the others' is refused."""
+        loop's body must step the optimizer, within attempt(). A newcomer is refused if its loop
+        would end within the others', or theirs within its own."""
         if self.group is None:
-            self._kind[TOTAL] = str(total)
+            self._kind[TOTAL] = "given"
+        if self._delegate is not None:
+            self._delegate.note_loop(self.step, math.ceil(min(max(total, 0), sys.maxsize)))
         while True:
-            if self.group is not None and self.step > total:  # the others are in a later loop
+            is_over = self.step > total or self.step == total < self._latest_total
+            if self.group is not None and is_over:  # the others are in a later loop
                 return
             done = self.group is not None and self.step >= total
             changed = self.sync(done=done)
@@ -175,7 +187,8 @@ class Membership:
 
         Raises:
             ValueError: if this replica is refused, for another model, options or run.
-            RuntimeError: if one of its ranks is lost, or the others have finished without it.
+            RuntimeError: if one of its ranks is lost, the others have finished without it, or a
+                step or a change keeps failing though no replica is lost.
         """
         if self._is_closed or self.left:
             raise RuntimeError("scape: this replica has left, or its Membership is closed")
@@ -210,7 +223,7 @@ class Membership:
         """Asks to hand this replica's state over after the next step, which loses nothing. steps()
         then ends, and `left` is true. One rank is enough, and a signal handler may call it.
 
-        If all replicas leave at once, they keep their state and `group` until close()."""
+        The last replicas to leave keep the state and a `group` until close(), and can save."""
         self._is_leaving = True
 
     def close(self) -> None:
@@ -252,35 +265,45 @@ class Membership:
                 _host.interrupt(self._optimizer)
             answer = self._wait(failed, done)
             if isinstance(answer, Offer):
-                if self._join(answer, step):
-                    self._has_failed = False
+                if failed := not self._join(answer, step):
+                    continue
+                self._has_failed, step = False, self.step
+                if answer.plan.staying == 0:
+                    self.left = self._has_left_with_all = True
+                    if self._delegate is not None:
+                        self._delegate.keep_for_saving()
+                if self.left or answer.plan.has_quorum:
                     return True
-                failed = True
             elif answer is None:
                 if self.group is not None:
-                    log.warning("scape: no group has formed, so this replica's state stays with it")
+                    log.warning("scape: leaving without a handover; other replicas have the run")
                 self.left = True
                 return True
             elif answer.error is not None:
-                raise answer.error
+                raise (ValueError if answer.is_refusal else RuntimeError)(f"scape: {answer.error}")
             else:
                 return False
 
     def _wait(self, failed: bool, done: bool) -> Offer | Ended | None:
         """Waits for the Lighthouse. None tells this replica to leave without a handover."""
         delegate, asked_to_leave = self._delegate, None
-        since = warned = time.monotonic()
+        since = warned = stayed = time.monotonic()
         answer: Offer | Ended | None = None
         while True:
             gives_up = False
             if delegate is not None and asked_to_leave is not None:
                 answer, now = delegate.answer(WAIT_SECONDS), time.monotonic()
-                gives_up = asked_to_leave and now - since > self._timeout
+                if not asked_to_leave:
+                    stayed = now
+                elif answer is None:
+                    # One timeout may pass before a replica that hangs is dropped.
+                    gives_up = not delegate.hasten_exit() or now - stayed > 3 * self._timeout
+                    answer = delegate.answer(0)
                 if answer is None and now - warned > self._timeout:
                     warned = now
                     log.warning(
                         "scape: no new group after %.0f s. Is the Lighthouse up, with at least its "
-                        "--min_replicas?",
+                        "--min_replicas? Is the run paused?",
                         now - since,
                     )
             votes = of_all_ranks((self._is_leaving, answer, gives_up))
@@ -290,11 +313,11 @@ class Membership:
             if answer is not None or gives_up or (leaving and self.group is None):
                 return answer
             if delegate is not None and asked_to_leave is None:
-                delegate.ask(failed, leaving, done)
+                delegate.ask(failed, leaving, done, self.step)
             asked_to_leave = leaving
 
     def _connect(self, offer: Offer) -> dist.ProcessGroup:
-        plan, timeout = offer.plan, timedelta(seconds=self._timeout)
+        plan, timeout = offer.plan, timedelta(seconds=self._timeout * 2**offer.plan.doublings)
         lifeline = (self._delegate or self._relay).lifeline(offer)
         with _host.explain_errors():
             store = lifeline.run(lambda: network.open_store(*plan.store, timeout))
@@ -324,18 +347,14 @@ class Membership:
     def _join(self, offer: Offer, step: int) -> bool:
         """False if it takes another offer. The objects in `state` are those of `step`."""
         optimizer, width = self._optimizer, len(self._ranks)
-        leaves = offer.place >= offer.plan.staying
-        if offer.plan.staying == 0:  # so each keeps its own state, which can be saved
-            with suppress(PeerError):
-                if not _host.failed(optimizer):
-                    optimizer.deliver()
-                    self._barrier()
-                    self._has_left_with_all = True
-            self._has_left_with_all = all(of_all_ranks(self._has_left_with_all))
-            if not self._has_left_with_all:
-                log.warning("scape: no replica goes on, so this replica's state stays with it")
-            self.left = True
-            return True
+        leaves = 0 < offer.plan.staying <= offer.place  # the last ones keep the state, to save it
+        if offer.plan.staying == 0 and offer.plan.is_intact:
+            try:
+                optimizer.deliver()
+                self._barrier()
+            except PeerError as error:
+                return self._succeeds(offer, error)
+            return self._succeeds(offer, None)
         try:
             group = self._connect(offer)
             states = self._state.exchange(group, step)
@@ -348,6 +367,10 @@ class Membership:
         except PeerError as error:
             self._state.keep_furthest(states)
             return self._succeeds(offer, error)
+        except ValueError as error:
+            if not str(error).endswith(_host.NOBODY_STAYS):
+                raise
+            return False  # its successors are refused, so this replica is among the last
         if not self._succeeds(offer, None):
             self._state.keep_furthest(states)
             return False
@@ -358,8 +381,10 @@ class Membership:
         leader = result.leader // width * width + self._ranks.index(dist.get_rank())
         self._state.load(states[leader], result.step)
         self.group, self.rank, self.size = result.group, result.rank // width, result.size // width
+        places = [member // width for member in result.members[::width]]
+        self._latest_total = max(offer.plan.totals[place] for place in places)
         if self._delegate is not None:
-            self._delegate.joined(offer, [member // width for member in result.members[::width]])
+            self._delegate.joined(offer, places, result.step)
         lost = f"; the state of ranks {self.lost} is lost" if self.lost else ""
         log.info("scape: replica %d of %d at step %d%s", self.rank, self.size, result.step, lost)
         return True

@@ -4,13 +4,15 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 import torch.distributed as dist
+
+T = TypeVar("T")
 
 PROBE_SECONDS = 2.5  # TCP repeats a lost first packet after one
 
@@ -69,11 +71,15 @@ def open_store(host: str, port: int, timeout: timedelta) -> dist.TCPStore:
 def _reaches(store: Sequence[Any]) -> bool:
     try:
         socket.create_connection((store[0], store[1]), PROBE_SECONDS).close()
-    except OSError:
+    except (OSError, ValueError):  # the latter for a malformed host name
         return False
     return True
 
 
+def at_once(call: Callable[[Any], T], peers: Sequence[Any]) -> list[T]:
+    with ThreadPoolExecutor(len(peers) or 1) as pool:
+        return [*pool.map(call, peers)]
+
+
 def unreachable(stores: Mapping[str, Sequence[Any]]) -> list[str]:
-    with ThreadPoolExecutor(len(stores) or 1) as pool:
-        return [name for name, ok in zip(stores, pool.map(_reaches, stores.values())) if not ok]
+    return [name for name, ok in zip(stores, at_once(_reaches, [*stores.values()])) if not ok]

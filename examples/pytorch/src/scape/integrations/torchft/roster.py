@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What replicas tell each other through the Lighthouse, and what follows from it.
+"""What follows from the replicas' reports.
 
 The Lighthouse answers all replicas with the same list of reports, a round. So these functions give
 each replica the same result, and nobody has to be in charge.
@@ -7,90 +7,92 @@ each replica the same result, and nobody has to be in charge.
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-FORMAT = "scape 1"  # the key of a report in a participant's data
-
-
-@dataclass
-class Report:
-    """One replica's state.
-
-    Attributes:
-        kind: what must be equal in all replicas, by its name in a message.
-        count: of its reports, which makes each round's list unique.
-        groups: the keys of its open groups.
-        place: its rank in the last group that it has joined, or None for a newcomer.
-        finished: whether all of its group have taken their last step.
-        store: the host and port of a new store, if and only if it waits for a new group.
-        last: the members of that last group.
-        seen: the quorum id of its last round. The Lighthouse counts changes of members with it.
-        unsure: whether it has missed changes so recently that others may still train without it.
-        probed: the stores_key() of those that it has tried to reach, and `unreachable` their names.
-        aside: whether it stays out of new groups for a while.
-    """
-
-    name: str
-    kind: dict[str, str]
-    count: int = 0
-    groups: list[str] = field(default_factory=list)
-    place: int | None = None
-    finished: bool = False
-    store: list[Any] | None = None
-    leaving: bool = False
-    last: list[str] = field(default_factory=list)
-    seen: int = 0
-    unsure: bool = False
-    probed: str = ""
-    unreachable: list[str] = field(default_factory=list)
-    aside: bool = False
-
-    def as_data(self) -> dict[Any, Any]:
-        """Leaves out defaults, since each round sends every report to every replica."""
-        defaults = asdict(Report("", {}))
-        return {FORMAT: {key: x for key, x in asdict(self).items() if x != defaults[key]}}
+from ..._host import STEPS_APART
+from .report import Report, digest
+from .retries import MOST_DOUBLINGS
 
 
 class Plan(NamedTuple):
-    """A new group. Those that leave are its last members, and its first one has its store."""
+    """A new group. Those that leave are its last members, and its first one has its store.
+
+    Attributes:
+        totals: of each member's present call of steps(), or 0.
+        doublings: of the timeout.
+        is_intact: whether the members are those of one group that is still open.
+        has_quorum: whether it follows from a round. Otherwise the group must not train.
+    """
 
     key: str
     names: list[str]
     store: tuple[str, int]
     staying: int
+    beacons: list[str]
+    totals: list[int]
+    doublings: int
+    is_intact: bool
+    has_quorum: bool
 
 
-def reports_in(participants: Sequence[Any]) -> list[Report]:
-    """Returns the reports in the order of a new group, in which survivors keep their order."""
-    reports = [Report(**p.data[FORMAT]) for p in participants if p.data and FORMAT in p.data]
+def in_order(reports: Iterable[Report]) -> list[Report]:
+    """The order of a new group, in which survivors keep theirs."""
     return sorted(reports, key=lambda r: (r.leaving, r.place is None, r.place or 0, r.name))
 
 
-def _digest(value: object) -> str:
-    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
+# Who is refused
 
 
-def ruling_kind(reports: Sequence[Report]) -> dict[str, str]:
+def ruling_kind(reports: Sequence[Report]) -> str:
     """The majority decides: of replicas that train, then have trained, then all. Else the first."""
 
-    def weight(report: Report) -> tuple[int, int, int]:
-        alike = [other for other in reports if other.kind == report.kind]
-        joined = sum(other.place is not None for other in alike)
-        return sum(bool(other.groups) for other in alike), joined, len(alike)
+    def weight(kind: str) -> tuple[int, int, int]:
+        alike = [report for report in reports if report.kind == kind]
+        return sum(bool(r.groups) for r in alike), sum(r.has_joined for r in alike), len(alike)
 
-    kinds = {repr(sorted(report.kind.items())): report for report in reversed(reports)}
-    return max(sorted(kinds.values(), key=reports.index), key=weight).kind
+    return max(dict.fromkeys(report.kind for report in reports), key=weight)
 
 
-def difference(own: Mapping[str, str], theirs: Mapping[str, str]) -> str | None:
-    for what, value in own.items():
-        if value != theirs.get(what):
-            return f"{what} is {value} here and {theirs.get(what)} in the other replicas"
+def difference(own: Mapping[str, str], theirs: Mapping[str, str]) -> str:
+    for what in {**own, **theirs}:
+        if own.get(what) != theirs.get(what):
+            return f"{what} is {own.get(what)} here and {theirs.get(what)} in the other replicas"
+    return "its settings are not those of the other replicas"
+
+
+def _other_total(newcomer: Report, model: Report) -> str | None:
+    """Totals may differ, as those of epochs do, unless one loop ends in the middle of the other."""
+    if not newcomer.loops or any(newcomer.loops[0][1] == total for _, total in model.loops):
+        return None
+    start, total = newcomer.loops[0]
+    for their_start, theirs in model.loops:
+        if their_start < total < theirs or start < theirs < total:
+            return f"the total of steps() is {total} here and {theirs} in the other replicas"
     return None
+
+
+def refusals(reports: Sequence[Report]) -> dict[str, str]:
+    """Why newcomers cannot join replicas of their kind, by name."""
+    votes = Counter(str(report.loops) for report in reports)
+    model = max(reports, key=lambda r: (bool(r.groups), r.has_joined, votes[str(r.loops)]))
+    admitted, found = [r for r in reports if r.has_joined or r.groups], {}
+    for report in (r for r in reports if not (r.has_joined or r.groups)):
+        full = next((r for r in (report, *admitted) if 0 < r.room <= len(admitted)), None)
+        if reason := _other_total(report, model):
+            found[report.name] = reason
+        elif full is not None:
+            found[report.name] = (
+                f"the limit on open files of the replica {full.name} allows only {full.room} "
+                "replicas; raise it with ulimit -n"
+            )
+        else:
+            admitted.append(report)
+    return found
+
+
+# Who goes on
 
 
 def missing_from(key: str, names: Sequence[str], reports: Sequence[Report]) -> list[str]:
@@ -99,39 +101,69 @@ def missing_from(key: str, names: Sequence[str], reports: Sequence[Report]) -> l
     return [name for name in names if name not in present]
 
 
+def train_apart(reports: Sequence[Report]) -> bool:
+    """Whether there are two groups, as when a restarted Lighthouse did not know of a paused one."""
+    keys = [{*r.groups} for r in reports if r.groups and not (r.finished or r.saves)]
+    return bool(keys) and not set.intersection(*keys)
+
+
 def has_missed_changes(report: Report, quorum_id: int) -> bool:
     """Being dropped and coming back are two changes. A restarted Lighthouse counts anew."""
-    return report.place is not None and not 0 <= quorum_id - report.seen <= 1
+    return report.has_joined and not 0 <= quorum_id - report.seen <= 1
 
 
-def stores_key(reports: Sequence[Report]) -> str:
-    return _digest([(report.name, report.store) for report in reports])
+def has_the_run(reports: Sequence[Report], quorum_id: int) -> bool:
+    """Whether one of these is known to be of the latest group."""
+    return any(r.current and not has_missed_changes(r, quorum_id) for r in reports)
+
+
+def stores_key(reports: Sequence[Report], quorum_id: int) -> str:
+    return digest([quorum_id, *((report.name, report.store) for report in reports)])
 
 
 def _connected(reports: Sequence[Report]) -> list[Report]:
-    """Leaves replicas out until the rest all reach each other: newcomers first, then the one that
-    reaches the fewest, then the last."""
-    kept = {report.name: report for report in reports}
-    while True:
-        pairs = {frozenset((a, b)) for a in kept for b in kept[a].unreachable if b in kept}
-        counts = Counter(name for pair in pairs for name in pair)
-        if not counts:
-            return [*kept.values()]
-        involved = (name for name in reversed(kept) if name in counts)
-        del kept[max(involved, key=lambda name: (kept[name].place is None, counts[name]))]
+    """Leaves replicas out until the rest all reach each other: newcomers first, then those whose
+    state is outdated, then the one that reaches the fewest, then the last."""
+    kept = dict(enumerate(reports))
+    recent = max((r.step for r in reports if r.has_joined), default=0) - STEPS_APART
+    pairs = {frozenset((a, b)) for a in kept for b in kept if kept[a].unreachable >> b & 1}
+    while counts := Counter(i for pair in pairs if len(pair) == 2 for i in pair):
+        *_, worst = max(
+            (not r.has_joined, r.step < recent, not r.current, counts[i], i)
+            for i, r in kept.items()
+            if i in counts
+        )
+        del kept[worst]
+        pairs = {pair for pair in pairs if worst not in pair}
+    return [*kept.values()]
+
+
+def plan_of(members: Sequence[Report], has_quorum: bool) -> Plan:
+    first = members[0]
+    is_same = all(r.again for r in members)
+    # With nobody lost or out of reach, it was the link that took so long.
+    is_slow = is_same and any(r.timed_out for r in members)
+    is_slow = is_slow and not any(r.unreachable for r in members)
+    return Plan(
+        key=digest([(r.name, r.store, r.leaving, has_quorum and r.count) for r in members]),
+        names=[r.name for r in members],
+        store=(first.host, first.store),
+        staying=sum(not r.leaving for r in members),
+        beacons=[r.beacon for r in members],
+        totals=[r.loops[-1][1] if r.loops else 0 for r in members],
+        doublings=min(max(r.doublings for r in members) + is_slow, MOST_DOUBLINGS),
+        is_intact=all(r.complete and r.groups and r.groups == first.groups for r in members),
+        has_quorum=has_quorum,
+    )
 
 
 def plan_for(reports: Sequence[Report], quorum_id: int) -> Plan | None:
     """None until all wait, have tried to reach each other, and know that nobody else trains."""
-    key = stores_key(reports)
-    if not reports or any(report.store is None or report.probed != key for report in reports):
+    key = stores_key(reports, quorum_id)
+    if not reports or any(not report.store or report.probed != key for report in reports):
         return None
-    joined, present = [r for r in reports if r.place is not None], {r.name for r in reports}
+    joined = [report for report in reports if report.has_joined]
     sure = any(not (r.unsure or has_missed_changes(r, quorum_id)) for r in joined)
-    if not (sure or all(present.issuperset(report.last) for report in joined)):
+    if not (sure or all(report.complete for report in joined)):
         return None
-    members = _connected(reports)
-    host, port = members[0].store or ("", 0)
-    key = _digest([(report.name, report.count) for report in members])
-    staying = sum(not report.leaving for report in members)
-    return Plan(key, [report.name for report in members], (host, port), staying)
+    return plan_of(_connected(reports), has_quorum=True)

@@ -1,0 +1,146 @@
+# SPDX-License-Identifier: Apache-2.0
+"""One replica's calls to the Lighthouse: rounds, heartbeats and notes.
+
+A round shows only who is there. But the Lighthouse's status page lists every name that has ever
+sent a heartbeat, with its age, so a heartbeat under a made-up name leaves a note for those who come
+later. Until it is overdue, a note delays a round that lacks a member. Notes therefore follow a
+round or end a replica, when that member's own heartbeat delays the round as long.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from datetime import timedelta
+from http.client import HTTPConnection, HTTPException
+from typing import Any, NamedTuple
+
+from torchft.coordination import LighthouseClient
+
+from . import network, roster
+from .report import FORMAT, HOST, Report, decode
+
+CALL = timedelta(seconds=2)  # after which a call is repeated, or the thread can end
+BYTES_PER_SECOND = 6e6 / 8  # that the rounds may take of the Lighthouse's link
+FRAMING_BYTES = 20  # around a report
+NOTE_SECONDS = 2.0  # between the notes of one group
+LONGEST_PAGE = 1 << 26
+
+_BEACON = rf"{HOST},\d{{1,5}},\d{{1,5}}"
+_GROUP = re.compile(rf"scape group((?: {_BEACON})+): seen (\d+(?:\.\d+)?)s ago")
+_FAREWELL = re.compile(rf"scape left ({_BEACON}) (\d{{1,19}}): seen")
+
+
+class Round(NamedTuple):
+    """`reports` are in the order of a new group, and lack those that are malformed."""
+
+    reports: list[Report]
+    quorum_id: int
+    has_other_version: bool
+
+
+class Notes(NamedTuple):
+    """The beacons of the latest group, if any, and the seconds since it was last complete.
+
+    Attributes:
+        left: those that have ended, with the step that they could save, or 0.
+    """
+
+    group: list[str]
+    age: float
+    left: dict[str, int]
+
+
+def round_of(participants: Sequence[Any], quorum_id: int) -> Round:
+    data = {p.replica_id: p.data for p in participants if isinstance(p.data, dict)}
+    reports = (decode(name, each.get(FORMAT)) for name, each in data.items())
+    earlier = ((name, each.get("scape 1")) for name, each in data.items())
+    is_mixed = any(isinstance(old, dict) and old.get("name") == name for name, old in earlier)
+    return Round(roster.in_order(filter(None, reports)), quorum_id, is_mixed)
+
+
+def notes_in(page: str) -> Notes:
+    groups = ((float(age), beacons) for beacons, age in _GROUP.findall(page))
+    age, beacons = min(groups, default=(0.0, ""))
+    group = beacons.split()
+    return Notes(group, age, {b: int(step) for b, step in _FAREWELL.findall(page) if b in group})
+
+
+def _size(report: Report) -> int:
+    return len(report.name) + len(json.dumps(report.encode())) + FRAMING_BYTES
+
+
+class Lighthouse:
+    """Any thread may call it.
+
+    Attributes:
+        outages: how often the connection has failed, as it does when the Lighthouse restarts.
+    """
+
+    def __init__(self, url: str, timeout: float) -> None:
+        self._url, self.outages = url, 0
+        self._client: Any = None
+        self._sizes, self._answered = list[int](), 0.0
+        self._note, self._noted = "", 0.0
+        deadline = time.monotonic() + timeout
+        while self._client is None:  # in short calls, since Ctrl-C does not end one
+            try:
+                self._client = LighthouseClient(url, min(CALL, timedelta(seconds=timeout)))
+            except RuntimeError as error:
+                if time.monotonic() >= deadline:
+                    raise ConnectionError(f"scape: no Lighthouse at {url} ({error})") from error
+
+    def pause_before(self, own: Report) -> float:
+        """The seconds until the next round is within BYTES_PER_SECOND."""
+        count = len(self._sizes)
+        sent = count * max(sum(self._sizes), count * _size(own))
+        return self._answered + sent / BYTES_PER_SECOND - time.monotonic()
+
+    def round(self, own: Report) -> Round:
+        """Raises TimeoutError without a quorum, and RuntimeError without a Lighthouse."""
+        try:
+            if (client := self._client) is None:
+                client = self._client = LighthouseClient(self._url, CALL)
+            quorum = client.quorum(own.name, CALL, data={FORMAT: own.encode()})
+        except RuntimeError:
+            self._note_outage()
+            raise
+        found = round_of(quorum.participants, quorum.quorum_id)
+        self._sizes, self._answered = [*map(_size, found.reports)], time.monotonic()
+        return found
+
+    def beat(self, name: str) -> None:
+        if (client := self._client) is not None:
+            try:
+                client.heartbeat(name, CALL)
+            except (RuntimeError, TimeoutError):
+                self._note_outage()
+                self._client = None  # TCP takes minutes to give up a connection
+
+    def note_group(self, beacons: Sequence[str]) -> None:
+        note, now = " ".join(["scape group", *beacons]), time.monotonic()
+        if note != self._note or now - self._noted > NOTE_SECONDS:
+            self._note, self._noted = note, now
+            self.beat(note)
+
+    def note_farewell(self, beacon: str, step: int) -> None:
+        if self._noted:
+            self.beat(f"scape left {beacon} {step}")
+
+    def notes(self) -> Notes | None:
+        """Returns None if the status page cannot be read."""
+        connection = HTTPConnection(*network.endpoint_of(self._url), CALL.total_seconds())
+        with suppress(OSError, HTTPException), closing(connection):
+            connection.request("GET", "/status")
+            if (response := connection.getresponse()).status == 200:
+                return notes_in(response.read(LONGEST_PAGE).decode(errors="replace"))
+        return None
+
+    def close(self) -> None:
+        self._client = None
+
+    def _note_outage(self) -> None:
+        self.outages, self._note = self.outages + 1, ""

@@ -1,0 +1,98 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps replicas from training beside a run that is paused or cut off."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+
+from ..._host import STEPS_APART
+from . import network
+from .beacon import Watch
+from .lighthouse import Lighthouse
+from .report import Report
+
+SILENT_TIMEOUTS = 5  # after which a machine that does not answer is taken to be gone
+RETURN_SECONDS = 2.0  # in which replicas find a restarted Lighthouse
+LOOK_SECONDS = 1.0
+
+log = logging.getLogger("scape")
+
+
+class Lookout:
+    """Serves one wait for a group. What it has read outlasts a restart of the Lighthouse.
+
+    Attributes:
+        is_waiting: the last answer of must_wait().
+    """
+
+    def __init__(self, lighthouse: Lighthouse, timeout: float) -> None:
+        self._lighthouse, self._timeout = lighthouse, timeout
+        self._watches: list[Watch] = []
+        self.reset()
+
+    def reset(self) -> None:
+        self._watch([])
+        self.is_waiting, self._outages, self._saved = False, -1, 0
+        self._since = self._looked = self._warned = self._trained = self._lived = -math.inf
+
+    def must_wait(self, present: Sequence[Report]) -> bool:
+        """Whether replicas that are not `present` may have a later state. It can take seconds."""
+        if not self.is_waiting or time.monotonic() - self._looked > LOOK_SECONDS:
+            self._looked = time.monotonic()
+            self.is_waiting = not self._read_notes() or self._is_run_away(present)
+        return self.is_waiting
+
+    def _watch(self, beacons: list[str]) -> None:
+        if beacons != [watch.beacon for watch in self._watches]:
+            for watch in self._watches:
+                watch.close()
+            self._watches = [*map(Watch, beacons)]
+
+    def _read_notes(self) -> bool:
+        """Returns False if it is too early to conclude that there are none."""
+        notes, now = self._lighthouse.notes(), time.monotonic()
+        if self._outages != self._lighthouse.outages:
+            self._outages, self._since = self._lighthouse.outages, now
+        if notes is None:
+            self._warn("the Lighthouse's page /status does not say whether a run is paused")
+            return now - self._since >= self._timeout
+        if not notes.group:
+            return now - self._since >= RETURN_SECONDS
+        self._watch(notes.group)
+        self._trained, self._saved = now - notes.age, max(notes.left.values(), default=0)
+        for watch in self._watches:
+            watch.has_ended |= watch.beacon in notes.left
+        return True
+
+    def _is_run_away(self, present: Sequence[Report]) -> bool:
+        holders = {report.beacon for report in present if report.has_joined}
+        if any(watch.beacon in holders for watch in self._watches):
+            return False
+        away = [watch for watch in self._watches if not watch.has_ended]
+        is_alive = any(network.at_once(Watch.is_alive, away))
+        hosts = ", ".join(sorted({w.beacon.partition(",")[0] for w in away if not w.has_ended}))
+        now, step = time.monotonic(), max(report.step for report in present)
+        if is_alive and not holders:
+            self._lived = now
+            self._warn(
+                f"waiting for the run on {hosts}, which is paused or does not reach the "
+                "Lighthouse. To go on without its state, end its processes"
+            )
+            return True
+        rest = max(self._trained, self._lived) + SILENT_TIMEOUTS * self._timeout - now
+        if hosts and rest > 0:
+            self._warn(f"waiting up to {rest:.0f} s for the run on {hosts}, which is silent")
+            return True
+        if hosts:
+            log.warning("scape: going on from step %d without the run on %s", step, hosts)
+        elif self._saved > step + STEPS_APART:
+            log.warning("scape: starting at step %d, though a run left at %d", step, self._saved)
+        return False
+
+    def _warn(self, text: str) -> None:
+        if time.monotonic() - self._warned > self._timeout:
+            self._warned = time.monotonic()
+            log.warning("scape: %s", text)

@@ -8,6 +8,8 @@ Then, in as many terminals as you like and at any time:
 python elastic.py
 
 Ctrl-C or `kill` makes a replica hand its state over and leave. `kill -9` and Ctrl-Z lose it.
+With `--checkpoint FILE` the replicas resume from that file, and save it now and then. So does the
+last one to leave.
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ import argparse
 import logging
 import math
 import os
+import secrets
 import signal
 import zlib
 from pathlib import Path
+from typing import Any
 
 import scape
 import torch
@@ -48,12 +52,58 @@ def parse() -> argparse.Namespace:
     add("--context", type=int, default=64)
     add("--width", type=int, default=64)
     add("--print-every", type=int, default=50, metavar="STEPS")
-    return parser.parse_args()
+    add("--checkpoint", type=Path, metavar="FILE", help="to resume from, and to save")
+    add("--save-every", type=int, default=500, metavar="STEPS")
+    args = parser.parse_args()
+    if args.save_every < 1:
+        parser.error(f"--save-every is {args.save_every}, expected at least 1")
+    if args.checkpoint and (args.checkpoint.is_dir() or not args.checkpoint.parent.is_dir()):
+        parser.error(f"--checkpoint is {args.checkpoint}, expected a file in an existing folder")
+    return args
 
 
 def fingerprint(model: nn.Module) -> str:
     weights = nn.utils.parameters_to_vector(model.parameters()).detach().cpu()
     return f"{zlib.crc32(weights.numpy().tobytes()):08x}"
+
+
+def resume(path: Path, parts: dict[str, Any]) -> None:
+    saved = torch.load(path, map_location="cpu", weights_only=True)
+    for name, part in parts.items():
+        part.load_state_dict(saved[name])
+    print(f"loaded step {saved['step']} from {path}", flush=True)
+
+
+def save(path: Path, parts: dict[str, Any], member: Membership) -> None:
+    """All replicas call it, and the first one writes."""
+    parts["optimizer"].consolidate_state_dict()
+    if member.rank != 0:
+        return
+    # A replica that is cut off cannot know whether the others have gone on.
+    if (
+        path.exists()
+        and torch.load(path, "cpu", weights_only=True, mmap=True)["step"] > member.step
+    ):
+        print(f"{path} has a later step than {member.step}, and is kept", flush=True)
+        return
+    state = {name: part.state_dict() for name, part in parts.items()}
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
+    with temporary.open("wb") as file:
+        torch.save({"step": member.step, **state}, file)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)
+    print(f"saved step {member.step} to {path}", flush=True)
+
+
+def leave_on_signals(member: Membership) -> None:
+    def leave(*_: object) -> None:
+        member.leave()
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        os.write(2, b"leaving; Ctrl-C now ends this replica at once, and loses its state\n")
+
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, leave)
 
 
 def main() -> None:
@@ -79,10 +129,12 @@ def main() -> None:
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda t: min((t + 1) / 50, 0.55 + 0.45 * math.cos(math.pi * t / args.steps))
     )
+    parts = {"model": model, "optimizer": optimizer, "schedule": schedule}
+    if args.checkpoint and args.checkpoint.exists():
+        resume(args.checkpoint, parts)
     run = f"elastic.py with {args.steps} steps of {args.batch} sequences"
     member = Membership(optimizer, args.lighthouse, run=run, timeout=args.timeout, state=[schedule])
-    for number in signal.SIGINT, signal.SIGTERM:
-        signal.signal(number, lambda *_: member.leave())
+    leave_on_signals(member)
 
     for step in member.steps(args.steps):
         # The step alone decides the global batch, whatever the number of replicas.
@@ -103,9 +155,16 @@ def main() -> None:
                     f"loss {loss.item():.3f}  weights {fingerprint(model)}",
                     flush=True,
                 )
+            if args.checkpoint and (step + 1) % args.save_every == 0 and step + 1 < args.steps:
+                save(args.checkpoint, parts, member)
 
-    if member.left:
-        print("left" if member.group is None else "left with all others; nothing is saved")
+    if args.checkpoint and member.group is not None:
+        save(args.checkpoint, parts, member)
+    if member.group is None:
+        print("left")
+    elif member.left:
+        unsaved = "" if args.checkpoint else "; nothing is saved without --checkpoint"
+        print(f"left as one of the last, at step {member.step}{unsaved}")
     else:
         print(f"finished with weights {fingerprint(model)}", flush=True)
     member.close()

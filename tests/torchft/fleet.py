@@ -69,7 +69,8 @@ class Lighthouse:
     def __enter__(self):
         command = [
             *self.launcher,
-            Path(sys.executable).with_name("torchft_lighthouse"),
+            sys.executable,
+            Path(__file__).with_name("lighthouse_main.py"),
             f"--bind={self.host}:{self.port}",
             f"--min_replicas={self.min_replicas}",
             f"--heartbeat_timeout_ms={HEARTBEAT_SECONDS * 1000:.0f}",

@@ -25,7 +25,7 @@ from fleet import (
     weights_of,
 )
 from forking import need_gpus
-from scape.integrations.torchft import Membership, membership
+from scape.integrations.torchft import Membership, lookout, membership
 from scape.integrations.torchft import network as sockets
 
 SHORT = 4  # seconds, for the tests that wait for the timeout
@@ -121,7 +121,8 @@ def test_of_two_halves_only_that_with_the_lighthouse_trains(fleet):
 
 
 @pytest.mark.slow
-def test_halves_that_lose_the_lighthouse_in_turn_never_train_at_once(fleet):
+def test_halves_that_lose_the_lighthouse_in_turn_never_train_at_once(fleet, monkeypatch):
+    monkeypatch.setattr(lookout, "SILENT_TIMEOUTS", 1)
     proxies = fleet.proxy(), fleet.proxy()
     a, b = (fleet.start(lighthouse=proxy.address, timeout=SHORT) for proxy in proxies)
     fleet.together(a, b)

@@ -40,9 +40,10 @@ def test_the_script_of_the_manual(fleet, tmp_path):
     assert steps == "400" and float(loss) < 0.1
 
 
-def test_the_example_survives_a_kill_and_leaves_on_request(fleet):
+def test_the_example_survives_a_kill_leaves_on_request_and_resumes(fleet, tmp_path):
     small = "--batch=2 --context=8 --width=16 --print-every=1 --steps=100000 --timeout=240"
     arguments = [__file__, f"--lighthouse={fleet.lighthouse.address}", *small.split()]
+    arguments.append(f"--checkpoint={tmp_path / 'saved.pt'}")
     how = {"script": as_main, "path": EXAMPLES / "elastic.py", "arguments": arguments}
     a, b, c = (fleet.start(**how) for _ in range(3))
 
@@ -57,3 +58,8 @@ def test_the_example_survives_a_kill_and_leaves_on_request(fleet):
     until(lambda: hashes(b, 2) & hashes(c, 2) - before, "two have equal weights")
     b.send(signal.SIGINT)
     assert b.outcome().event == "end" and b.events("line")[-1].text == "left"
+    c.send(signal.SIGINT)
+    assert c.outcome().event == "end"
+    step = int(re.match(r"saved step (\d+)", c.events("line")[-2].text)[1])
+    d = fleet.start(**how)
+    assert min(int(at) for at, _ in until(lambda: hashes(d, 1), "it trains")) == step + 1

@@ -1,0 +1,271 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Pauses, preemptions and restarts lose no progress, and no failure is repeated for ever."""
+
+import logging
+import os
+import resource
+import signal
+import time
+from types import SimpleNamespace
+
+import machine
+import pytest
+import scape
+import torch
+from fleet import Fleet, Lighthouse, loss_of, network, train, until, weights_of
+from forking import need_gpus
+from scape.integrations.torchft import Membership, beacon, delegate, lookout
+from scape.integrations.torchft.lighthouse import notes_in
+from scape.integrations.torchft.report import Report
+
+DELAYED = {"delay": 1, "delay_start": 2, "overlap_backward": True}
+slow = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch):
+    monkeypatch.setattr(lookout, "RETURN_SECONDS", 0)
+    monkeypatch.setattr(delegate, "QUORUM_SECONDS", 1)
+
+
+def script(replica, log, *, loads=0, epoch=10**9, options=None, in_step=None, **arguments):
+    """Trains in epochs from a checkpoint of step `loads`, and logs whether it can save."""
+
+    def build():
+        model = network().to(machine.device())
+        how = {"model": model, "ramp_steps": 0, "ranks_per_node": ranks, **(options or {})}
+        return model, scape.SparseAdamW(model.parameters(), **how)
+
+    def take_step(step):
+        loss_of(model, step).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    logging.getLogger("scape").addFilter(lambda r: log(event="log", text=r.getMessage()) or True)
+    ranks = torch.distributed.get_world_size()
+    model, optimizer = build()
+    if loads:
+        for step in range(loads):
+            take_step(step)
+        saved = model.state_dict(), optimizer.state_dict()
+        model, optimizer = build()
+        model.load_state_dict(saved[0]), optimizer.load_state_dict(saved[1])
+    member = Membership(optimizer, **arguments)
+    signal.signal(signal.SIGTERM, lambda *_: member.leave())
+    total = member.step // epoch * epoch
+    while not member.left:
+        for step in member.steps(total := total + epoch):
+            with member.attempt():
+                if in_step:
+                    in_step(replica, member)
+                take_step(step)
+                place = {"step": step, "rank": member.rank, "size": member.size}
+                log(event="step", weights=weights_of(model).sum().item(), schedule=0, **place)
+            time.sleep(replica.pause)
+    if saves := member.group is not None:
+        optimizer.consolidate_state_dict()
+        saves = member.rank == 0
+        if saves and ranks == 1:
+            saved = optimizer.state_dict()
+            build()[1].load_state_dict(saved)
+    log(event="end", saves=saves, step=member.step, lost=member.lost)
+    member.close()
+
+
+def wait_for_warning(replica, text):
+    until(lambda: any(text in e.text for e in replica.events("log")), f"it warns of '{text}'")
+
+
+def last_step(replica):
+    return replica.events("step")[-1].step
+
+
+# A run that is away
+
+
+def test_newcomers_wait_for_a_paused_run(fleet):
+    a = fleet.start(script=script)
+    fleet.together(a, steps=12)
+    a.send(signal.SIGSTOP)
+    reached, b = last_step(a), fleet.start(script=script, loads=3)
+    wait_for_warning(b, "is paused")
+    c = fleet.start(script=script)
+    a.send(signal.SIGCONT)
+    fleet.together(a, b, c)
+    assert min(b.events("step")[0].step, c.events("step")[0].step) > reached
+
+
+@slow
+def test_newcomers_start_once_the_paused_run_is_killed(fleet):
+    a = fleet.start(script=script)
+    fleet.together(a, steps=12)
+    a.send(signal.SIGSTOP)
+    wait_for_warning(b := fleet.start(script=script), "is paused")
+    a.send(signal.SIGKILL)
+    fleet.together(b)
+
+
+def test_runs_that_a_restarted_lighthouse_has_parted_merge_into_the_further(tmp_path):
+    lighthouse = Lighthouse()
+    with Fleet(lighthouse, tmp_path) as fleet:
+        with lighthouse:
+            a = fleet.start(script=script, loads=200)
+            fleet.together(a)
+            a.send(signal.SIGSTOP)
+        with lighthouse:
+            b, c = (fleet.start(script=script, pause=0.3) for _ in range(2))
+            fleet.together(b, c, steps=1)
+            a.send(signal.SIGCONT)
+            fleet.together(a, b, c, steps=1)
+    assert last_step(b) > 200
+
+
+def test_how_long_a_lookout_waits(monkeypatch):
+    clock, run = SimpleNamespace(now=0.0), beacon.Beacon("127.0.0.1", bool)
+    monkeypatch.setattr(lookout, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    name = Report("a@127.0.0.1", ports=run.ports).beacon
+    page = f"scape group {name}: seen 0.5s ago"
+    calls = SimpleNamespace(outages=0, notes=lambda: notes_in(page))
+
+    def waits(each, seconds):
+        clock.now += seconds
+        return each.must_wait([Report("b@127.0.0.1")])
+
+    def be_silent(*_):
+        raise TimeoutError
+
+    near, far, late = (lookout.Lookout(calls, 10) for _ in range(3))
+    with monkeypatch.context() as patch:
+        patch.setattr(beacon, "_connect", be_silent)
+        assert waits(far, 0)
+        page = f"scape group {name}: seen 51s ago"
+        assert not waits(far, 51)
+        page = f"scape group {name}: seen 1s ago scape left {name} 7: seen 1s ago"
+        assert not waits(late, 0)
+    run.open()
+    page = f"scape group {name}: seen 1000s ago"
+    assert waits(near, 0)
+    page = ""  # a restart
+    assert waits(near, 1000)
+    run.close()
+    until(lambda: not waits(near, 2), "it has noticed the end")
+
+
+# Resuming
+
+
+def test_a_checkpoint_of_a_later_epoch_may_start_second(fleet):
+    a = fleet.start(script=script, epoch=10, pause=0.2)
+    fleet.together(a, steps=1)
+    b = fleet.start(script=script, epoch=10, loads=205)
+    fleet.together(a, b, steps=1)
+    assert b.events("step")[0].step >= 205
+
+
+@slow
+def test_newcomers_join_between_two_epochs(fleet):
+    a = fleet.start(script=script, epoch=1)
+    fleet.together(a, steps=8)
+    fleet.together(a, *(fleet.start(script=script, epoch=1, loads=at) for at in (0, 2)))
+
+
+# Preemption
+
+
+def expect_one_save(replicas, step, is_whole=True):
+    ends = [replica.outcome() for replica in replicas]
+    assert [end.event for end in ends] == ["end"] * len(ends), ends
+    (end,) = (end for end in ends if end.saves)
+    assert end.step >= step - 1 and (end.lost == []) == is_whole
+
+
+def preempt(tmp_path, order, is_down=False, gpus=(None,) * 3, **how):
+    with Lighthouse(len(gpus)) as lighthouse, Fleet(lighthouse, tmp_path) as fleet:
+        replicas = [fleet.start(script=script, options=DELAYED, gpu=gpu, **how) for gpu in gpus]
+        fleet.together(*replicas, steps=5)
+        step = last_step(replicas[0])
+        if is_down:
+            lighthouse.process.kill()
+        if order == "after a kill":
+            (killed := replicas.pop(0)).send(signal.SIGKILL)
+            killed.processes[0].join()
+        for replica in replicas:
+            replica.send(signal.SIGTERM)
+            if order == "in turn":
+                replica.outcome()
+        expect_one_save(replicas, step, is_whole=order != "after a kill")
+
+
+@pytest.mark.parametrize(
+    ("order", "is_down"),
+    [
+        ("in turn", False),
+        ("at once", True),
+        pytest.param("in turn", True, marks=slow),
+        pytest.param("after a kill", False, marks=slow),
+    ],
+)
+def test_the_last_to_leave_saves_without_a_quorum(tmp_path, order, is_down):
+    preempt(tmp_path, order, is_down)
+
+
+@slow
+def test_the_last_node_to_leave_saves(tmp_path):
+    preempt(tmp_path, "in turn", True, gpus=(None,) * 2, ranks=2)
+
+
+@pytest.mark.gpu_only
+def test_the_last_gpu_to_leave_saves(tmp_path, device_type):
+    need_gpus(2)
+    preempt(tmp_path, "in turn", True, gpus=(0, 1))
+
+
+@slow
+def test_an_outdated_replica_does_not_save_over_the_last(fleet):
+    a, b = fleet.start(script=script), fleet.start(script=script)
+    fleet.together(a, b)
+    a.send(signal.SIGSTOP)
+    fleet.together(b, steps=12)
+    b.send(signal.SIGTERM)
+    assert b.outcome().saves
+    a.send(signal.SIGTERM), a.send(signal.SIGCONT)
+    assert not a.outcome().saves
+
+
+def leave_for_a_newcomer(replica, member):
+    if member.step == 3:
+        until(member._wants_change, "a newcomer waits")
+        member.leave()
+
+
+@slow
+def test_a_replica_whose_successor_is_refused_saves(fleet):
+    a = fleet.start(script=script, in_step=leave_for_a_newcomer)
+    until(lambda: a.events("step"), "it trains")
+    fleet.start(script=script, options={"wire": "float8"})
+    expect_one_save([a], 4)
+
+
+# Limits
+
+
+def fail(*_):
+    raise scape.PeerError("scape: this step always fails")
+
+
+def test_a_step_that_always_fails_ends_the_replica(fleet):
+    text = fleet.start(script=script, in_step=fail).outcome().text
+    assert text.startswith("RuntimeError") and "times in a row at step 0" in text
+
+
+def with_few_files(replica, log, is_hard, **arguments):
+    few = len(os.listdir("/proc/self/fd")) + 20
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (few, few if is_hard else hard))
+    train(replica, log, **arguments)
+
+
+def test_a_low_limit_on_open_files_is_raised_or_refused(fleet):
+    a, b = (fleet.start(script=with_few_files, is_hard=is_hard) for is_hard in (True, False))
+    assert "ulimit -n" in a.outcome().text and not a.events("started")
+    fleet.together(b)

@@ -258,6 +258,19 @@ def test_a_step_that_always_fails_ends_the_replica(fleet):
     assert text.startswith("RuntimeError") and "times in a row at step 0" in text
 
 
+def time_out(_, member):
+    seconds = member.group._get_backend(torch.device("cpu")).options._timeout.total_seconds()
+    if seconds < 6:
+        time.sleep(seconds)
+        fail()
+
+
+@slow
+def test_a_timeout_that_is_too_short_doubles(fleet):
+    fleet.together(a := fleet.start(script=script, in_step=time_out, timeout=3))
+    wait_for_warning(a, "is now 6 s")
+
+
 def with_few_files(replica, log, is_hard, **arguments):
     few = len(os.listdir("/proc/self/fd")) + 20
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

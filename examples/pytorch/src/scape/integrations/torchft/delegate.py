@@ -121,7 +121,7 @@ class Delegate:
             report.store, report.leaving = server.port, leaving
             report.finished, report.probed, report.unreachable = False, "", 0
             report.complete = report.again = False
-            report.timed_out = failed and self._retries.is_overdue() and not self._has_lapsed
+            report.timed_out = failed and self._retries.has_timed_out() and not self._has_lapsed
             self._retries.note_wait(failed, step)
             report.doublings = self._retries.doublings
             self._server, self._answer, self._is_done = server, None, done

@@ -24,6 +24,7 @@ from . import network, roster
 from .report import FORMAT, HOST, Report, decode
 
 CALL = timedelta(seconds=2)  # after which a call is repeated, or the thread can end
+CALL_PERIODS = 8  # of the rounds, which the call for one takes at most on top
 BYTES_PER_SECOND = 6e6 / 8  # that the rounds may take of the Lighthouse's link
 FRAMING_BYTES = 20  # around a report
 NOTE_SECONDS = 2.0  # between the notes of one group
@@ -93,18 +94,22 @@ class Lighthouse:
                 if time.monotonic() >= deadline:
                     raise ConnectionError(f"scape: no Lighthouse at {url} ({error})") from error
 
+    def _period(self, own: Report) -> float:
+        count = len(self._sizes)
+        return count * max(sum(self._sizes), count * _size(own)) / BYTES_PER_SECOND
+
     def pause_before(self, own: Report) -> float:
         """The seconds until the next round is within BYTES_PER_SECOND."""
-        count = len(self._sizes)
-        sent = count * max(sum(self._sizes), count * _size(own))
-        return self._answered + sent / BYTES_PER_SECOND - time.monotonic()
+        return self._answered + self._period(own) - time.monotonic()
 
     def round(self, own: Report) -> Round:
         """Raises TimeoutError without a quorum, and RuntimeError without a Lighthouse."""
         try:
             if (client := self._client) is None:
                 client = self._client = LighthouseClient(self._url, CALL)
-            quorum = client.quorum(own.name, CALL, data={FORMAT: own.encode()})
+            # A round between two calls is missed, and with it perhaps a plan.
+            patience = CALL + timedelta(seconds=CALL_PERIODS * self._period(own))
+            quorum = client.quorum(own.name, patience, data={FORMAT: own.encode()})
         except RuntimeError:
             self._note_outage()
             raise

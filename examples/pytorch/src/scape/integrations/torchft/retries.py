@@ -26,7 +26,7 @@ class Retries:
         self._base, self.doublings, self.tried = timeout, 0, set[str]()
         self._alive, self._longest = time.monotonic(), 0.0
         self._count = self._joined_at = self._step = 0
-        self._has_failed = False
+        self._has_failed = self._was_overdue = False
 
     @property
     def timeout(self) -> float:
@@ -36,7 +36,12 @@ class Retries:
         """Whether the present step or change has taken longer than the timeout."""
         return time.monotonic() - self._alive > self.timeout
 
+    def has_timed_out(self) -> bool:
+        """Like is_overdue(), and also about the step that has just ended."""
+        return self._was_overdue or self.is_overdue()
+
     def note_step(self) -> None:
+        self._was_overdue = self.is_overdue()
         before, self._alive = self._alive, time.monotonic()
         self._longest = max(self._longest, self._alive - before)
 
@@ -58,6 +63,7 @@ class Retries:
                 "the cause; a slow link or a slow replica needs a longer timeout"
             )
         self.tried, self.doublings, self._alive = {*names}, doublings, time.monotonic()
+        self._was_overdue = False
         return None
 
     def note_joined(self, names: Collection[str], step: int) -> None:

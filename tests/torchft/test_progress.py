@@ -124,7 +124,7 @@ def test_how_long_a_lookout_waits(monkeypatch):
     clock, run = SimpleNamespace(now=0.0), beacon.Beacon("127.0.0.1", bool)
     monkeypatch.setattr(lookout, "time", SimpleNamespace(monotonic=lambda: clock.now))
     name = Report("a@127.0.0.1", ports=run.ports).beacon
-    page = f"scape group {name}: seen 0.5s ago"
+    page = f"scape group 2 {name}: seen 0.5s ago"
     calls = SimpleNamespace(outages=0, notes=lambda: notes_in(page))
 
     def waits(each, seconds):
@@ -138,12 +138,12 @@ def test_how_long_a_lookout_waits(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(beacon, "_connect", be_silent)
         assert waits(far, 0)
-        page = f"scape group {name}: seen 51s ago"
+        page = f"scape group 2 {name}: seen 51s ago"
         assert not waits(far, 51)
-        page = f"scape group {name}: seen 1s ago scape left {name} 7: seen 1s ago"
+        page = f"scape group 2 {name}: seen 1s ago scape left {name} 7: seen 1s ago"
         assert not waits(late, 0)
     run.open()
-    page = f"scape group {name}: seen 1000s ago"
+    page = f"scape group 2 {name}: seen 1000s ago scape group 1 127.0.0.1,0,0: seen 1s ago"
     assert waits(near, 0)
     page = ""  # a restart
     assert waits(near, 1000)

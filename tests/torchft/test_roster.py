@@ -148,7 +148,9 @@ def test_only_failures_without_progress_or_loss_count(progress, loses_one, gives
 def test_the_rounds_of_64_replicas_stay_below_10_megabits(monkeypatch):
     (own,) = waiting("A", A={"aside": True, "unreachable": (1 << 64) - 1})
     sent = [participant(f"{i:018}@192.168.100.100", own.encode()) for i in range(64)]
-    quorum = SimpleNamespace(participants=sent, quorum_id=1)
+    quorum = SimpleNamespace(
+        participants=sent, quorum_id=1, created=SimpleNamespace(seconds=0, nanos=0)
+    )
     client = SimpleNamespace(quorum=lambda *_, **__: quorum)
     monkeypatch.setattr(lighthouse, "LighthouseClient", lambda *_: client)
     monkeypatch.setattr(lighthouse, "time", SimpleNamespace(monotonic=lambda: 0.0))

@@ -410,7 +410,7 @@ class Delegate:
             is_new = offers != self._offers
         is_whole = plan and (is_new or not roster.missing_from(plan.key, plan.names, heard.reports))
         if plan and plan.has_quorum and is_whole:
-            self._lighthouse.note_group(plan.beacons)
+            self._lighthouse.note_group(plan)
         if rest is not None:
             rest()
 

@@ -31,7 +31,7 @@ NOTE_SECONDS = 2.0  # between the notes of one group
 LONGEST_PAGE = 1 << 26
 
 _BEACON = rf"{HOST},\d{{1,5}},\d{{1,5}}"
-_GROUP = re.compile(rf"scape group((?: {_BEACON})+): seen (\d+(?:\.\d+)?)s ago")
+_GROUP = re.compile(rf"scape group (\d{{1,19}})((?: {_BEACON})+): seen (\d+(?:\.\d+)?)s ago")
 _FAREWELL = re.compile(rf"scape left ({_BEACON}) (\d{{1,19}}): seen")
 
 
@@ -64,8 +64,8 @@ def round_of(participants: Sequence[Any], quorum_id: int) -> Round:
 
 
 def notes_in(page: str) -> Notes:
-    groups = ((float(age), beacons) for beacons, age in _GROUP.findall(page))
-    age, beacons = min(groups, default=(0.0, ""))
+    groups = ((-int(formed), float(age), beacons) for formed, beacons, age in _GROUP.findall(page))
+    _, age, beacons = min(groups, default=(0, 0.0, ""))
     group = beacons.split()
     return Notes(group, age, {b: int(step) for b, step in _FAREWELL.findall(page) if b in group})
 
@@ -85,7 +85,8 @@ class Lighthouse:
         self._url, self.outages = url, 0
         self._client: Any = None
         self._sizes, self._answered = list[int](), 0.0
-        self._note, self._noted = "", 0.0
+        self._milliseconds = 0  # of the last round, by the Lighthouse's clock
+        self._key, self._note, self._next_note = "", "", 0.0
         deadline = time.monotonic() + timeout
         while self._client is None:  # in short calls, since Ctrl-C does not end one
             try:
@@ -115,6 +116,7 @@ class Lighthouse:
             raise
         found = round_of(quorum.participants, quorum.quorum_id)
         self._sizes, self._answered = [*map(_size, found.reports)], time.monotonic()
+        self._milliseconds = quorum.created.seconds * 1000 + quorum.created.nanos // 10**6
         return found
 
     def beat(self, name: str) -> None:
@@ -125,14 +127,17 @@ class Lighthouse:
                 self._note_outage()
                 self._client = None  # TCP takes minutes to give up a connection
 
-    def note_group(self, beacons: Sequence[str]) -> None:
-        note, now = " ".join(["scape group", *beacons]), time.monotonic()
-        if note != self._note or now - self._noted > NOTE_SECONDS:
-            self._note, self._noted = note, now
-            self.beat(note)
+    def note_group(self, plan: roster.Plan) -> None:
+        """The note says when the group was formed, since a replica that wakes may repeat it."""
+        if plan.key != self._key:
+            self._key, self._next_note = plan.key, 0.0
+            self._note = f"scape group {self._milliseconds} {' '.join(plan.beacons)}"
+        if time.monotonic() >= self._next_note:
+            self._next_note = time.monotonic() + NOTE_SECONDS
+            self.beat(self._note)
 
     def note_farewell(self, beacon: str, step: int) -> None:
-        if self._noted:
+        if self._note:
             self.beat(f"scape left {beacon} {step}")
 
     def notes(self) -> Notes | None:
@@ -148,4 +153,4 @@ class Lighthouse:
         self._client = None
 
     def _note_outage(self) -> None:
-        self.outages, self._note = self.outages + 1, ""
+        self.outages, self._next_note = self.outages + 1, 0.0

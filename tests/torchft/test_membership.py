@@ -25,7 +25,8 @@ from fleet import (
     weights_of,
 )
 from forking import need_gpus
-from scape.integrations.torchft import Membership, lookout, membership
+from scape.integrations.torchft import Membership, membership
+from scape.integrations.torchft import _lookout as lookout
 from scape.integrations.torchft import network as sockets
 
 SHORT = 4  # seconds, for the tests that wait for the timeout

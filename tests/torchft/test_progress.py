@@ -14,9 +14,11 @@ import scape
 import torch
 from fleet import Fleet, Lighthouse, loss_of, network, train, until, weights_of
 from forking import need_gpus
-from scape.integrations.torchft import Membership, beacon, delegate, lookout
-from scape.integrations.torchft.lighthouse import notes_in
-from scape.integrations.torchft.report import Report
+from scape.integrations.torchft import Membership, delegate
+from scape.integrations.torchft import _beacon as beacon
+from scape.integrations.torchft import _lookout as lookout
+from scape.integrations.torchft._lighthouse import notes_in
+from scape.integrations.torchft._report import Report
 
 DELAYED = {"delay": 1, "delay_start": 2, "overlap_backward": True}
 slow = pytest.mark.slow

@@ -5,8 +5,11 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from scape.integrations.torchft import handover, lighthouse, retries, roster
-from scape.integrations.torchft.report import FORMAT, Report
+from scape.integrations.torchft import _handover as handover
+from scape.integrations.torchft import _lighthouse as lighthouse
+from scape.integrations.torchft import _retries as retries
+from scape.integrations.torchft import roster
+from scape.integrations.torchft._report import FORMAT, Report
 
 QUORUM_ID = 7
 

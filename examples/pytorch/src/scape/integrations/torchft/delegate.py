@@ -17,12 +17,12 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ... import _host
-from . import handover, network, roster
-from .beacon import Beacon
-from .lighthouse import Lighthouse, Round
-from .lookout import RETURN_SECONDS, Lookout
-from .report import Report, digest
-from .retries import MOST_TRIES, Retries
+from . import _handover, network, roster
+from ._beacon import Beacon
+from ._lighthouse import Lighthouse, Round
+from ._lookout import RETURN_SECONDS, Lookout
+from ._report import Report, digest
+from ._retries import MOST_TRIES, Retries
 from .roster import Plan
 
 POLL_SECONDS = 0.2  # at least, between the rounds of a replica that trains
@@ -148,13 +148,13 @@ class Delegate:
                 return False
             if has_rounds and any(r.current or not r.store for r in self._alike):
                 return True
-        members = handover.collect(last.beacons, last.names)
+        members = _handover.collect(last.beacons, last.names)
         if not all(report.store for report in members):
             return not any(report.saves for report in members)
-        if handover.is_outdated(members, self._lighthouse):
+        if _handover.is_outdated(members, self._lighthouse):
             return False
         is_first = own.name == next((r.name for r in members if r.leaving), None)
-        if is_first and not handover.propose(members):
+        if is_first and not _handover.propose(members):
             with self._changed:
                 self._cut(self._offers, "a replica has not followed the plan for a handover")
         return True
@@ -360,7 +360,7 @@ class Delegate:
 
     def _answer_peer(self, message: object) -> object:
         """The beacon's side of a handover."""
-        members = handover.unpack(message)
+        members = _handover.unpack(message)
         with self._changed:
             own, stores = self._report, {report.name: report.store for report in members}
             if stores.get(own.name) == own.store and all(stores.values()):
@@ -368,7 +368,7 @@ class Delegate:
                 self._follow(roster.plan_of(members, has_quorum=False))
             report = self._present_report()
             report.complete = report.again = False  # they were about the replicas of a round
-            return handover.pack([] if self._hangs() else [report])
+            return _handover.pack([] if self._hangs() else [report])
 
     def _check_lease(self) -> None:
         with self._changed:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from ... import _host
 from ..._host import PeerError
 from ...optimizer import SparseOptimizer
-from . import network, open_files
+from . import _open_files, network
 from .delegate import Delegate, Ended, Offer, log
 from .replica import CutRelay, from_first_rank, of_all_ranks
 from .shared_state import SharedState, Stateful
@@ -105,7 +105,7 @@ class Membership:
             )
         groups = 1 + (optimizer.overlap_backward or _host.has_delay(optimizer))
         sizes = groups + _host.has_delay(optimizer), len(self._ranks), dist.get_world_size()
-        room, shortage = min(of_all_ranks(open_files.room(*sizes)))
+        room, shortage = min(of_all_ranks(_open_files.room(*sizes)))
         if room < 2:
             raise RuntimeError(shortage)
         self.rank, self.size, self.left = 0, 1, False
@@ -129,7 +129,9 @@ class Membership:
         if dist.get_rank() == 0:
             try:
                 how = self._address, kind, self._timeout, self._relay.announce
-                self._delegate = Delegate(lighthouse, *how, room if room < open_files.PLENTY else 0)
+                self._delegate = Delegate(
+                    lighthouse, *how, room if room < _open_files.PLENTY else 0
+                )
             except ConnectionError as e:
                 error = e
         if (text := from_first_rank(error and str(error))) is not None:

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ..._host import STEPS_APART
-from .report import Report, digest
-from .retries import MOST_DOUBLINGS
+from ._report import Report, digest
+from ._retries import MOST_DOUBLINGS
 
 
 class Plan(NamedTuple):

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from . import beacon, network, roster
-from .lighthouse import Lighthouse
-from .report import Report, decode
+from . import _beacon, network, roster
+from ._lighthouse import Lighthouse
+from ._report import Report, decode
 
 
 def pack(reports: Iterable[Report]) -> dict[str, Any]:
@@ -25,7 +25,7 @@ def unpack(message: object) -> list[Report]:
 
 
 def _tell(beacons: Sequence[str], reports: Sequence[Report]) -> list[Report]:
-    answers = network.at_once(lambda each: beacon.ask(each, pack(reports)), beacons)
+    answers = network.at_once(lambda each: _beacon.ask(each, pack(reports)), beacons)
     return roster.in_order(report for answer in answers for report in unpack(answer))
 
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from torchft.coordination import LighthouseClient
 
 from . import network, roster
-from .report import FORMAT, HOST, Report, decode
+from ._report import FORMAT, HOST, Report, decode
 
 CALL = timedelta(seconds=2)  # after which a call is repeated, or the thread can end
 CALL_PERIODS = 8  # of the rounds, which the call for one takes at most on top

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from ..._host import STEPS_APART
 from . import network
-from .beacon import Watch
-from .lighthouse import Lighthouse
-from .report import Report
+from ._beacon import Watch
+from ._lighthouse import Lighthouse
+from ._report import Report
 
 SILENT_TIMEOUTS = 5  # after which a machine that does not answer is taken to be gone
 RETURN_SECONDS = 2.0  # in which replicas find a restarted Lighthouse

@@ -25,7 +25,8 @@ from typing import Literal, NamedTuple
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
     *("_version", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state", "_regroup"),
-    *("_optimizer", "optimizer", "amp", "checkpoint", "_host", "integrations", "_compat", ""),
+    *("_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host", "integrations"),
+    *("_compat", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))

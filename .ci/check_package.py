@@ -36,6 +36,7 @@ NOT_THE_OPTIMIZER = ("self", "super()", "self.accelerator", "model")
 # Private names of Python and of the frameworks, by the beginning of the modules that may use them.
 NOT_TORCH = {
     "scape": "_asdict _fields _replace _getframe",
+    "scape._check.watchdog": "_exit",
     "scape.integrations.accelerate": "_models _save_model_state_pre_hook",
     "scape.integrations.lightning": "_num_ready_batches_reached",
     "scape.integrations.megatron": "_filter_and_reorder_param_groups _get_param_groups "

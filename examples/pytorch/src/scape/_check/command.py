@@ -1,0 +1,116 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The check's stages, in order. Rank 0 prints each result as soon as it has it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .._comm import tcp
+from .._version import __version__
+from . import advice, prediction, samples, tcp_report, transfers
+from .arguments import Arguments, parse
+from .job import Job
+from .rendezvous import Peer, Rendezvous
+from .watchdog import Watchdog
+
+
+def _device(backend: str, local_rank: int) -> torch.device:
+    if backend == "gloo":
+        return torch.device("cpu")
+    if local_rank >= (count := torch.cuda.device_count()):
+        raise ValueError(
+            f"LOCAL_RANK is {local_rank}, but torch sees {count} GPUs; start one rank per GPU, or "
+            "pass --backend gloo"
+        )
+    torch.cuda.set_device(local_rank)
+    return torch.device("cuda", local_rank)
+
+
+def _ranks_per_host(hosts: list[list[Peer]]) -> int | None:
+    """None unless the optimizer would take them as nodes."""
+    ranks = [peer.rank for host in hosts for peer in host]
+    return len(hosts[0]) if len({*map(len, hosts)}) == 1 and ranks == sorted(ranks) else None
+
+
+def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> Iterator[str]:
+    """Between all hosts or sites; on a single host, between its first two nodes."""
+    size, peers, in_flight = job.ranks_per_node, rendezvous.peers, 0.0
+    nodes = sorted({host[0].rank // size for host in rendezvous.hosts()})
+    yield "\nLinks, with the rate in each direction while both are in use"
+    for pairs in transfers.tournament(nodes if len(nodes) > 1 else [0, 1]):
+        trips = {(a, b): round_trips[a * size][b * size] for a, b in pairs}
+        for (a, b), rate in zip(pairs, transfers.link_rates(job, trips)):
+            yield (
+                f"  {peers[a * size]} - {peers[b * size]}: round trip {1e3 * trips[a, b]:.1f} ms, "
+                f"{8e-6 * rate:.1f} Mbit/s"
+            )
+            if job.between.rank in (a, b):
+                in_flight = max(in_flight, rate / size * trips[a, b])
+    job.progress("reading the TCP settings")
+    yield from tcp_report.lines(rendezvous, dist.get_backend(), in_flight)
+
+
+def _prediction(
+    job: Job, parameters: int, passes: prediction.Passes, further_density: float | None
+) -> Iterator[str]:
+    yield f"\nSeconds per step, for {parameters:,} parameters and {passes.seconds:g} s of compute"
+    torch.manual_seed(job.world.rank)
+    densities = sorted({*prediction.DENSITIES, further_density or 1.0}, reverse=True)
+    costs = samples.sparse_costs(job, parameters, densities)
+    longest = max(cost.value_bytes + cost.mask_bytes for cost in costs.values())
+    exchange = transfers.all_to_all_curve(job, longest)
+    all_reduce = transfers.all_reduce_curve(job, prediction.DDP_BYTES * parameters)
+    times = {d: prediction.sparse_step(passes, costs[d], exchange, job.world.nccl) for d in costs}
+    ddp = prediction.dense_step(
+        passes, parameters, all_reduce, samples.dense_seconds(job, parameters)
+    )
+    yield from advice.table(costs, times, ddp, job.ranks_per_node)
+    yield ""
+    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node)
+
+
+def _report(args: Arguments, rendezvous: Rendezvous, watchdog: Watchdog) -> Iterator[str]:
+    rank, size, local_rank, _ = rendezvous.launch
+    rendezvous.open()
+    watchdog.follow_others()
+    watchdog.progress("meeting the other ranks")
+    flags = {f"--{k.replace('_', '-')}": v for k, v in args._asdict().items() if k != "timeout"}
+    rendezvous.meet(args.backend, {"scape's version": __version__, "WORLD_SIZE": size, **flags})
+    watchdog.progress("probing the other hosts")
+    round_trips, hosts = rendezvous.round_trips(args.backend), rendezvous.hosts()
+    yield f"All {size} ranks reach each other over TCP. The backend is {args.backend}."
+    ranks_per_node = args.ranks_per_node or (_ranks_per_host(hosts) if len(hosts) > 1 else 1)
+    if ranks_per_node is None:
+        yield "Each rank counts as a node, since the hosts lack equally many consecutive ranks."
+
+    watchdog.progress(f"connecting {args.backend}")
+    tcp.bbr_from()  # refuses a bad switch
+    device = _device(args.backend, local_rank)
+    dist.init_process_group(
+        args.backend, None, rendezvous.torch_timeout, size, rank, rendezvous.store
+    )
+    job = Job(device, ranks_per_node or 1, watchdog.progress)
+    yield from _links(job, rendezvous, round_trips)
+    if args.parameters and args.step_time:
+        passes = prediction.Passes(args.step_time, args.micro_batches or 1)
+        yield from _prediction(job, args.parameters, passes, args.density)
+    watchdog.progress("closing the connections")
+    rendezvous.gather("done", None)
+    dist.destroy_process_group()
+
+
+def main(words: Sequence[str] | None = None) -> None:
+    """Ends the process with status 1 after a finding, and with 2 for invalid arguments."""
+    args, launch = parse(words)
+    rendezvous = Rendezvous(launch, args.timeout)
+    watchdog = Watchdog(rendezvous)
+    try:
+        for line in _report(args, rendezvous, watchdog):
+            if launch.rank == 0:
+                print(line, flush=True)
+    except Exception as error:
+        watchdog.fail(error)
+    watchdog.stop()

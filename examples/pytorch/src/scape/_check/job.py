@@ -1,0 +1,47 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The process groups on which the check measures, arranged as an optimizer's."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .._comm import topology
+from .._comm.collectives import maximum_over
+from .._comm.communicator import Communicator
+
+
+class Job:
+    """All of its calls but clock() are collective.
+
+    Attributes:
+        within: the ranks of this node.
+        between: the ranks with this one's position in each node.
+        progress: tells the watchdog what begins now.
+    """
+
+    def __init__(
+        self, device: torch.device, ranks_per_node: int, progress: Callable[[str], None]
+    ) -> None:
+        self.device, self.ranks_per_node, self.progress = device, ranks_per_node, progress
+        self.within, between = topology.new_subgroups(dist.group.WORLD, ranks_per_node, device)
+        self.between, self.world = Communicator(between, device), Communicator(None, device)
+        self.between.connect(pairwise=True, direct=True)
+        self.world.connect(pairwise=False)
+
+    def clock(self) -> float:
+        if self.device.type == "cuda":
+            torch.cuda.synchronize(self.device)
+        return time.perf_counter()
+
+    def largest(self, values: Sequence[float]) -> list[float]:
+        """Over all ranks, which then decide alike."""
+        tensor = torch.tensor(values, dtype=torch.float64, device=self.device)
+        if self.ranks_per_node > 1:
+            maximum_over(self.within, tensor)
+        self.between.any_rank(tensor)
+        self.between.wait()
+        return list(tensor.tolist())

@@ -1,0 +1,121 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Puts measured times into the order of a step, and chooses among the results."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+DENSITIES = 1.0, 0.3, 0.1, 0.03, 0.01
+RECIPE_DENSITY, RAMP_FRACTION, RAMP_POWER = 0.1, 0.75, 0.5  # of docs/pytorch/start.md
+BUCKETS = 8
+NCCL_SHARED_BYTES = 1 << 20  # up to which buckets share an all-to-all
+BACKWARD_FRACTION = 2 / 3
+DDP_BYTES = 2  # per parameter, with the bfloat16 hook
+AS_GOOD = 1.1  # times within this factor count as equal
+
+
+class Curve(NamedTuple):
+    """The time of a collective by its bytes, which begin with 0."""
+
+    sizes: list[int]
+    seconds: list[float]
+
+    def __call__(self, size: float) -> float:
+        if size <= self.sizes[-1]:
+            return float(np.interp(size, self.sizes, self.seconds))
+        latency = min(self.seconds)
+        return latency + (self.seconds[-1] - latency) * size / self.sizes[-1]
+
+
+class Cost(NamedTuple):
+    """A rank's bytes and seconds in a step. The changes are as long as the values."""
+
+    value_bytes: float
+    mask_bytes: float
+    pack: float
+    update: float
+    select: float
+
+
+class Passes(NamedTuple):
+    """The forward and backward passes of a step."""
+
+    seconds: float
+    micro_batches: int
+
+    def until_left(self, fraction: float) -> float:
+        """The time at which this fraction of the last backward pass remains."""
+        return self.seconds * (1 - fraction * BACKWARD_FRACTION / self.micro_batches)
+
+
+class Times(NamedTuple):
+    """Seconds of a steady step with clipping. The delayed one has overlap_backward too."""
+
+    plain: float
+    overlap: float
+    delay: float
+
+
+class Choice(NamedTuple):
+    density: float
+    delay: bool
+    steady: float
+    mean: float  # over a run with the recipe's warm-up
+
+
+def sparse_step(passes: Passes, cost: Cost, exchange: Curve, nccl: bool) -> Times:
+    values, mask, pack, update, select = cost
+    trip = exchange(0)
+    flags = trip * nccl  # which gloo sends beside other messages
+    mask_trip = exchange(mask) if mask else 0
+    rest = trip + update + exchange(values)  # the norm, and the changes
+    plain = max(passes.seconds, mask_trip) + 2 * flags + pack + exchange(values) + rest + select
+
+    def send(buckets: int) -> float:
+        size = values * buckets / BUCKETS
+        in_turn = min(buckets, math.ceil(size / NCCL_SHARED_BYTES)) if nccl else 1
+        return in_turn * exchange(size / in_turn)
+
+    arrived = max(
+        max(select + mask_trip + flags, passes.until_left((left - 1) / BUCKETS))
+        + max(pack / BUCKETS + send(left), pack * left / BUCKETS + trip)
+        for left in range(1, BUCKETS + 1)
+    )
+    tail = exchange(values) + trip + select + exchange(values + mask)
+    return Times(plain, arrived + rest, max(passes.seconds, tail, pack + select) + update)
+
+
+def dense_step(passes: Passes, parameters: int, all_reduce: Curve, update: float) -> float:
+    """DDP's, with the best size of buckets."""
+    total = DDP_BYTES * parameters
+
+    def reduced(rounds: int) -> float:
+        each = all_reduce(total / rounds)
+        return max(passes.until_left(1 - 1 / rounds) + rounds * each, passes.seconds + each)
+
+    counts = [2**i for i in range(8)]
+    return min(map(reduced, counts)) + update
+
+
+def _choice(times: Mapping[float, Times], density: float, delay: bool) -> Choice:
+    known = sorted(times)
+    ramp = density ** (np.linspace(0.005, 0.995, 100) ** RAMP_POWER)
+    warm_up = float(np.interp(ramp, known, [times[d].overlap for d in known]).mean())
+    steady = times[density].delay if delay else times[density].overlap
+    return Choice(density, delay, steady, RAMP_FRACTION * warm_up + (1 - RAMP_FRACTION) * steady)
+
+
+def choose(times: Mapping[float, Times]) -> Choice:
+    """The settings that cost the least loss, among those whose step is as good as the fastest."""
+    choices = [
+        _choice(times, density, delay)
+        for density in sorted(times, reverse=True)
+        for delay in (False, True)
+        if not delay or density <= RECIPE_DENSITY
+    ]
+    fastest = min(choice.steady for choice in choices)
+    return next(choice for choice in choices if choice.steady <= AS_GOOD * fastest)

@@ -1,0 +1,112 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What scape.check makes of given arguments, interfaces and measurements."""
+
+import itertools
+
+import pytest
+import scape
+import torch
+from scape._check import addresses, advice, arguments, prediction, tcp_report, transfers
+from scape._check.prediction import Cost, Curve, Passes
+from scape._comm import tcp
+
+
+def link(rate, trip):
+    return Curve([0, 1000], [trip, trip + 1000 / rate])
+
+
+def test_a_step_waits_for_three_trips_and_a_delay_hides_them():
+    cost, far = Cost(1, 1, 0, 0, 0), link(1e15, 0.1)
+    assert prediction.sparse_step(Passes(1, 1), cost, far, False) == pytest.approx((1.3, 1.3, 1))
+    assert prediction.sparse_step(Passes(1, 1), cost, far, True) == pytest.approx((1.5, 1.3, 1))
+
+
+def test_no_step_is_faster_than_its_bytes():
+    times = prediction.sparse_step(Passes(1, 1), Cost(4e6, 2e6, 0, 0, 0), link(1e6, 0), False)
+    assert times == pytest.approx((10, 10, 10))
+
+
+def test_only_the_last_backward_pass_hides_ddp():
+    times = [prediction.dense_step(Passes(3, n), 10**6, link(1e6, 0), 0) for n in (1, 4)]
+    assert times == pytest.approx([3, 4.5], rel=0.01)
+
+
+def verdict(gigabits, trip):
+    """For a billion parameters on two nodes."""
+    passes, curve = Passes(2, 1), link(gigabits * 1e9 / 8, trip)
+    costs = {d: Cost(2.5e8 * d, 2.5e8 * d * (d < 1), 0, 0.01, 0) for d in prediction.DENSITIES}
+    times = {d: prediction.sparse_step(passes, costs[d], curve, False) for d in costs}
+    ddp = prediction.dense_step(passes, 10**9, curve, 0.01)
+    return [*advice.verdict(passes, costs, times, ddp, 1)]
+
+
+VERDICTS = {
+    (100, 0): "DDP is as good",
+    (4, 0): "Density 0.3 fits",
+    (1, 0.05): "Density 0.1 with delay=1 fits",
+    (0.1, 0.05): "Density 0.03 with delay=1 fits",
+    (0.01, 0): "No density hides",
+}
+
+
+@pytest.mark.parametrize("network", VERDICTS)
+def test_the_verdict_follows_the_link(network):
+    assert verdict(*network)[0].startswith(VERDICTS[network])
+
+
+def construct():
+    for choice in prediction.Choice(1.0, False, 1, 1), prediction.Choice(0.03, True, 1, 1):
+        names = {"scape": scape, "model": torch.nn.Linear(64, 64), "steps": 1001}
+        assert eval(advice._call(choice, 2), names).overlap_backward
+
+
+@pytest.mark.gloo_only("it tests a text")
+def test_the_recommended_call_runs(ranks):
+    ranks(2, construct)
+
+
+@pytest.mark.parametrize("count", [2, 5, 8])
+def test_every_pair_is_timed_once_and_no_host_twice_at_a_time(count):
+    rounds = [*transfers.tournament(range(count))]
+    assert sorted(itertools.chain(*rounds)) == [*itertools.combinations(range(count), 2)]
+    assert all(len({*itertools.chain(*pairs)}) == 2 * len(pairs) for pairs in rounds)
+
+
+def test_only_settings_that_limit_a_link_are_named():
+    def limits(congestion, round_trip, in_flight):
+        host = tcp.HostSettings("cubic", [], 4 << 20, 6 << 20, True)
+        return tcp_report.limits(host, [tcp.SocketState(congestion, 2, round_trip)], in_flight)
+
+    assert limits("cubic", 1e-4, 1e5) == limits("bbr", 0.05, 1e5) == []
+    bbr, buffers = limits("cubic", 0.05, 3e6)
+    assert "BBR" in bbr and "buffers" in buffers
+
+
+def test_nccl_s_choice_of_an_interface(monkeypatch):
+    known = {name: name for name in ("lo", "docker0", "eth10", "eth1", "ib0")}
+    for pattern, name in {"": "ib0", "eth1": "eth10", "=eth1": "eth1", "^lo,do": "eth10"}.items():
+        monkeypatch.setenv("NCCL_SOCKET_IFNAME", pattern)
+        assert addresses.advertised("nccl", known) == name
+
+
+@pytest.mark.parametrize(
+    ("words", "variables", "message"),
+    [
+        ("--parameters 1B", {}, "needs both"),
+        ("--density 0.5", {}, "needs both"),
+        ("--parameters 7", {}, "such as 124M"),
+        ("--parameters inf", {}, "such as 124M"),
+        ("--step-time nan", {}, "seconds above 0"),
+        ("--density 10", {}, "up to 1"),
+        ("--ranks-per-node 3", {}, "do not divide"),
+        ("", {"RANK": "4"}, "RANK is '4'"),
+        ("", {"MASTER_ADDR": ""}, "or set MASTER_ADDR"),
+    ],
+)
+def test_bad_input_is_refused(monkeypatch, capsys, words, variables, message):
+    usual = {"RANK": "0", "WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
+    for name, value in {**usual, **variables}.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(SystemExit, match="2"):
+        arguments.parse(["--backend=gloo", *words.split()])
+    assert message in capsys.readouterr().err

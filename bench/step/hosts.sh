@@ -3,6 +3,7 @@
 #
 #   hosts.sh up COUNT LINK     makes hosts scape-0, scape-1, ...; LINK is a rate as tc has it, with
 #                              an optional round trip between two hosts: 1gbit or 1gbit:50ms
+#                              A packet loss, as in 50mbit:50ms:0.1%, also leaves TCP untuned.
 #   hosts.sh run PROGRAM...    one MPI process on each of them, over TCP
 #   hosts.sh down              removes them
 #
@@ -42,9 +43,17 @@ bridge_hosts() {
   for i in $(names); do ip -n "$switch" link set "plug$i" master bridge; done
 }
 
-# delay_hosts <round trip in ms>: the switch routes what the hosts send through the delay line.
+# stock_tcp <host>: the defaults of most distributions.
+stock_tcp() {
+  ip -n "$prefix-$1" route replace "$net.0/24" via "$net.254" dev wire onlink congctl cubic
+  set_ipv4 "$prefix-$1" tcp_rmem '4096 131072 6291456'
+  set_ipv4 "$prefix-$1" tcp_wmem '4096 16384 4194304'
+  set_ipv4 "$prefix-$1" tcp_no_metrics_save 1 # so that no run learns from the one before
+}
+
+# delay_hosts <round trip in ms> [<loss in %>]: the switch routes all through the delay line.
 delay_hosts() {
-  ip netns exec "$switch" python3 "${self%/*}/delay_line.py" line "$1"
+  ip netns exec "$switch" python3 "${self%/*}/delay_line.py" line "$@"
   ip -n "$switch" link set line txqueuelen 30000 up
   ip -n "$switch" route add default dev line table 1
   set_ipv4 "$switch" ip_forward 1
@@ -52,6 +61,10 @@ delay_hosts() {
   for i in $(names); do
     ip -n "$switch" addr add "$net.254" peer "$net.$((i + 1))" dev "plug$i"
     ip -n "$switch" rule add iif "plug$i" table 1
+    if [ $# -gt 1 ]; then
+      stock_tcp "$i"
+      continue
+    fi
     # TCP as tuned for a long link: its windows start wide and stay so between steps.
     ip -n "$prefix-$i" route replace "$net.0/24" via "$net.254" dev wire onlink \
       congctl cubic initcwnd 20000 initrwnd 20000
@@ -64,17 +77,19 @@ delay_hosts() {
 
 case ${1:-} in
   up)
-    if ! echo "${3:-}" | grep -Eq '^[^:]+(:[0-9]+(\.[0-9]+)?ms)?$'; then
+    if ! echo "${3:-}" | grep -Eq '^[^:]+(:[0-9]+(\.[0-9]+)?ms(:[0-9]{1,2}(\.[0-9]+)?%)?)?$'; then
       echo "hosts.sh: expected a link such as 1gbit or 1gbit:50ms, got '${3:-}'" >&2 && exit 2
     fi
     case $3 in
+      *%) queue=200ms ;;
       *:*) queue=2s ;; # holds the wide windows of delay_hosts without loss
       *) queue=200ms ;;
     esac
     sh "$self" down
     ip netns add "$switch"
-    for i in $(seq 0 $(($2 - 1))); do connect "$i" "${3%:*}"; done
+    for i in $(seq 0 $(($2 - 1))); do connect "$i" "${3%%:*}"; done
     case $3 in
+      *%) round_trip=${3#*:} loss=${3##*:} && delay_hosts "${round_trip%ms:*}" "${loss%\%}" ;;
       *:*) round_trip=${3#*:} && delay_hosts "${round_trip%ms}" ;;
       *) bridge_hosts ;;
     esac

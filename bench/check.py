@@ -27,7 +27,7 @@ from .step import launcher
 from .step.layers import LAYER, Layers
 from .step.workload import Peer
 
-LINKS = "10mbit:10ms:0%", "1gbit:300ms:0%", "20mbit:80ms:0.5%"  # rate, latency, loss
+LINKS = "10mbit:10ms:0%", "1gbit:200ms:0%", "20mbit:80ms:0.5%"  # rate, latency, loss
 OPTIONS = {  # in the order of the check's columns
     "plain": "",
     "overlap": "overlap_backward=True",
@@ -63,7 +63,9 @@ def train(args: argparse.Namespace, method: str, result: Path, rank: int) -> Non
     if peer.is_scape and run.optimizer:
         run.optimizer.deliver()
     if rank == 0:
-        result.write_text(str((ends[-1] - ends[-1 - args.steps]) / args.steps))
+        times = [end - start for start, end in zip(ends, ends[1:])][-args.steps :]
+        print(f"steps with {method}:", *(f"{each:.2f}" for each in times), flush=True)
+        result.write_text(str(sum(times) / args.steps))
     dist.barrier()
     dist.destroy_process_group()
 
@@ -81,10 +83,10 @@ def parse() -> argparse.Namespace:
     add("--links", nargs="+", default=LINKS, help=f"as for hosts.sh {default}")
     add("--methods", nargs="+", choices=[*OPTIONS, "ddp"], default=["overlap", "delay"])
     add("--ranks", type=int, default=2, help=default)
-    add("--size", type=int, default=12, help=f"parameters / 2^20 {default}")
-    add("--step-time", type=float, default=0.25, help=f"seconds of sleep {default}")
+    add("--size", type=int, default=8, help=f"parameters / 2^20 {default}")
+    add("--step-time", type=float, default=0.15, help=f"seconds of sleep {default}")
     add("--density", type=float, default=0.1, help=default)
-    add("--steps", type=int, default=6, help=f"timed steps {default}")
+    add("--steps", type=int, default=12, help=f"timed steps {default}")
     add("--warmup", type=int, default=10, help=f"untimed steps before them {default}")
     args = parser.parse_args()
     if min(args.size, args.steps, args.warmup) < 1 or launcher.LOOPBACK in args.links:
@@ -95,6 +97,7 @@ def parse() -> argparse.Namespace:
 
 def main() -> None:
     args, rows, errors = parse(), [], []
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # it warns that the hosts have no names
     for link in args.links:
         with launcher.hosts(link, args.ranks), tempfile.TemporaryDirectory() as folder:
             result = Path(folder, "result")

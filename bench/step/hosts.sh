@@ -19,7 +19,7 @@ names() { ip netns list | sed -n "s/^$prefix-\([0-9][0-9]*\)\( .*\)*$/\1/p" | so
 
 # shape <namespace> <interface> <rate>
 shape() {
-  ip netns exec "$1" tc qdisc replace dev "$2" root tbf rate "$3" burst 256kb latency "$queue"
+  ip netns exec "$1" tc qdisc replace dev "$2" root tbf rate "$3" burst "$burst" latency "$queue"
 }
 
 # connect <host> <rate>
@@ -84,6 +84,10 @@ case ${1:-} in
       *%) queue=200ms ;;
       *:*) queue=2s ;; # holds the wide windows of delay_hosts without loss
       *) queue=200ms ;;
+    esac
+    case $3 in
+      ?mbit:*% | ??mbit:*%) burst=8kb ;; # or a message after a pause would take no time
+      *) burst=256kb ;;
     esac
     sh "$self" down
     ip netns add "$switch"

@@ -16,7 +16,9 @@ from .prediction import Curve
 ENOUGH_SECONDS, ENOUGH_LATENCIES = 0.6, 6
 SHORTEST_BYTES, FIRST_BYTES, MOST_BYTES = 64, 1 << 16, 1 << 27  # per rank
 GROWTH = 4
-REPEATS = 4  # even, since ranks take turns at being ahead
+# Even, since ranks take turns at being ahead. A lost packet can double a short message's time, so
+# such messages are repeated for longer.
+REPEATS, MOST_REPEATS, REPEATED_SECONDS = 4, 16, 2
 
 
 def _seconds(job: Job, activity: str, call: Callable[[], object], repeats: int) -> float:
@@ -85,7 +87,12 @@ def all_to_all_curve(job: Job, most: float) -> Curve:
 
     def measure(size: int) -> float:
         each = -(-size // (comm.size - 1))
-        return _exchange(job, [each * (i != comm.rank) for i in range(comm.size)], REPEATS)
+        counts = [each * (i != comm.rank) for i in range(comm.size)]
+        (first,) = job.largest([_exchange(job, counts, REPEATS)])
+        more = min(2 * int(REPEATED_SECONDS / first / 2), MOST_REPEATS) - REPEATS
+        if more <= 0:
+            return first
+        return (REPEATS * first + more * _exchange(job, counts, more)) / (REPEATS + more)
 
     return _curve(job, measure, most)
 

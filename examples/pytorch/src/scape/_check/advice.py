@@ -47,7 +47,7 @@ def verdict(
     ddp: float,
     ranks_per_node: int,
 ) -> Iterator[str]:
-    choice = choose(times)
+    choice = choose(passes, costs, times)
     if ddp <= AS_GOOD * choice.mean:
         yield f"DDP is as good: {ddp:.3f} s per step, against {choice.mean:.3f} s over a scape run."
         return
@@ -60,8 +60,9 @@ def verdict(
         yield f"No density hides this network; longer steps would. The best is {name}:"
     yield _call(choice, ranks_per_node)
     yield (
-        f"A steady step takes {choice.steady:.3f} s. Over a run with its warm-up the mean is "
-        f"{choice.mean:.3f} s, {ddp / choice.mean:.1f} times as fast as DDP."
+        f"A steady step takes {choice.steady:.3f} s, of which {cost.update:.3f} s are the update.\n"
+        f"Over a run with its warm-up the mean is {choice.mean:.3f} s, "
+        f"{ddp / choice.mean:.1f} times as fast as DDP."
     )
     if choice.density < RECIPE_DENSITY:
         yield f"A density below {RECIPE_DENSITY} costs loss. Longer steps allow a higher one."

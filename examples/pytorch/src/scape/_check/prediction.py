@@ -109,13 +109,15 @@ def _choice(times: Mapping[float, Times], density: float, delay: bool) -> Choice
     return Choice(density, delay, steady, RAMP_FRACTION * warm_up + (1 - RAMP_FRACTION) * steady)
 
 
-def choose(times: Mapping[float, Times]) -> Choice:
-    """The settings that cost the least loss, among those whose step is as good as the fastest."""
+def choose(passes: Passes, costs: Mapping[float, Cost], times: Mapping[float, Times]) -> Choice:
+    """The settings that cost the least loss, among those whose step is as good as the fastest.
+    Only the network is a reason to go below the recipe's density, not the optimizer's own time."""
     choices = [
         _choice(times, density, delay)
         for density in sorted(times, reverse=True)
         for delay in (False, True)
         if not delay or density <= RECIPE_DENSITY
     ]
-    fastest = min(choice.steady for choice in choices)
+    hidden = passes.seconds + costs[RECIPE_DENSITY].update
+    fastest = max(min(choice.steady for choice in choices), hidden)
     return next(choice for choice in choices if choice.steady <= AS_GOOD * fastest)

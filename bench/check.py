@@ -27,7 +27,7 @@ from .step import launcher
 from .step.layers import LAYER, Layers
 from .step.workload import Peer
 
-LINKS = "10mbit:10ms:0%", "1gbit:200ms:0%", "20mbit:80ms:0.5%"  # rate, latency, loss
+LINKS = "10mbit:10ms:0%", "1gbit:150ms:0%", "20mbit:80ms:0.5%"  # rate, latency, loss
 OPTIONS = {  # in the order of the check's columns
     "plain": "",
     "overlap": "overlap_backward=True",
@@ -87,7 +87,7 @@ def parse() -> argparse.Namespace:
     add("--step-time", type=float, default=0.15, help=f"seconds of sleep {default}")
     add("--density", type=float, default=0.1, help=default)
     add("--steps", type=int, default=12, help=f"timed steps {default}")
-    add("--warmup", type=int, default=10, help=f"untimed steps before them {default}")
+    add("--warmup", type=int, default=9, help=f"untimed steps before them {default}")
     args = parser.parse_args()
     if min(args.size, args.steps, args.warmup) < 1 or launcher.LOOPBACK in args.links:
         parser.error("--size, --steps and --warmup must be at least 1, and a link needs a rate")

@@ -18,7 +18,7 @@ SHORTEST_BYTES, FIRST_BYTES, MOST_BYTES = 64, 1 << 16, 1 << 27  # per rank
 GROWTH = 4
 # Even, since ranks take turns at being ahead. A lost packet can double a short message's time, so
 # such messages are repeated for longer.
-REPEATS, MOST_REPEATS, REPEATED_SECONDS = 4, 16, 2
+FEWEST_REPEATS, MOST_REPEATS, REPEATED_SECONDS = 2, 16, 3
 
 
 def _seconds(job: Job, activity: str, call: Callable[[], object], repeats: int) -> float:
@@ -82,19 +82,21 @@ def _curve(job: Job, measure: Callable[[int], float], most: float) -> Curve:
 
 
 def all_to_all_curve(job: Job, most: float) -> Curve:
-    """By the bytes that a rank receives from all other nodes, while every rank does."""
+    """By the bytes that a rank receives from all other nodes, while every rank does.
+
+    A rough pass finds the sizes. They are then timed from the longest down, as in a sparsity
+    warm-up: on a link with loss, BBR is a third slower for messages that have just grown."""
     comm = job.between
 
-    def measure(size: int) -> float:
-        each = -(-size // (comm.size - 1))
-        counts = [each * (i != comm.rank) for i in range(comm.size)]
-        (first,) = job.largest([_exchange(job, counts, REPEATS)])
-        more = min(2 * int(REPEATED_SECONDS / first / 2), MOST_REPEATS) - REPEATS
-        if more <= 0:
-            return first
-        return (REPEATS * first + more * _exchange(job, counts, more)) / (REPEATS + more)
+    def measure(size: int, repeats: int = 1) -> float:
+        each = -(-max(size, SHORTEST_BYTES) // (comm.size - 1))
+        return _exchange(job, [each * (i != comm.rank) for i in range(comm.size)], repeats)
 
-    return _curve(job, measure, most)
+    rough, seconds = _curve(job, measure, most), []
+    for size in reversed(rough.sizes):
+        repeats = 2 * round(REPEATED_SECONDS / rough(size) / 2)
+        seconds.append(measure(size, min(max(repeats, FEWEST_REPEATS), MOST_REPEATS)))
+    return Curve(rough.sizes, job.largest(seconds[::-1]))
 
 
 def all_reduce_curve(job: Job, most: float) -> Curve:

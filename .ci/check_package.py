@@ -26,7 +26,8 @@ from typing import Literal, NamedTuple
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
     *("_version", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state", "_regroup"),
-    *("_optimizer", "optimizer", "amp", "checkpoint", "_host", "integrations", "_compat", ""),
+    *("_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host", "integrations"),
+    *("_compat", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -35,6 +36,7 @@ NOT_THE_OPTIMIZER = ("self", "super()", "self.accelerator", "model")
 # Private names of Python and of the frameworks, by the beginning of the modules that may use them.
 NOT_TORCH = {
     "scape": "_asdict _fields _replace _getframe",
+    "scape._check.watchdog": "_exit",
     "scape.integrations.accelerate": "_models _save_model_state_pre_hook",
     "scape.integrations.lightning": "_num_ready_batches_reached",
     "scape.integrations.megatron": "_filter_and_reorder_param_groups _get_param_groups "

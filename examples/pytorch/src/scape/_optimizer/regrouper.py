@@ -257,7 +257,8 @@ class Regrouper:
         training, replica, size = self._training, self._replica, self._training.node_size
         options = [] if refusal else [*map(options_of, training.optimizer.param_groups)]
         sets = [*map(SetNotes.of, replica.parameter_sets)]
-        own = LeaderSettings(options, training.optimizer.max_grad_norm, training.placeholders, sets)
+        limit = training.optimizer.max_grad_norm
+        own = LeaderSettings(options, limit, training.replica.placeholders, sets)
         states = [(replica, training.lineage, own)] if training.has_state else []
         if (pending := self._pending) is not None:
             states.append((pending.replica, pending.lineage, pending.settings))
@@ -395,7 +396,7 @@ class Regrouper:
         replica.succeed(self._replica)
         replica.audit.succeed(self._replica.audit, replica.calls)
         replica.local.use(replica.replicas)
-        training.use(replica, new.settings.placeholders)
+        training.use(replica)
         if training.hooks is not None:
             training.hooks.end_passes()
         training.attach(new.has_state)

@@ -103,7 +103,7 @@ class Checkpointer:
     def load_state_dict(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
         training = self._training
         replica = training.settle("load_state_dict()")
-        group, had_placeholders = replica.replicas.group, training.placeholders
+        group = replica.replicas.group
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
             rank_files.load(training.optimizer, state_dict, group)
             return
@@ -111,12 +111,12 @@ class Checkpointer:
             first = state_dict[0] if isinstance(state_dict, list) and state_dict else state_dict
             placeholders = has_placeholders(first, len(training.inventory.entries))
             expect_agreement([group], {"the state's layout": int(placeholders)})
-            if placeholders != had_placeholders:
+            if placeholders != replica.placeholders:
                 training.change_layout(placeholders)
         try:
             self._restore(*self._validate(state_dict, inherited))
         except ValueError:
-            training.use(replica, had_placeholders)
+            training.use(replica)
             raise
 
     def _validate(
@@ -204,4 +204,4 @@ class Checkpointer:
         training = self._training
         means = self._replica.saved.residual_means if training.options.save_mean_residual else None
         groups = training.optimizer.param_groups
-        return own_parts(self._replica, groups, training.placeholders, means)
+        return own_parts(self._replica, groups, self._replica.placeholders, means)

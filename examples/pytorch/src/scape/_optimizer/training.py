@@ -67,7 +67,6 @@ class Training:
         followers: those of the optimizers in `also_steps`.
         has_state: false until a step or a load, so that a rebuild loses nothing.
         resets: how many entries a script has removed from `opt.state` since the last step.
-        placeholders: whether the layout is that of a loaded state with placeholders.
         found_inf: the flag of a GradScaler, if the next step has to write it.
         node: identifies this rank's node across changes of ranks.
     """
@@ -174,7 +173,7 @@ class Training:
             tail = TailGroups(group, size, parts, device, None, options.node_pg_options)
         groups = OwnGroups(private, tail, old.groups.parts if old else None)
         own = LocalOptimizer(inventory.local, self.rank_local, options.rule, replicas)
-        self._start(self.make_replica(replicas, parts, own, groups, False), old, False)
+        self._start(self.make_replica(replicas, parts, own, groups, False), old)
 
         job = torch.tensor(random_id(), device=device)
         replicas.broadcast_all([job, *map(local, inventory.others.values())])
@@ -261,15 +260,16 @@ class Training:
         audited = parts if groups.parts is None else groups.parts.parts
         elsewhere = self.tensors_of_followers()
         audit = Audit(replicas, audited, synced, self.rank_local, self.declared, elsewhere)
-        return Replica(synced, own, replicas, parts, audit, self.options, groups, self.node_size)
+        options, size = self.options, self.node_size
+        return Replica(synced, own, replicas, parts, audit, options, groups, size, placeholders)
 
     def change_layout(self, placeholders: bool) -> None:
         """Collective. The new replica has the state before the first step."""
         old = self.replica
         new = self.make_replica(old.replicas, old.parts, old.local, old.groups, placeholders)
-        self._start(new, old, placeholders)
+        self._start(new, old)
 
-    def _start(self, new: Replica, old: Replica | None, placeholders: bool) -> None:
+    def _start(self, new: Replica, old: Replica | None) -> None:
         if self.followers and self.options.overlap_masks is None and new.groups.private is None:
             new.overlap_masks = False  # the followers' groups are used next
         if old is not None:
@@ -278,10 +278,10 @@ class Training:
             if old.regrouped:
                 new.overlap_masks = old.overlap_masks
         new.start(self.options.for_engine(self.optimizer.max_grad_norm), self.settings())
-        self.use(new, placeholders)
+        self.use(new)
 
-    def use(self, replica: Replica, placeholders: bool) -> None:
-        self.replica, self.placeholders, own = replica, placeholders, replica.local.parameters
+    def use(self, replica: Replica) -> None:
+        self.replica, own = replica, replica.local.parameters
         if replica.queue is not None:
             replica.queue.observers = self.observers
         self.parameters = [p for p in (*self.inventory.synced, *own) if not p.placeholder]

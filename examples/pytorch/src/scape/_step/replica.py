@@ -83,6 +83,7 @@ class Replica:
     Attributes:
         queue: gives the engines their gradients, if they have buckets.
         comm: the first parameter set's, which also carries the StepAgreement.
+        placeholders: whether the layout is that of a loaded state with placeholders.
         calls: the steps taken or skipped, as the engines count them.
         step_parts: `parts`, or the private copies of its groups that a regrouped one steps on.
         wants_change: asked in each step of a regrouped one; `change` is the answer of all ranks.
@@ -98,9 +99,10 @@ class Replica:
         options: Options,
         groups: OwnGroups,
         ranks_per_node: int,
+        placeholders: bool = False,
     ) -> None:
         self.replicas, self.parts, self.audit, self.groups = replicas, parts, audit, groups
-        self.local, self.ranks_per_node = local, ranks_per_node
+        self.local, self.ranks_per_node, self.placeholders = local, ranks_per_node, placeholders
         self.status, self.calls, self.saved = Status.RUNNING, 0, SaveCache()
         self._failure = "scape: the optimizer was interrupted; call regroup() with a new group"
         private, tail, copies = groups

@@ -62,7 +62,7 @@ from .optimizer import SparseOptimizer
 
 def in_step(optimizer: SparseOptimizer) -> bool:
     """Whether gradients have been taken that the next step is to apply."""
-    return optimizer._replica.in_step
+    return optimizer._replica.in_step and not optimizer._replica.is_emptied
 
 
 def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
@@ -84,8 +84,7 @@ def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:
     """Whether a step sends the whole gradient, unquantized."""
-    dense = all(settings.density == 1 for settings in optimizer._training.settings())
-    return dense and optimizer._training.options.wire == "float32"
+    return optimizer._training.is_lossless()
 
 
 def warn(optimizer: SparseOptimizer, text: str) -> None:
@@ -180,9 +179,11 @@ class NormEstimate:
             sketch = self._freed = Sketch(optimizer._training.device)
             alive = weakref.ref(optimizer)
 
-            def observe(*batch: Any) -> None:
-                if (owner := alive()) is not None and not delays(owner):
-                    sketch.add_batch(*batch)
+            def observe(parameters: Any, batch: Any) -> None:
+                if not batch:
+                    sketch.clear()
+                elif (owner := alive()) is not None and not delays(owner):
+                    sketch.add_batch(parameters, batch)
 
             self._observe = observe
             optimizer._training.observers.append(observe)

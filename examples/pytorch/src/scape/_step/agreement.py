@@ -24,6 +24,7 @@ class StepAgreement:
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
         moves: likewise, 1 unless it is frozen or its learning rate is 0.
         change_request: 1 if a rank wants other members. Empty until the first regroup().
+        drop_votes: see GradientQueue.votes(). Empty without overlap_backward.
     """
 
     def __init__(
@@ -34,19 +35,21 @@ class StepAgreement:
         groups: Sequence[Settings],
         device: torch.device,
         change_request: Sequence[bool] = (),
+        drop_votes: Sequence[bool] = (),
     ) -> None:
         values = array("f", [*scalars, *(x for group in groups for x in group)]).tobytes()
         data = (
-            bytearray([*used, *moves])
+            bytearray([*drop_votes, *used, *moves])
             + values
             + values.translate(_COMPLEMENT)
             + bytes(change_request)
         )
         self.message = torch.frombuffer(data, dtype=torch.uint8).to(device, non_blocking=True)
+        self.drop_votes = self.message[: len(drop_votes)]
         sizes = [len(used), len(moves), len(values), len(values), len(change_request)]
-        self.used, self.moves, self._largest, self._complement, self.change_request = (
-            self.message.split(sizes)
-        )
+        self.used, self.moves, self._largest, self._complement, self.change_request = self.message[
+            len(drop_votes) :
+        ].split(sizes)
 
     def differences(self) -> torch.Tensor:
         """After the all-reduce: per byte of the hyperparameters, 0 if all ranks have the same."""

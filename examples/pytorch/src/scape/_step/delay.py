@@ -121,13 +121,13 @@ class Delay:
         self.delivered_bytes = received
         self.sent.zero_()
         self.delivered.copy_(outcome)
-        self.skipped = self.overflowed = outcome[0] != 0
+        self.skipped, self.overflowed = outcome[0] != 0, outcome[0] >= 1  # see drop.VOID
 
     def note_delayed(self, received: int) -> None:
         """Call it between the last tail and this step's. If the last call lowered the scale, its
         own gradient still had the old one, and must not lower it again."""
         self.sent_bytes, self.skipped = received, self.sent[0] != 0
-        self.overflowed = self.skipped & ~self.overflowed
+        self.overflowed = (self.sent[0] >= 1) > self.overflowed
         self._warning = self._warning or weakref.finalize(self, _warn_of_lost_step, os.getpid())
 
     def note_accounted_for(self) -> None:

@@ -43,7 +43,8 @@ class _Groups:
     def is_abandoned(self) -> bool:
         """Abandoned groups may have unmatched collectives."""
         user = self.live_user()
-        return self.begun > self.ended and (user is None or user.abandoned_because is not None)
+        is_given_up = user is None or user.in_doubt or user.abandoned_because is not None
+        return self.begun > self.ended and is_given_up
 
     def nccl_backends(self) -> list[Any]:
         if self.device.type != "cuda" or self.retired:
@@ -143,6 +144,7 @@ class PrivateGroups:
 
     Attributes:
         abandoned_because: why the step that has begun will never end, if so.
+        in_doubt: that step has had a failure or a drop, so a new optimizer abandons it.
         journal: for the collectives that the step starts on `between`.
     """
 
@@ -172,6 +174,7 @@ class PrivateGroups:
         assert self._groups.between is not None
         self.within, self.between = self._groups.within, self._groups.between
         self.abandoned_because: str | None = None
+        self.in_doubt = False
         self.journal = self._groups.journal
 
     def set_timeout(self, timeout: timedelta) -> None:

@@ -61,6 +61,9 @@ class optimizer {
     float* divisor;              //!< of the gradient; written before check()
   };
   [[nodiscard]] virtual shared memory() const = 0;
+  // A caller that sets the bool at this distance before deliver() keeps the weights as they are.
+  static_assert(offsetof(detail::step_state, skipped) ==
+                offsetof(detail::step_state, nonfinite) + 44);
   //! Of a bool that tells, in the stream's order, whether all messages so far were intact. If not,
   //! `nonfinite` and `squared_norm` are undefined.
   [[nodiscard]] virtual address intact(address stream) = 0;

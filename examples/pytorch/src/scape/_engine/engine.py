@@ -28,9 +28,10 @@ from .._core import (
 Validated = tuple[int, Callable[[], None]]
 
 RESIDUAL_SLACK = 512  # bytes, for its alignment
+SKIPPED_OFFSET = 44  # bytes after `nonfinite`, as cpp/optimizer.hpp asserts
 _ELEMENT_TYPES = {getattr(torch, element.name): element for element in ElementType}
 _VIEWS = (
-    *("nonfinite", "squared_norm", "arguments", "settings", "steps", "divisor"),
+    *("nonfinite", "skipped", "squared_norm", "arguments", "settings", "steps", "divisor"),
     *("first_moment", "second_moment", "weight_residual", "ages", "_residual"),
 )
 
@@ -154,8 +155,13 @@ class Engine:
         self._replace(self.boundaries)
         self.has_moved = False
 
+    @property
+    def stages_residual(self) -> bool:
+        """Whether a GPU's residual is in host memory."""
+        return bool(self._residual.device != self.steps.device)
+
     def clear_residual(self, elements: slice) -> None:
-        if self._residual.device != self.steps.device:  # a step may still be writing it
+        if self.stages_residual:  # a step may still be writing it
             torch.cuda.current_stream().synchronize()
         self._residual[elements] = 0
 
@@ -217,6 +223,7 @@ class Engine:
         tensors = len(self.spans)
         nonfinite, squared_norm, arguments, settings, steps, divisor = self.core.memory()
         self.nonfinite = view(nonfinite, 1, torch.float64)
+        self.skipped = view(nonfinite + SKIPPED_OFFSET, 1, torch.bool)
         self.squared_norm = view(squared_norm, 1, torch.float64)
         self.arguments = view(arguments, 2 * tensors).view(-1, 2)
         self.settings = view(settings, 4 * tensors).view(-1, 4)

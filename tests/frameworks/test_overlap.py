@@ -154,8 +154,6 @@ def under_accelerate(folder):
         accelerator.save_state(folder)
     backward()
     assert are_freed(model.parameters())
-    with raises("a step cannot be dropped"):
-        optimizer.zero_grad()
     with raises("clipping by value"):
         accelerator.clip_grad_value_(model.parameters(), 1)
     _, other, second = prepared(accelerator)
@@ -186,8 +184,11 @@ def under_trainer(folder):
     trainer = Trainer(Regression(), args, train_dataset=rows(), callbacks=callbacks, scape=DENSE)
     with raises("on_pre_optimizer_step uses the gradient of 'layers.0.weight'"):
         trainer.train()
-    with raises("training ended in the middle of a step"):
-        trainer.train()
+    trainer.remove_callback(ReadsGradients)
+    trainer.train()
+    fresh = Trainer(Regression(), args, train_dataset=rows(), scape=DENSE)
+    fresh.train()
+    torch.testing.assert_close(*(w.flat(t.model.parameters()) for t in (trainer, fresh)))
 
 
 def test_refusals_under_trainer(launch):

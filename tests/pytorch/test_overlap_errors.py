@@ -48,7 +48,6 @@ def between_backward_and_step():
             (lambda: loss(model, 9).backward(), "a second backward pass"),
             (optimizer.no_sync()(lambda: loss(model, 9).backward()), "a second backward pass"),
             (theirs(model).step, "has taken the gradients of this AdamW"),
-            (optimizer.zero_grad, "cannot be dropped"),
             (optimizer.state_dict, "between a backward pass and step"),
             (optimizer.adamw_state_dict, "between a backward pass and step"),
             (optimizer.consolidate_state_dict, "between a backward pass and step"),
@@ -79,7 +78,8 @@ def more_gradients_than_before():
     optimizer.step()
     with pytest.raises(RuntimeError, match="more gradients in this backward pass"):
         model(checkpoint(model, x, use_reentrant=True)).sum().backward()
-    with pytest.raises(RuntimeError, match=r"ended early .* more gradients"):
+    optimizer.zero_grad()
+    with pytest.warns(match=r"ended early .* more gradients.* skipped"):
         optimizer.step()
 
 

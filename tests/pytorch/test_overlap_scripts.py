@@ -61,43 +61,33 @@ def fail(model, after=2, scale=lambda x: x, run=lambda layers, x: layers(x)):
         scale(run(model[after:], x).square().mean()).backward()
 
 
-def refuses_everything(model, optimizer, cause):
-    before = flat(model)
-    for call in (
-        optimizer.step,
-        lambda: plain_loss(model, 0).backward(),
-        optimizer.no_sync()(lambda: plain_loss(model, 0).backward()),
-        optimizer.flush,
-        optimizer.state_dict,
-        optimizer.step,
-    ):
-        with pytest.raises(RuntimeError, match=f"scape: {cause}.*cannot be dropped"):
-            call()
-    assert torch.equal(flat(model), before)
-
-
 def after_a_failed_pass():
-    for steps, accumulates, how in [
-        (0, False, {}),
-        (2, False, {}),
-        (2, True, {}),
-        (2, False, {"after": 0}),  # all parameters have their gradients
-        (2, False, {"run": reentrant}),  # between the inner pass and the next node
-    ]:
-        model = deep()
-        optimizer = ours(model, **OVERLAP)
-        train(model, optimizer, steps)
-        with optimizer.no_sync() if accumulates else nullcontext():
-            fail(model, **how)
-        refuses_everything(model, optimizer, "a backward pass ended early .OutOfMemoryError: no m")
+    """The step applies the gradients that the pass has made."""
 
-    model = deep()
-    optimizer = ours(model, **OVERLAP)
+    def script(steps, accumulates, failure, model, optimizer, step):
+        for i in range(steps + 2):
+            with optimizer.no_sync() if accumulates else nullcontext():
+                fails = i == steps and dist.get_rank() == 0
+                failure(model) if fails else plain_loss(model, i).backward()
+            step()
+            optimizer.zero_grad()
+
+    for case in [
+        (0, False, fail),
+        (2, False, fail),
+        (2, True, fail),
+        (2, False, partial(fail, after=0)),  # all parameters have their gradients
+        (2, False, partial(fail, run=reentrant)),  # between the inner pass and the next node
+        (2, False, fail_unseen),
+    ]:
+        like_adamw(partial(script, *case))
+
+
+def fail_unseen(model):
     with model[0][0].weight.register_hook(out_of_memory), pytest.raises(torch.OutOfMemoryError):
         roots = (plain_loss(model, 0),), (torch.ones((), device=machine.device()),)
         engine = torch.autograd.Variable._execution_engine  # as Megatron's schedules call it
         engine.run_backward(*roots, False, False, (), allow_unreachable=True, accumulate_grad=True)
-    refuses_everything(model, optimizer, "a backward pass ended early")
 
 
 def after_a_pass_that_failed_before_any_gradient():
@@ -178,21 +168,35 @@ def set_to_zeros(p):
 
 
 def after_throwing_gradients_away():
-    for accumulates, clear, cause in [
-        (True, lambda m: m.zero_grad(), r"Sequential\.zero_grad"),
-        (False, lambda m: m[1][0].zero_grad(set_to_none=False), r"Linear\.zero_grad"),
-        (True, lambda m: theirs(m).zero_grad(), r"AdamW\.zero_grad"),
-        (True, lambda m: set_to_none(m[0][0].bias), "setting grad to None"),
-        (False, lambda m: delattr(m[3][0].weight, "grad"), "setting grad to None"),
-        (True, lambda m: set_to_zeros(m[2][0].bias), "an assignment to grad"),
+    def script(clear, model, optimizer, step):
+        for i in range(2):
+            with optimizer.no_sync():
+                plain_loss(model, i).backward()
+            clear(model)
+            plain_loss(model[:3], i + 5).backward()
+            step()
+            optimizer.zero_grad()
+
+    for clear in [
+        lambda m: m.zero_grad(),
+        lambda m: m[3].zero_grad(set_to_none=False),
+        lambda m: theirs(m).zero_grad(),
+        lambda m: set_to_none(m[0][0].bias),
+        lambda m: set_to_zeros(m[2][0].bias),
+    ]:
+        like_adamw(partial(script, clear))
+    for clear, cause in [
+        (lambda m: m[1][0].zero_grad(set_to_none=False), r"Linear\.zero_grad"),
+        (lambda m: delattr(m[3][0].weight, "grad"), "setting grad to None"),
     ]:
         model = deep()
-        optimizer = ours(model, **OVERLAP)
-        train(model, optimizer, 1)
-        with optimizer.no_sync() if accumulates else nullcontext():
-            plain_loss(model, 1).backward()
+        optimizer, before = ours(model, **OVERLAP), flat(model)
+        plain_loss(model, 1).backward()
         clear(model)
-        refuses_everything(model, optimizer, cause)
+        with pytest.raises(RuntimeError, match=f"scape: {cause}.*cannot be dropped"):
+            optimizer.step()
+        assert torch.equal(flat(model), before)
+        train(model, optimizer, 1)
 
 
 def looking_at_what_is_gone():

@@ -123,8 +123,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         overlap_backward: adds each gradient to the error-feedback residual as soon as the backward
             pass has made it, sends it and frees it; the top-k runs beside the next forward pass.
             `grad` is then None, all backward passes of a step but the last belong under `no_sync`,
-            and a step cannot be dropped after its first: once a pass has failed, or its gradients
-            are cleared, every further pass and `step` raise RuntimeError. Needs a `lag` of 1 or more.
+            and clearing gradients before `step` has a cost: see `zero_grad`. Needs a `lag` of 1 or more.
         buckets: in how many parts the parameters of each dtype and sharding are sent, each with its
             own top-k. By default 8, and fewer below 4 million parameters. Only with
             `overlap_backward` or a bfloat16 residual.
@@ -314,9 +313,11 @@ class SparseOptimizer(torch.optim.Optimizer):
                 each.accumulating -= 1
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """With `overlap_backward`, raises RuntimeError between a backward pass and `step`."""
+        """With `overlap_backward`, between a backward pass and `step`, it also clears this rank's
+        error-feedback residual, which has the gradients. If some were sent already, the next
+        `step` may be skipped on all ranks."""
         in_step = self._replica.in_step and not self._replica.interrupted
-        if self.overlap_backward and in_step and not self._replica.queue.is_abandoned():
+        if self._gradient_name != "grad" and in_step and not self._replica.queue.is_abandoned():
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
         for other in self._followers:
@@ -339,19 +340,23 @@ class SparseOptimizer(torch.optim.Optimizer):
     def deliver(self) -> None:
         """With `delay`, applies the changes of the step in flight, also those of `also_steps`: for
         the last evaluation and the final model. Every rank calls it, between steps. Training may go
-        on, and its next gradient is taken at the new weights. Without such a step it does nothing."""
+        on, and its next gradient is taken at the new weights. Without such a step it does nothing.
+        If the script has replaced the weights since that step, they stay as they are."""
         if self._replica.status is Status.LEFT:
             return
         self._replica.expect_working()
         optimizers = [opt for opt in (self, *self._followers) if opt._replica.in_flight]
         for optimizer in optimizers:
             expect_no_capture(self._training.device)
-            optimizer._replica.settle("deliver()")
+            optimizer._replica.settle(None if optimizer._replica.is_emptied else "deliver()")
             optimizer._training.follow_groups()
             for parameter_set in optimizer._replica.parameter_sets:
                 parameter_set.table.expect_unchanged()
         for optimizer in optimizers:
+            for watch in optimizer._replica.watches:
+                watch.assume_no_edits()
             optimizer._replica.deliver()
+            optimizer._replica.warn_of_replaced_weights()
         if optimizers:
             self._replica.end_call()
 
@@ -372,6 +377,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             )
         expect_no_capture(self._training.device)
         optimizers = [self, *self._followers]
+        self._training.end_emptied_step()
         for optimizer in optimizers:
             optimizer._replica.settle("flush()")
         self.zero_grad()
@@ -461,9 +467,12 @@ class SparseOptimizer(torch.optim.Optimizer):
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]
         for optimizer in optimizers:
             optimizer._checkpointer.end_overwrite_warning()
+        drops = [opt._replica.drop for opt in optimizers]
         take_step(requests, self._training.max_norm(), getattr(self, "grad_scale", None), flush)
         for optimizer in optimizers:
             optimizer._training.resets = 0
+        for optimizer, drop in zip(optimizers, drops):
+            optimizer._training.account_for(drop)
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:

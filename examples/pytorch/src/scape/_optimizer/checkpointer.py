@@ -89,6 +89,7 @@ class Checkpointer:
     def _parts_to_save(self) -> dict[str, Any]:
         if not self._replica.interrupted:
             try:
+                self._training.end_emptied_step()
                 self._replica.settle("state_dict()")
                 self._training.follow_changes()
                 own = dict if self._replica.replicas.size == 1 else Part
@@ -102,6 +103,7 @@ class Checkpointer:
 
     def load_state_dict(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
         training = self._training
+        training.end_emptied_step(keep_weights=True)  # which may be loaded already
         replica = training.settle("load_state_dict()")
         group = replica.replicas.group
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
@@ -156,6 +158,8 @@ class Checkpointer:
         self._replica.note_state_changed()
         self.end_overwrite_warning()
         self._overwrite_warning = saved.restore()
+        for watch in self._replica.watches:
+            watch.forget()
         for adopt in equalize_copies(self._replica) if isinstance(saved, FailedState) else ():
             adopt()
         for group, options in zip(training.optimizer.param_groups, loaded):
@@ -200,8 +204,17 @@ class Checkpointer:
                 )
         return groups if len(given) == len(own) == len(present) else given
 
+    def _warn_of_replaced_weights(self) -> None:
+        for each in () if self._replica.interrupted else self._replica.parameter_sets:
+            if each.in_flight and each.watch and each.watch.finds_replaced():
+                self._replica.audit.warn(
+                    "this state has a delayed step for weights that the model no longer has; load "
+                    "it with those, or call deliver() on all ranks before saving"
+                )
+
     def _own_parts(self) -> dict[str, Any]:
         training = self._training
+        self._warn_of_replaced_weights()
         means = self._replica.saved.residual_means if training.options.save_mean_residual else None
         groups = training.optimizer.param_groups
         return own_parts(self._replica, groups, self._replica.placeholders, means)

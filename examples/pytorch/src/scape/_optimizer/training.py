@@ -32,11 +32,12 @@ from .._step.audit import Audit, listed
 from .._step.backward import BackwardHooks, displace_others
 from .._step.compiled_graphs import CompiledGraphs
 from .._step.delay import TailGroups
+from .._step.drop import ADVICE, MOST_IN_A_ROW, Drop
 from .._step.gradient_queue import GradientQueue, Observer
 from .._step.group_tracker import GroupTracker
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
-from .._step.step import Request
+from .._step.step import Request, take_step
 from .._step.worker import expect_no_capture
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -85,6 +86,7 @@ class Training:
         self.options, self.rank_local, self.declared = options, rank_local, declared
         self.followers = followers
         self._leader: Callable[[], Training | None] = lambda: None
+        self._costly_drops = 0  # in the last steps, in a row
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:
@@ -109,6 +111,9 @@ class Training:
 
     def max_norm(self) -> float:
         return float((self.leader or self).optimizer.max_grad_norm or 0)
+
+    def is_lossless(self) -> bool:
+        return self.options.wire == "float32" and all(g.density == 1 for g in self.settings())
 
     def tensors_of_followers(self) -> set[torch.Tensor]:
         groups = (group for other in self.followers for group in other.optimizer.param_groups)
@@ -329,6 +334,7 @@ class Training:
     def settle(self, call: str) -> Replica:
         """Brings the state up to date for `call`, which needs a running replica between steps."""
         self.replica.expect_working()
+        self.end_emptied_step()
         self.replica.settle(call)
         self.follow_changes()
         return self.replica
@@ -337,6 +343,7 @@ class Training:
     def set_ramp_steps(self, steps: int) -> None:
         """Collective. Keeps the state, and with it the count of steps."""
         if steps != self.options.ramp_steps:
+            self.end_emptied_step()
             self.replica.set_ramp_steps(steps)
             self.options = replace(self.options, ramp_steps=steps)
 
@@ -406,3 +413,39 @@ class Training:
             self.hooks.watch(queue)
         self.has_state = True
         return Request(self.replica, settings, self.resets)
+
+    # Ending a step
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def end_emptied_step(self, keep_weights: bool = False) -> None:
+        """Collective after zero_grad() within a step: skips that, for a call between steps. Like
+        any step it delivers the one in flight, whose changes `keep_weights` takes back."""
+        first = self.leader or self
+        every = [first, *first.followers]
+        begun = [each.replica for each in every if each.replica.in_step]
+        if begun and all(replica.is_emptied for replica in begun):
+            requests = [each.request_step(scaled=False, lr_scale=1) for each in every]
+            for queue in filter(None, (replica.queue for replica in begun)):
+                queue.reopen("zero_grad()", void=True)
+            moving = (p for each in every if each.replica.in_flight for p in each.parameters)
+            weights = [local(p.tensor) for p in moving if keep_weights]
+            before = [weight.to("cpu", copy=True) for weight in weights]
+            take_step(requests, self.max_norm(), None, flush=False)
+            for weight, old in zip(weights, before):
+                weight.copy_(old)
+
+    def account_for(self, drop: Drop | None) -> None:
+        """Call it after each step. It raises only now, so that no other rank waits for this one."""
+        cost = drop and drop.cost(self.is_lossless())
+        self._costly_drops = self._costly_drops + 1 if cost else 0
+        if drop is None or cost is None or (queue := self.replica.queue) is None:
+            return
+        text = f"{drop.cause}. With overlap_backward, {cost}"
+        if drop.is_void and not drop.is_whole and queue.failed_pass is None:
+            raise RuntimeError(f"scape: {text}: part of a sent step cannot be dropped. {ADVICE}")
+        if self._costly_drops >= MOST_IN_A_ROW:
+            raise RuntimeError(
+                f"scape: {text}. Gradients cannot be dropped in every step, as they were in the "
+                f"last {self._costly_drops}. {ADVICE}"
+            )
+        self.replica.audit.warn(text, cost)

@@ -18,7 +18,7 @@ from .._model.parameters import Parameter
 from .._torch import internals
 from .._torch.internals import current_graph_task, hooks_of
 from . import loss_scale, reentrant, torch_guards
-from .gradient_queue import CANNOT_DROP, GradientQueue, free_gradient, get_gradient
+from .gradient_queue import GradientQueue, free_gradient, get_gradient
 
 
 class BackwardHooks:
@@ -52,6 +52,7 @@ class BackwardHooks:
         self._absent: set[int] = set()  # tensors that got no gradient in some pass
         self._graphs: set[frozenset[tuple[str, int]]] = set()  # their reentrant.suspects()
         self._reentrant = False  # whether some pass ran a nested one
+        self._may_repeat = False  # whether the last pass has failed
         # The state of the current pass.
         self._counts: dict[int, int] = {}
         self._pending: Counter[str] = Counter()
@@ -80,7 +81,7 @@ class BackwardHooks:
     def end_passes(self) -> None:
         """Call it before a step. A pass that is still open has failed where no guard saw it."""
         if self._tasks and self._queue is not None and current_graph_task() < 0:
-            self._queue.abandon("a backward pass ended early")
+            self._note_failure(self._queue, "a backward pass ended early")
         self._forget_pass()
 
     def displace(self) -> None:
@@ -102,6 +103,8 @@ class BackwardHooks:
         return self._queue is not None and self._queue.has_taken(key)
 
     def on_cleared(self, key: int, to_none: bool, call: str) -> None:
+        if self._tasks and current_graph_task() < 0:
+            self.end_passes()
         if self._queue is not None:
             self._queue.clear(key, to_none, call)
 
@@ -129,11 +132,16 @@ class BackwardHooks:
             self._end_pass()
 
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
-        if self._queue is not None and self._queue.count != taken_before:
+        if self._queue is not None and (self._counts or self._queue.count != taken_before):
             text = str(error).partition("\n")[0]
-            self._queue.abandon(f"a backward pass ended early ({type(error).__name__}: {text})")
+            cause = f"a backward pass ended early ({type(error).__name__}: {text})"
+            self._note_failure(self._queue, cause)
         if current_graph_task() < 0:
             self._forget_pass()
+
+    def _note_failure(self, queue: GradientQueue, cause: str) -> None:
+        queue.note_failed_pass(cause)
+        self._may_repeat = True
 
     # The backward pass runs these.
 
@@ -165,6 +173,11 @@ class BackwardHooks:
         p = queue.parameters[k]
         try:
             queue.expect_usable()
+            if self._may_repeat and queue.failed_pass is not None:
+                queue.reopen(queue.failed_pass)
+            self._may_repeat = False
+            if queue.is_emptied:
+                queue.set_scale(loss_scale.current())
             if queue.closed[k]:
                 raise RuntimeError(self._too_late(p))
             if (loss_scale.current() is None) != (queue.scale is None):
@@ -186,7 +199,7 @@ class BackwardHooks:
         return (
             f"scape: a second backward pass reached parameter '{p.name}' before step(). Run all "
             "passes of a step but the last under opt.no_sync(), and delete this optimizer if "
-            f"another has taken its place. {CANNOT_DROP}"
+            "another has taken its place. zero_grad() drops the passes so far"
         )
 
     def _begin_pass(self, queue: GradientQueue) -> None:

@@ -4,11 +4,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 
 import torch
 
-from .._comm.communicator import Communicator, explain_errors
+from .._comm.communicator import Communicator, PeerError, explain_errors
 from .._comm.grouped import Grouping
 from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet
@@ -18,9 +19,11 @@ from .._torch import internals
 from .agreement import StepAgreement
 from .audit import checksum
 from .delay import Delay
-from .worker import Job, Worker, expect_no_capture, worker_beside
+from .drop import Drop
+from .worker import OUT_OF_MEMORY, Job, Worker, expect_no_capture, worker_beside
 
-# The worker shows it each batch of gradients, by their places, before they are added.
+# The worker shows it each batch of gradients, by their places, before they are added. An empty
+# batch says that all so far are dropped.
 Observer = Callable[[Sequence[Parameter], dict[int, torch.Tensor]], None]
 
 CANNOT_DROP = (
@@ -55,6 +58,9 @@ class GradientQueue:
             left out: the trainer has yet to sum their gradients, which finish() takes.
         scale: the loss scale of this step's gradients.
         count: of the gradients taken in all steps.
+        drop: None unless the script has dropped gradients of this step, or repeated a pass.
+        failed_pass: describes this step's last backward pass that has raised, if any.
+        failure: why the engines take nothing more, if so.
     """
 
     def __init__(
@@ -92,8 +98,13 @@ class GradientQueue:
         self.observers: list[Observer] = []
         self.in_step, self.count = False, 0
         self.closed: list[bool] = []
+        self._turn = -1  # the last place that is open
+        self._unsent: list[int] = []  # of `_firsts`
         self.places: dict[int, int] = {}
         self.scale: torch.Tensor | None = None
+        self.drop: Drop | None = None
+        self.failed_pass: str | None = None
+        self.failure: str | None = None
         self._audited: list[torch.Tensor] = []
         self._batch: dict[int, torch.Tensor] = {}
         self._batch_bytes = 0
@@ -103,24 +114,32 @@ class GradientQueue:
         self._used, self._had, self._zeroed = set[int](), set[int](), set[int]()
 
     def begin(
-        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None, audit: bool
+        self,
+        settings: Sequence[Settings],
+        max_norm: float,
+        scale: torch.Tensor | None,
+        audit: bool,
+        delayed: bool = False,
+        repeatable: bool = False,
     ) -> None:
-        """With `audit`, finish() returns what Audit needs of the gradients."""
+        """With `audit`, finish() returns what Audit needs of the gradients. `repeatable` allows a
+        second exchange after a drop."""
         self.expect_usable()
         for groups in self._in_use:
             groups.begin_step()
         self._follow_densities(settings)
-        self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
-        self.worker.submit(partial(self._begin, max_norm, self.scale))
+        self._max_norm, self._repeatable = max_norm, repeatable
+        self.set_scale(scale)
+        self._sends_early, self._has_sent = self._has_nodes or not delayed, False
+        self.drop = self.failed_pass = None
         self._settings, self._audit = settings, audit
         self._audited = []
         if audit and self._groups is not None:  # checksums stand in for the gradients
             self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
-        self.worker.share(*self._audited, self.scale)
+        self.worker.share(*self._audited)
         every = enumerate(self.parameters)
         self.places = {id(p.tensor): k for k, p in every if p.listed and p.tied is None}
-        self.closed, self._used = [False] * len(self.parameters), set()
-        self._turn = len(self.parameters) - 1
+        self._used, self._added = set(), set[int]()  # the latter by place, once submitted
         if self._firsts is None:
             firsts = {
                 (parameter_set, i)
@@ -128,8 +147,14 @@ class GradientQueue:
                 for i in parameter_set.firsts()
             }
             self._firsts = [k for k, slot in enumerate(self._slots) if slot in firsts]
-        self._unsent = list(self._firsts)
+        self._open_all()
         self.in_step = True
+
+    def set_scale(self, scale: torch.Tensor | None) -> None:
+        """Sets the loss scale of a step that has no gradients."""
+        self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
+        self.worker.submit(partial(self._begin, self._max_norm, self.scale))
+        self.worker.share(self.scale)
 
     def add(self, k: int, last: bool) -> None:
         """Takes a parameter's gradient. A trainer's own buffer must not change until the step."""
@@ -183,15 +208,59 @@ class GradientQueue:
     def clear(self, key: int, to_none: bool, call: str) -> None:
         """Follows a script that sets a gradient to None or to zeros."""
         if self.has_taken(key):
-            self.abandon(
-                f"{call} came between a backward pass and step(). If that pass was not meant for "
-                "these parameters, freeze them for it, or use backward(inputs=...)"
-            )
-        elif to_none:
+            self._had.add(key)
+            if self.failure is None and not self.is_abandoned():
+                with suppress(PeerError):  # the step raises it
+                    self._drop_gradient(key, f"{call} came between a backward pass and step()")
+        if to_none:
             self._had.discard(key)
             self._zeroed.discard(key)
         elif key in self._had:
             self._zeroed.add(key)
+
+    @property
+    def is_emptied(self) -> bool:
+        """Whether the script has dropped all gradients of the step that has begun."""
+        return self.in_step and self.drop is not None and not self._used
+
+    def note_failed_pass(self, cause: str) -> None:
+        """Its gradients count unless the script clears them, as with torch.optim."""
+        if self.in_step:
+            self.failed_pass = cause
+            self._set_in_doubt(True)
+
+    def reopen(self, cause: str, void: bool = False) -> Drop:
+        """Accepts gradients for all parameters again. An exchange that has started is void, and is
+        completed at once, since other ranks' kernels may be waiting for it."""
+        drop = self.drop = self.drop or Drop(self.failed_pass or cause)
+        self._set_in_doubt(True)
+        if (void or self._has_sent) and not drop.is_void:
+            drop.is_void = True
+            self._run_batch({}, self._unsent[::-1])
+        self._open_all()
+        return drop
+
+    def votes(self, alone: bool) -> list[bool]:
+        """For the StepAgreement: whether this rank's exchange is void, and whether it rules out a
+        second one."""
+        if self._groups is None:
+            return []
+        drop = self.drop
+        return [bool(drop and drop.is_void), not (drop and drop.copies and alone)]
+
+    def clear_residuals(self, places: Iterable[int]) -> None:
+        """Only the worker may call it while that has jobs."""
+        for parameter_set, i in map(self._slots.__getitem__, places):
+            parameter_set.clear_residual(i)
+
+    def add_copies(self, drop: Drop) -> None:
+        """Gives a second exchange the gradients that came too late for the first."""
+        self._zeroed = set(self._had)
+        for k in reversed(range(len(self.parameters))):
+            if k in drop.copies:
+                gradient = drop.copies.pop(k).to(self._device)
+                self._add(k, id(self.parameters[k].tensor), gradient, gradient.nbytes, last=False)
+            self.close((k,))
 
     def abandon(self, cause: str) -> None:
         """Within a step: its gradients must never reach the weights, so nothing can follow. Those
@@ -218,6 +287,8 @@ class GradientQueue:
                 "No weight has changed; to go on, make a new optimizer and scheduler on all ranks, "
                 "and load the last checkpoint"
             )
+        if self.failure is not None:
+            raise PeerError(self.failure)
         expect_no_capture(self._device)
 
     def finish(self, scale: torch.Tensor | None) -> tuple[list[bool], list[torch.Tensor]]:
@@ -235,6 +306,7 @@ class GradientQueue:
         self.worker.wait()
         if self._has_nodes or self._comm.nccl:  # two groups must not run at once
             self.wait_for_densities()
+        self._set_in_doubt(False)
         had = self._had = self._used | self._zeroed
         self._zeroed = set()
         used = [
@@ -263,6 +335,30 @@ class GradientQueue:
         for groups in self._in_use:
             groups.end_step()
 
+    def _open_all(self) -> None:
+        self.closed, self._turn = [False] * len(self.parameters), len(self.parameters) - 1
+        self._unsent = list(self._firsts or ())
+
+    def _set_in_doubt(self, in_doubt: bool) -> None:
+        for groups in self._in_use:
+            groups.in_doubt = in_doubt
+
+    def _drop_gradient(self, key: int, cause: str) -> None:
+        k = self.places[key]
+        # Within a step, a node's sums and an offloaded residual lie in buffers of the engine's.
+        is_staged = self._has_nodes or self._slots[k][0].engine.stages_residual
+        drop = self.reopen(cause, void=is_staged and k in self._added)
+        self._used.remove(key)
+        self._batch.pop(k, None)
+        drop.copies.pop(k, None)
+        if k in self._added:
+            drop.cleared.add(k)
+            if not drop.is_void:
+                self.worker.submit(partial(self.clear_residuals, [k]))
+        if not self._used:
+            drop.is_whole = True
+            self.worker.submit(partial(self._observe, {}))
+
     def _add(self, k: int, key: int, gradient: torch.Tensor, size: int, last: bool) -> None:
         if k in self._batch:
             self._submit()
@@ -283,8 +379,27 @@ class GradientQueue:
         firsts = []
         while self._unsent and self._unsent[-1] > self._turn:
             firsts.append(self._unsent.pop())
-        if batch or firsts:
-            self.worker.submit(partial(self._add_batch, batch, firsts), [*batch.values()])
+        if (drop := self.drop) is not None and drop.is_whole and self._repeatable:
+            self.worker.follow_producers()
+            drop.copy(batch)
+        if drop is None or not drop.is_void:
+            self._run_batch(batch, firsts)
+        elif batch:
+            self.worker.submit(partial(self._observe, batch), [*batch.values()])
+
+    def _run_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
+        firsts = firsts if self._sends_early else []  # so that a drop finds the engines open
+        self._has_sent |= bool(firsts)
+        self._added.update(batch)
+        try:
+            if batch or firsts:
+                self.worker.submit(partial(self._add_batch, batch, firsts), [*batch.values()])
+        except torch.cuda.OutOfMemoryError:
+            self.failure = OUT_OF_MEMORY
+            raise
+        except PeerError as error:
+            self.failure = str(error)
+            raise
 
     def _add_remaining(self, factor: torch.Tensor | None) -> None:
         found = {
@@ -334,10 +449,15 @@ class GradientQueue:
             parameter_set.begin(max_norm, scale)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _observe(self, batch: dict[int, torch.Tensor]) -> None:
+        for observer in self.observers:
+            observer(self.parameters, batch)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
     def _add_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
         """Adds gradients to the residual, then sends the buckets that begin at `firsts`."""
-        for observer in self.observers if batch else ():
-            observer(self.parameters, batch)
+        if batch and self.observers:
+            self._observe(batch)
         if self._audit and self._groups is None:
             self._audited += batch.values()
         elif self._audit:

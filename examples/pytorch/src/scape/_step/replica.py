@@ -23,6 +23,7 @@ from .._comm.lifeline import link_of
 from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
 from .._engine.parameter_set import ParameterSet, sort_into_sets
+from .._engine.weight_watch import WeightWatch
 from .._model.groups import Settings
 from .._model.options import Options
 from .._model.parallel import ModelParts
@@ -31,6 +32,7 @@ from .._torch import internals
 from .agreement import StepAgreement
 from .audit import Audit
 from .delay import Delay, TailGroups
+from .drop import Drop
 from .gradient_queue import GradientQueue
 from .life_cycle import Status
 from .local_optimizer import LocalOptimizer
@@ -208,6 +210,16 @@ class Replica:
         """Whether the engines have gradients of a step that is yet to be taken."""
         return self.queue is not None and self.queue.in_step
 
+    @property
+    def drop(self) -> Drop | None:
+        """That of the step that has begun."""
+        return self.queue.drop if self.queue is not None and self.queue.in_step else None
+
+    @property
+    def is_emptied(self) -> bool:
+        """Whether a step has begun, and the script has dropped all its gradients."""
+        return self.queue is not None and self.queue.is_emptied and not self.interrupted
+
     def settle(self, needs_state: str | None = None) -> None:
         """Waits for the worker; call it before touching an engine. `needs_state` names an
         operation that is refused in the middle of a step, and also waits for a step in flight.
@@ -226,7 +238,8 @@ class Replica:
             self.queue.expect_usable()
             raise RuntimeError(
                 f"scape: with overlap_backward, {needs_state} is not possible between a backward "
-                "pass and step(), where part of the gradient is on its way; do it after step()"
+                "pass and step(), where part of the gradient is on its way; do it after step(), "
+                "or after zero_grad() on all ranks"
             )
         if self.queue is not None:
             self.queue.worker.wait()
@@ -258,6 +271,8 @@ class Replica:
         if not self.interrupted and error is not None:
             self._failure = str(error)
         self.status = self.status.then(Status.FAILED)
+        if self.queue is not None:
+            self.queue.failure = self._failure
         for group in self._to_abort if close and error is not None else ():
             aborts.abort(group, self.comm.memory.device, error)
         if self.regrouped:
@@ -348,13 +363,29 @@ class Replica:
             if agreement is not None:
                 self.note_agreement(agreement)
 
+    @property
+    def watches(self) -> list[WeightWatch]:
+        return [each.watch for each in self.parameter_sets if each.watch is not None]
+
+    def warn_of_replaced_weights(self) -> None:
+        """Waits for the device."""
+        if any(watch.has_dropped for watch in self.watches):
+            self.audit.warn(
+                "the weights were replaced while a delayed step was in flight, so its changes were "
+                "left out; call deliver() on all ranks before you replace or edit weights"
+            )
+
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
     ) -> None:
         """Lets `queue` take gradients. The step calls it if nothing else has."""
         if self.queue is not None and not self.queue.in_step:
             self.note_state_changed()
-            self.queue.begin(settings, max_norm, scale, self.audit.is_next_due())
+            # A second exchange needs the votes of all who share the step. It also counts as a
+            # step, and a script that regroups follows that count.
+            delayed, audit = self.delays(), self.audit.is_next_due()
+            repeatable = not (delayed or self.parts.groups or self.second or self.regrouped)
+            self.queue.begin(settings, max_norm, scale, audit, delayed, repeatable)
 
     def set_ramp_steps(self, steps: int) -> None:
         self.settle("a change of the sparsity warm-up")
@@ -378,7 +409,8 @@ class Replica:
 
     def overflowed(self) -> torch.Tensor:
         """Whether a loss scaler should lower its scale after the last call."""
-        return self.delay.overflowed if self.delay else self.skipped()
+        engine = self.parameter_sets[0].engine
+        return self.delay.overflowed if self.delay else engine.nonfinite[0] >= 1  # see drop.VOID
 
     def _settle_for_figures(self) -> None:
         """A regrouped one leaves a failure to the next step, where its whole replica sees it."""

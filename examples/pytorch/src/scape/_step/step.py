@@ -21,6 +21,7 @@ from .._comm.topology import Ranks
 from .._engine.parameter_set import Held
 from .._model.groups import Settings
 from .agreement import StepAgreement
+from .drop import VOID, Drop
 from .replica import Replica
 from .worker import Job, Worker
 
@@ -47,6 +48,11 @@ def take_step(
     _expect_delayed_alike(replicas)
     steps = [_Step(request, max_norm, scale, flush, alone) for request in requests]
     _run(UNDELAYED if steps[0].delay is None else DELAYED, steps)
+    for step in steps:
+        step.remove_dropped()
+    if steps[0].begin_again():
+        again = _Step(requests[0], max_norm, scale, flush, alone)
+        _run(DELAYED if replicas[0].delays() else UNDELAYED, [again])
     replicas[0].end_call()
 
 
@@ -95,9 +101,10 @@ class _Step:
         alone: bool,
     ) -> None:
         self.replica, self._settings, self._resets = request
-        self.max_norm, self._scale, self.flush = max_norm, scale, flush
+        self.max_norm, self._scale, self.flush, self._alone = max_norm, scale, flush, alone
         replica = self.replica
         self._sets, self._queue = replica.parameter_sets, replica.queue
+        self._drop: Drop | None = replica.drop
         self.engines = [parameter_set.engine for parameter_set in self._sets]
         self.delay = delay = replica.delay if replica.delays() else None
         self.parts = delay.groups.parts if delay else replica.step_parts
@@ -121,9 +128,13 @@ class _Step:
             self._announce_flush()
             used, gradients = self._queue.finish(self._scale)
         self._used, replica.replicas.received = used, 0
+        may_wait = replica.audit.is_next_due() or not replica.comm.memory.is_cuda
         if not self.flush:
-            replica.audit.before_step(gradients, any(used) or bool(replica.local.with_gradient()))
+            has_gradient = any(used) or bool(self._drop or replica.local.with_gradient())
+            replica.audit.before_step(gradients, has_gradient)
         replica.deliver()
+        if may_wait:
+            replica.warn_of_replaced_weights()
         for engine in self.engines:
             engine.set_max_norm(self.max_norm)
 
@@ -147,7 +158,10 @@ class _Step:
             for p, has in zip((p for each in self._sets for p in each.parameters), self._used)
         ]
         device, request = replica.comm.memory.device, replica.change_request()
-        agreement = StepAgreement(self._used, moves, scalars, self._settings, device, request)
+        votes = [] if self._queue is None else self._queue.votes(self._alone)
+        agreement = StepAgreement(
+            self._used, moves, scalars, self._settings, device, request, drop_votes=votes
+        )
         if self.delay is not None:
             self.delay.start_maximum(agreement.message)
         else:  # with buckets the densities are compared already, so it can travel with the norm
@@ -178,6 +192,7 @@ class _Step:
         for parameter_set in () if self._queue is None else self._sets:
             parameter_set.reduce()
         self._wait_for_agreement()
+        self._skip_if_void()
         self.replica.note_agreement(self._agreement)
         self._squares = [item for s in self._second for item in s.squares(self._scale).items()]
         if self.replica.local.parameters:
@@ -240,6 +255,7 @@ class _Step:
             maximum_over(self._within, self._agreement.message)
         for engine in self.engines:
             engine.core.reduce_delayed(engine.stream())
+        self._skip_if_void()
 
     def update_delayed(self) -> None:
         """Updates the shards, and gathers the changes that Replica.deliver() will apply."""
@@ -250,6 +266,27 @@ class _Step:
         self.delay.has_arrived = True
         if self._queue is not None:
             self._queue.end_step()
+
+    def remove_dropped(self) -> None:
+        """After a void exchange, which has returned its sums to the owners' residuals."""
+        if (drop := self._drop) is None or (queue := self._queue) is None:
+            return
+        drop.is_repeated = bool(drop.copies) and self._agreement.drop_votes.tolist() == [1, 0]
+        if drop.is_void or drop.is_repeated:
+            self.replica.settle("step()")
+            if drop.is_repeated:  # the other ranks may have dropped other parameters' gradients
+                drop.cleared = {*range(len(queue.parameters))}
+            queue.clear_residuals(drop.cleared)
+        if not drop.is_repeated:
+            drop.copies.clear()
+
+    def begin_again(self) -> bool:
+        """Begins a second exchange, if the ranks have agreed on one."""
+        if self._drop is None or self._queue is None or not self._drop.is_repeated:
+            return False
+        self.replica.begin(self._settings, self.max_norm, self._queue.scale)
+        self._queue.add_copies(self._drop)
+        return True
 
     def nonfinite(self) -> torch.Tensor:
         """Nonzero if an engine of this stage skips, or if a norm outside them is not finite."""
@@ -283,6 +320,11 @@ class _Step:
     def _seals(self) -> list[torch.Tensor]:
         """An engine with a broken seal stops by itself, but its sums must not reach others."""
         return [engine.is_intact() for engine in self.engines] if self.replica.comm.seals else []
+
+    def _skip_if_void(self) -> None:
+        votes = self._agreement.drop_votes
+        for engine in self.engines if len(votes) else ():
+            engine.nonfinite.add_(votes[:1], alpha=VOID)
 
     def _wait_for_agreement(self) -> None:
         if self._queue is not None and self.replica.delay is None:

@@ -22,6 +22,10 @@ Job = Callable[[], object]
 QUEUED_BYTES = 8 << 20  # of gradients, above which the backward pass waits for the thread
 PATIENCE_SECONDS = 0.25  # that wait ends if the thread makes no progress for this long
 EXIT_SECONDS = 10.0  # for a job to end when the interpreter does
+OUT_OF_MEMORY = (
+    "scape: this rank has run out of memory within the optimizer, which cannot finish the step; "
+    "call regroup() on all ranks"
+)
 
 
 def expect_no_capture(device: torch.device) -> None:
@@ -37,6 +41,9 @@ class Worker:
 
     def note_producer(self) -> None:
         """The next job reads a tensor that the current stream writes."""
+
+    def follow_producers(self) -> None:
+        """Lets the current stream read those tensors too."""
 
     def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
         """The job `reads` tensors that the caller is about to free."""
@@ -71,6 +78,10 @@ class _SideStream(Worker):
         address = internals.current_stream_address(self._device.index)
         if address not in self._producers:
             self._producers[address] = torch.cuda.current_stream(self._device)
+
+    def follow_producers(self) -> None:
+        for producer in self._producers.values():
+            torch.cuda.current_stream(self._device).wait_stream(producer)
 
     def share(self, *tensors: torch.Tensor | None) -> None:
         for tensor in tensors:
@@ -230,6 +241,8 @@ class ThreadWorker(Worker):
                 "process"
             )
         if (error := self._backlog.error) is not None:
+            if isinstance(error, torch.cuda.OutOfMemoryError):
+                raise PeerError(OUT_OF_MEMORY) from error
             text, kind = str(error), PeerError if isinstance(error, PeerError) else RuntimeError
             raise kind(text if text.startswith("scape") else f"scape: {text}") from error
 

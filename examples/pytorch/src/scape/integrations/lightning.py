@@ -10,6 +10,7 @@ from typing import Any, Callable
 
 import torch
 from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import StochasticWeightAveraging
 from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
@@ -105,11 +106,14 @@ class ScapeStrategy(CheckpointingStrategy):
         for optimizer in self._clippings:
             follow_run_length(optimizer, self._run_length)
             _host.deliver_after_load(optimizer)
+        self.lightning_module.trainer.fit_loop.on_run_end = self._end_run
 
-    def on_train_end(self) -> None:
-        super().on_train_end()
+    def _end_run(self) -> None:
+        """Callbacks save or replace the weights in on_train_end, which a strategy gets last."""
         for optimizer in self._clippings:
             _host.deliver_at_end(optimizer)
+        loop = self.lightning_module.trainer.fit_loop
+        type(loop).on_run_end(loop)
 
     def configure_ddp(self) -> None:
         """Leaves the model unwrapped."""
@@ -220,6 +224,8 @@ class ScapeStrategy(CheckpointingStrategy):
                 f"scape: nothing averages the gradients of this {type(optimizer).__name__}; return "
                 "every optimizer from configure_optimizers"
             )
+        if self.lightning_module.trainer.fit_loop._skip_backward:
+            return closure()  # SWA's epoch for BatchNorm: error feedback would move the average
         self._clippings[optimizer].check()
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
         self._clippings[optimizer].warn_if_clipped_locally()
@@ -234,11 +240,15 @@ class ScapeStrategy(CheckpointingStrategy):
         if 0 <= trainer.max_steps <= trainer.global_step + len(self._clippings):
             return True
         ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
-        return bool(ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs)
+        averaging = (c for c in trainer.callbacks if isinstance(c, StochasticWeightAveraging))
+        epochs = trainer.max_epochs, *(callback.swa_end + 1 for callback in averaging)
+        return bool(ends_epoch and trainer.current_epoch + 1 in epochs)
 
     def teardown(self) -> None:
         for name in ("clip_gradients", "_after_closure", "post_backward"):
             self.precision_plugin.__dict__.pop(name, None)
+        if self.lightning_module is not None:
+            vars(self.lightning_module.trainer.fit_loop).pop("on_run_end", None)
         for clipping in self._clippings.values():
             clipping.close()
         for optimizer in self._converted:  # or it would take the gradients of any later pass

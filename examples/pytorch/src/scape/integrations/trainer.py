@@ -77,11 +77,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
         optimizer = self.optimizer
         if isinstance(optimizer, PreparedOptimizer) and optimizer.clipping.has_taken_gradients():
-            raise RuntimeError(
-                "scape: training ended in the middle of a step, and overlap_backward cannot take "
-                "that step's gradients back. Resume from a checkpoint with a new Trainer; after "
-                "auto_find_batch_size, set a smaller batch size"
-            )
+            optimizer.optimizer.zero_grad()  # the last run ended within a step
         values = super().set_initial_training_values(*args, **kwargs)
         self.accelerator._total_steps = values[-1]
         self.accelerator._max_grad_norm = self.args.max_grad_norm

@@ -185,8 +185,7 @@ loaded_state read_from_peers(optimizer& core, address stream, detail::tensor_map
   return core.read_from(source, stream);
 }
 
-// Only _compat calls these two.
-
+//! Only _compat calls it.
 loaded_state read_all(optimizer& core, address stream, std::vector<host_bytes> const& states) {
   std::list<memory_stream> streams;
   std::vector<std::istream*> files;

@@ -11,6 +11,7 @@
 
 #include <scape/config.hpp>
 #include <scape/optim/rule.hpp>
+#include <scape/wire.hpp>
 
 namespace scape::pytorch {
 
@@ -53,8 +54,14 @@ struct advance_tensor {
   }
 };
 
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float finite_or(float x, float other) noexcept {
+  return select(detail::magnitude_bits(x) < detail::infinity_bits, x, other);
+}
+
 //! The rule R for a caller that takes steps without a gradient out of the ages, so that tau can be
 //! 0. What arrives then is quantization error of earlier steps, and joins the first moment.
+//! Only corrupt memory makes a residual or a moment non-finite, and the weight would carry that to
+//! all ranks. So such a sum is dropped, and such a moment restarts as in lost_shard.hpp.
 template <class R>
 struct pausable {
   using rule = detail::rule_of<R>;
@@ -67,6 +74,9 @@ struct pausable {
                                                            group_arguments const& group, float u,
                                                            float tau, float& m, float& v,
                                                            float& w) noexcept {
+    u = finite_or(u, 0.0F);
+    m = finite_or(m, 0.0F);
+    if constexpr (keeps_second_moment) v = finite_or(v, detail::bit_cast<float>(0x8000'0000U));
     auto const old_m = m, old_w = w;
     [[maybe_unused]] auto const old_v = keeps_second_moment ? v : 0.0F;
     rule::update(c, group, u, tau, m, v, w);

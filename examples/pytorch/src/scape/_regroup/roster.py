@@ -8,6 +8,8 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from .. import _core
+from .._step.symptoms import Symptoms
+from .condition import Condition
 from .leader_settings import LeaderSettings
 from .lineage import Lineage, derived_id
 
@@ -33,7 +35,8 @@ class Claim(NamedTuple):
         """Combines the claims of two ranks of a replica. Until they have regrouped, each group of a
         split replica has ids of its own."""
         furthest = max(self, other, key=lambda claim: (claim.calls, claim.steps))
-        return furthest._replace(lineage=min(self.lineage, other.lineage, key=lambda x: x.job))
+        lineage = min(self.lineage, other.lineage, key=lambda x: x.job)
+        return furthest._replace(lineage=lineage, rank=self.rank)
 
 
 class JoinRequest(NamedTuple):
@@ -46,7 +49,9 @@ class JoinRequest(NamedTuple):
         facts: a digest of what all must share.
         is_new: whether it has neither stepped nor loaded a state.
         claims: its state unless it is new, and then perhaps one that a failed call has made.
-        settings: one for each of those, or else one.
+        settings: one list for each of those, or else one. Like the next two, each has an entry for
+            the optimizer and for each one of its `also_steps`.
+        places: its part of the model, and its position in its node.
     """
 
     nonce: int
@@ -59,7 +64,10 @@ class JoinRequest(NamedTuple):
     facts: bytes
     is_new: bool
     claims: list[Claim]
-    settings: list[LeaderSettings]
+    settings: list[list[LeaderSettings]]
+    places: list[tuple[str, int]]
+    conditions: list[Condition]
+    symptoms: Symptoms
 
     def merged(self, others: Sequence[JoinRequest]) -> JoinRequest:
         """Combines the requests of a replica's ranks, so that all their groups decide alike."""
@@ -200,20 +208,10 @@ class Roster:
     def follows_failure(self) -> bool:
         return any(self.every[rank].has_failed for rank in self._given)
 
-    def movers(self, position: int) -> list[int]:
-        """The ranks at this position in their nodes that give or get a state."""
-        ranks = (r for r in self.admitted if r in self._given or r in self.staying)
-        return [rank for rank in ranks if self.every[rank].position == position]
-
     def contribution(self, rank: int) -> int | None:
         """Which of its claims a rank contributes."""
         jobs = [claim.lineage.job for claim in self.every[rank].claims]
         return jobs.index(self._given[rank]) if rank in self._given else None
-
-    def settings(self, position: int) -> LeaderSettings:
-        """The leader's settings for the ranks at this position in their nodes."""
-        source = self.leader + position
-        return self.every[source].settings[self.contribution(source) or 0]
 
     def lineage(self) -> Lineage:
         """The lineage of the new state."""

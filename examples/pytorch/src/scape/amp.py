@@ -5,7 +5,7 @@ from typing import Any, Iterable
 
 import torch
 
-from ._step import loss_scale
+from ._step import health, loss_scale
 from ._step.backward import any_hooks
 from ._torch.internals import HookedGradScaler, scale_tensor
 from .optimizer import SparseOptimizer
@@ -19,6 +19,7 @@ class GradScaler(HookedGradScaler):
     """
 
     def scale(self, outputs: Any) -> Any:
+        health.note_loss(self, outputs)
         if not (self.is_enabled() and any_hooks()):
             return super().scale(outputs)
         if isinstance(outputs, Iterable) and not torch.is_tensor(outputs):
@@ -32,4 +33,5 @@ class GradScaler(HookedGradScaler):
         self, optimizer: torch.optim.Optimizer, found: dict[torch.device, torch.Tensor]
     ) -> None:
         if isinstance(optimizer, SparseOptimizer):
+            optimizer._training.health.scaler = self
             optimizer._any_rank(found)

@@ -20,6 +20,7 @@ from .._model.parallel import ModelParts
 from .._model.parameters import Parameter
 from .._step import second_optimizer
 from .._step.audit import Audit
+from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from ..optimizer import SparseOptimizer, _followers_of
@@ -77,7 +78,7 @@ class Sync(Replica):
             raise ValueError(f"scape: operation is {operation}, expected ReduceOp.SUM or MAX")
 
 
-class Request(NamedTuple):
+class Request(NamedTuple, Health()):
     sync: Replica
     settings: Sequence[Settings]
     resets: int

@@ -123,6 +123,15 @@ class Engine:
                 runs.append((state, slice(low - begin, high - begin)))
         return runs
 
+    def float_state(self) -> dict[str, torch.Tensor]:
+        """Views of it, by the names that messages use."""
+        return {
+            "first moment": self.first_moment,
+            "second moment": self.second_moment,
+            "master weights": self.weight_residual,
+            "error-feedback residual": self._residual,
+        }
+
     def outcome(self) -> torch.Tensor:
         """A copy of the skip flag and the squared norm."""
         return torch.cat([self.nonfinite, self.squared_norm])

@@ -34,6 +34,7 @@ from .._step.compiled_graphs import CompiledGraphs
 from .._step.delay import TailGroups
 from .._step.gradient_queue import GradientQueue, Observer
 from .._step.group_tracker import GroupTracker
+from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from .._step.step import Request
@@ -86,6 +87,7 @@ class Training:
         self.options, self.rank_local, self.declared = options, rank_local, declared
         self.followers = followers
         self._leader: Callable[[], Training | None] = lambda: None
+        self.health = Health()
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:
@@ -404,5 +406,5 @@ class Training:
                     "scape.GradScaler, and call backward() on what its scale() returns"
                 )
             self.hooks.watch(queue)
-        self.has_state = True
-        return Request(self.replica, settings, self.resets)
+        self.has_state, self.health.is_scaled = True, scaled
+        return Request(self.replica, settings, self.resets, self.health)

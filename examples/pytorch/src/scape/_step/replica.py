@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from .._comm import aborts, standalone, topology
-from .._comm.collectives import maximum_over
+from .._comm.collectives import maximum_over, sum_over
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
 from .._comm.lifeline import link_of
@@ -176,6 +176,11 @@ class Replica:
         return self.groups.parts is not None
 
     @property
+    def own_groups(self) -> list[PrivateGroups]:
+        """Those that stop() has yet to close."""
+        return self._own_groups
+
+    @property
     def interrupted(self) -> bool:
         return self.status is not Status.RUNNING
 
@@ -258,9 +263,10 @@ class Replica:
         self.status = self.status.then(Status.FAILED)
         for group in self._to_abort if close and error is not None else ():
             aborts.abort(group, self.comm.memory.device, error)
-        if self.regrouped:
+        if (copies := self.groups.parts) is not None:
             if close and self.comm.checks_waits:
                 standalone.close(self.replicas.group)
+            copies.on_failure(error, close)
             self.stop()
 
     def interrupt(self, error: Exception | None = None) -> None:
@@ -312,12 +318,13 @@ class Replica:
     def end_call(self) -> None:
         """Collective within a split replica that has regrouped. If one of its ranks has failed, all
         raise here at the latest, and none waits in the model's next collective."""
-        if self.regrouped and self.step_parts.groups:
+        copies = self.groups.parts
+        if copies is not None and (groups := [*copies.parts.groups, *copies.linking]):
             change = self.comm.memory.new_zeros(1, dtype=torch.float32)
             if self.change is not None:
                 change += self.change
-            self.step_parts.add_within_stage(change)
-            self.step_parts.add_over_stages(change)
+            for group in groups:
+                sum_over(group, change)
             self.change = change != 0
 
     def delays(self) -> bool:

@@ -21,6 +21,7 @@ from .._comm.topology import Ranks
 from .._engine.parameter_set import Held
 from .._model.groups import Settings
 from .agreement import StepAgreement
+from .health import Health
 from .replica import Replica
 from .worker import Job, Worker
 
@@ -33,6 +34,7 @@ class Request(NamedTuple):
     replica: Replica
     settings: Sequence[Settings]
     resets: int
+    health: Health
 
 
 def take_step(
@@ -94,7 +96,7 @@ class _Step:
         flush: bool,
         alone: bool,
     ) -> None:
-        self.replica, self._settings, self._resets = request
+        self.replica, self._settings, self._resets, self._health = request
         self.max_norm, self._scale, self.flush = max_norm, scale, flush
         replica = self.replica
         self._sets, self._queue = replica.parameter_sets, replica.queue
@@ -124,6 +126,8 @@ class _Step:
         if not self.flush:
             replica.audit.before_step(gradients, any(used) or bool(replica.local.with_gradient()))
         replica.deliver()
+        if not self.flush:
+            self._health.examine(replica, gradients)
         for engine in self.engines:
             engine.set_max_norm(self.max_norm)
 
@@ -148,6 +152,7 @@ class _Step:
         ]
         device, request = replica.comm.memory.device, replica.change_request()
         agreement = StepAgreement(self._used, moves, scalars, self._settings, device, request)
+        self._health.request_change(replica, agreement.change_request)
         if self.delay is not None:
             self.delay.start_maximum(agreement.message)
         else:  # with buckets the densities are compared already, so it can travel with the norm
@@ -179,6 +184,7 @@ class _Step:
             parameter_set.reduce()
         self._wait_for_agreement()
         self.replica.note_agreement(self._agreement)
+        self._skip_if_damaged()
         self._squares = [item for s in self._second for item in s.squares(self._scale).items()]
         if self.replica.local.parameters:
             self._squares.append(((), self.replica.local.square(self._scale)))
@@ -240,6 +246,7 @@ class _Step:
             maximum_over(self._within, self._agreement.message)
         for engine in self.engines:
             engine.core.reduce_delayed(engine.stream())
+        self._skip_if_damaged()
 
     def update_delayed(self) -> None:
         """Updates the shards, and gathers the changes that Replica.deliver() will apply."""
@@ -279,6 +286,10 @@ class _Step:
             own.append((parameter_set.split, square if tied is None else square / tied.size()))
         splits, squares = zip(*own, *self._squares)
         return self.parts.squared_norm(squares, splits)
+
+    def _skip_if_damaged(self) -> None:
+        request = self._agreement.change_request
+        self._health.skip_if_damaged(self.engines[0].nonfinite, request)
 
     def _seals(self) -> list[torch.Tensor]:
         """An engine with a broken seal stops by itself, but its sums must not reach others."""

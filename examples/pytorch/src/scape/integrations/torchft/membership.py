@@ -18,7 +18,7 @@ import torch.distributed as dist
 from ... import _host
 from ..._host import PeerError
 from ...optimizer import SparseOptimizer
-from . import network
+from . import network, sickness
 from .delegate import Delegate, Ended, Offer, log
 from .replica import CutRelay, from_first_rank, of_all_ranks
 from .shared_state import SharedState, Stateful
@@ -127,6 +127,7 @@ class Membership:
             raise error or ConnectionError(text)
         self._relay.start()
         _host.watch_membership(optimizer, self._wants_change)
+        _host.watch_health(optimizer, len(self._ranks))
         atexit.register(self.close)
 
     @property
@@ -175,7 +176,8 @@ class Membership:
 
         Raises:
             ValueError: if this replica is refused, for another model, options or run.
-            RuntimeError: if one of its ranks is lost, or the others have finished without it.
+            RuntimeError: if one of its ranks is lost, if the others have finished without it, if it
+                is dropped for Infs or NaNs, or if the run only skips steps.
         """
         if self._is_closed or self.left:
             raise RuntimeError("scape: this replica has left, or its Membership is closed")
@@ -193,6 +195,8 @@ class Membership:
                 delivered = True
                 self._barrier()
         try:
+            dropped = sickness.why_dropped(optimizer)
+            self._is_leaving |= bool(dropped)
             own = delivered, self._has_failed or _host.failed(optimizer)
             votes = of_all_ranks(own)
             delivered, failed = all(vote[0] for vote in votes), any(vote[1] for vote in votes)
@@ -202,6 +206,8 @@ class Membership:
             raise
         if self.left and not self._has_left_with_all:
             self.close()
+            if dropped:
+                raise sickness.dropped_error(dropped)
         elif not changed:
             self._set_finished(True)
         return changed
@@ -352,11 +358,13 @@ class Membership:
             self._state.keep_furthest(states)
             return False
         self.lost, self.received_bytes = [*result.lost], result.received_bytes
+        sickness.log_notes(result.notes, offer.plan.names, width)
         if leaves:
             self.left = True
             return True
         leader = result.leader // width * width + self._ranks.index(dist.get_rank())
         self._state.load(states[leader], result.step)
+        sickness.restore_scale(optimizer, self._state, result.loss_scale)
         self.group, self.rank, self.size = result.group, result.rank // width, result.size // width
         if self._delegate is not None:
             self._delegate.joined(offer, [member // width for member in result.members[::width]])

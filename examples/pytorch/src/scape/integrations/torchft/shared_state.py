@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -41,6 +41,9 @@ class SharedState:
                     "load_state_dict()"
                 )
         self._kept: list[Saved] = []
+
+    def __iter__(self) -> Iterator[Stateful]:
+        return iter(self._objects)
 
     def classes(self) -> str:
         return f"[{', '.join(type(each).__name__ for each in self._objects)}]"

@@ -43,9 +43,7 @@ MESSAGES = {
     "also_steps with unequal delay_start": "at which it starts, must be the same",
     "also_steps with a second max_grad_norm": "also_steps has max_grad_norm",
     "also_steps with a second pipeline_group": "also_steps has another pipeline_group",
-    "regroup with also_steps": "also_steps cannot regroup",
     "regroup with average_gradients": "regroup cannot move .* average_gradients",
-    "regroup with tied": "regroup cannot keep the copies",
     "regroup with a device mesh across replicas": "spans the replicas",
 }
 SYNONYMS = {

@@ -281,10 +281,6 @@ def refusals_of_replicas() -> None:
 
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
     between, within = mesh.get_all_groups()
-    model = mlp()
-    tied = ours(model, SPARSE, process_group=between, pipeline_group=within, tied={within: "0"})
-    with pytest.raises(ValueError, match="the copies that tied names"):
-        tied.regroup(between)
     fully_shard(model := mlp(), mesh=mesh)
     with pytest.raises(ValueError, match=r"mesh of parameter '0\.weight' spans the replicas"):
         ours(model, SPARSE, process_group=between).regroup(between)

@@ -2,7 +2,7 @@
 """A run that only skips."""
 
 import torch.distributed as dist
-from reference import SPARSE, mlp, no_warning, one_warning, ours, train
+from reference import SPARSE, mlp, no_warning, ours, scape_warnings, train
 
 
 def not_finite_on_rank_0(model, step):
@@ -15,9 +15,11 @@ def only_skips():
     with no_warning():
         train(model, optimizer, 63, not_finite_on_rank_0)
         optimizer.report()
-    with one_warning("64 steps in a row were skipped"):
+    with scape_warnings() as texts:
         train(model, optimizer, 1, not_finite_on_rank_0)
         optimizer.report()  # waits for a GPU
+    who, what = texts
+    assert who.endswith("in the gradient of rank 0") and "64 steps in a row were skipped" in what
 
 
 def test_a_run_that_only_skips_warns_on_every_rank(ranks):

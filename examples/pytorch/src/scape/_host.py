@@ -54,6 +54,7 @@ from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
+from ._step.health import Health
 from ._step.sketch import Sketch
 from .optimizer import SparseOptimizer
 
@@ -250,11 +251,28 @@ def watch_membership(optimizer: SparseOptimizer, wants_change: Callable[[], bool
     optimizer._replica.wants_change = wants_change
 
 
+def watch_health(optimizer: SparseOptimizer, width: int) -> None:
+    """Lets its steps ask for a change that repairs or drops a replica, which has `width` ranks of
+    the process group. change_agreed() must follow every step."""
+    followers = [each.health for each in optimizer._training.followers]
+    health(optimizer).watch(width, followers)
+
+
+def health(optimizer: SparseOptimizer) -> Health:
+    return optimizer._training.health
+
+
 def change_agreed(optimizer: SparseOptimizer) -> bool:
     """Whether any rank wanted a change in the last step that was delivered. The same on all ranks
     of all replicas. Waits for the device."""
-    change = optimizer._replica.change
-    return change is not None and bool(change.any())
+    replica = optimizer._replica
+    if replica.change is None:
+        return False
+    change, was_skipped = torch.stack([replica.change.bool().any(), replica.skipped()]).tolist()
+    for each in optimizer._training, *optimizer._training.followers:
+        if each.health.is_watched:
+            each.health.note_outcome(each.replica, was_skipped)
+    return bool(change)
 
 
 def interrupt(optimizer: SparseOptimizer) -> None:

@@ -57,6 +57,7 @@ class ModelParts:
             dimensions, but for those between replicas.
         pipeline: the ranks of the other stages, if any.
         stage: this rank's place in the pipeline and the length of that, if known.
+        tied: the groups to use in place of those that the argument `tied` names, if any.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class ModelParts:
         self._job_size = dist.get_world_size()
         self._across: set[object] = set()  # device meshes with a dimension between the replicas
         self.meshes: dict[Ranks, dist.ProcessGroup] = {}
+        self.tied: dict[dist.ProcessGroup, dist.ProcessGroup] = {}
         self.pipeline = pipeline
         if pipeline is not None:
             if not isinstance(pipeline, dist.ProcessGroup):
@@ -104,6 +106,15 @@ class ModelParts:
     @property
     def groups(self) -> list[dist.ProcessGroup]:
         return [*self.meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
+
+    def linking(self, others: Sequence[ModelParts]) -> list[dist.ProcessGroup]:
+        """What reaches the rest of the replica after `groups`, if optimizers in `also_steps` have
+        these parts. The pipeline comes again, for the stages that have none."""
+        meshes = {r: g for each in others for r, g in each.meshes.items() if r not in self.meshes}
+        return [*meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
+
+    def has_replicas_of(self, other: ModelParts) -> bool:
+        return self._replicas >= other._replicas
 
     def stage_size(self) -> int:
         """The number of ranks of this pipeline stage, over all replicas."""

@@ -1,32 +1,38 @@
 # SPDX-License-Identifier: Apache-2.0
 """The optimizer's change of ranks. It builds a second Replica beside the first, moves the state,
-and takes it only once all ranks have theirs, so that a call that fails can be made again."""
+and takes it only once all ranks have theirs, so that a call that fails can be made again.
+The optimizers of `also_steps` change with it, all or none."""
 
 from __future__ import annotations
 
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from .._comm import standalone, topology
 from .._comm.communicator import Communicator, PeerError, digest, expect_backend
+from .._comm.lifeline import link_of
 from .._comm.private_groups import PrivateGroups
 from .._model.groups import settings_of
-from .._model.selection import named_tensors
 from .._regroup import transfer
-from .._regroup.admission import admit, all_or_none
-from .._regroup.leader_settings import LeaderSettings, SetNotes, options_of
+from .._regroup.admission import admit, all_or_none, within_replica
+from .._regroup.condition import condition_of, restart_nonfinite
+from .._regroup.leader_settings import LeaderSettings
 from .._regroup.lineage import Lineage, random_id
-from .._regroup.roster import Claim, JoinRequest, Roster
+from .._regroup.peers import Peers
+from .._regroup.repair import Findings, Repair
+from .._regroup.roster import Claim, JoinRequest
 from .._step.delay import TailGroups
 from .._step.life_cycle import Status
 from .._step.private_parts import PrivateParts
 from .._step.replica import OwnGroups, Replica
 from .._step.worker import expect_no_capture
+from . import candidacy
+from .joint_failure import fail_together, join_failures
 from .training import Training, on_own_device
 
 
@@ -36,12 +42,14 @@ class Regrouping(NamedTuple):
     Attributes:
         step: to go on from: the steps taken or skipped.
         lost: the ranks of the old group whose state is gone.
-        leader: the rank in the given group whose options and untrained tensors all have now. With
-            ranks_per_node it is the first of its node. It may have left.
+        leader: the furthest sound rank in the given group. With ranks_per_node it is the first of
+            its node. It may have left.
         members: the ranks in the given group that go on.
         group: theirs, which is the given one if that has no others. None on a rank that has left.
         rank, size: in `group`. A rank that has left has -1.
         received_bytes: of weights and state.
+        notes: what was wrong with ranks of the given group, as sentences without a subject.
+        loss_scale: the one from before those ranks made steps be skipped, or 0.
     """
 
     step: int
@@ -52,15 +60,17 @@ class Regrouping(NamedTuple):
     rank: int
     size: int
     received_bytes: int
+    notes: dict[int, str]
+    loss_scale: float
 
 
 @dataclass
 class _Successor:
-    """A new state, with what the optimizer needs to take it. `made` are groups that end with it."""
+    """A new state of each optimizer, with what it needs to take it. `made` end with them."""
 
-    replica: Replica
+    replicas: list[Replica]
     lineage: Lineage
-    settings: LeaderSettings
+    settings: list[LeaderSettings]
     has_state: bool
     made: list[dist.ProcessGroup]
 
@@ -72,7 +82,7 @@ class _Attempt:
     group: dist.ProcessGroup
     made: list[dist.ProcessGroup] = field(default_factory=list)
     private: list[PrivateGroups] = field(default_factory=list)
-    replica: Replica | None = None
+    replicas: list[Replica] = field(default_factory=list)
 
     def subgroup(self, ranks: list[int], device: torch.device) -> dist.ProcessGroup:
         if len(ranks) == self.group.size():
@@ -80,13 +90,25 @@ class _Attempt:
         self.made.append(topology.subgroup(self.group, ranks, device))
         return self.made[-1]
 
+    def part(
+        self, group: dist.ProcessGroup, partition: list[list[int]], device: torch.device
+    ) -> dist.ProcessGroup:
+        """Collective on `group`. A group of the ranks that `partition` puts with this one."""
+        if len(partition) == 1:
+            return group
+        ranks = topology.ranks_of(group)
+        own = topology.new_part(group, [tuple(ranks[i] for i in p) for p in partition], device)
+        if link_of(own) is None:  # else it ends with `group`
+            self.made.append(own)
+        return own
+
     def give_up(self) -> None:
         standalone.close(self.group)
         _release(self.made)
         for groups in self.private:
             groups.close()
-        if self.replica is not None:
-            self.replica.stop()
+        for replica in self.replicas:
+            replica.stop()
 
 
 def _release(groups: list[dist.ProcessGroup]) -> None:
@@ -100,9 +122,14 @@ def _signal(comm: Communicator, ranks: list[int]) -> None:
         comm.send_state(torch.zeros(1, dtype=torch.uint8, device="cpu"), rank)
 
 
+def _claim(replicas: list[Replica], lineage: Lineage, is_at_rest: bool) -> Claim:
+    reached = max((each.progress() for each in replicas), key=sum) if is_at_rest else (0, 0)
+    return Claim(lineage, replicas[0].comm.rank, replicas[0].comm.size, *reached)
+
+
 class Regrouper:
     def __init__(self, training: Training) -> None:
-        self._training = training
+        self._training, self._trainings = training, [training, *training.followers]
         # A state that was whole when its call failed. Other ranks may have taken theirs.
         self._pending: _Successor | None = None
         self._has_failed_in_regroup = False  # which all ranks of a replica leave together
@@ -111,6 +138,16 @@ class Regrouper:
     @property
     def _replica(self) -> Replica:
         return self._training.replica
+
+    @property
+    def _replicas(self) -> list[Replica]:
+        return [each.replica for each in self._trainings]
+
+    @property
+    def _within(self) -> list[dist.ProcessGroup]:
+        """The groups that connect the ranks of this replica."""
+        first, *others = (each.parts for each in self._replicas)
+        return [*first.groups, *first.linking(others)]
 
     def note_loaded(self) -> None:
         """A loaded state begins another run."""
@@ -131,19 +168,19 @@ class Regrouper:
             return self._change_ranks(attempt, leave, run)
         except PeerError:
             attempt.give_up()
-            self._replica.stop()
+            self._stop()
             self._has_failed_in_regroup = True
             raise
 
     def _change_ranks(self, attempt: _Attempt, leave: bool, run: str | None) -> Regrouping:
-        group, device, refusal = attempt.group, self._training.device, self._refusal()
-        if refusal is None:
+        group, device, trainings = attempt.group, self._training.device, self._trainings
+        if (refusal := candidacy.refusal_of(trainings)) is None:
             self._come_to_rest()
-        for parameter_set in self._replica.parameter_sets:
+        for parameter_set in (s for each in self._replicas for s in each.parameter_sets):
             parameter_set.table.keep_forms()
-        facts = {**self._shared_facts(), "the name of the run": run}
+        facts = {**candidacy.shared_facts(trainings), "the name of the run": run}
         own = self._join_request(leave, refusal, digest(facts))
-        roster = admit(group, self._replica.parts, own, facts, attempt.give_up)
+        roster = admit(group, self._within, own, facts, attempt.give_up)
         comm = Communicator(group, device)
         if comm.rank in roster.refused:
             # A rank that ends resets its connections, and the others may still be reading.
@@ -154,23 +191,44 @@ class Regrouper:
             raise ValueError(f"scape: regroup refuses rank {comm.rank}: {reason}")
         for rank, reason in sorted(roster.refused.items()):
             warnings.warn(f"scape: regroup goes on without rank {rank}: {reason}", stacklevel=7)
+        told = within_replica(self._within, (Findings.of(roster), len(trainings) > 1))
+        findings = Findings.merged([each for each, _ in told])
+        for rank, note in (
+            () if self._training.health.is_watched else sorted(findings.notes.items())
+        ):
+            warnings.warn(f"scape: in this regroup, rank {rank} {note}", stacklevel=7)
 
         contribution = roster.contribution(comm.rank)
         if self._pending is not None and contribution == int(self._training.has_state):
             self._take(self._pending)
-        self._replica.stop()
+        self._stop()
         self._training.optimizer.zero_grad()
-        new, lost, received = self._hand_over(attempt, roster, comm, contribution is not None)
+        peers = [Peers(roster, i, comm.rank) for i in range(len(trainings))]
+        new, lost, received = self._hand_over(attempt, peers, comm)
         if new is None:
-            self._replica.note_left()
-            self._training.has_state, self._pending = False, None
+            self._pending = None
+            for training in trainings:
+                training.replica.note_left()
+                training.has_state = False
         else:
             self._take(new)
-        step, members = 0 if roster.claim is None else roster.claim.calls, roster.staying
-        place = (
-            (None, -1) if new is None else (new.replica.replicas.group, members.index(comm.rank))
+            join_failures(trainings, any(has_followers for _, has_followers in told))
+            for training in trainings:
+                training.health.resume(training.replica, findings.row, findings.before.scale)
+            if any(comm.rank in Repair(each).damaged for each in peers):
+                self._training.health.note_repair()
+        return Regrouping(
+            step=0 if roster.claim is None else roster.claim.calls,
+            lost=lost,
+            leader=findings.sound_leader(roster),
+            members=roster.staying,
+            group=None if new is None else self._replica.replicas.group,
+            rank=-1 if new is None else roster.staying.index(comm.rank),
+            size=len(roster.staying),
+            received_bytes=received,
+            notes=findings.notes,
+            loss_scale=findings.loss_scale,
         )
-        return Regrouping(step, lost, roster.leader, members, *place, len(members), received)
 
     def _expect_group(self, group: dist.ProcessGroup | None, leave: bool) -> dist.ProcessGroup:
         group = dist.group.WORLD if group is None else group
@@ -183,14 +241,14 @@ class Regrouper:
         replica = self._replica
         if replica.status is Status.LEFT:
             return group
-        if (replica.interrupted or replica.in_step) and not replica.comm.checks_waits:
+        if self._is_cut_short() and not replica.comm.checks_waits:
             raise RuntimeError(
                 "scape: regroup cannot go on from a step that was interrupted on this NCCL group, "
                 "since kernels have used what never arrived. Load a checkpoint, and start with "
                 "TORCH_NCCL_BLOCKING_WAIT=1 or scape.integrations.torchft"
             )
-        is_together = replica.regrouped or self._has_failed_in_regroup or not replica.parts.groups
-        if replica.has_failed and not is_together:
+        is_together = replica.regrouped or self._has_failed_in_regroup or not self._within
+        if any(each.has_failed for each in self._replicas) and not is_together:
             raise RuntimeError(
                 "scape: regroup cannot go on from this failure, since the other ranks of the "
                 "replica may be waiting in the model's groups. Load a checkpoint; a model that is "
@@ -198,75 +256,41 @@ class Regrouper:
             )
         return group
 
-    def _refusal(self) -> str | None:
-        """Why this optimizer cannot regroup, if so."""
-        if self._training.shares_step():
-            return "optimizers that share a step by also_steps cannot regroup"
-        if self._replica.second:
-            return "regroup cannot move the state of the optimizer given to average_gradients"
-        if self._training.declared.tied_groups:
-            return "regroup cannot keep the copies that tied names equal"
-        if unknown := self._training.tracker.follow(self._training.optimizer.param_groups):
-            return f"{unknown} is new, or has another shape, dtype or sharding"
-        spans = self._replica.parts.spans
-        if name := next((p.name for p in self._training.inventory.synced if spans(p.tensor)), None):
-            return (
-                f"the device mesh of parameter '{name}' spans the replicas, and cannot change; "
-                "shard over a mesh of one replica"
-            )
-        try:
-            self._training.settings()
-            for parameter_set in self._replica.parameter_sets:
-                parameter_set.table.expect_unchanged()
-        except (RuntimeError, ValueError) as error:
-            return str(error).removeprefix("scape: ")
-        return None
+    def _is_cut_short(self) -> bool:
+        return any(each.interrupted or each.in_step for each in self._replicas)
+
+    def _stop(self) -> None:
+        for replica in self._replicas:
+            replica.stop()
 
     def _come_to_rest(self) -> None:
         """Delivers a delayed step, which a planned change must not lose."""
-        replica = self._replica
-        if replica.interrupted or replica.in_step:
-            replica.note_failure(None, close=False)
+        trainings = self._trainings
+        if self._is_cut_short():
+            fail_together(trainings, None, close=False)
         else:
             try:
-                replica.settle("regroup()")
-                self._training.follow_changes()
-                replica.deliver()
-                replica.progress()
+                for training in trainings:
+                    training.replica.settle("regroup()")
+                    training.follow_changes()
+                    training.replica.deliver()
+                    training.replica.progress()
             except PeerError as error:
-                replica.note_failure(error)
-            if any(each.engine.core.failed for each in replica.parameter_sets):
-                replica.note_failure(None)
-        if replica.interrupted:
-            replica.stop()
-
-    def _shared_facts(self) -> dict[str, Any]:
-        """What a newcomer must have like the others, and does not get from them."""
-        facts = self._training.option_facts()
-        facts["the number of replicas per node"] = self._training.node_size
-        facts["the number of parameter groups"] = len(self._training.optimizer.param_groups)
-        facts["the place within its replica"] = self._replica.parts.position()
-        facts.update(self._training.inventory.facts())
-        synced = (p for each in self._replica.parameter_sets for p in each.parameters)
-        for i, p in enumerate(p for p in synced if not p.placeholder):
-            where = f"in group {p.group}" if p.listed else "in no group"
-            facts[f"parameter '{p.saved_name}'"] = f"number {i} of the layout, {where}"
-        return facts
+                fail_together(trainings, error, close=True)
+            if any(s.engine.core.failed for each in self._replicas for s in each.parameter_sets):
+                fail_together(trainings, None, close=True)
+        if self._replica.interrupted:
+            self._stop()
 
     def _join_request(self, leave: bool, refusal: str | None, facts: bytes) -> JoinRequest:
         training, replica, size = self._training, self._replica, self._training.node_size
-        options = [] if refusal else [*map(options_of, training.optimizer.param_groups)]
-        sets = [*map(SetNotes.of, replica.parameter_sets)]
-        own = LeaderSettings(options, training.optimizer.max_grad_norm, training.placeholders, sets)
-        states = [(replica, training.lineage, own)] if training.has_state else []
+        usable = [] if refusal else self._trainings
+        own = [*map(candidacy.offered_settings, usable)]
+        states = [(self._replicas, training.lineage, own)] if training.has_state else []
         if (pending := self._pending) is not None:
-            states.append((pending.replica, pending.lineage, pending.settings))
-        claims = [
-            Claim(
-                lineage, each.comm.rank, each.comm.size, *((0, 0) if refusal else each.progress())
-            )
-            for each, lineage, _ in states
-        ]
+            states.append((pending.replicas, pending.lineage, pending.settings))
+        claims = [_claim(replicas, lineage, not refusal) for replicas, lineage, _ in states]
+        tensors = ((candidacy.trained_tensors(t), candidacy.untrained_tensors(t)) for t in usable)
         return JoinRequest(
             nonce=random_id(),
             node=self._training.node,
@@ -279,52 +303,77 @@ class Regrouper:
             is_new=not self._training.has_state,
             claims=claims,
             settings=[settings for _, _, settings in states] or [own],
+            places=[*map(candidacy.place_of, usable)],
+            conditions=[condition_of(*each, training.device) for each in tensors],
+            symptoms=training.health.symptoms(),
         )
 
     def _hand_over(
-        self, attempt: _Attempt, roster: Roster, comm: Communicator, contributes: bool
+        self, attempt: _Attempt, peers: list[Peers], comm: Communicator
     ) -> tuple[_Successor | None, list[int], int]:
         """Collective among the admitted. Also returns the lost ranks and the bytes received."""
-        parts, device, first = self._replica.parts, self._training.device, roster.staying[0]
-        stays = comm.rank in roster.staying
+        within, roster = self._within, peers[0].roster
+        first, stays = roster.staying[0], comm.rank in roster.staying
         # Only here are all ranks of the replica sure to be in the same place.
-        count = 1 + self._training.options.delay if stays else 0
-        copies = [PrivateParts(parts, device) for _ in range(count)]
-        attempt.private += [groups for each in copies for groups in each.all]
-        with all_or_none(parts, attempt.give_up):
-            new = self._make_successor(attempt, roster, comm, copies) if stays else None
-            lost, received = self._move(
-                attempt, roster, new, self._replica if contributes else None
-            )
-        if new is not None and roster.follows_failure and parts.meshes:
-            adoptions = transfer.equalize_copies(new.replica)
-            with all_or_none(parts, attempt.give_up):
+        copies = [self._copy_parts(attempt, each) for each in self._trainings if stays]
+        with all_or_none(within, attempt.give_up):
+            new = self._make_successor(attempt, peers, comm, copies) if stays else None
+            moved = [self._move(attempt, each, new) for each in peers]
+        if new is not None and roster.follows_failure:
+            adoptions = [adopt for r in new.replicas for adopt in transfer.equalize_copies(r)]
+            with all_or_none(within, attempt.give_up):
                 for adopt in adoptions:
                     adopt()
 
         if new is not None and new.has_state:
             self._pending = new
-        with all_or_none(parts, attempt.give_up):
+        with all_or_none(within, attempt.give_up):
             if new is None:
                 _signal(comm, [first])
                 comm.receive_state(first)
             else:
                 for rank in roster.leaving if comm.rank == first else ():
                     comm.receive_state(rank)
-                new.replica.replicas.same([None])  # all have the new state
+                new.replicas[0].replicas.same([None])  # all have the new state
                 _signal(comm, roster.leaving if comm.rank == first else [])
         _release([made for made in attempt.made if new is None or made not in new.made])
-        return new, lost, received
+        return new, moved[0][0], sum(received for _, received in moved)
+
+    def _copy_parts(self, attempt: _Attempt, training: Training) -> list[PrivateParts]:
+        """Collective within the replica. The step gets one, and a delayed step's tail another."""
+        parts, device = training.replica.parts, training.device
+        copies = [PrivateParts(parts, device, training.declared.tied_groups)]
+        copies += [PrivateParts(parts, device) for _ in range(training.options.delay)]
+        attempt.private += [groups for each in copies for groups in each.all]
+        return copies
 
     def _make_successor(
-        self, attempt: _Attempt, roster: Roster, comm: Communicator, copies: list[PrivateParts]
+        self,
+        attempt: _Attempt,
+        peers: list[Peers],
+        comm: Communicator,
+        copies: list[list[PrivateParts]],
     ) -> _Successor:
         """Collective among those who stay. Its engines are fresh."""
-        training, old = self._training, self._replica
-        device, size, options = training.device, training.node_size, training.options
-        group = attempt.subgroup(roster.staying, device)
-        made = [*attempt.made]
+        roster, device = peers[0].roster, self._training.device
+        staying = attempt.subgroup(roster.staying, device)
         _signal(comm, sorted(roster.refused) if comm.rank == roster.staying[0] else [])
+        groups = [attempt.part(staying, each.partition, device) for each in peers]
+        settings, has_state = [each.settings() for each in peers], roster.claim is not None
+        every = zip(self._trainings, groups, settings, copies)
+        replicas = [self._make_replica(attempt, *each) for each in every]
+        return _Successor(replicas, roster.lineage(), settings, has_state, [*attempt.made])
+
+    def _make_replica(
+        self,
+        attempt: _Attempt,
+        training: Training,
+        group: dist.ProcessGroup,
+        settings: LeaderSettings,
+        copies: list[PrivateParts],
+    ) -> Replica:
+        old = training.replica
+        device, size, options = training.device, training.node_size, training.options
         parts, private, tail = old.parts.with_replicas(group), None, None
         if options.runs_beside_model or size > 1:  # a node's shared groups would outlive this state
             private = PrivateGroups(group, size, device, options.node_pg_options)
@@ -333,69 +382,71 @@ class Regrouper:
             tail = TailGroups(group, size, parts, device, copies[1], options.node_pg_options)
             attempt.private.append(tail.replicas)
 
-        settings = roster.settings(old.replicas.rank % size)
         groups, replicas = OwnGroups(private, tail, copies[0]), Communicator(group, device)
         replica = training.make_replica(replicas, parts, old.local, groups, settings.placeholders)
-        attempt.replica = replica
+        attempt.replicas.append(replica)
         if options.overlap_masks is None and not options.runs_beside_model:
             # NCCL can deadlock beside another group, which a job of one process does not have.
             is_alone = dist.get_world_size() == 1 or group is dist.group.WORLD
-            is_safe = is_alone or device.type == "cpu"
+            is_safe = (is_alone or device.type == "cpu") and not training.shares_step()
             replica.overlap_masks = is_safe and size == 1 and not parts.groups
         engine = options.for_engine(settings.max_grad_norm)
         engine["keep_weight_residual"] = any(n.weight_residual_kept for n in settings.sets)
         param_groups = settings.merged(training.optimizer.param_groups)
         replica.start_engines(engine, [settings_of(each, options.density) for each in param_groups])
-        has_state = roster.claim is not None
-        return _Successor(replica, roster.lineage(), settings, has_state, made)
+        return replica
 
     def _move(
-        self, attempt: _Attempt, roster: Roster, new: _Successor | None, old: Replica | None
+        self, attempt: _Attempt, peers: Peers, new: _Successor | None
     ) -> tuple[list[int], int]:
-        """Collective among the movers at this rank's position in their nodes."""
-        device, size = self._training.device, self._training.node_size
-        position = self._replica.replicas.rank % size
-        if new is None and old is None:
+        """Collective among the movers of one optimizer."""
+        training, roster, ranks = self._trainings[peers.optimizer], peers.roster, peers.movers
+        device, size, rank = training.device, training.node_size, attempt.group.rank()
+        if rank not in ranks:
             return [], 0
-        ranks = roster.movers(position)
-        if new is not None and len(ranks) == new.replica.comm.size:
-            group = new.replica.comm.group
+        replica = None if new is None else new.replicas[peers.optimizer]
+        if (old := None if roster.contribution(rank) is None else training.replica) is not None:
+            restart_nonfinite(old)
+        if replica is not None and len(ranks) == replica.comm.size:
+            group = replica.comm.group
         else:
             group = attempt.subgroup(ranks, device)
         lost: list[int] = []
-        received, replica = 0, None if new is None else new.replica
+        untrained = candidacy.untrained_tensors(training)
+        tensors = {**candidacy.trained_tensors(training), **untrained}
+        received = Repair(peers).run(Communicator(group, device), tensors)
         if roster.claim is not None:
-            notes = roster.settings(position).sets
-            comm = Communicator(group, device)
-            lost, received = transfer.move_replica(comm, replica, old, roster.claim, notes)
+            comm, notes = Communicator(group, device), peers.settings().sets
+            lost, count = transfer.move_replica(comm, replica, old, roster.claim, notes)
+            received += count
         elif replica is not None:
             for parameter_set in replica.parameter_sets:
                 parameter_set.broadcast_weights(replica.replicas)
 
         # Survivors have the same frozen parameters, but each forward pass may change buffers.
-        tensors = dict(named_tensors(self._training.rank_local.model))
         untrained = {
-            name: tensors.get(name, tensor)
-            for name, tensor in self._training.inventory.others.items()
+            name: tensor
+            for name, tensor in untrained.items()
             if roster.has_newcomers or not isinstance(tensor, torch.nn.Parameter)
         }
         if untrained:
-            source = ranks.index(roster.leader + position)
+            source = ranks.index(peers.givers[0])
             received += transfer.copy_tensors(Communicator(group, device), source, untrained)
         return [node * size + i for node in lost for i in range(size)], received
 
     def _take(self, new: _Successor) -> None:
         """Replaces the present state with `new`."""
-        training, replica, group = self._training, new.replica, new.replica.replicas.group
+        group = new.replicas[0].replicas.group
         _release([made for made in self._made_groups if made is not group])
         self._made_groups = [made for made in self._made_groups if made is group] + new.made
-        training.lineage, self._pending = new.lineage, None
-        new.settings.set_options(training.optimizer.param_groups)
-        training.optimizer.max_grad_norm = new.settings.max_grad_norm
-        replica.succeed(self._replica)
-        replica.audit.succeed(self._replica.audit, replica.calls)
-        replica.local.use(replica.replicas)
-        training.use(replica, new.settings.placeholders)
-        if training.hooks is not None:
-            training.hooks.end_passes()
-        training.attach(new.has_state)
+        self._training.lineage, self._pending = new.lineage, None
+        for training, replica, settings in zip(self._trainings, new.replicas, new.settings):
+            settings.set_options(training.optimizer.param_groups)
+            training.optimizer.max_grad_norm = settings.max_grad_norm
+            replica.succeed(training.replica)
+            replica.audit.succeed(training.replica.audit, replica.calls)
+            replica.local.use(replica.replicas)
+            training.use(replica, settings.placeholders)
+            if training.hooks is not None:
+                training.hooks.end_passes()
+            training.attach(new.has_state)

@@ -12,10 +12,12 @@ import torch
 from .. import _core
 from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, explain_errors
+from .._comm.topology import ranks_of
 from .._engine.parameter_set import ParameterSet
 from .._model.parameters import local
 from .._model.storage import absence
 from .._model.tensor_table import elements
+from .._state.record import Record
 from .._step.audit import fingerprint
 from .._step.replica import Replica
 from .leader_settings import SetNotes
@@ -91,27 +93,32 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
 
 
 def equalize_copies(replica: Replica) -> list[Callable[[], None]]:
-    """Collective on the model's groups. Tensors that several ranks of a replica have, as norms
-    under tensor parallelism, have an engine on each, which a failure may have met at other points.
-    Gives all the weights of the first, and returns what restores its state."""
-    adoptions: list[Callable[[], None]] = []
-    for each in replica.parameter_sets:
-        groups = [group for ranks, group in replica.parts.meshes.items() if ranks not in each.split]
-        if not groups:
-            continue
+    """Collective on the model's groups. Tensors that several ranks of a replica have, as tied ones
+    or norms under tensor parallelism, have an engine on each, which a failure may have met at other
+    points. Gives all the weights of the first, and returns what restores its state."""
+    sets, meshes = replica.parameter_sets, replica.parts.meshes.items()
+    copies = [(each, group) for each in sets for ranks, group in meshes if ranks not in each.split]
+    tied = [(each, each.tied) for each in sets if each.tied is not None]
+    states: dict[ParameterSet, torch.Tensor] = {}
+    for each, group in [*copies, *sorted(tied, key=lambda pair: ranks_of(pair[1]))]:
         engine, weights = each.engine, each.table.weights()
-        state = engine.core.save(engine.stream())
-        for comm in (Communicator(group, each.table.device) for group in groups):
-            comm.broadcast_all([*map(elements, weights), engine.steps])
-            if comm.rank > 0:
-                state = comm.receive_state(0)
-            for rank in range(1, comm.size) if comm.rank == 0 else ():
-                comm.send_state(state, rank)
+        comm = Communicator(group, each.table.device)
+        comm.broadcast_all([*map(elements, weights), engine.steps])
         each.table.write_back(weights, after_step=False)
-        adoptions.append(partial(_adopt, each, state))
-    return adoptions
+        if comm.rank > 0:
+            states[each] = comm.receive_state(0)
+        elif each not in states:
+            states[each] = engine.core.save(engine.stream())
+        for rank in range(1, comm.size) if comm.rank == 0 else ():
+            comm.send_state(states[each], rank)
+    return [partial(_adopt, each, state) for each, state in states.items()]
 
 
 def _adopt(parameter_set: ParameterSet, state: torch.Tensor) -> None:
+    """Pipeline stages have their own names for a tied tensor."""
+    header, names = Record(state).header, [span.name for span in parameter_set.engine.spans]
+    if header["names"] != names:
+        sections = {key: state[at : at + size] for key, (at, size) in header["sections"].items()}
+        state = torch.from_numpy(_core.write_record({**header, "names": names}, sections))
     _, restore = parameter_set.engine.read_own(state)
     restore()

@@ -23,7 +23,7 @@ class StepAgreement:
         message: what is all-reduced, in place.
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
         moves: likewise, 1 unless it is frozen or its learning rate is 0.
-        change_request: 1 if a rank wants other members. Empty until the first regroup().
+        change_request: nonzero if a rank wants other members. Empty until the first regroup().
     """
 
     def __init__(

@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, as_bytes
+from .._comm.lifeline import job_ranks
 from .._comm.topology import Ranks, ranks_of
 from .._model.parallel import ModelParts, is_distributed, mesh_groups
 from .._model.parameters import Parameter, local, plain_name
@@ -22,6 +23,7 @@ from .._model.rank_local import RankLocal
 from .._model.storage import absence, expect_present
 from .._torch import internals
 from .agreement import differing
+from .finite import broadcast_finite, nonfinite_counts
 
 PERIOD = 128  # steps between audits, once the first ones have passed
 OFFLOADED = -(1 << 64)  # for the checksum or fingerprint of a tensor that is not in memory
@@ -77,7 +79,11 @@ def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
 class Audit:
     """Compares the ranks in steps 0, 1, 2, 4, ... and then every PERIOD, and warns once of each
     finding. Buffers that differ are broadcast from then on, in every step. A tensor that some rank
-    has offloaded is not compared."""
+    has offloaded is not compared.
+
+    Attributes:
+        needs_repair: whether the last audit has found weights or buffers that a regroup would mend.
+    """
 
     def __init__(
         self,
@@ -102,7 +108,12 @@ class Audit:
 
     def restart(self) -> None:
         self._steps = 0
-        self._due = True
+        self._due, self.needs_repair = True, False
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether reading a tensor costs this step no wait that it would not have had."""
+        return bool(self._due or self._device.type == "cpu")
 
     def succeed(self, earlier: Audit, step: int) -> None:
         """Continues `earlier` after a regroup. Late in a run, it adds an audit of one step only."""
@@ -130,14 +141,14 @@ class Audit:
         self._due = self.is_next_due()
         self._steps += 1
         if self._due:
-            own = self._rank_local.tensors()
+            own, self.needs_repair = self._rank_local.tensors(), False
             self._run(
                 self._check_gradients(gradients, has_gradient),
                 self._check_parameters(own | self._elsewhere),
                 self._find_changing_buffers(own),
             )
         if self._changing:
-            self._replicas.broadcast_together([getattr(*place) for place in self._changing])
+            broadcast_finite(self._replicas, [getattr(*place) for place in self._changing])
 
     def note_hyperparameters(self, differences: torch.Tensor) -> None:
         """Takes StepAgreement.differences(). A GPU keeps them until an audit is due."""
@@ -233,6 +244,7 @@ class Audit:
                 "rank_local what is meant to differ"
             )
         if changed := [name for name in apart if name in ours]:
+            self.needs_repair = True
             self.warn(
                 f"ranks have different {listed(changed)}; change weights alike on all ranks",
                 "changed",
@@ -263,7 +275,8 @@ class Audit:
         for group in self._declared.tied_groups:
             tied = [p for p in self._parameters if p.tied is group]
             by_place = {str(i): sums.get(p.tensor) for i, p in enumerate(tied)}
-            if apart := [tied[int(i)].name for i in self._differing(group, by_place)]:
+            places = self._differing(self._parts.tied.get(group, group), by_place)
+            if apart := [tied[int(i)].name for i in places]:
                 self.warn(
                     f"ranks {list(ranks_of(group))} have different {listed(apart)}, which are "
                     "tied; give the copies the same values and options, and sum their gradients "
@@ -293,7 +306,10 @@ class Audit:
             for (name, place), buffer in zip(places.items(), buffers)
             if place not in self._changing
         }
-        same_shapes, same_prints = yield shapes, prints
+        flawed = [*nonfinite_counts(dict(zip(places, buffers)))]
+        same_shapes, same_prints = yield shapes, (prints, flawed)
+        if not same_prints:
+            self._name_flawed_buffers(flawed)
         if unlike := [] if same_shapes else self._keys_apart(group, shapes):
             self.warn(
                 f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
@@ -304,6 +320,17 @@ class Audit:
             for name, place in places.items()
             if name not in unlike and (name in apart or place in self._changing)
         }
+
+    def _name_flawed_buffers(self, own: list[str]) -> None:
+        """The next broadcast overwrites the other ranks', but those of rank 0 would stay."""
+        first, *others = objects_of(self._replicas.group, own)
+        if names := [name for name in first if any(name not in theirs for theirs in others)]:
+            self.needs_repair = True
+            self.warn(
+                f"rank {job_ranks(self._replicas.group)[0]} has an Inf or a NaN in the buffers "
+                f"{listed([plain_name(name.lstrip('.')) for name in names])}, where the other "
+                "ranks keep their own values"
+            )
 
     def _same(self, group: dist.ProcessGroup | None, value: object) -> bool:
         of_replicas = group is self._replicas.group

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable, Iterable
 
 import torch
 import torch.distributed as dist
@@ -19,15 +20,22 @@ class PrivateParts:
     Attributes:
         parts: with the copies in place of the model's groups.
         all: every copy.
+        linking: with `also_steps`, ModelParts.linking() of the optimizers' copies.
+        on_failure: makes those other optimizers fail. Takes Replica.note_failure()'s arguments.
     """
 
-    def __init__(self, parts: ModelParts, device: torch.device) -> None:
-        """Collective over the groups of `parts`."""
+    def __init__(
+        self, parts: ModelParts, device: torch.device, tied: Iterable[dist.ProcessGroup] = ()
+    ) -> None:
+        """Collective over the groups of `parts`, and over those of `tied`."""
         self._device = device
         self.all: list[PrivateGroups] = []
         self.parts = copy.copy(parts)
         self.parts.meshes = {ranks: self._copy(mesh) for ranks, mesh in parts.meshes.items()}
         self.parts.pipeline = None if parts.pipeline is None else self._copy(parts.pipeline)
+        self.parts.tied = {group: self._copy(group) for group in tied}
+        self.linking: list[dist.ProcessGroup] = []
+        self.on_failure: Callable[[Exception | None, bool], None] = lambda error, close: None
         for each in self.all:
             Communicator(each.between, device).connect(pairwise=False)
 

@@ -1,0 +1,129 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A regroup takes each shard's weights from its owner. So before that, ranks whose weights cannot
+be trusted get those of a sound rank, and can then hand over the rest of their state as usual."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+
+from .._comm.communicator import Communicator
+from .._step.audit import listed
+from .._step.symptoms import Symptoms, combined
+from .peers import Peers
+from .roster import Roster
+from .transfer import copy_tensors
+
+_LATE_OUTCOMES = 2  # finite gradients that a delayed run takes before it sees a row of skips end
+
+
+class Repair:
+    """All peers derive the same one. An Inf or a NaN that all of them have is no damage.
+
+    Attributes:
+        damaged: the ranks with non-finite weights that others have not.
+        notes: what is wrong with a rank.
+    """
+
+    def __init__(self, peers: Peers) -> None:
+        self._peers, roster = peers, peers.roster
+        self._of = of = {r: roster.every[r].conditions[peers.optimizer] for r in peers.givers}
+        self.damaged, self.notes = set[int](), dict[int, str]()
+        for rank, own in of.items():
+            counts = {**own.trained, **own.untrained}.items()
+            if names := [n for n, k in counts if any(c.count_in(n) < k for c in of.values())]:
+                self.notes[rank] = f"has an Inf or a NaN in {listed(names)}, and gets sound values"
+                self.damaged.update([rank] if names[0] in own.trained else [])
+        self._distrusted = self.damaged | {r for r in of if roster.every[r].symptoms.dropped}
+        if roster.claim is not None and not roster.follows_failure:  # else they may differ
+            weights = {r: own.weights for r, own in of.items() if r not in self._distrusted}
+            votes = Counter(weights.values())
+            for rank in (r for r in weights if votes[weights[r]] < max(votes.values())):
+                self.notes[rank] = "has other weights than most, and gets theirs"
+                self._distrusted.add(rank)
+
+    def run(self, comm: Communicator, tensors: Mapping[str, torch.Tensor]) -> int:
+        """Collective among the movers. Returns the bytes received."""
+        if not (self._distrusted or self.notes):
+            return 0
+        movers, offered = self._peers.movers, dict[int, dict[str, torch.Tensor]]()
+        own = movers[comm.rank]
+        for name, tensor in tensors.items():
+            flaws = {r: (c.count_in(name), r in self._distrusted) for r, c in self._of.items()}
+            source = min(flaws, key=flaws.__getitem__)
+            if targets := [rank for rank in flaws if flaws[rank] > flaws[source]]:
+                takes_part = own in (source, *targets)
+                offered.setdefault(source, {}).update({name: tensor} if takes_part else {})
+        return sum(copy_tensors(comm, movers.index(r), offered[r]) for r in sorted(offered))
+
+
+def _all_peers(roster: Roster) -> list[Peers]:
+    places = {each: r for r in roster.staying for each in enumerate(roster.every[r].places)}
+    return [Peers(roster, optimizer, rank) for (optimizer, _), rank in places.items()]
+
+
+def endangered(roster: Roster) -> dict[int, str]:
+    """Why newcomers are refused that could only get non-finite weights for their finite ones."""
+    found = {}
+    for peers in _all_peers(roster):
+        of = {r: roster.every[r].conditions[peers.optimizer].trained for r in peers.movers}
+        ruined = [name for name in of[peers.givers[0]] if all(name in of[r] for r in peers.givers)]
+        for rank in peers.movers:
+            if names := [name for name in ruined if name not in of[rank]]:
+                found[rank] = (
+                    f"all ranks of the run have an Inf or a NaN in {listed(names)}, and it has "
+                    "not; start all again from a checkpoint"
+                )
+    return found
+
+
+class Findings(NamedTuple):
+    """What a regroup has learned of the ranks' health.
+
+    Attributes:
+        notes: what is wrong with a rank, as a sentence without its subject.
+        before, after: the symptoms of the ranks that give a state, and of those of them that stay.
+    """
+
+    notes: dict[int, str]
+    before: Symptoms
+    after: Symptoms
+
+    @staticmethod
+    def of(roster: Roster) -> Findings:
+        givers = (r for r in roster.admitted if roster.contribution(r) is not None)
+        given = {rank: roster.every[rank].symptoms for rank in givers}
+        notes = {r: x for peers in _all_peers(roster) for r, x in Repair(peers).notes.items()}
+        notes.update({r: f"is dropped: {own.dropped}" for r, own in given.items() if own.dropped})
+        staying = [own for rank, own in given.items() if rank in roster.staying]
+        none = [Symptoms()]
+        return Findings(notes, combined([*given.values()] or none), combined(staying or none))
+
+    @staticmethod
+    def merged(parts: Sequence[Findings]) -> Findings:
+        """Combines those of a replica's ranks."""
+        notes = {rank: note for each in parts for rank, note in each.notes.items()}
+        _, before, after = zip(*parts)
+        return Findings(notes, combined(before), combined(after))
+
+    @property
+    def row(self) -> int:
+        """The skipped steps that still count against the run."""
+        return 0 if self.before.dropped else self.before.row
+
+    @property
+    def loss_scale(self) -> float:
+        """The one to go back to, if what has lowered it is repaired or gone. Otherwise 0."""
+        return self.before.scale if self.notes or self.after.good > _LATE_OUTCOMES else 0.0
+
+    def sound_leader(self, roster: Roster) -> int:
+        """What a script derives from damaged weights, such as their average, is damaged too."""
+        nodes = {roster.every[rank].node for rank in self.notes}
+        if roster.every[roster.leader].node not in nodes:
+            return roster.leader
+        peers = Peers(roster, 0, roster.leader)
+        sound = [rank for rank in peers.givers if roster.every[rank].node not in nodes]
+        return max(sound, key=lambda rank: (peers.calls(rank), rank), default=roster.leader)

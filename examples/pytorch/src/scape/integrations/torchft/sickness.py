@@ -1,0 +1,42 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What a Membership does with the optimizer's findings on Infs and NaNs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+
+from ... import _host
+from ...optimizer import SparseOptimizer
+from .delegate import log
+from .replica import of_all_ranks
+
+
+def why_dropped(optimizer: SparseOptimizer) -> str:
+    """Collective within the replica. Why it has to leave, if so. Raises if the run has to stop."""
+    health = _host.health(optimizer)
+    verdicts = of_all_ranks((health.hopeless, health.dropped))
+    if hopeless := max(verdict[0] for verdict in verdicts):
+        raise RuntimeError(f"scape: the run stops, since {hopeless}")
+    return max(verdict[1] for verdict in verdicts)
+
+
+def dropped_error(reason: str) -> RuntimeError:
+    return RuntimeError(
+        f"scape: this replica is dropped: {reason}. Check its device and its data before you start "
+        "it again"
+    )
+
+
+def log_notes(notes: Mapping[int, str], names: Sequence[str], width: int) -> None:
+    """`notes` are by rank, and each replica has `width` of these."""
+    for name, note in sorted({(names[rank // width], note) for rank, note in notes.items()}):
+        log.warning("scape: the replica %s %s", name, note)
+
+
+def restore_scale(optimizer: SparseOptimizer, state: Iterable[object], scale: float) -> None:
+    """Undoes what a sick replica has done to the loss scale, unless `scale` is 0."""
+    for scaler in (_host.health(optimizer).scaler, *state) if scale else ():
+        if isinstance(scaler, torch.amp.GradScaler) and scaler.is_enabled():
+            scaler.load_state_dict({**scaler.state_dict(), "scale": scale})

@@ -44,6 +44,7 @@ def restore_delay(
         delay.delivered.copy_(delay.sent.new_tensor(delivered))
         delay.overflowed = torch.full_like(delay.overflowed, notes.get("overflowed", False))
         delay.skipped, delay.agreement = torch.zeros_like(delay.skipped), None
+        delay.has_arrived = False  # a loaded state has only this rank's changes
 
 
 def expect_delivered(replica: Replica, what: str) -> None:

@@ -78,7 +78,7 @@ class Sync(Replica):
             raise ValueError(f"scape: operation is {operation}, expected ReduceOp.SUM or MAX")
 
 
-class Request(NamedTuple, Health()):
+class Request(NamedTuple):
     sync: Replica
     settings: Sequence[Settings]
     resets: int
@@ -86,6 +86,10 @@ class Request(NamedTuple, Health()):
     @property
     def replica(self) -> Replica:
         return self.sync
+
+    @property
+    def health(self) -> Health:
+        return Health()
 
 
 def optimizers_of(value: object, kind: type[SparseOptimizer]) -> list[SparseOptimizer]:

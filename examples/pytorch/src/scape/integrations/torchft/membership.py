@@ -18,7 +18,7 @@ import torch.distributed as dist
 from ... import _host
 from ..._host import PeerError
 from ...optimizer import SparseOptimizer
-from . import network, sickness
+from . import _sickness, network
 from .delegate import Delegate, Ended, Offer, log
 from .replica import CutRelay, from_first_rank, of_all_ranks
 from .shared_state import SharedState, Stateful
@@ -195,7 +195,7 @@ class Membership:
                 delivered = True
                 self._barrier()
         try:
-            dropped = sickness.why_dropped(optimizer)
+            dropped = _sickness.why_dropped(optimizer)
             self._is_leaving |= bool(dropped)
             own = delivered, self._has_failed or _host.failed(optimizer)
             votes = of_all_ranks(own)
@@ -207,7 +207,7 @@ class Membership:
         if self.left and not self._has_left_with_all:
             self.close()
             if dropped:
-                raise sickness.dropped_error(dropped)
+                raise _sickness.dropped_error(dropped)
         elif not changed:
             self._set_finished(True)
         return changed
@@ -358,13 +358,13 @@ class Membership:
             self._state.keep_furthest(states)
             return False
         self.lost, self.received_bytes = [*result.lost], result.received_bytes
-        sickness.log_notes(result.notes, offer.plan.names, width)
+        _sickness.log_notes(result.notes, offer.plan.names, width)
         if leaves:
             self.left = True
             return True
         leader = result.leader // width * width + self._ranks.index(dist.get_rank())
         self._state.load(states[leader], result.step)
-        sickness.restore_scale(optimizer, self._state, result.loss_scale)
+        _sickness.restore_scale(optimizer, self._state, result.loss_scale)
         self.group, self.rank, self.size = result.group, result.rank // width, result.size // width
         if self._delegate is not None:
             self._delegate.joined(offer, [member // width for member in result.members[::width]])

@@ -26,6 +26,8 @@ from .._regroup.lineage import Lineage, random_id
 from .._regroup.peers import Peers
 from .._regroup.repair import Findings, Repair
 from .._regroup.roster import Claim, JoinRequest
+from .._regroup.script import ScriptRoute, ScriptTransfer
+from .._step import loss_scale
 from .._step.delay import TailGroups
 from .._step.life_cycle import Status
 from .._step.private_parts import PrivateParts
@@ -161,18 +163,26 @@ class Regrouper:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @torch.no_grad()  # type: ignore[untyped-decorator]
     @on_own_device
-    def regroup(self, group: dist.ProcessGroup | None, leave: bool, run: str | None) -> Regrouping:
+    def regroup(
+        self,
+        group: dist.ProcessGroup | None,
+        leave: bool,
+        run: str | None,
+        script: ScriptTransfer | None = None,
+    ) -> Regrouping:
         """Collective. `run` is a name that all must share."""
         attempt = _Attempt(self._expect_group(group, leave))
         try:
-            return self._change_ranks(attempt, leave, run)
+            return self._change_ranks(attempt, leave, run, script)
         except PeerError:
             attempt.give_up()
             self._stop()
             self._has_failed_in_regroup = True
             raise
 
-    def _change_ranks(self, attempt: _Attempt, leave: bool, run: str | None) -> Regrouping:
+    def _change_ranks(
+        self, attempt: _Attempt, leave: bool, run: str | None, script: ScriptTransfer | None
+    ) -> Regrouping:
         group, device, trainings = attempt.group, self._training.device, self._trainings
         if (refusal := candidacy.refusal_of(trainings)) is None:
             self._come_to_rest()
@@ -180,6 +190,7 @@ class Regrouper:
             parameter_set.table.keep_forms()
         facts = {**candidacy.shared_facts(trainings), "the name of the run": run}
         own = self._join_request(leave, refusal, digest(facts))
+        own = own._replace(scales=bool(loss_scale.scalers), script=script and script.offer())
         roster = admit(group, self._within, own, facts, attempt.give_up)
         comm = Communicator(group, device)
         if comm.rank in roster.refused:
@@ -193,16 +204,21 @@ class Regrouper:
             warnings.warn(f"scape: regroup goes on without rank {rank}: {reason}", stacklevel=7)
         told = within_replica(self._within, (Findings.of(roster), len(trainings) > 1))
         findings = Findings.merged([each for each, _ in told])
-        for rank, note in (
-            () if self._training.health.is_watched else sorted(findings.notes.items())
-        ):
+        leader, is_logged = findings.sound_leader(roster), self._training.health.is_watched
+        for rank, note in () if is_logged else sorted(findings.notes.items()):
             warnings.warn(f"scape: in this regroup, rank {rank} {note}", stacklevel=7)
 
+        if script is not None:
+            with all_or_none(self._within, attempt.give_up):
+                script.move(ScriptRoute.of(roster, comm, leader))
         contribution = roster.contribution(comm.rank)
         if self._pending is not None and contribution == int(self._training.has_state):
             self._take(self._pending)
         self._stop()
         self._training.optimizer.zero_grad()
+        for training in trainings:
+            training.all_scale = len({roster.every[r].scales for r in roster.staying}) == 1
+            loss_scale.restart_step(training.optimizer)
         peers = [Peers(roster, i, comm.rank) for i in range(len(trainings))]
         new, lost, received = self._hand_over(attempt, peers, comm)
         if new is None:
@@ -220,7 +236,7 @@ class Regrouper:
         return Regrouping(
             step=0 if roster.claim is None else roster.claim.calls,
             lost=lost,
-            leader=findings.sound_leader(roster),
+            leader=leader,
             members=roster.staying,
             group=None if new is None else self._replica.replicas.group,
             rank=-1 if new is None else roster.staying.index(comm.rank),

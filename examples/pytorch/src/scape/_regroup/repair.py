@@ -121,9 +121,9 @@ class Findings(NamedTuple):
 
     def sound_leader(self, roster: Roster) -> int:
         """What a script derives from damaged weights, such as their average, is damaged too."""
-        nodes = {roster.every[rank].node for rank in self.notes}
-        if roster.every[roster.leader].node not in nodes:
+        every, peers = roster.every, Peers(roster, 0, roster.leader)
+        noted = {key for rank in self.notes for key in (every[rank].node, every[rank].nonce)}
+        sound = [r for r in peers.givers if noted.isdisjoint((every[r].node, every[r].nonce))]
+        if roster.leader in sound:
             return roster.leader
-        peers = Peers(roster, 0, roster.leader)
-        sound = [rank for rank in peers.givers if roster.every[rank].node not in nodes]
         return max(sound, key=lambda rank: (peers.calls(rank), rank), default=roster.leader)

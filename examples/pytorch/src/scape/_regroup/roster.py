@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from .. import _core
 from .._step.symptoms import Symptoms
@@ -52,6 +52,8 @@ class JoinRequest(NamedTuple):
         settings: one list for each of those, or else one. Like the next two, each has an entry for
             the optimizer and for each one of its `also_steps`.
         places: its part of the model, and its position in its node.
+        scales: whether it has scape's GradScaler, enabled.
+        script: the offer of a ScriptTransfer.
     """
 
     nonce: int
@@ -68,6 +70,8 @@ class JoinRequest(NamedTuple):
     places: list[tuple[str, int]]
     conditions: list[Condition]
     symptoms: Symptoms
+    scales: bool = False
+    script: Any = None
 
     def merged(self, others: Sequence[JoinRequest]) -> JoinRequest:
         """Combines the requests of a replica's ranks, so that all their groups decide alike."""

@@ -3,9 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-
-import torch
+from collections.abc import Mapping, Sequence
 
 from ... import _host
 from ...optimizer import SparseOptimizer
@@ -33,10 +31,3 @@ def log_notes(notes: Mapping[int, str], names: Sequence[str], width: int) -> Non
     """`notes` are by rank, and each replica has `width` of these."""
     for name, note in sorted({(names[rank // width], note) for rank, note in notes.items()}):
         log.warning("scape: the replica %s %s", name, note)
-
-
-def restore_scale(optimizer: SparseOptimizer, state: Iterable[object], scale: float) -> None:
-    """Undoes what a sick replica has done to the loss scale, unless `scale` is 0."""
-    for scaler in (_host.health(optimizer).scaler, *state) if scale else ():
-        if isinstance(scaler, torch.amp.GradScaler) and scaler.is_enabled():
-            scaler.load_state_dict({**scaler.state_dict(), "scale": scale})

@@ -28,9 +28,7 @@ class Run:
         host = min({*range(HOSTS)} - self.live.keys())
         where = {"host": host, "gpu": host if self._on_gpus else None}
         checkpoint = self.fleet.folder / "checkpoint.pt"
-        self.live[host] = self.fleet.start(
-            script=train, checkpoint=checkpoint, **where, **self._how
-        )
+        self.live[host] = self.fleet.start(script=train, checkpoint=checkpoint, **where, **self._how)
         return self.live[host]
 
     def _last_steps(self, without=()):

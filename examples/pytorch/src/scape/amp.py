@@ -26,7 +26,8 @@ class GradScaler(HookedGradScaler):
             loss_scale.scalers.add(self)
 
     def scale(self, outputs: Any) -> Any:
-        health.note_loss(self, outputs)
+        if self.is_enabled():
+            health.note_loss(self, outputs)
         if not (self.is_enabled() and any_hooks()):
             return super().scale(outputs)
         if isinstance(outputs, Iterable) and not torch.is_tensor(outputs):

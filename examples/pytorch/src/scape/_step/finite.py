@@ -17,14 +17,15 @@ Key = TypeVar("Key")
 
 
 def _is_float(tensor: torch.Tensor) -> bool:
-    """torch has no reductions for 8-bit floats."""
-    return bool(tensor.is_floating_point() and tensor.element_size() > 1)
+    """torch has no reductions for 8-bit floats, and a subclass may have none."""
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return bool(is_plain and tensor.is_floating_point() and tensor.element_size() > 1)
 
 
 def peaks(tensors: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
     """A few values that include the largest magnitude of the plain `tensors`, or a NaN if they have
     one. It reads them once, copies none, and does not wait for the device."""
-    filled = [tensor.detach() for tensor in tensors if tensor.numel()]
+    filled = [tensor.detach() for tensor in tensors if _is_float(tensor) and tensor.numel()]
     if not filled:
         return torch.zeros(1, device=device)
     if device.type == "cuda":
@@ -38,7 +39,7 @@ def nonfinite_counts(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, int]:
     """Counts the Infs and NaNs of those that have any and are in memory. Waits for the device."""
     counts = {}
     for key, whole in tensors.items():
-        if _is_float(whole) and whole.layout == torch.strided and not absence(whole):
+        if not absence(whole):
             tensor = local(whole).detach()
             if not peaks([tensor], tensor.device).isfinite().all():
                 counts[key] = tensor.numel() - int(tensor.isfinite().count_nonzero())

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""An ordinary script on four emulated hosts, through SCAPE_SOAK_EVENTS events of SCAPE_SOAK_SEED."""
+"""An ordinary script on four emulated hosts, through random events."""
 
 import gc
 import math

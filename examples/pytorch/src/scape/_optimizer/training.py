@@ -36,6 +36,7 @@ from .._step.delay import TailGroups
 from .._step.drop import ADVICE, MOST_IN_A_ROW, Drop
 from .._step.gradient_queue import GradientQueue, Observer, free_gradient
 from .._step.group_tracker import GroupTracker
+from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from .._step.step import Request, take_step
@@ -89,6 +90,7 @@ class Training:
         self.followers, self.all_scale = followers, True
         self._leader: Callable[[], Training | None] = lambda: None
         self._costly_drops = 0  # in the last steps, in a row
+        self.health = Health()
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:
@@ -417,8 +419,8 @@ class Training:
                     "scape.GradScaler, and call backward() on what its scale() returns"
                 )
             self.hooks.watch(queue)
-        self.has_state = True
-        return Request(self.replica, settings, self.resets)
+        self.has_state, self.health.is_scaled = True, scaled
+        return Request(self.replica, settings, self.resets, self.health)
 
     # Ending a step
 

@@ -11,7 +11,7 @@ from .roster import Roster
 
 
 class ScriptRoute(NamedTuple):
-    """Who gives a state to whom, among the ranks of `comm` at one position in their nodes.
+    """Who gives a state to whom, among the ranks of `comm` with one place in their replicas.
 
     Attributes:
         offers: of the leader's rank `source`, and of the `targets`, which are the ranks that stay.
@@ -28,12 +28,13 @@ class ScriptRoute(NamedTuple):
     to_job: int
 
     @staticmethod
-    def of(roster: Roster, comm: Communicator) -> ScriptRoute:
-        position, claim = roster.every[comm.rank].position, roster.claim
+    def of(roster: Roster, comm: Communicator, leader: int) -> ScriptRoute:
+        every, claim, first = roster.every, roster.claim, roster.every[leader]
+        alike = [rank for rank in roster.admitted if every[rank].places == every[comm.rank].places]
         return ScriptRoute(
             comm,
-            roster.leader + position,
-            [rank for rank in roster.staying if roster.every[rank].position == position],
+            min(alike, key=lambda r: (every[r].node != first.node, every[r].nonce != first.nonce)),
+            [rank for rank in roster.staying if rank in alike],
             [request.script for request in roster.every],
             0 if claim is None else claim.calls,
             None if claim is None else claim.lineage.job,

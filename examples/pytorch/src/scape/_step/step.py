@@ -22,6 +22,7 @@ from .._engine.parameter_set import Held
 from .._model.groups import Settings
 from .agreement import StepAgreement
 from .drop import VOID, Drop
+from .health import Health
 from .replica import Replica
 from .worker import Job, Worker
 
@@ -34,6 +35,7 @@ class Request(NamedTuple):
     replica: Replica
     settings: Sequence[Settings]
     resets: int
+    health: Health
 
 
 def take_step(
@@ -100,7 +102,7 @@ class _Step:
         flush: bool,
         alone: bool,
     ) -> None:
-        self.replica, self._settings, self._resets = request
+        self.replica, self._settings, self._resets, self._health = request
         self.max_norm, self._scale, self.flush, self._alone = max_norm, scale, flush, alone
         replica = self.replica
         self._sets, self._queue = replica.parameter_sets, replica.queue
@@ -135,6 +137,8 @@ class _Step:
         replica.deliver()
         if may_wait:
             replica.warn_of_replaced_weights()
+        if not self.flush:
+            self._health.examine(replica, gradients)
         for engine in self.engines:
             engine.set_max_norm(self.max_norm)
 
@@ -162,6 +166,7 @@ class _Step:
         agreement = StepAgreement(
             self._used, moves, scalars, self._settings, device, request, drop_votes=votes
         )
+        self._health.request_change(replica, agreement.change_request)
         if self.delay is not None:
             self.delay.start_maximum(agreement.message)
         else:  # with buckets the densities are compared already, so it can travel with the norm
@@ -194,6 +199,7 @@ class _Step:
         self._wait_for_agreement()
         self._skip_if_void()
         self.replica.note_agreement(self._agreement)
+        self._skip_if_damaged()
         self._squares = [item for s in self._second for item in s.squares(self._scale).items()]
         if self.replica.local.parameters:
             self._squares.append(((), self.replica.local.square(self._scale)))
@@ -256,6 +262,7 @@ class _Step:
         for engine in self.engines:
             engine.core.reduce_delayed(engine.stream())
         self._skip_if_void()
+        self._skip_if_damaged()
 
     def update_delayed(self) -> None:
         """Updates the shards, and gathers the changes that Replica.deliver() will apply."""
@@ -316,6 +323,10 @@ class _Step:
             own.append((parameter_set.split, square if tied is None else square / tied.size()))
         splits, squares = zip(*own, *self._squares)
         return self.parts.squared_norm(squares, splits)
+
+    def _skip_if_damaged(self) -> None:
+        request = self._agreement.change_request
+        self._health.skip_if_damaged(self.engines[0].nonfinite, request)
 
     def _seals(self) -> list[torch.Tensor]:
         """An engine with a broken seal stops by itself, but its sums must not reach others."""

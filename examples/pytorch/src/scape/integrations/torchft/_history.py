@@ -145,9 +145,13 @@ class History:
         common = [s for s in self._snapshots if all(s.step in steps for steps in every)]
         return _host.ScriptTransfer(partial(self._offer, common or self._snapshots), self._move)
 
-    def load(self) -> None:
+    def load(self, loss_scale: float = 0) -> None:
+        """A `loss_scale` undoes the overflows that a sick replica has caused."""
         label, snapshot = self._arrived[-1]
-        self._restore(snapshot, label.overflows)
+        self._restore(snapshot, (False, False) if loss_scale else label.overflows)
+        if loss_scale:
+            self._objects.set_loss_scale(loss_scale)
+            self._take_snapshot()
         self._has_joined, self._is_from_run = True, label.is_running
 
     def settle(self) -> None:

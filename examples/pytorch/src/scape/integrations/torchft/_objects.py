@@ -157,6 +157,11 @@ class StateObjects:
                         f"run's replicas ({type(error).__name__}: {error})"
                     ) from error
 
+    def set_loss_scale(self, scale: float) -> None:
+        """Also of the scaler that steps the optimizer, if that is not among the objects."""
+        for scaler in filter(None, {*self._scalers, _host.health(self._optimizer).scaler}):
+            scaler.load_state_dict({**scaler.state_dict(), "scale": scale})
+
     def allow_updates(self) -> None:
         """A script may update its scaler after a block that has ended early."""
         for scaler in self._scalers:

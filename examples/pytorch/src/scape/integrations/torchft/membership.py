@@ -19,7 +19,7 @@ import torch.distributed as dist
 from ... import _host
 from ..._host import PeerError
 from ...optimizer import SparseOptimizer
-from . import _open_files, network
+from . import _open_files, _sickness, network
 from ._history import History
 from ._objects import Stateful
 from .delegate import Delegate, Ended, Offer, log
@@ -139,6 +139,7 @@ class Membership:
             raise error or ConnectionError(text)
         self._relay.start()
         _host.watch_membership(optimizer, self._wants_change)
+        _host.watch_health(optimizer, len(self._ranks))
         if self._device.type == "cuda":
             _host.guard_script_collectives()
         atexit.register(self.close)
@@ -194,8 +195,9 @@ class Membership:
 
         Raises:
             ValueError: if this replica is refused, for another model, options or run.
-            RuntimeError: if one of its ranks is lost, the others have finished without it, or a
-                step or a change keeps failing though no replica is lost.
+            RuntimeError: if one of its ranks is lost, the others have finished without it, it is
+                dropped for Infs or NaNs, the run only skips steps, or a step or a change keeps
+                failing though no replica is lost.
         """
         if self._is_closed or self.left:
             raise RuntimeError("scape: this replica has left, or its Membership is closed")
@@ -215,6 +217,8 @@ class Membership:
                 delivered = True
                 self._barrier()
         try:
+            dropped = _sickness.why_dropped(optimizer)
+            self._is_leaving |= bool(dropped)
             own = delivered, self._has_failed or _host.failed(optimizer)
             votes = of_all_ranks(own)
             delivered, failed = all(vote[0] for vote in votes), any(vote[1] for vote in votes)
@@ -225,6 +229,8 @@ class Membership:
         if self.left and not self._has_left_with_all:
             self._state.settle()
             self.close()
+            if dropped:
+                raise _sickness.dropped_error(dropped)
         elif not changed:
             self._set_finished(True)
             self._state.note_loop_ended()
@@ -389,10 +395,11 @@ class Membership:
         if not self._succeeds(offer, None):
             return False
         self.lost, self.received_bytes = [*result.lost], result.received_bytes
+        _sickness.log_notes(result.notes, offer.plan.names, width)
         if leaves:
             self.left = True
             return True
-        self._state.load()
+        self._state.load(result.loss_scale)
         self.group, self.rank, self.size = result.group, result.rank // width, result.size // width
         places = [member // width for member in result.members[::width]]
         self._latest_total = max(offer.plan.totals[place] for place in places)

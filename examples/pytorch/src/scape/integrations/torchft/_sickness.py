@@ -1,0 +1,33 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What a Membership does with the optimizer's findings on Infs and NaNs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from ... import _host
+from ...optimizer import SparseOptimizer
+from .delegate import log
+from .replica import of_all_ranks
+
+
+def why_dropped(optimizer: SparseOptimizer) -> str:
+    """Collective within the replica. Why it has to leave, if so. Raises if the run has to stop."""
+    health = _host.health(optimizer)
+    verdicts = of_all_ranks((health.hopeless, health.dropped))
+    if hopeless := max(verdict[0] for verdict in verdicts):
+        raise RuntimeError(f"scape: the run stops, since {hopeless}")
+    return max(verdict[1] for verdict in verdicts)
+
+
+def dropped_error(reason: str) -> RuntimeError:
+    return RuntimeError(
+        f"scape: this replica is dropped: {reason}. Check its device and its data before you start "
+        "it again"
+    )
+
+
+def log_notes(notes: Mapping[int, str], names: Sequence[str], width: int) -> None:
+    """`notes` are by rank, and each replica has `width` of these."""
+    for name, note in sorted({(names[rank // width], note) for rank, note in notes.items()}):
+        log.warning("scape: the replica %s %s", name, note)

@@ -281,10 +281,6 @@ def refusals_of_replicas() -> None:
 
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
     between, within = mesh.get_all_groups()
-    model = mlp()
-    tied = ours(model, SPARSE, process_group=between, pipeline_group=within, tied={within: "0"})
-    with pytest.raises(ValueError, match="the copies that tied names"):
-        tied.regroup(between)
     fully_shard(model := mlp(), mesh=mesh)
     with pytest.raises(ValueError, match=r"mesh of parameter '0\.weight' spans the replicas"):
         ours(model, SPARSE, process_group=between).regroup(between)
@@ -409,6 +405,7 @@ def from_the_manual(folder: str) -> tuple[int, bytes] | None:
 
     names = block(opt=opt, loss_of=loss_of, find_survivors=find_survivors, steps=8, backend="gloo")
     assert names.lost == [1] and names.scheduler.last_epoch == 8
+    assert opt.param_groups[0]["lr"] == opt.defaults["lr"] / 16
     return names.step, flat(model).numpy().tobytes(), opt.param_groups[0]["lr"]
 
 

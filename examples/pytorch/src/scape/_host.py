@@ -15,14 +15,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ._comm import standalone
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
 from ._comm.consistency import expect_agreement as expect_agreement
 from ._comm.failures import explain_errors as explain_errors
-from ._comm.failures import is_peer_lost as is_peer_lost
+from ._comm.failures import has_script_lost_peer as has_script_lost_peer
+from ._comm.failures import may_deliver_garbage as may_deliver_garbage
 from ._comm.handlers import handler as handler
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
+from ._comm.script_collectives import guard_script_collectives as guard_script_collectives
 from ._comm.standalone import connect as connect
 from ._comm.topology import check_request as check_request
 from ._comm.topology import checked_options as checked_options
@@ -34,6 +37,11 @@ from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
 from ._optimizer.regrouper import Regrouping
+from ._regroup.leader_settings import set_options as set_options
+from ._regroup.roster import NOBODY_STAYS as NOBODY_STAYS
+from ._regroup.roster import STEPS_APART as STEPS_APART
+from ._regroup.script import ScriptRoute as ScriptRoute
+from ._regroup.script import ScriptTransfer as ScriptTransfer
 from ._state import adamw, replica_keys
 from ._state import local as local_state
 from ._state import rank_files as rank_files
@@ -52,8 +60,11 @@ from ._state.local import own_tensors as own_tensors
 from ._state.local import warn_of_rank_0 as warn_of_rank_0
 from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
+from ._step import repeat
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
+from ._step.health import Health
+from ._step.repeat import Overflows as Overflows
 from ._step.sketch import Sketch
 from .optimizer import SparseOptimizer
 
@@ -62,7 +73,7 @@ from .optimizer import SparseOptimizer
 
 def in_step(optimizer: SparseOptimizer) -> bool:
     """Whether gradients have been taken that the next step is to apply."""
-    return optimizer._replica.in_step
+    return optimizer._replica.in_step and not optimizer._replica.is_emptied
 
 
 def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
@@ -84,8 +95,7 @@ def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:
     """Whether a step sends the whole gradient, unquantized."""
-    dense = all(settings.density == 1 for settings in optimizer._training.settings())
-    return dense and optimizer._training.options.wire == "float32"
+    return optimizer._training.is_lossless()
 
 
 def warn(optimizer: SparseOptimizer, text: str) -> None:
@@ -107,8 +117,9 @@ def delays(optimizer: SparseOptimizer) -> bool:
 
 
 def calls(optimizer: SparseOptimizer) -> int:
-    """The steps taken or skipped, also those of a loaded state of scape's."""
-    return optimizer._replica.calls
+    """The steps taken or skipped, also those of a loaded state of scape's, less those that
+    the script has yet to repeat."""
+    return optimizer._replica.calls - optimizer._replica.repeats
 
 
 def in_flight(optimizer: SparseOptimizer) -> bool:
@@ -180,9 +191,11 @@ class NormEstimate:
             sketch = self._freed = Sketch(optimizer._training.device)
             alive = weakref.ref(optimizer)
 
-            def observe(*batch: Any) -> None:
-                if (owner := alive()) is not None and not delays(owner):
-                    sketch.add_batch(*batch)
+            def observe(parameters: Any, batch: Any) -> None:
+                if not batch:
+                    sketch.clear()
+                elif (owner := alive()) is not None and not delays(owner):
+                    sketch.add_batch(parameters, batch)
 
             self._observe = observe
             optimizer._training.observers.append(observe)
@@ -231,6 +244,11 @@ def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
     optimizer._replica.set_timeout(timeout)
 
 
+def close_group(group: dist.ProcessGroup | None) -> None:
+    """Makes what waits on it, and the next step, raise PeerError on all ranks."""
+    standalone.close(group)
+
+
 # Changes of ranks
 
 
@@ -239,9 +257,10 @@ def regroup(
     group: dist.ProcessGroup | None,
     leave: bool = False,
     run: str | None = None,
+    script: ScriptTransfer | None = None,
 ) -> Regrouping:
     """Collective. Like optimizer.regroup(), with more results. Ranks must share the name `run`."""
-    result: Regrouping = optimizer._regrouper.regroup(group, leave, run)
+    result: Regrouping = optimizer._regrouper.regroup(group, leave, run, script)
     return result
 
 
@@ -250,11 +269,28 @@ def watch_membership(optimizer: SparseOptimizer, wants_change: Callable[[], bool
     optimizer._replica.wants_change = wants_change
 
 
+def watch_health(optimizer: SparseOptimizer, width: int) -> None:
+    """Lets its steps ask for a change that repairs or drops a replica, which has `width` ranks of
+    the process group. change_agreed() must follow every step."""
+    followers = [each.health for each in optimizer._training.followers]
+    health(optimizer).watch(width, followers)
+
+
+def health(optimizer: SparseOptimizer) -> Health:
+    return optimizer._training.health
+
+
 def change_agreed(optimizer: SparseOptimizer) -> bool:
     """Whether any rank wanted a change in the last step that was delivered. The same on all ranks
     of all replicas. Waits for the device."""
-    change = optimizer._replica.change
-    return change is not None and bool(change.any())
+    replica = optimizer._replica
+    if replica.change is None:
+        return False
+    change, was_skipped = torch.stack([replica.change.bool().any(), replica.skipped()]).tolist()
+    for each in optimizer._training, *optimizer._training.followers:
+        if each.health.is_watched:
+            each.health.note_outcome(each.replica, was_skipped)
+    return bool(change)
 
 
 def interrupt(optimizer: SparseOptimizer) -> None:
@@ -265,6 +301,35 @@ def interrupt(optimizer: SparseOptimizer) -> None:
 def failed(optimizer: SparseOptimizer) -> bool:
     """Whether the optimizer has to regroup before it can step."""
     return optimizer._replica.interrupted
+
+
+# Repeated steps
+
+
+def stepped_by(optimizer: SparseOptimizer) -> list[SparseOptimizer]:
+    """It and its `also_steps`."""
+    return [optimizer, *optimizer._followers]
+
+
+def run_of(optimizer: SparseOptimizer) -> int:
+    """An id that changes when it loads a state."""
+    return optimizer._training.lineage.run
+
+
+def updates(optimizer: SparseOptimizer) -> int:
+    """Like calls(), with the steps that the script has yet to repeat."""
+    return optimizer._replica.calls
+
+
+def overflows(optimizer: SparseOptimizer) -> Overflows:
+    """Waits for the device. No step may be in flight."""
+    return repeat.overflows(optimizer._replica)
+
+
+def repeat_from(optimizer: SparseOptimizer, step: int, flags: Overflows) -> None:
+    """Takes calls() back to `step`. Until it is at updates() again, steps change nothing."""
+    for each in stepped_by(optimizer):
+        repeat.repeat_from(each._replica, step, flags)
 
 
 # Rank-local tensors

@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
+from functools import wraps
 from typing import Any, Iterable
 
 import torch
 
-from ._step import loss_scale
+from ._step import health, loss_scale
 from ._step.backward import any_hooks
 from ._torch.internals import HookedGradScaler, scale_tensor
 from .optimizer import SparseOptimizer
@@ -18,7 +19,15 @@ class GradScaler(HookedGradScaler):
     `overlap_backward` needs this one, which tells the backward pass its scale.
     """
 
+    @wraps(HookedGradScaler.__init__, assigned=())
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if self.is_enabled():
+            loss_scale.scalers.add(self)
+
     def scale(self, outputs: Any) -> Any:
+        if self.is_enabled():
+            health.note_loss(self, outputs)
         if not (self.is_enabled() and any_hooks()):
             return super().scale(outputs)
         if isinstance(outputs, Iterable) and not torch.is_tensor(outputs):
@@ -32,4 +41,5 @@ class GradScaler(HookedGradScaler):
         self, optimizer: torch.optim.Optimizer, found: dict[torch.device, torch.Tensor]
     ) -> None:
         if isinstance(optimizer, SparseOptimizer):
+            optimizer._training.health.scaler = self
             optimizer._any_rank(found)

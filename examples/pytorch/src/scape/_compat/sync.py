@@ -20,6 +20,7 @@ from .._model.parallel import ModelParts
 from .._model.parameters import Parameter
 from .._step import second_optimizer
 from .._step.audit import Audit
+from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from ..optimizer import SparseOptimizer, _followers_of
@@ -85,6 +86,10 @@ class Request(NamedTuple):
     @property
     def replica(self) -> Replica:
         return self.sync
+
+    @property
+    def health(self) -> Health:
+        return Health()
 
 
 def optimizers_of(value: object, kind: type[SparseOptimizer]) -> list[SparseOptimizer]:

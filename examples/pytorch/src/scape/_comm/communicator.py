@@ -13,7 +13,7 @@ from typing import Any, Callable, Iterable, Sequence
 import torch
 import torch.distributed as dist
 
-from .._torch import internals
+from .._torch import c10d, internals
 from . import plain, routes, sockets
 from .aborts import abort
 from .connections import starting
@@ -91,15 +91,13 @@ class Communicator:
         `direct` is for a group that crosses the slow link: see routes.py."""
         if self.size == 1:
             return
-        if link_of(self.group) is None:
-            with guarded(self.group):
-                sockets.tune_on_host(self.group, self.memory.device)
+        if self.nccl:
+            torch.cuda.empty_cache()
+        self.tune()
         if mailbox := self._mailbox():
             with guarded(self.group):
                 mailbox.connect()
             return
-        if self.nccl:
-            torch.cuda.empty_cache()
         sent = self.memory.new_zeros(self.size, 4, dtype=torch.float32).flatten()
         arrived = torch.empty_like(sent)
         if pairwise:
@@ -111,13 +109,20 @@ class Communicator:
         if direct and self.nccl:
             routes.allow_direct(self.group, self.gather_objects(routes.machine()))
             self.run(dist.all_to_all, [*arrived.split(4)], [*sent.split(4)])
-        if self.nccl:
-            sockets.tune_nccl(self.group, self.memory.device, self.gather_objects)
+
+    def tune(self) -> None:
+        """Collective. Tunes the TCP connections that the group has by now."""
+        if self.size > 1 and link_of(self.group) is None:
+            with guarded(self.group):
+                sockets.tune_on_host(self.group, self.memory.device)
+        if self.seals:
+            with self._tuning("objects"):
+                sockets.tune_nccl(self.group, self.memory.device, self.gather_objects)
 
     def _tuning(self, *kind: object) -> AbstractContextManager[None]:
         """NCCL connects anew for each peer and algorithm, which it chooses by the length."""
         if self.seals and sockets.is_first(self.group, kind):
-            return sockets.tuning_new(self.group, self.memory.device)
+            return sockets.tuning_new(c10d.group_timeout(self.group, self.memory.device))
         return nullcontext()
 
     def run(self, collective: Callable[..., Any], *args: Any) -> None:

@@ -108,6 +108,8 @@ def _on_any_rank(flags: list[bool], parent: dist.ProcessGroup, device: torch.dev
     """Ranks fail, and collect their garbage, at different times."""
     if not flags:
         return flags
+    if device.type == "cpu":  # gloo's all-reduce would take round trips for each rank
+        return [*map(any, zip(*objects_of(parent, flags)))]
     largest = torch.tensor(flags, dtype=torch.uint8, device=device)
     maximum_over(parent, largest)
     return [*map(bool, largest.tolist())]

@@ -179,8 +179,6 @@ def tune_nccl(
     gather: Callable[[bytes], Collection[bytes]],
 ) -> None:
     """Collective. `gather` returns what each rank gives it."""
-    if not is_first(group, "nccl"):
-        return
     found = connections("nccl")
     wanted = {_key(peer, own): each for (own, peer), each in found.items()}
     every = [*gather(b"".join(_key(*ends) for ends in found))]
@@ -190,9 +188,9 @@ def tune_nccl(
 
 
 @contextmanager
-def tuning_new(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
-    """Encloses the first NCCL call of a kind, within which NCCL makes the connections for it."""
+def tuning_new(timeout: timedelta) -> Iterator[None]:
+    """Encloses a call in which NCCL connects: a new group, or its first collective of a kind."""
     before = connections()
     yield
     new = [each for ends, each in connections("nccl").items() if ends not in before]
-    _tune(new, c10d.group_timeout(group, device))
+    _tune(new, timeout)

@@ -27,7 +27,7 @@ from .connections import disconnect
 from .failures import explain_errors
 from .lifeline import Lifeline, Link, link_of, links
 from .rendezvous import connect_gloo, environment
-from .sockets import keep_store_alive
+from .sockets import keep_store_alive, tuning_new
 
 # The thread that waits learns of a failure, and no watchdog ends the process.
 _SURVIVING = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
@@ -59,7 +59,8 @@ def _make(
 
     def link() -> Link:
         if nccl:
-            backend = c10d.new_nccl(store, rank, size, timeout, options, device)
+            with tuning_new(timeout):
+                backend = c10d.new_nccl(store, rank, size, timeout, options, device)
         else:
             backend = connect_gloo(store, rank, size, timeout, address)
         keep_store_alive(store, timeout)

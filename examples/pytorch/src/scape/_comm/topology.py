@@ -9,7 +9,6 @@ import socket
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from numbers import Integral
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -23,6 +22,7 @@ from .collectives import objects_of
 from .failures import explain_errors
 from .lifeline import job_ranks, job_size, link_of
 from .rendezvous import reading_at_once
+from .sockets import tuning_new
 
 Ranks = tuple[int, ...]
 Subgroups = tuple[dist.ProcessGroup, dist.ProcessGroup]
@@ -206,7 +206,7 @@ def _new_group(
     options, backend = options_of(parent, device), dist.get_backend(parent)
     settings = inherited(settings or options)
     timeout, has_gloo = timeout_of(options), "gloo" in dist.get_backend_config(parent)
-    with reading_at_once(default_store(), timeout) if has_gloo else nullcontext():
+    with reading_at_once(default_store(), timeout) if has_gloo else tuning_new(timeout):
         return dist.new_group([*ranks], timeout, backend, settings, **how)
 
 

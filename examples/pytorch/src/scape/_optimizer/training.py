@@ -165,6 +165,7 @@ class Training:
     def build(self, group: dist.ProcessGroup | None, old: Replica | None = None) -> None:
         """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
         inventory, parts = self._agree_between_replicas(group)
+        Communicator(group, inventory.device).tune()  # it idles while the other groups connect
         self.node_size = size = self._agree_within_replica(group, inventory, parts)
         for other in self.followers:
             other._leader, other.replica.parts.stage = weakref.ref(self), parts.stage

@@ -139,7 +139,8 @@ class Health:
             _losses.pop(self.scaler, None)
 
     def _observe(self, _: object, batch: Mapping[int, torch.Tensor]) -> None:
-        self._peaks.append(peaks(batch.values(), next(iter(batch.values())).device))
+        if batch:  # an empty one announces a drop, whose Inf or NaN may still skip the step
+            self._peaks.append(peaks(batch.values(), next(iter(batch.values())).device))
 
     def _count(self, replica: Replica, gradients: Sequence[torch.Tensor]) -> None:
         own, device = self._own, replica.comm.memory.device

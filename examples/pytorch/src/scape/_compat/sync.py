@@ -84,6 +84,10 @@ class Request(NamedTuple):
     resets: int
 
     @property
+    def health(self) -> Health:
+        return Health()
+
+    @property
     def replica(self) -> Replica:
         return self.sync
 

@@ -102,7 +102,8 @@ class _Step:
         flush: bool,
         alone: bool,
     ) -> None:
-        self.replica, self._settings, self._resets, self._health = request
+        self.replica, self._settings, self._resets = request[:3]
+        self._health = request.health
         self.max_norm, self._scale, self.flush, self._alone = max_norm, scale, flush, alone
         replica = self.replica
         self._sets, self._queue = replica.parameter_sets, replica.queue

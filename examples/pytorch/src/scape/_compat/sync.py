@@ -84,10 +84,6 @@ class Request(NamedTuple):
     resets: int
 
     @property
-    def health(self) -> Health:
-        return Health()
-
-    @property
     def replica(self) -> Replica:
         return self.sync
 

@@ -11,7 +11,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
-from fleet import loss_of, network, weights_of
+from fleet import Fleet, Lighthouse, loss_of, network, weights_of
 from scape.integrations.torchft import Membership
 
 DELAYED = {"delay": 1, "delay_start": 2, "overlap_backward": True}
@@ -84,3 +84,16 @@ def test_a_sick_replica_is_named_and_dropped_and_a_sick_run_stops(fleet, how):
     sound.flag.value = 1
     for rank in ranks:
         assert "RuntimeError: scape: the run stops" in sound.outcome(rank).text
+
+
+@pytest.mark.slow
+def test_weights_that_are_damaged_in_the_last_step_are_repaired(tmp_path):
+    def damage(replica, member):
+        if member.step == 2 and member.rank == 0 and not replica.flag.value:
+            replica.flag.value = 1
+            member._optimizer.param_groups[0]["params"][0].data[0] = math.nan
+
+    with Lighthouse(min_replicas=2) as lighthouse, Fleet(lighthouse, tmp_path) as fleet:
+        replicas = [fleet.start(steps=3, before_step=damage) for _ in range(2)]
+        first, second = (replica.outcome().weights for replica in replicas)
+    assert first == second and all(map(math.isfinite, first))

@@ -276,6 +276,12 @@ def watch_health(optimizer: SparseOptimizer, width: int) -> None:
     health(optimizer).watch(width, followers)
 
 
+def expect_sound(optimizer: SparseOptimizer) -> None:
+    """Raises PeerError if a regroup has to repair this rank's weights before they are saved."""
+    for each in stepped_by(optimizer):
+        health(each).expect_sound(each._replica)
+
+
 def health(optimizer: SparseOptimizer) -> Health:
     return optimizer._training.health
 

@@ -111,6 +111,11 @@ class Health:
             own = own._replace(scale=self.scaler.get_scale() / self.scaler.get_backoff_factor())
         self._set(replica, own._replace(row=own.row + 1) if skipped else Symptoms())
 
+    def expect_sound(self, replica: Replica) -> None:
+        """Forces a regroup where no step can ask for one. Waits for the device."""
+        if self._is_damaged(replica):
+            raise PeerError("scape: this rank's weights have an Inf or a NaN")
+
     # A regroup calls these.
 
     def note_repair(self) -> None:

@@ -17,7 +17,9 @@ def why_dropped(optimizer: SparseOptimizer) -> str:
     verdicts = of_all_ranks((health.hopeless, health.dropped))
     if hopeless := max(verdict[0] for verdict in verdicts):
         raise RuntimeError(f"scape: the run stops, since {hopeless}")
-    return max(verdict[1] for verdict in verdicts)
+    if dropped := max(verdict[1] for verdict in verdicts):
+        log.warning("scape: this replica has to leave: %s", dropped)
+    return dropped
 
 
 def dropped_error(reason: str) -> RuntimeError:

@@ -214,6 +214,7 @@ class Membership:
         if healthy and done:
             with self.attempt():
                 optimizer.deliver()
+                _host.expect_sound(optimizer)
                 delivered = True
                 self._barrier()
         try:
@@ -373,6 +374,7 @@ class Membership:
         if offer.plan.staying == 0 and offer.plan.is_intact:
             try:
                 optimizer.deliver()
+                _host.expect_sound(optimizer)
                 self._barrier()
             except PeerError as error:
                 return self._succeeds(offer, error)

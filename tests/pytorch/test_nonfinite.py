@@ -216,6 +216,6 @@ def overflows(options):
 
 
 @pytest.mark.gloo_only("many steps")
-@pytest.mark.parametrize("mode", ["plain", "both"])
+@pytest.mark.parametrize("mode", ["plain", pytest.param("both", marks=pytest.mark.slow)])
 def test_a_loss_scale_that_is_too_large_blames_nobody(ranks, mode):
     ranks(2, overflows, MODES[mode])

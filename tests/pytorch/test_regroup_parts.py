@@ -4,7 +4,6 @@
 import itertools
 from functools import partial
 
-import lost_peers
 import pytest
 import torch
 import torch.distributed as dist
@@ -87,7 +86,7 @@ def against_adamw(kind, options):
     ("kind", "options"),
     [
         ("tied", {}),
-        ("experts", {}),
+        pytest.param("experts", {}, marks=pytest.mark.slow),
         pytest.param("experts", {"ranks_per_node": 2}, marks=pytest.mark.slow),
     ],
 )
@@ -133,13 +132,6 @@ def dies(kind, options, stride, in_regroup=False):
 )
 def test_a_replica_dies_and_is_replaced(ranks, kind, how):
     ranks(4, dies, kind, *how)
-
-
-@pytest.mark.gpu_only
-@pytest.mark.parametrize("kind", ["tied", "experts"])
-def test_a_replica_of_gpus_dies(ranks, capfd, kind):
-    with lost_peers.expected(capfd):
-        ranks(4, dies, kind, SPARSE, 10**6)
 
 
 def ordinary_groups():

@@ -3,15 +3,18 @@
 
 import logging
 import math
+import signal
 import time
 import zlib
 
+import lost_peers
 import machine
 import pytest
 import scape
 import torch
 import torch.distributed as dist
 from fleet import Fleet, Lighthouse, loss_of, network, weights_of
+from forking import need_gpus
 from scape.integrations.torchft import Membership
 
 DELAYED = {"delay": 1, "delay_start": 2, "overlap_backward": True}
@@ -97,3 +100,19 @@ def test_weights_that_are_damaged_in_the_last_step_are_repaired(tmp_path):
         replicas = [fleet.start(steps=3, before_step=damage) for _ in range(2)]
         first, second = (replica.outcome().weights for replica in replicas)
     assert first == second and all(map(math.isfinite, first))
+
+
+@pytest.mark.gpu_only
+@pytest.mark.parametrize("parts", [None, "stages", "experts"])
+def test_a_gpu_is_dropped_and_split_replicas_are_killed(fleet, device_type, capfd, parts):
+    ranks = 2 if parts else 1
+    need_gpus(2 * ranks)
+    with lost_peers.expected(capfd):
+        victim, sound = (fleet.start(ranks, i * ranks, script=script, parts=parts) for i in (0, 1))
+        fleet.together(victim, sound)
+        if parts:
+            victim.send(signal.SIGKILL)
+        else:
+            victim.flag.value = 1
+            assert "this replica is dropped" in victim.outcome().text
+        fleet.together(sound)

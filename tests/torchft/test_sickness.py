@@ -3,15 +3,18 @@
 
 import logging
 import math
+import signal
 import time
 import zlib
 
+import lost_peers
 import machine
 import pytest
 import scape
 import torch
 import torch.distributed as dist
-from fleet import loss_of, network, weights_of
+from fleet import Fleet, Lighthouse, loss_of, network, weights_of
+from forking import need_gpus
 from scape.integrations.torchft import Membership
 
 DELAYED = {"delay": 1, "delay_start": 2, "overlap_backward": True}
@@ -84,3 +87,32 @@ def test_a_sick_replica_is_named_and_dropped_and_a_sick_run_stops(fleet, how):
     sound.flag.value = 1
     for rank in ranks:
         assert "RuntimeError: scape: the run stops" in sound.outcome(rank).text
+
+
+@pytest.mark.slow
+def test_weights_that_are_damaged_in_the_last_step_are_repaired(tmp_path):
+    def damage(replica, member):
+        if member.step == 2 and member.rank == 0 and not replica.flag.value:
+            replica.flag.value = 1
+            member._optimizer.param_groups[0]["params"][0].data[0] = math.nan
+
+    with Lighthouse(min_replicas=2) as lighthouse, Fleet(lighthouse, tmp_path) as fleet:
+        replicas = [fleet.start(steps=3, before_step=damage) for _ in range(2)]
+        first, second = (replica.outcome().weights for replica in replicas)
+    assert first == second and all(map(math.isfinite, first))
+
+
+@pytest.mark.gpu_only
+@pytest.mark.parametrize("parts", [None, "stages", "experts"])
+def test_a_gpu_is_dropped_and_split_replicas_are_killed(fleet, device_type, capfd, parts):
+    ranks = 2 if parts else 1
+    need_gpus(2 * ranks)
+    with lost_peers.expected(capfd):
+        victim, sound = (fleet.start(ranks, i * ranks, script=script, parts=parts) for i in (0, 1))
+        fleet.together(victim, sound)
+        if parts:
+            victim.send(signal.SIGKILL)
+        else:
+            victim.flag.value = 1
+            assert "this replica is dropped" in victim.outcome().text
+        fleet.together(sound)

@@ -8,7 +8,7 @@ import pytest
 from scape.integrations.torchft import _handover as handover
 from scape.integrations.torchft import _lighthouse as lighthouse
 from scape.integrations.torchft import _retries as retries
-from scape.integrations.torchft import roster
+from scape.integrations.torchft import _roster as roster
 from scape.integrations.torchft._report import FORMAT, Report
 
 QUORUM_ID = 7

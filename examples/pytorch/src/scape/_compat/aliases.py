@@ -92,6 +92,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.second_optimizer": ("_step.second_optimizer", _from("sync", "SecondOptimizer")),
     "scape.selection": ("_model.selection", {}),
     "scape.sliced_node": ("_compat.sliced_node", {}),
+    "scape.integrations.torchft.roster": ("_compat.roster", {}),
     "scape.integrations.torchft.shared_state": ("_compat.shared_state", {}),
     "scape.state": ("_state.format", _from("state", "SavedState", "bucket_key", "own_parts")),
     "scape.state_conversion": (

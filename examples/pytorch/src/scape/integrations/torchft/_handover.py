@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from . import _beacon, network, roster
+from . import _beacon, network
+from . import _roster as roster
 from ._lighthouse import Lighthouse
 from ._report import Report, decode
 

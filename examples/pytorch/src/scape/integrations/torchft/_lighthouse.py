@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 
 from torchft.coordination import LighthouseClient
 
-from . import network, roster
+from . import _roster as roster
+from . import network
 from ._report import FORMAT, HOST, Report, decode
 
 CALL = timedelta(seconds=2)  # after which a call is repeated, or the thread can end

@@ -17,19 +17,19 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ... import _host
-from . import _handover, network, roster
+from . import _handover, network
+from . import _roster as roster
 from ._beacon import Beacon
+from ._lighthouse import CALL as CALL  # a released name
 from ._lighthouse import Lighthouse, Round
 from ._lookout import RETURN_SECONDS, Lookout
 from ._report import Report, digest
 from ._retries import MOST_TRIES, Retries
-from .roster import Plan
+from ._roster import Plan
 
 POLL_SECONDS = 0.2  # at least, between the rounds of a replica that trains
 BEAT_SECONDS = 0.1
-QUORUM_SECONDS = (
-    6.0  # that a leaving replica waits for a round; above the default heartbeat timeout
-)
+QUORUM_SECONDS = 6.0  # that a leaver waits for a round; above the default heartbeat timeout
 
 log = logging.getLogger("scape")
 
@@ -45,8 +45,11 @@ class Offer(NamedTuple):
 class Ended(NamedTuple):
     """No offer will come. Without an error, the others have finished the run, as this one has."""
 
-    error: str | None = None
-    is_refusal: bool = False
+    error: Exception | None = None
+
+
+def _failure(reason: str) -> Ended:
+    return Ended(RuntimeError(f"scape: {reason}"))
 
 
 class _Group(NamedTuple):
@@ -278,12 +281,12 @@ class Delegate:
         self._announce()
 
     def _refuse(self, reason: str) -> None:
-        self._settle(Ended(f"this replica is refused: {reason}", is_refusal=True))
+        self._settle(Ended(ValueError(f"scape: this replica is refused: {reason}")))
 
     def _follow(self, plan: Plan) -> None:
         own = self._report
         if reason := self._retries.note_plan(plan.names, plan.doublings, own.current):
-            self._settle(Ended(reason))
+            self._settle(_failure(reason))
             return
         if own.timed_out and plan.doublings > own.doublings:
             log.warning(
@@ -304,7 +307,7 @@ class Delegate:
         self._cut(self._offers, "the others go on without this replica")
         self._times_aside += 1
         if self._times_aside >= MOST_TRIES:
-            self._settle(Ended(f"{what}, after {MOST_TRIES} tries"))
+            self._settle(_failure(f"{what}, after {MOST_TRIES} tries"))
             return
         log.warning("scape: %s. They go on without it, and it tries again in %g s", what, seconds)
         self._aside_until = time.monotonic() + seconds
@@ -417,7 +420,7 @@ class Delegate:
     def _end_unless_paused(self, reports: list[Report]) -> None:
         if not self._lookout.must_wait(reports):
             with self._changed:
-                self._settle(Ended("the others have finished the run without this replica"))
+                self._settle(_failure("the others have finished the run without this replica"))
 
     def _probe(self, reports: list[Report], quorum_id: int) -> None:
         """No group forms until all have done so. One is enough to look out for an absent run."""
@@ -451,7 +454,7 @@ class Delegate:
             reason = f"the thread that asks the Lighthouse has raised {error!r}"
             with self._changed:
                 self._cut(self._offers, reason)
-                self._crash = Ended(reason)
+                self._crash = _failure(reason)
             raise
 
     def _is_due(self) -> bool:

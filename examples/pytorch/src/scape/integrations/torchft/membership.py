@@ -303,7 +303,7 @@ class Membership:
                 self.left = True
                 return True
             elif answer.error is not None:
-                raise (ValueError if answer.is_refusal else RuntimeError)(f"scape: {answer.error}")
+                raise answer.error
             else:
                 return False
 

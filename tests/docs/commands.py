@@ -145,6 +145,9 @@ def check_module(module: str, arguments: list[str]) -> Iterator[str]:
         passed_on = [ROOT / "examples/pytorch/train.py"] if "gpt" in arguments else []
         passed_on += [main.parent / "mpi/main.cpp"] if "mpi" in arguments else []
         yield from missing_flags(module, arguments, read([*main.parent.glob("*.py"), *passed_on]))
+    elif module == "scape.check":
+        parser = ROOT / "examples/pytorch/src/scape/_check/arguments.py"
+        yield from missing_flags(module, arguments, read([parser]))
     elif module not in EXTERNAL_MODULES:
         yield f"there is no module {module}"
 

@@ -28,6 +28,7 @@ POSTED = {
     "all_gather": "all_gather_into_tensor",
     "all_to_all": "all_to_all_single",
     "broadcast": "broadcast",
+    "objects": "all_gather_object",
     "maximum": "all_reduce",
 }
 

@@ -27,7 +27,7 @@ tests_extras         17/24  500  tests/@(examples|consumer|compat/mpi)/ tests/op
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
 wheel                0/1    180
-pytorch              0/1    350  tests/pytorch/
+pytorch              0/1    400  tests/pytorch/
 pytorch_gpu          0/1    150
 pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
@@ -37,7 +37,7 @@ frameworks           0/2    110  tests/frameworks/!(test_*)$ \
                                  docs/combinations
 megatron             1/2     35  tests/megatron_core/!(test_*)$ $integrations/megatron bench/paper/ \
                                  docs/combinations
-torchft              1/2     60  tests/torchft/!(test_*)$ $integrations/torchft docs/pytorch/member
+torchft              1/2    140  tests/torchft/!(test_*)$ $integrations/torchft docs/pytorch/member
 torchtitan           1/2     80  tests/torchtitan/!(test_*)$ $integrations/torchtitan \
                                  docs/combinations
 frameworks_gpu       0/4     80
@@ -57,7 +57,7 @@ convergence_extras   18/24  170  tests/convergence/test_@(convergence_command|ti
 step_timer           5/24    80  tests/step_cli.sh
 bench                1/4     35  bench/collectives/ bench/primitives/@(bench_step|support)
 cost_model           14/24   35  tests/scaling_cli.sh bench/scaling/
-bench_extras         21/24  150  tests/network_cli.sh
+bench_extras         16/24  150  tests/network_cli.sh
 asan                 0/4    330
 asan_extras          8/24   390
 tsan                 2/4    280

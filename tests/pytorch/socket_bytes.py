@@ -1,31 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """Counts what a rank sends to certain others over gloo, with the kernel's counters per socket."""
 
-import os
-import socket
-import struct
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import torch.distributed as dist
+from scape._comm import sockets
 from scape.optimizer import SparseOptimizer
-
-# Of Linux's struct tcp_info: tcpi_notsent_bytes, tcpi_bytes_sent and tcpi_bytes_retrans.
-COUNTERS = struct.Struct("144xI52xQQ")
 
 
 def connections():
-    """The payload written so far, by (own address, peer's address). A busy machine retransmits
-    even over loopback."""
-    found = {}
-    for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # not an open TCP connection
-            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
-                with socket.socket(fileno=os.dup(int(name))) as own:
-                    info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, COUNTERS.size)
-                    queued, sent, resent = COUNTERS.unpack(info)
-                    found[own.getsockname(), own.getpeername()] = queued + sent - resent
-    return found
+    """The payload written so far, without retransmissions, by (own address, peer's address)."""
+    return {ends: each.state.written for ends, each in sockets.connections().items()}
 
 
 def await_masks(optimizer):

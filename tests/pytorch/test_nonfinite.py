@@ -173,6 +173,8 @@ def damaged_buffer():
         member.model.seen[1] = math.nan
     with pytest.warns(UserWarning, match="rank 0 has an Inf or a NaN in the buffers 'seen',"):
         member.train(2)
+    _host.repeat_from(member.optimizer, _host.calls(member.optimizer) - 1, (False, False))
+    member.train(1)
     assert equal_on_all_ranks(member.model.seen[2:])
     assert everyone(bool(member.model.seen.isfinite().all())) == [False, True]
 

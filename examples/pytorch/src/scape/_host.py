@@ -32,6 +32,7 @@ from ._comm.topology import checked_options as checked_options
 from ._comm.topology import group_of_one as group_of_one
 from ._comm.topology import inherited as inherited
 from ._comm.topology import ranks_of
+from ._core import MOST_STEPS_APART as MOST_STEPS_APART
 from ._model.rank_local import RankLocal as RankLocal
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
@@ -39,7 +40,6 @@ from ._model.selection import patterns_of as patterns_of
 from ._optimizer.regrouper import Regrouping
 from ._regroup.leader_settings import set_options as set_options
 from ._regroup.roster import NOBODY_STAYS as NOBODY_STAYS
-from ._regroup.roster import STEPS_APART as STEPS_APART
 from ._regroup.script import ScriptRoute as ScriptRoute
 from ._regroup.script import ScriptTransfer as ScriptTransfer
 from ._state import adamw, replica_keys

@@ -21,7 +21,7 @@ from .._model.groups import settings_of
 from .._regroup import transfer
 from .._regroup.admission import admit, all_or_none, within_replica
 from .._regroup.condition import condition_of, restart_nonfinite
-from .._regroup.leader_settings import LeaderSettings
+from .._regroup.leader_settings import LeaderSettings, set_options
 from .._regroup.lineage import Lineage, random_id
 from .._regroup.peers import Peers
 from .._regroup.repair import Findings, Repair
@@ -459,7 +459,7 @@ class Regrouper:
         self._made_groups = [made for made in self._made_groups if made is group] + new.made
         self._training.lineage, self._pending = new.lineage, None
         for training, replica, settings in zip(self._trainings, new.replicas, new.settings):
-            settings.set_options(training.optimizer.param_groups)
+            set_options(training.optimizer.param_groups, settings.options)
             training.optimizer.max_grad_norm = settings.max_grad_norm
             replica.succeed(training.replica)
             replica.audit.succeed(training.replica.audit, replica.calls)

@@ -54,9 +54,6 @@ class LeaderSettings(NamedTuple):
             for group, options in zip(groups, self.options)
         ]
 
-    def set_options(self, groups: Sequence[dict[str, Any]]) -> None:
-        set_options(groups, self.options)
-
 
 def set_options(groups: Sequence[dict[str, Any]], to: Sequence[dict[str, Any]]) -> None:
     """Writes in place, since schedulers and compiled steps refer to groups and tensors."""

@@ -14,7 +14,6 @@ from .leader_settings import LeaderSettings
 from .lineage import Lineage, derived_id
 
 NOBODY_STAYS = "no rank would stay"
-STEPS_APART = 2  # the most by which a failure parts the ranks of a job
 
 
 class Claim(NamedTuple):
@@ -132,7 +131,7 @@ def _as_one_run(members: Sequence[Member]) -> list[Member]:
     furthest = max((m.claims[0].steps for m in members if m.claims and not m.is_new), default=0)
 
     def standing(claim: Claim) -> tuple[bool, bool, int]:
-        is_recent = claim.steps >= furthest - STEPS_APART
+        is_recent = claim.steps >= furthest - _core.MOST_STEPS_APART
         return is_recent, claim.lineage.run in running, claim.lineage.generation
 
     order = sorted({standing(claim) for member in members for claim in member.claims})

@@ -45,11 +45,11 @@ class StepAgreement:
             + bytes(change_request)
         )
         self.message = torch.frombuffer(data, dtype=torch.uint8).to(device, non_blocking=True)
-        self.drop_votes = self.message[: len(drop_votes)]
+        self.drop_votes, rest = self.message.tensor_split([len(drop_votes)])
         sizes = [len(used), len(moves), len(values), len(values), len(change_request)]
-        self.used, self.moves, self._largest, self._complement, self.change_request = self.message[
-            len(drop_votes) :
-        ].split(sizes)
+        self.used, self.moves, self._largest, self._complement, self.change_request = rest.split(
+            sizes
+        )
 
     def differences(self) -> torch.Tensor:
         """After the all-reduce: per byte of the hyperparameters, 0 if all ranks have the same."""

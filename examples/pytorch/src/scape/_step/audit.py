@@ -147,14 +147,16 @@ class Audit:
                 self._check_parameters(own | self._elsewhere),
                 self._find_changing_buffers(own),
             )
-        if self._changing:
-            broadcast_finite(self._replicas, [getattr(*place) for place in self._changing])
+        self._broadcast_buffers()
 
     def share_buffers(self) -> None:
         """Collective. What before_step() does to the buffers, for a step without an update."""
         self._run(self._find_changing_buffers(self._rank_local.tensors()))
+        self._broadcast_buffers()
+
+    def _broadcast_buffers(self) -> None:
         if self._changing:
-            self._replicas.broadcast_together([getattr(*place) for place in self._changing])
+            broadcast_finite(self._replicas, [getattr(*place) for place in self._changing])
 
     def note_hyperparameters(self, differences: torch.Tensor) -> None:
         """Takes StepAgreement.differences(). A GPU keeps them until an audit is due."""

@@ -113,8 +113,8 @@ class Replica:
         self.step_parts = copies.parts if copies else parts
         self.wants_change: Callable[[], bool] = bool
         self.change: torch.Tensor | None = None
-        self._own_groups = [private] if private else []
-        self._own_groups += [each for made in (tail, copies) if made for each in made.all]
+        self.own_groups = [private] if private else []
+        self.own_groups += [each for made in (tail, copies) if made for each in made.all]
         self.second: list[SecondOptimizer] = []
         self.within, between, device = None, replicas.group, replicas.memory.device
         if private is not None:
@@ -182,11 +182,6 @@ class Replica:
         return self.groups.parts is not None
 
     @property
-    def own_groups(self) -> list[PrivateGroups]:
-        """Those that stop() has yet to close."""
-        return self._own_groups
-
-    @property
     def interrupted(self) -> bool:
         return self.status is not Status.RUNNING
 
@@ -205,7 +200,7 @@ class Replica:
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Sets the timeout of its private groups."""
-        for groups in self._own_groups:
+        for groups in self.own_groups:
             groups.set_timeout(timeout)
 
     def add_second(self, optimizer: SecondOptimizer) -> None:
@@ -305,7 +300,7 @@ class Replica:
         # Otherwise kernels may still wait for a lost rank, or have used what never arrived.
         is_sound = self.comm.checks_waits or not self.has_failed
         if is_sound:
-            close_together(self._own_groups)
+            close_together(self.own_groups)
         if self.queue is not None:
             self.queue.stop()
         has_arrived = False

@@ -162,15 +162,15 @@ class History:
             if fitting := [snapshot for snapshot in known if snapshot.step <= step]:
                 self._restore(max(fitting, key=lambda snapshot: snapshot.step), (False, False))
 
-    def _offer(self, snapshots: Sequence[_Snapshot]) -> list[tuple[object, ...]]:
+    def _offer(self, snapshots: Sequence[_Snapshot]) -> list[_Label]:
         rest = None, _host.overflows(self._optimizer), self._has_joined
         own = [_Label(s.step, [copy.digest for copy in s.copies], *rest) for s in snapshots]
-        return [tuple(label) for label in (*own, *(label for label, _ in self._arrived))]
+        return [*own, *(label for label, _ in self._arrived)]
 
     def _move(self, route: _host.ScriptRoute) -> None:
         """Collective. A copy travels only to the ranks that lack it."""
         comm, source = route.comm, route.source
-        offers = {r: [_Label(*x) for x in route.offers[r]] for r in (source, *route.targets)}
+        offers = {r: route.offers[r] for r in (source, *route.targets)}
         if comm.rank not in offers:
             return
         label, copies = _choose(offers[source], route.from_job, route.step), []

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from ..._host import STEPS_APART
+from ..._host import MOST_STEPS_APART
 from . import network
 from ._beacon import Watch
 from ._lighthouse import Lighthouse
@@ -88,7 +88,7 @@ class Lookout:
             return True
         if hosts:
             log.warning("scape: going on from step %d without the run on %s", step, hosts)
-        elif self._saved > step + STEPS_APART:
+        elif self._saved > step + MOST_STEPS_APART:
             log.warning("scape: starting at step %d, though a run left at %d", step, self._saved)
         return False
 

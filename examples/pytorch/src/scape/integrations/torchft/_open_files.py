@@ -8,9 +8,7 @@ import resource
 from contextlib import suppress
 
 PLENTY = 256  # replicas
-OWN_FILES = (
-    48  # the listeners and event loops of the stores, the groups and the Lighthouse's client
-)
+OWN_FILES = 48  # listeners and event loops of the stores, the groups and the Lighthouse's client
 
 
 def room(groups: int, group_ranks: int, replica_ranks: int) -> tuple[int, str]:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 
-from ..._host import STEPS_APART
+from ..._host import MOST_STEPS_APART
 
 MOST_DOUBLINGS = 5
 MOST_TRIES = 8
@@ -47,7 +47,7 @@ class Retries:
 
     def note_wait(self, failed: bool, step: int) -> None:
         taken = step - max(self._joined_at, self._step)
-        if taken > STEPS_APART:
+        if taken > MOST_STEPS_APART:
             self._count = 0
         if taken >= QUICK_STEPS and self._longest < self.timeout / 4 and not self.is_overdue():
             self.doublings = max(self.doublings - 1, 0)

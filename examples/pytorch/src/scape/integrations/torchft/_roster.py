@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ..._host import STEPS_APART
+from ..._host import MOST_STEPS_APART
 from ._report import Report, digest
 from ._retries import MOST_DOUBLINGS
 
@@ -125,7 +125,7 @@ def _connected(reports: Sequence[Report]) -> list[Report]:
     """Leaves replicas out until the rest all reach each other: newcomers first, then those whose
     state is outdated, then the one that reaches the fewest, then the last."""
     kept = dict(enumerate(reports))
-    recent = max((r.step for r in reports if r.has_joined), default=0) - STEPS_APART
+    recent = max((r.step for r in reports if r.has_joined), default=0) - MOST_STEPS_APART
     pairs = {frozenset((a, b)) for a in kept for b in kept if kept[a].unreachable >> b & 1}
     while counts := Counter(i for pair in pairs if len(pair) == 2 for i in pair):
         *_, worst = max(

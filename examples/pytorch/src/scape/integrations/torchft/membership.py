@@ -232,8 +232,6 @@ class Membership:
             self.close()
             if dropped:
                 raise _sickness.dropped_error(dropped)
-        elif self.left and dropped:  # the last replicas need it for their save
-            log.warning("%s", _sickness.dropped_error(dropped))
         elif not changed:
             self._set_finished(True)
             self._state.note_loop_ended()

@@ -23,8 +23,8 @@ namespace scape {
 //! Keeps a basis U for each span with parameter_span::columns: the leading eigenvectors of G^T G,
 //! for the gradients G of one rank. With their eigenvalues lambda, a damped matrix is
 //!
-//!     X - (X U) diag(1 - k) U^T      k = sqrt(mean of the other eigenvalues / lambda), in [1/32,
-//!     1]
+//!     X - (X U) diag(1 - k) U^T
+//!     k = sqrt(mean of the other eigenvalues / lambda), within [1/32, 1]
 //!
 //! A matrix gets at most min(rows, columns) / 4 directions. All ranks have the same bases, and get
 //! the same bits from the same input if all or none are compiled with a fused multiply-add.
@@ -40,6 +40,7 @@ namespace scape {
 //!
 //! Vectors are real_ranges of layout.size() elements. Calls block on the host, and on CUDA enqueue
 //! on ctx.stream. They take no scratch memory, and throw argument_error before anything is changed.
+//! Unlike the optimizer, it cannot save its bases: after a restart, count t from 0 to learn them.
 template <communicator C>
 class direction_damping {
  public:
@@ -62,8 +63,8 @@ class direction_damping {
         memory_(storage, who_),
         broken_(memory_.take<bool>(1).data()),
         damper_(who_, matrices_of(layout, directions), memory_) {
-    bool const intact = false;
-    runtime::copy(who_, broken_, &intact, sizeof(intact));
+    bool const is_broken = false;
+    runtime::copy(who_, broken_, &is_broken, sizeof(is_broken));
   }
 
   //! The optimizer's schedule. Both hold in every second step at first; from step 256 on, one in 4
@@ -75,7 +76,7 @@ class direction_damping {
     return detail::refreshes_at(step);
   }
 
-  //! Adds scale * gradient to what this rank has seen of the matrices that are its turn.
+  //! Notes scale * gradient for the next refresh. Each rank reads only its share of the matrices.
   template <class Gradient>
   void observe(context_type const& ctx, Gradient const& gradient, float scale = 1) {
     auto const all = checked(ctx, detail::read_reals<C>(gradient));

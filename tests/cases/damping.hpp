@@ -166,4 +166,29 @@ TEST_CASE_TEMPLATE("a damped run resumes bitwise, with bases, changes or a skip 
   });
 }
 
+TEST_CASE_TEMPLATE("the finite gradients of a skipped step shape no basis", Backend,
+                   COMMUNICATORS) {
+  Backend::ranks(2, []<class C>(C& comm) {
+    auto const l = end_to_end({{.length = 256, .columns = 16}, {.length = 8, .columns = 1}}, 2);
+    auto const after_a_skip = [&](int buckets, int delay, int source) {
+      delays::trainer<Backend, C> r(comm, l,
+                                    {.density = 1,
+                                     .format = wire::float32,
+                                     .buckets = buckets,
+                                     .delay = delay,
+                                     .damping = 2});
+      auto spoiled = sharp_gradient(l, source, 9);
+      spoiled.back() = std::numeric_limits<float>::infinity();
+      step_with(r, spoiled);
+      r.deliver();
+      step_with(r, sharp_gradient(l, comm.rank(), 1));
+      r.deliver();
+      r.opt.synchronize();
+      return r.read();
+    };
+    auto const expected = after_a_skip(0, 0, 0);
+    for (int const delay : {0, 1}) CHECK(same_bits(after_a_skip(2, delay, 1), expected));
+  });
+}
+
 }  // namespace scape::testing::damping

@@ -29,6 +29,7 @@ from test_overlap_scripts import OVERLAP, deep, fail, fail_unseen, plain_loss
 AT, STEPS = 2, 4
 DELAY = {"delay": 1, "delay_start": 1}
 NODES = {"ranks_per_node": 2}
+DAMPED = {"damping": 4}  # step AT observes
 
 
 class Script:
@@ -120,6 +121,34 @@ def test_in_a_hierarchy(ranks, delay):
     cases = [("accumulates", "one", True), ("steps", "one", False), ("retries", "all", bool(delay))]
     count = machine.size(4, emulated=2)
     ranks(count, outcomes, {**NODES, **delay}, machine.size(cases, emulated=cases[:1]))
+
+
+@pytest.mark.parametrize("options", [DELAY, {}])
+def test_a_dropped_gradient_shapes_no_basis(ranks, options):
+    cases = [(name, "one", not options) for name in ("retries", "clears")]
+    cases += [("accumulates", "one", False), ("steps", "one", False)]
+    ranks(2, outcomes, {**options, **DAMPED}, machine.size(cases, emulated=cases[:1]))
+
+
+def between_two_refreshes():
+    """Step 34 observes, and step 36 refreshes."""
+    for options in {}, DELAY, NODES, {**NODES, **DELAY}:
+        ends = []
+        for batch in 50, 51:
+            model = deep()
+            optimizer = ours(model, **OVERLAP, **DAMPED, **options)
+            train(model, optimizer, 34)
+            plain_loss(model, batch).backward()
+            optimizer.zero_grad()
+            train(model, optimizer, range(34, 39))
+            optimizer.deliver()
+            ends.append(flat(model))
+        assert torch.equal(*ends), options
+
+
+@pytest.mark.gloo_only("the cases above cover the streams")
+def test_nor_a_later_basis(ranks):
+    ranks(2, between_two_refreshes)
 
 
 def leaves_no_trace():

@@ -207,6 +207,7 @@ NB_MODULE(_core, m) {
       .def("all_gather", &optimizer::all_gather, "stream"_a, without_gil)
       .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
+      .def("forget_observed", &optimizer::forget_observed, "begin"_a, "end"_a, "stream"_a)
       .def("memory",
            [](optimizer const& self) {
              auto const s = self.memory();

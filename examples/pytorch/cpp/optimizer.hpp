@@ -99,6 +99,8 @@ class optimizer {
   virtual void select(address stream) = 0;
   //! Orders `stream` after the mask's all-gather, which update() leaves running.
   virtual void wait_for_masks(address stream) = 0;
+  //! See embedded_optimizer::forget_observed().
+  virtual void forget_observed(std::int64_t begin, std::int64_t end, address stream) = 0;
 
   //! Whether the step that has begun, or else the next one, is delayed. It is then deliver(),
   //! check() and hand_over(), and the three calls after these on any thread or stream.
@@ -271,6 +273,9 @@ class optimizer_of final : public optimizer {
   void wait_for_masks(address stream) override {
     select(stream);
     optimizer_->wait_for_masks(context(stream));
+  }
+  void forget_observed(std::int64_t begin, std::int64_t end, address stream) override {
+    optimizer_.forget_observed(context(stream), {begin, end});
   }
 
   [[nodiscard]] bool delays() const override { return optimizer_.delays(); }

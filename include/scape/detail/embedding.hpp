@@ -72,6 +72,13 @@ class embedded_optimizer {
     if (node == nullptr) return f(internals::step_of(optimizer_, op, ctx).tensors());
     f(by_tensor(op, ctx, state(), node->topology()));
   }
+  //! Within a step with buckets: keeps gradients that the trainer has dropped out of damping's
+  //! next bases. Whatever was observed of these matrices since the last refresh goes with them.
+  void forget_observed(context_type const& ctx, index_range elements) {
+    auto const& s = state();
+    if (s.damping && s.damping->observes(s.slots.calls()))
+      s.damping->forget(s.who(), ctx, elements);
+  }
   //! sparse_optimizer's members of these names, also with options.delay. For `may_send` see
   //! whole_gradient::check().
   void use_group_scalars(std::span<rule_scalars const> scalars) {

@@ -284,8 +284,8 @@ class sparse_optimizer {
   //! Whether every step from now on sends equally many values. Then, after synchronizing, steps can
   //! be captured into CUDA graphs: slots() of them in a row, graph[slot()]. To replay, launch
   //! graph[slot()] and call replayed(). Their learning rates are what set_arguments() enqueued
-  //! last. After steps without a graph, synchronize() before the next replay. It is never true with
-  //! delay or damping.
+  //! last. After steps without a graph, synchronize() before the next replay. A run with delay or
+  //! damping is never settled.
   [[nodiscard]] bool settled() const noexcept { return state_.settled(); }
   [[nodiscard]] std::int64_t slots() const noexcept { return state_.slots.size(); }
   [[nodiscard]] std::int64_t slot() const {

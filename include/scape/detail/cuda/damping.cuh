@@ -225,11 +225,10 @@ void damp_rows(caller who, cuda_context const& ctx, std::span<row_job<T> const> 
   cuda::launch(who, ctx, cuda::damp_matrices<T>, batch.blocks(), cuda::row_threads, batch, pass);
 }
 
-//! Two launches, for at most batch_tensors jobs.
+//! One launch, for at most batch_tensors jobs.
 template <class T>
-void observe_rows(caller who, cuda_context const& ctx, std::span<row_job<T> const> jobs,
-                  row_pass const& pass) {
-  damp_rows(who, ctx, jobs, pass);
+void add_to_sketches(caller who, cuda_context const& ctx, std::span<row_job<T> const> jobs,
+                     row_pass const& pass) {
   cuda::tensor_batch<row_job<T>> batch;
   int groups = 0;
   for (auto const& job : jobs) {

@@ -176,40 +176,36 @@ void sketch_block(row_job<T> const& job, float scale, std::int64_t row, std::int
   }
   add(directions, sums[0]);
   tile_factors factors = {};
+  // The blocks of these rows fetch the next ones, each its share.
+  auto const next = (row + sketch_rows) * columns + column * sketch_rows;
+  read_ahead ahead{reinterpret_cast<std::uintptr_t>(job.values) + at(next) * sizeof(T),
+                   sizeof(T) * basis_shape::column_unit / at((directions - 1) / tile_rows + 1)};
   for (std::int64_t first = 0; first < directions; first += tile_rows) {
     auto const count = std::min<std::int64_t>(directions - first, tile_rows);
     for (std::int64_t k = 0; k < count; ++k) {
       for (int i = 0; i < rows; ++i)
         factors[at(k)][at(i)] = scale * job.projections[(row + i) * directions + first + k];
     }
-    combine_tile({zeros, zeros, zeros}, factors, {x, sketch_columns, rows}, padded_columns(n),
-                 {sums[0], sums[1], sums[2]}, {reinterpret_cast<std::uintptr_t>(x)});
+    ahead = combine_tile({zeros, zeros, zeros}, factors, {x, sketch_columns, rows},
+                         padded_columns(n), {sums[0], sums[1], sums[2]}, ahead);
     for (std::int64_t k = 0; k < count; ++k) add(first + k, sums[k]);
   }
 }
 
-//! Adds the rows, times their verdict, to the sketches in `out`. The pass is row_mode::project.
+//! Adds projected rows, times their verdict, to the sketches in `out`.
 template <class T>
-void observe_rows(caller who, host_context const& ctx, std::span<row_job<T> const> jobs,
-                  row_pass const& pass) {
+void add_to_sketches(caller, host_context const& ctx, std::span<row_job<T> const> jobs,
+                     row_pass const& pass) {
   for (auto const& job : jobs) {
     auto const verdict = pass.verdict(job);
-    std::int64_t const columns = job.shape.columns;
-    // A slab stays in the cache for its second read.
-    auto const most = std::int64_t{tile_rows} * sketch_rows * ctx.threads() * ctx.threads();
-    for (std::int64_t done = 0; !verdict.dropped && done < job.rows; done += most) {
-      auto slab = job;
-      slab.values += done * columns;
-      slab.rows = std::min(job.rows - done, most);
-      damp_rows<T>(who, ctx, {&slab, 1}, pass);
-      ctx.parallel(slab.rows * columns, [&](int part, int parts) {
-        auto const [first, last] = part_of(columns, part, parts);
-        for (std::int64_t row = 0; row < slab.rows; row += sketch_rows) {
-          for (auto j = first; j < last; j += sketch_columns)
-            sketch_block(slab, verdict.coefficient, row, j, std::min(last - j, sketch_columns));
-        }
-      });
-    }
+    if (verdict.dropped) continue;
+    ctx.parallel(job.rows * job.shape.columns, [&](int part, int parts) {
+      auto const [first, last] = part_of(std::int64_t{job.shape.columns}, part, parts);
+      for (std::int64_t row = 0; row < job.rows; row += sketch_rows) {
+        for (auto j = first; j < last; j += sketch_columns)
+          sketch_block(job, verdict.coefficient, row, j, std::min(last - j, sketch_columns));
+      }
+    });
   }
 }
 

@@ -118,6 +118,11 @@ struct tile_lanes {
     return {float_lanes::load(&rows[0][at(j)]), float_lanes::load(&rows[1][at(j)]),
             float_lanes::load(&rows[2][at(j)])};
   }
+  SCAPE_ALWAYS_INLINE static tile_lanes load_half(by_tile_row<float const*> const& rows,
+                                                  std::int64_t j) noexcept {
+    return {float_lanes::load_half(rows[0] + j), float_lanes::load_half(rows[1] + j),
+            float_lanes::load_half(rows[2] + j)};
+  }
   template <class Rows>
   SCAPE_ALWAYS_INLINE void store(Rows& rows, std::int64_t j) const noexcept {
     a.store(&rows[0][at(j)]);
@@ -143,11 +148,11 @@ SCAPE_NOINLINE inline read_ahead project_tile(by_tile_row<float const*> x, strid
     auto odd = tile_lanes::load(sums, (k + 1) * projection_lanes);
     auto const *const u = basis.data + k * basis.stride, *const v = u + basis.stride;
     for (std::int64_t j = 0; j < n; j += projection_lanes) {
-      auto const low = tile_lanes::load(x, j);
+      auto const low = tile_lanes::load_half(x, j);
       even.add_half<false>(low, u + j);
       odd.add_half<false>(low, v + j);
       ahead();
-      auto const high = tile_lanes::load(x, j);
+      auto const high = tile_lanes::load_half(x, j + projection_lanes / 2);
       even.add_half<true>(high, u + j);
       odd.add_half<true>(high, v + j);
     }

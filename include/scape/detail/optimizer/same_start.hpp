@@ -96,7 +96,7 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
           &start_record::numbers, true);
   compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory",
                      "bias_correction", "format", "buckets", "residual_format", "delay", "damping",
-                     "use of fused multiply-add, which damping needs alike (-mfma),"},
+                     "use of fused multiply-add in damping (-mfma)"},
           &start_record::settings, true);
   compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
                      "deprecated options"},

@@ -35,8 +35,14 @@ class row_jobs {
   void damp(caller op, Context const& ctx, row_pass const& pass) {
     if (!empty()) damp_rows(op, ctx, take(), pass);
   }
+  //! An earlier pass must have written the jobs' projections.
+  void sketch(caller op, Context const& ctx, row_pass const& pass) {
+    if (!empty()) add_to_sketches(op, ctx, take(), pass);
+  }
+  //! Projects the rows, and sketches them.
   void observe(caller op, Context const& ctx, row_pass const& pass) {
-    if (!empty()) observe_rows(op, ctx, take(), pass);
+    row_jobs(*this).damp(op, ctx, pass);
+    sketch(op, ctx, pass);
   }
 
  private:
@@ -103,12 +109,16 @@ class damper {
     return {matrix + rows.begin * m.columns, rows.size(), m.shape(), bases_.data() + m.basis,
             projections_.data() + m.projections + rows.begin * m.directions};
   }
+  //! Where the matrix's observer keeps a gradient's projections, from `row` on.
+  [[nodiscard]] float* observed_from(damped_matrix const& m, std::int64_t row) const noexcept {
+    return observed_.data() + m.observed + row * m.directions;
+  }
   //! For the matrix's observer.
   template <class T>
   [[nodiscard]] row_job<T> observation_of(damped_matrix const& m, T const* matrix) const noexcept {
     auto job = rows_of(m, matrix, {0, m.rows});
-    job.projections = observed_.data() + m.observed;
-    job.out = &state_[plan_.header.sketches() + at(m.sketch) * sizeof(float)];
+    job.projections = observed_from(m, 0);
+    job.out = sketch_of(m).data();
     return job;
   }
 
@@ -140,6 +150,18 @@ class damper {
 
   // The next bases.
 
+  //! Discards what this rank has observed of the matrices in `range` since the last refresh.
+  SCAPE_COLD void forget(caller op, context_type const& ctx, index_range range) const {
+    for (auto const& m : plan_.touching(range)) {
+      if (m.observer == rank_) runtime::enqueue_clear(op, ctx, sketch_of(m));
+    }
+  }
+  //! The same for all matrices, if `flag` in the context's memory points to true.
+  void forget_if(caller op, context_type const& ctx, bool const* flag) const {
+    auto job = job_on(state_.data(), basis_task::forget);
+    job.skip = flag;
+    for_each_basis(op, ctx, plan_.header.matrices, job);
+  }
   //! Estimates this rank's, and starts their all-gather beside the context's work.
   SCAPE_NOINLINE void refresh(caller op, context_type const& ctx, C& comm, seal_alarm alarm = {}) {
     for_each_basis(op, ctx, plan_.header.matrices, job_on(state_.data(), basis_task::refresh));
@@ -189,6 +211,10 @@ class damper {
  private:
   using runtime = detail::runtime<context_type>;
 
+  [[nodiscard]] std::span<std::byte> sketch_of(damped_matrix const& m) const noexcept {
+    return state_.subspan(plan_.header.sketches() + at(m.sketch) * sizeof(float),
+                          at(m.shape().sketch_floats()) * sizeof(float));
+  }
   [[nodiscard]] basis_job job_on(std::byte* state, basis_task task) const noexcept {
     auto const& h = plan_.header;
     return {task,

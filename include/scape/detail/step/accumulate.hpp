@@ -123,6 +123,7 @@ class gradient_adder {
                              (next - m.begin - 1) / m.columns + 1};
       auto const origin = m.begin + rows.begin * m.columns;
       auto job = s_->damping->rows_of(m, gradient + (m.begin - first), rows);
+      job.projections = observes(m) ? s_->damping->observed_from(m, rows.begin) : nullptr;
       job.out = sums.data;
       job.window = {range.begin - origin, range.end - origin};
       job.first = static_cast<std::uint32_t>(origin + shift);
@@ -132,10 +133,13 @@ class gradient_adder {
     }
     add_until(range.end);
   }
+  [[nodiscard]] bool observes(damped_matrix const& m) const noexcept {
+    return m.observer == s_->rank() && s_->damping->observes(s_->slots.calls());
+  }
+  //! Uses the projections that add_range() leaves.
   void observe(std::span<T const> gradient, std::int64_t first) {
-    if (!s_->damping || !s_->damping->observes(s_->slots.calls())) return;
     for (auto const& m : matrices_in({first, first + std::ssize(gradient)})) {
-      if (m.observer == s_->rank())
+      if (observes(m))
         push(observed_, s_->damping->observation_of(m, gradient.data() + (m.begin - first)));
     }
   }
@@ -157,7 +161,7 @@ class gradient_adder {
     std::span<addition<T> const> const all(additions_.data(), std::exchange(addition_count_, 0));
     accumulate(op_, ctx_, all, how);
     damped_.damp(op_, ctx_, {row_mode::add, how});
-    observed_.observe(op_, ctx_, {row_mode::project, how});
+    observed_.sketch(op_, ctx_, {.how = how});
   }
   gradient_verdict const* judge() {
     auto* const scalars = s_->intake->scalars;

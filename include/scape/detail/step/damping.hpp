@@ -13,10 +13,14 @@
 
 namespace scape::detail {
 
-//! Before the all-gather of the mask.
+//! Before the all-gather of the mask. With buckets, a skipped step has observed its gradients
+//! already, and they must not shape a basis.
 template <communicator C>
 void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
-  if (s.damping && s.damping->refreshes(s.call()))
+  if (!s.damping) return;
+  if (s.intake && s.damping->observes(s.call()))
+    s.damping->forget_if(op, ctx, &s.arrays.state->skipped);
+  if (s.damping->refreshes(s.call()))
     s.damping->refresh(s.who(op.operation), ctx, *s.comm, alarm_of(s.arrays.state));
 }
 

@@ -43,7 +43,9 @@ struct basis_shape {
 
 enum class row_mode : std::uint8_t {
   project,  //!< writes the projections
-  add,      //!< adds the damped rows, times their verdict, to the residual in `out`
+  //! Adds the damped rows, times their verdict, to the residual in `out`. If the job has
+  //! projections, writes those of the rows that begin in its window.
+  add,
   //! Damps in place what the rows have gained since their projections, or without these all of
   //! them. Adds the rounding errors of 16-bit rows to the floats in `out`.
   in_place
@@ -57,7 +59,7 @@ struct row_job {
   basis_shape shape;
   float const* basis;
   float* projections;        //!< rows x directions
-  std::byte* out = nullptr;  //!< see row_mode; for observe_rows(), the sketch
+  std::byte* out = nullptr;  //!< see row_mode; for add_to_sketches(), the sketch
   index_range window = {};   //!< the elements of `values` that `out` has
   std::uint32_t first = 0;   //!< this and `draw`: see rounding_noise
   int draw = 0;
@@ -88,10 +90,13 @@ struct row_pass {
   template <class T>
   [[nodiscard]] SCAPE_HOST_DEVICE float factor(row_job<T> const& job, std::int64_t row, int k,
                                                float projection) const noexcept {
-    if (mode != row_mode::add && job.projections != nullptr) {
+    if (job.projections != nullptr) {
       auto& kept = job.projections[row * job.shape.directions + k];
-      if (mode == row_mode::project) kept = projection;
-      projection -= kept;
+      if (mode == row_mode::in_place) {
+        projection -= kept;
+      } else if (mode == row_mode::project || row * job.shape.columns >= job.window.begin) {
+        kept = projection;
+      }
     }
     // A larger one could overflow a finite element, or spread a NaN over the row.
     if (magnitude_bits(projection) >= bit_cast<std::uint32_t>(0x1p100F)) return 0;

@@ -70,6 +70,7 @@ struct basis_message {
 };
 
 enum class basis_task : std::uint8_t {
+  forget,   //!< clears this rank's sketches after a skipped step
   refresh,  //!< from this rank's sketches to its messages in `next`
   adopt,    //!< from `next` to `current` and the bases
   decode    //!< from `current` to the bases
@@ -86,8 +87,13 @@ struct basis_job {
 
   template <class Team>
   SCAPE_HOST_DEVICE void operator()(Team const& team, std::int64_t number) const {
-    if (skip != nullptr && *skip) return;
     auto const m = matrices[number];
+    bool const skipped = skip != nullptr && *skip;
+    if (task == basis_task::forget) {
+      if (skipped && m.observer == rank) clear_sketch(team, m);
+      return;
+    }
+    if (skipped) return;
     if (task == basis_task::refresh) {
       if (m.observer == rank) refresh(team, m);
       return;
@@ -98,9 +104,9 @@ struct basis_job {
   }
 
  private:
-  //! Of a direction's length. Without it, a gradient of low rank would stop its matrix.
+  //! A direction keeps at least this fraction, or a matrix with low-rank gradients would not learn.
   static constexpr double least_kept = 1.0 / 32;
-  //! Of the first basis in each estimate, which gives a sketch of low rank all its directions.
+  //! The weight of the pseudo-random first basis in each estimate. It gives a sketch full rank.
   static constexpr double admixture = 0x1p-21;
 
   SCAPE_HOST_DEVICE static double product(float a, float b) noexcept {
@@ -162,8 +168,13 @@ struct basis_job {
       team.each(1, [&](std::int64_t) { made.shares[k] = share; });
       encode(team, v, n, made.codes + k * n);
     }
+    clear_sketch(team, m);
+  }
+
+  template <class Team>
+  SCAPE_HOST_DEVICE void clear_sketch(Team const& team, damped_matrix const& m) const {
     for (std::int64_t k = 0; k <= m.directions; ++k)
-      team.each(n, [&](std::int64_t j) { sketch[k * n + j] = 0; });
+      team.each(m.columns, [&](std::int64_t j) { sketches[m.sketch + k * m.columns + j] = 0; });
   }
 
   //! Modified Gram-Schmidt for row k. Returns its length beyond the rows before it.

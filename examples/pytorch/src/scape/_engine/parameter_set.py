@@ -283,6 +283,11 @@ class ParameterSet:
     def clear_residual(self, i: int) -> None:
         self.engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
 
+    def remove_gradient(self, i: int) -> None:
+        """Within a step that has sent nothing: removes every trace of a parameter's gradients."""
+        self.clear_residual(i)
+        self.engine.core.forget_observed(*self._offsets[i : i + 2], self.engine.stream())
+
     def synced(self, i: int) -> slice:
         """The elements of a parameter, in the order of its memory, that this rank's engine has."""
         return self._synced[i]

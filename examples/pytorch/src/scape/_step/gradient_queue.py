@@ -249,7 +249,7 @@ class GradientQueue:
         return [bool(drop and drop.is_void), not (drop and drop.copies and alone)]
 
     def clear_residuals(self, places: Iterable[int]) -> None:
-        """Only the worker may call it while that has jobs."""
+        """The worker must have no jobs."""
         for parameter_set, i in map(self._slots.__getitem__, places):
             parameter_set.clear_residual(i)
 
@@ -345,8 +345,9 @@ class GradientQueue:
 
     def _drop_gradient(self, key: int, cause: str) -> None:
         k = self.places[key]
+        parameter_set, i = self._slots[k]
         # Within a step, a node's sums and an offloaded residual lie in buffers of the engine's.
-        is_staged = self._has_nodes or self._slots[k][0].engine.stages_residual
+        is_staged = self._has_nodes or parameter_set.engine.stages_residual
         drop = self.reopen(cause, void=is_staged and k in self._added)
         self._used.remove(key)
         self._batch.pop(k, None)
@@ -354,7 +355,7 @@ class GradientQueue:
         if k in self._added:
             drop.cleared.add(k)
             if not drop.is_void:
-                self.worker.submit(partial(self.clear_residuals, [k]))
+                self.worker.submit(partial(parameter_set.remove_gradient, i))
         if not self._used:
             drop.is_whole = True
             self.worker.submit(partial(self._observe, {}))

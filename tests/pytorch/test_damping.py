@@ -23,7 +23,6 @@ from reference import (
 from runs import WAYS, Run
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job
 from scape._comm import routes
-from scape._comm.communicator import Communicator
 from scape._model.parameters import Parameter
 from scape._state.record import Record
 from torch import nn
@@ -93,7 +92,7 @@ def test_a_sharp_direction_is_shrunk(ranks):
 
 def same_as_on_the_host(short_bytes, options):
     """The third rank has no basis to send, and by far the most changes: those of the vector."""
-    routes.SHORT_BYTES, results = short_bytes, []
+    routes.SHORT_BYTES, results, stagings = short_bytes, [], []
     for device, group in (machine.device(), None), ("cpu", dist.new_group(backend="gloo")):
         model = nn.ParameterList(map(torch.zeros, [(16, 256), (64, 16), (768,)])).to(device)
         optimizer = ours(model, {**options, "density": 0.02}, process_group=group)
@@ -104,21 +103,15 @@ def same_as_on_the_host(short_bytes, options):
             optimizer.zero_grad()
         optimizer.deliver()
         results.append(flat(model).cpu())
+        stagings += filter(len, optimizer._replica.parameter_sets[0].comm.stagings)
     torch.testing.assert_close(*results, rtol=0, atol=0)
+    return stagings
 
 
 def on_each_route():
     same_as_on_the_host(routes.SHORT_BYTES, {**DAMPED, **OVERLAP})
     same_as_on_the_host(0, {**DAMPED, **OVERLAP})
-    gather, beside_another = Communicator._padded_all_gather, []
-
-    def noting(comm, *arguments):
-        beside_another.append(comm._staging_is_taken)
-        return gather(comm, *arguments)
-
-    Communicator._padded_all_gather = noting
-    same_as_on_the_host(0, RECIPE)
-    assert any(beside_another)
+    assert len(same_as_on_the_host(0, RECIPE)) == 2  # for the changes and the bases, both reused
 
 
 @pytest.mark.gpu_only

@@ -191,7 +191,7 @@ def one_point(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.gpu_only
-@pytest.mark.parametrize("mode", [pytest.param("flat", marks=pytest.mark.core), "both"])
+@pytest.mark.parametrize("mode", [pytest.param("flat", marks=pytest.mark.core), "both", "damped"])
 def test_a_rank_dies_on_nccl(ranks, capfd, mode):
     # Over shared memory the survivors would wait for their timeout.
     ranks.environment = lambda rank: {"NCCL_HOSTID": f"host{rank}"}

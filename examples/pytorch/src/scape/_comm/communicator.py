@@ -64,8 +64,8 @@ class Communicator:
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self.memory = torch.empty(0, dtype=torch.uint8, device=device)
-        self.staging = self.memory.new_empty(0)  # for all-gathers of unequal blocks
-        self._staging_is_taken = False
+        self.stagings = [self.memory.new_empty(0)]  # for all-gathers of unequal blocks
+        self._free_stagings = {0}
         self.nccl = device.type == "cuda"
         self.checks_waits = checks_waits(group, device)
         self.seals = self.nccl and self.size > 1
@@ -339,17 +339,25 @@ class Communicator:
 
         return finish
 
+    @property
+    def staging(self) -> torch.Tensor:
+        """The first of `stagings`, under the name that release 0.4 has."""
+        return self.stagings[0]
+
     def _padded_all_gather(
         self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]
     ) -> Waiter:
         """For blocks too unequal for the optimizer to pad in its own memory, which torch would send
         with one broadcast per rank. Damping's bases may travel beside a delayed step's changes,
-        and then get a buffer of their own."""
-        longest, takes_staging = max(counts), not self._staging_is_taken
-        size, self._staging_is_taken = self.size * longest, True
-        if takes_staging and self.staging.numel() < size:
-            self.staging = self.memory.new_zeros(size)
-        padded = self.staging[:size] if takes_staging else self.memory.new_zeros(size)
+        so each all-gather in flight has a buffer of its own."""
+        longest, slot = max(counts), min(self._free_stagings, default=len(self.stagings))
+        size = self.size * longest
+        if slot == len(self.stagings):
+            self.stagings.append(self.memory.new_zeros(size))
+        elif self.stagings[slot].numel() < size:
+            self.stagings[slot] = self.memory.new_zeros(size)
+        self._free_stagings.discard(slot)
+        padded = self.stagings[slot][:size]
         blocks = padded.split(longest)
         blocks[self.rank][: own.numel()] = own
         self.received += padded.numel() - longest
@@ -360,8 +368,7 @@ class Communicator:
             if padded.is_cuda:  # it may have been started on another stream
                 padded.record_stream(torch.cuda.current_stream(padded.device))
             torch.cat([block[:count] for block, count in zip(blocks, counts)], out=result)
-            if takes_staging:
-                self._staging_is_taken = False
+            self._free_stagings.add(slot)
             return True
 
         return finish

@@ -198,7 +198,7 @@ class Engine:
         return {
             "residual": residual,
             "shard": state if self._offloaded.numel() else state - residual,
-            "scratch": comm.memory.nbytes - state + comm.staging.nbytes,
+            "scratch": comm.memory.nbytes - state + sum(each.nbytes for each in comm.stagings),
         }
 
     def _make(self, comm: Communicator, boundaries: Sequence[int], residual: int) -> Optimizer:

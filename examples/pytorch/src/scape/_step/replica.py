@@ -57,7 +57,7 @@ def _release(
         stream = worker.stream
     with torch.cuda.device(stream.device), torch.cuda.stream(stream):
         for parameter_set in parameter_sets:
-            for memory in parameter_set.comm.memory, parameter_set.comm.staging:
+            for memory in parameter_set.comm.memory, *parameter_set.comm.stagings:
                 memory.record_stream(stream)
             with suppress(RuntimeError, ValueError):  # the process group has failed or is gone
                 parameter_set.engine.core.wait_for_masks(stream.cuda_stream)

@@ -240,7 +240,7 @@ class _Step:
         assert delay is not None
         delay.worker, delay.agreement, delay.has_arrived = worker, self._agreement, False
         delay.note_delayed(self.replica.replicas.received, self.replica.calls)
-        memory = (t for s in self._sets for t in (s.comm.memory, s.comm.staging))
+        memory = (t for s in self._sets for t in (s.comm.memory, *s.comm.stagings))
         worker.share(*self._started.values(), delay.sent, *memory)
         with explain_errors():
             have_copies = [s.hand_over(held) for s, held in zip(self._sets, self._held)]

@@ -75,6 +75,15 @@ delay_hosts() {
   done
 }
 
+# The kernel can take a second to report a new link as running, and NCCL ignores it until then.
+wait_for_link() {
+  for _ in $(seq 100); do
+    if ip -n "$prefix-$1" link show wire | grep -q 'state UP'; then return; fi
+    sleep 0.1
+  done
+  echo "hosts.sh: the link of host $1 did not come up" >&2 && exit 1
+}
+
 case ${1:-} in
   up)
     if ! echo "${3:-}" | grep -Eq '^[^:]+(:[0-9]+(\.[0-9]+)?ms(:[0-9]{1,2}(\.[0-9]+)?%)?)?$'; then
@@ -97,6 +106,7 @@ case ${1:-} in
       *:*) round_trip=${3#*:} && delay_hosts "${round_trip%ms}" ;;
       *) bridge_hosts ;;
     esac
+    for i in $(names); do wait_for_link "$i"; done
     ;;
   run)
     shift

@@ -210,6 +210,28 @@ def test_steps_without_a_gradient_do_not_count(ranks):
     ranks(2, gradients_in_some_steps)
 
 
+def late_quantization_error():
+    """Beside the large element the others are quantized to 0, so they arrive in the idle steps."""
+    warm_up = {"ramp_steps": 750, "ramp_power": 0.5}
+    cases = [(scape.SparseAdamW, {"density": 1}), (scape.SparseAdamW, warm_up)]
+    cases += [(scape.SparseAdamW, {"density": 1, "damping": 2, "delay": 1})]
+    cases += [(scape.SparseAdamS, {"density": 1})]
+    for make, options in machine.size(cases, emulated=cases[:1]):
+        expert, shared = (nn.Parameter(torch.zeros(8, 8, device=machine.device())) for _ in "ab")
+        optimizer = make([expert, shared], lr=1e-3, **options)
+        gradient = torch.full_like(expert, 1e-3).fill_diagonal_(1)
+        for step in range(6):
+            expert.grad = None if step % 2 else gradient.clone()
+            shared.grad = torch.zeros_like(shared)
+            optimizer.step()
+        optimizer.deliver()
+        assert 1e-3 < expert.abs().max() < 6e-3, (make, options)
+
+
+def test_a_layer_that_is_idle_in_some_steps_takes_no_long_step(ranks):
+    ranks(2, late_quantization_error)
+
+
 def frozen(dtype, options):
     model = mlp().to(dtype)
     groups = [{"params": model[0].parameters()}, {"params": model[2].parameters()}]

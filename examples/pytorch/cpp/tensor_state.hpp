@@ -59,7 +59,8 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float finite_or(float x, float other) noex
 }
 
 //! The rule R for a caller that takes steps without a gradient out of the ages, so that tau can be
-//! 0. What arrives then is quantization error of earlier steps, and joins the first moment.
+//! 0. What arrives then is quantization error of earlier steps, and joins the first moment. The
+//! second must cover it, or a coordinate that was so far quantized to 0 would step by m / epsilon.
 //! Only corrupt memory makes a residual or a moment non-finite, and the weight would carry that to
 //! all ranks. So such a sum is dropped, and such a moment restarts as in lost_shard.hpp.
 template <class R>
@@ -81,7 +82,10 @@ struct pausable {
     [[maybe_unused]] auto const old_v = keeps_second_moment ? v : 0.0F;
     rule::update(c, group, u, tau, m, v, w);
     m = select(tau == 0, old_m + u, m);
-    if constexpr (keeps_second_moment) v = select(tau == 0, old_v, v);
+    if constexpr (keeps_second_moment) {
+      auto const g = u * c.inverse_one_minus_beta1, least = (1 - c.beta2) * g * g;
+      v = select(tau == 0, select(old_v < least, least, old_v), v);
+    }
     w = select(tau == 0, old_w, w);
   }
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float score(rule_scalars const& c, float m, float e,

@@ -44,7 +44,7 @@ def make_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
     tokens = cached_tokens(corpus, run.model, library.cache)
     if run.workload == "llama":
         return Llama(tokens, library.binary("llama"), run.size)
-    return Pretrained(run.model, tokens)
+    return Pretrained(run.model, tokens, transpose=run.damping > 0)
 
 
 def make_method(run: Run, workload: Workload, library: Library) -> Method:

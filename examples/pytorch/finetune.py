@@ -77,6 +77,9 @@ def main() -> None:
     sequences = read_sequences(args.text, tokenizer, args.context)
     held_out = min(HELD_OUT, max(1, len(sequences) // 10))
     model = AutoModelForCausalLM.from_pretrained(args.model, dtype=args.dtype)
+    for layer in model.modules():
+        if args.damping and isinstance(layer, transformers.Conv1D):  # see docs/damping.md
+            layer.weight.data = layer.weight.data.T.contiguous().T
     if args.lora:
         from peft import LoraConfig, get_peft_model
 

@@ -15,7 +15,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+from transformers import (
+    GPT2Config,
+    GPT2LMHeadModel,
+    LlamaConfig,
+    LlamaForCausalLM,
+    PreTrainedTokenizerFast,
+)
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "pytorch" / "finetune.py"
 WORDS = ["the", "quick", "brown", "fox", "jumps", "over", "a", "lazy", "dog"]
@@ -69,6 +75,13 @@ def test_it_learns_and_resumes_exactly(launch: Launch, options: list[str], weigh
     assert Path("resumed/checkpoint-6", weights).stat().st_mtime_ns == copied  # it did not restart
     whole, resumed = (load_file(Path(out, weights)) for out in ("whole", "resumed"))
     torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("error:scape. Conv1D")
+def test_so_does_gpt2_with_damping(launch: Launch) -> None:
+    config = GPT2Config(vocab_size=len(WORDS) + 1, n_positions=16, n_embd=32, n_layer=1, n_head=2)
+    GPT2LMHeadModel(config).save_pretrained("model")
+    test_it_learns_and_resumes_exactly(launch, ["--damping=8"], "model.safetensors")
 
 
 def test_the_baseline_learns(launch: Launch) -> None:

@@ -199,3 +199,12 @@ def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> 
                 overlapping.shared = True
         if end > reach:
             reach, furthest = end, p
+
+
+def stored_transposed(model: torch.nn.Module | None, parameters: Iterable[Parameter]) -> list[str]:
+    """Names the matrices whose rows in memory run along their layer's outputs, as those of Hugging
+    Face's Conv1D do. Damping needs the inputs, which have the sharp directions."""
+    modules = () if model is None else model.modules()
+    weights = {getattr(m, "weight", None) for m in modules if type(m).__name__ == "Conv1D"}
+    matrices = (p for p in parameters if p.tensor in weights and p.tensor.dim() == 2)
+    return [p.name for p in matrices if p.packed().is_contiguous()]

@@ -23,7 +23,7 @@ from .._model.groups import Settings, settings_of, unsupported
 from .._model.inventory import ModelInventory
 from .._model.options import Options
 from .._model.parallel import ModelParts, is_distributed
-from .._model.parameters import LEAST_DAMPED_SIDE, local, with_placeholders
+from .._model.parameters import LEAST_DAMPED_SIDE, local, stored_transposed, with_placeholders
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._regroup.lineage import Lineage, random_id
@@ -195,8 +195,8 @@ class Training:
         self.lineage = Lineage.begin(int(job))
         self.node = self.lineage.job, replicas.rank // size
         self._warn_of_ignored_options()
-        if self._damps_nothing(inventory):
-            self.replica.audit.warn(f"{_NO_MATRIX} in this rank's part of the model")
+        if options.damping:
+            self._warn_of_weak_damping(inventory)
         if unknown := self.rank_local.unknown_marks():
             self.replica.audit.warn(
                 f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
@@ -376,6 +376,16 @@ class Training:
             warn(
                 "max_grad_norm and skipped steps do not cover all ranks of the job; if the others "
                 "hold other pipeline stages of this model, pass pipeline_group"
+            )
+
+    def _warn_of_weak_damping(self, inventory: ModelInventory) -> None:
+        if self._damps_nothing(inventory):
+            self.replica.audit.warn(f"{_NO_MATRIX} in this rank's part of the model")
+        elif names := stored_transposed(self.rank_local.model, inventory.synced):
+            self.replica.audit.warn(
+                f"Conv1D stores {listed(names)} transposed, so damping misses the sharp "
+                "directions, which costs loss. Before making the optimizer, set each such "
+                "weight.data = weight.data.T.contiguous().T; under FSDP2, use nn.Linear"
             )
 
     def _warn_of_early_delay(self) -> None:

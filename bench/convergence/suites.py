@@ -119,6 +119,7 @@ SUITES = {
     "damping_large": [
         *against_dense(LARGE_LLAMA, 1.5e-3, *VARIANTS),
         *against_dense(DISTILGPT2, 4e-4, RECIPE),
+        f"{DISTILGPT2} {RECIPE} beta1=0.9 lr=4e-4",
     ],
     # At equal tokens. A third of the steps sends a third of the bytes that the table shows.
     "fewest_bytes": [

@@ -96,7 +96,8 @@ class LanguageModel(Workload):
 
 
 def replace_conv1d(module: torch.nn.Module) -> None:
-    """Gives GPT-2's matrices the memory order that damping needs, by equivalent linear layers."""
+    """Gives GPT-2's matrices the memory order that damping needs, by equivalent linear layers.
+    Changing their strides would not last, since Workload makes them views of a flat vector."""
     for name, layer in module.named_children():
         replace_conv1d(layer)
         if isinstance(layer, Conv1D):

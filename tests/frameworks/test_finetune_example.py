@@ -78,7 +78,7 @@ def test_it_learns_and_resumes_exactly(launch: Launch, options: list[str], weigh
 
 
 @pytest.mark.filterwarnings("error:scape. Conv1D")
-def test_so_does_gpt2_with_damping(launch: Launch) -> None:
+def test_damped_gpt2_learns_and_resumes_exactly(launch: Launch) -> None:
     config = GPT2Config(vocab_size=len(WORDS) + 1, n_positions=16, n_embd=32, n_layer=1, n_head=2)
     GPT2LMHeadModel(config).save_pretrained("model")
     test_it_learns_and_resumes_exactly(launch, ["--damping=8"], "model.safetensors")

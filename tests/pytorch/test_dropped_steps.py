@@ -147,7 +147,7 @@ def between_two_refreshes():
 
 
 @pytest.mark.gloo_only("the cases above cover the streams")
-def test_nor_a_later_basis(ranks):
+def test_a_gradient_dropped_between_refreshes_shapes_no_basis(ranks):
     ranks(2, between_two_refreshes)
 
 

@@ -38,6 +38,9 @@ docs() {
   python3 tests/docs/commands.py
 }
 
+# The documentation site. A broken link or anchor fails it, as does a page outside the navigation.
+site() { sh cmake/bootstrap.sh docs; }
+
 # The API reference, and two ways to use an installation. test-all has the others.
 package() {
   local way build=$PWD/build/package

@@ -22,6 +22,7 @@ layers               0/1      2
 schedule             0/1      3
 tidy                 3/4     60  include/
 package              3/4     15  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
+site                 0/2     40  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
 tests_extras         17/24  500  tests/@(examples|consumer|compat/mpi)/ tests/optim/test_rotated \
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \

@@ -6,6 +6,7 @@
 #   sh cmake/bootstrap.sh test-all     the same with the long ones: sweeps, studies, each header, packaging
 #   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
 #   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
+#   sh cmake/bootstrap.sh docs    build the documentation site, always in build/docs/site
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
 #
 # On Debian and Ubuntu, as root or with passwordless sudo, missing packages are installed first.
@@ -113,6 +114,22 @@ run_tests() {
   fi
 }
 
+docs() {
+  work=$source/build/docs
+  # shellcheck disable=SC2086
+  install_packages $build_tools doxygen python3-venv
+  configure "$work" -DSCAPE_BUILD_TESTS=OFF -DSCAPE_BUILD_EXAMPLES=OFF -DSCAPE_BUILD_BENCH=OFF
+  build "$work" --target api_docs
+  say "installing MkDocs into $work/env"
+  [ -x "$work/env/bin/pip" ] || python3 -m venv "$work/env" || fail "could not create $work/env"
+  "$work/env/bin/pip" install --quiet --disable-pip-version-check --no-compile \
+    -r "$source/cmake/site/requirements.txt" || fail 'pip could not install MkDocs'
+  "$work/env/bin/mkdocs" build -f "$source/cmake/site/mkdocs.yml" ||
+    fail 'the site could not be built'
+  say "done: $work/site/index.html"
+  say "its search needs a server: python3 -m http.server -b 127.0.0.1 -d '$work/site'"
+}
+
 source=$(CDPATH='' cd -- "$(dirname -- "$0")/.." && pwd -P)
 jobs=${SCAPE_JOBS:-$(nproc 2>/dev/null || echo 2)}
 case $#:${1:-} in
@@ -120,6 +137,7 @@ case $#:${1:-} in
   1:test) run_tests OFF ;;
   1:test-all) run_tests ON ;;
   1:gpu-test | 1:gpu-bench) . "$source/cmake/gpu.sh" && gpu_command "$1" ;;
+  1:docs) docs ;;
   *:install) shift && install_packages "$@" ;;
-  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench' ;;
+  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench|docs' ;;
 esac

@@ -147,6 +147,8 @@ void check_resume(Ranks& ranks, sparse_optimizer_options const& o) {
   straight.deliver();
   CHECK(straight.opt.report().skipped_steps == 1);
   auto const last = straight.saved();
+  auto const version = last[last.find("scapeopt") + detail::checkpoint_magic.size()];
+  CHECK(int{version} >= 10);  // earlier releases would skip the bases
   for (int t = 0; t < 4; ++t) {
     auto &from = t % 2 == 0 ? a : b, &to = t % 2 == 0 ? b : a;
     step(from);

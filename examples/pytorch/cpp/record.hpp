@@ -72,12 +72,9 @@ class record {
         key_(std::move(key)) {
     cursor in(*this, 0);
     in.from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
-    auto const version = in.from.value(std::uint32_t{});
-    if (version < detail::checkpoint_version || version > detail::interrupted_checkpoint_version)
-      in.from.expect_same("the format version", version, detail::checkpoint_version);
-    header_ = detail::read_header(in.from, version);
+    header_ = detail::read_header(in.from, in.from.value(std::uint32_t{}));
     // Format 7 includes format 6, and the parts of a node may have been saved in both.
-    header_.version = std::max(version, detail::bucket_checkpoint_version);
+    header_.version = std::max(header_.version, detail::bucket_checkpoint_version);
     check_header();
     find_sections(in.position());
     if (!is_verified_ && !sections_.empty()) hash_up_to(sections_[0].offset);

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Formats 6 to 9, in which an optimizer's state is saved, one file per rank.
+//! Formats 6 to 13, in which an optimizer's state is saved, one file per rank.
 //!
 //! Little-endian, numbers of 64 bits but for the version: "scapeopt", the version (32 bits); rank,
 //! number of ranks P, lag, steps, skipped steps; the update rule's name; the number of tensors, and
@@ -20,6 +20,9 @@
 //! Format 9 is the state after a failed step: format 7 with the masks of format 8, and nothing in
 //! flight. The ranks' steps may differ, and the files of lost ranks are missing.
 //!
+//! Formats 10 to 13 are formats 6 to 9 with a section that some release before 0.5 would skip, and
+//! so lose. Only the number differs, which those releases refuse.
+//!
 //! The functions are templates so that only a program that saves or loads compiles them.
 
 #include <algorithm>
@@ -35,6 +38,7 @@
 #include <vector>
 
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/geometry/node_parts.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/error.hpp>
@@ -106,10 +110,19 @@ inline constexpr magic_bytes checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', '
 inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version = 7;
 inline constexpr std::uint32_t mean_checkpoint_version = 8, nameless_checkpoint_version = 2;
 inline constexpr std::uint32_t interrupted_checkpoint_version = 9;
+inline constexpr std::uint32_t latest_checkpoint_version = 13;
+//! From formats 6 to 9 to formats 10 to 13.
+inline constexpr std::uint32_t extended_version_offset = 4;
+
+//! Whether every release that reads format 6 knows this section.
+[[nodiscard]] inline bool is_original_section(std::string_view name) noexcept {
+  return name != master_section && name != damping_section &&
+         stored_flight::kind_of(name) == stored_flight::none;
+}
 
 //! The header of one file. The loader validates it.
 struct stored_header {
-  std::uint32_t version = 0;
+  std::uint32_t version = 0;  //!< formats 10 to 13 count as 6 to 9
   std::int64_t rank = 0;
   std::int64_t lag = 0;
   std::int64_t step = 0;
@@ -165,14 +178,16 @@ void write_header(Writer& to, std::uint32_t version, stored_header const& header
   to.hash();
 }
 
-//! Writes a record, in the format that version_for() chooses.
+//! Writes a record, in the format that version_for() chooses or in its counterpart from 10 on.
 template <class = void>
 void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
                      std::span<checkpoint_section const> sections) {
   auto const version = version_for(header, sections);
   hashing_writer to(who, out);
   to.write(checkpoint_magic);
-  to.value(version);
+  bool const is_original =
+      std::ranges::all_of(sections, is_original_section, &checkpoint_section::name);
+  to.value(is_original ? version : version + extended_version_offset);
   write_header(to, version, header);
   to.value(std::int64_t{std::ssize(sections)});
   for (auto const& section : sections) {
@@ -189,6 +204,13 @@ void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
 template <class Reader>
 stored_header read_header(Reader& from, std::uint32_t version, std::optional<int> ranks = {},
                           std::optional<std::int64_t> tensors = {}) {
+  if (version < checkpoint_version || version > latest_checkpoint_version) {
+    from.fail("the format version in the file is " + std::to_string(version) + ", expected " +
+              std::to_string(checkpoint_version) + " to " +
+              std::to_string(latest_checkpoint_version) +
+              (version > latest_checkpoint_version ? "; a later release may have written it" : ""));
+  }
+  if (version > interrupted_checkpoint_version) version -= extended_version_offset;
   auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
   if (ranks) from.expect_same("the number of ranks", size, std::int64_t{*ranks});
   auto const buckets = version == checkpoint_version ? 1 : from.number();

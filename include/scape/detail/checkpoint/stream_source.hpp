@@ -45,13 +45,8 @@ class stream_source {
     if (version == format2::version) {
       old_.emplace(format2::reader_after_version(loader.who(), in));
       header_ = format2::read_header(*old_, loader.header(), loader.model(), nodes);
-    } else if (version >= checkpoint_version && version <= interrupted_checkpoint_version) {
-      header_ = read_header(from_, version, nodes, std::ssize(loader.model().spans()));
     } else {
-      from_.fail("the format version in the file is " + std::to_string(version) + ", expected " +
-                 std::to_string(checkpoint_version) + " to " +
-                 std::to_string(interrupted_checkpoint_version) + ", or " +
-                 std::to_string(format2::version));
+      header_ = read_header(from_, version, nodes, std::ssize(loader.model().spans()));
     }
   }
 

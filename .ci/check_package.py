@@ -25,9 +25,9 @@ from typing import Literal, NamedTuple
 
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
-    *("_version", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state", "_regroup"),
-    *("_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host", "integrations"),
-    *("_compat", ""),
+    *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state"),
+    *("_regroup", "_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host"),
+    *("integrations", "_compat", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -236,7 +236,7 @@ def faults(sources: Mapping[str, str], aliases: Collection[str]) -> Iterator[str
         for path in sources
     }
     trees = {modules[path]: ast.parse(text) for path, text in sources.items()}
-    known = {*trees, *aliases, "scape._core"}
+    known = {*trees, *aliases, "scape._core", "scape._cpu_check"}
     private = private_attributes(trees["scape.optimizer"])
     graph: dict[str, set[str]] = {module: set() for module in trees}
     for path, module in modules.items():

@@ -54,7 +54,7 @@ needs_suite() {
 build_wheel() {
   rm -rf "$1"
   CXXFLAGS=$(less_gc) "$env/bin/python" -m build --outdir "$1" examples/pytorch \
-    -Ccmake.define.CMAKE_CUDA_ARCHITECTURES=80-virtual "${@:2}"
+    -Ccmake.define.CMAKE_CUDA_ARCHITECTURES=75-virtual "${@:2}"
 }
 
 # For the tests on CPUs and under the emulator. Its kernels are optimized, since the emulator spends
@@ -66,7 +66,7 @@ wheel() {
   "$env/bin/pip" install --no-deps --force-reinstall build/pytorch_wheel/*.whl
 }
 
-# With the static CUDA runtime, which is the default. It is only imported.
+# With the static CUDA runtime, which is the default. It is only imported, also on an old CPU.
 wheel_extras() {
   needs_torch || return 0
   local folder=build/static_wheel
@@ -74,6 +74,10 @@ wheel_extras() {
   pip_install --no-deps --target "$folder/installed" "$folder"/*.whl
   PYTHONPATH=$folder/installed "$env/bin/python" -c 'import scape._core'
   if readelf --dynamic "$folder"/installed/scape/_core*.so | grep libcudart; then return 1; fi
+  grep -qw avx2 /proc/cpuinfo || { skip 'the check of the CPU needs a build with AVX2' && return; }
+  sh cmake/bootstrap.sh install qemu-user
+  (PYTHONPATH=$folder/installed qemu-x86_64 -cpu Nehalem "$env/bin/python" -c 'import scape' || :) \
+    2>&1 | grep 'ImportError: scape was built for a CPU with avx2'
 }
 
 # on_cpus <folder in tests> <marks> <option of pytest>...

@@ -22,3 +22,7 @@ if(CPACK_GENERATOR)
   scape_add_consumer_test(binary_archives)
   scape_add_consumer_test(source_archives)
 endif()
+
+add_test(NAME consumer.gpu_architectures
+         COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/gpu_architectures.sh ${CMAKE_COMMAND}
+                 ${PROJECT_SOURCE_DIR})

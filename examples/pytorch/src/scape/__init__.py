@@ -12,7 +12,7 @@
 See docs/pytorch/start.md in the repository.
 """
 
-from . import _compat
+from . import _compat, _cpu_check  # noqa: F401 (the check must precede _core)
 from ._comm.communicator import PeerError
 from ._version import __version__ as __version__
 from .amp import GradScaler

@@ -1,0 +1,4 @@
+// SPDX-License-Identifier: Apache-2.0
+// One translation unit parses CUDA's headers once. CMake does that for CUDA only from 3.31 on.
+#include "make_optimizer.cu"
+#include "nonfinite.cu"

@@ -25,6 +25,18 @@ STYLES = {  # name, marker, colour
 }
 
 
+def save(figure: Figure, path: Path) -> None:
+    with rc_context({"svg.hashsalt": "scape"}):  # the same results give the same file
+        figure.savefig(path, metadata={"Date": None})
+
+
+def label_log_axis(axes: Axes, per_decade: tuple[int, ...]) -> None:
+    axes.xaxis.set_major_locator(LogLocator(subs=per_decade))
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.xaxis.set_minor_formatter(NullFormatter())
+    axes.grid(color="#e2e8f0")
+
+
 def draw_seeds(axes: Axes, row: Row, color: object) -> None:
     losses = [result.loss for result in row.by_seed.values()]
     axes.vlines(100 * row.mean("traffic"), min(losses), max(losses), color=color, linewidth=1)
@@ -54,10 +66,7 @@ def draw_methods(axes: Axes, rows: list[Row]) -> None:
             axes.plot(traffic, losses, marker=marker, color=color, label=name)
             for row in best:
                 draw_seeds(axes, row, color)
-    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.xaxis.set_minor_formatter(NullFormatter())
-    axes.grid(color="#e2e8f0")
+    label_log_axis(axes, (1, 2, 5))
     axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
 
 
@@ -76,5 +85,4 @@ def plot(sections: dict[str, list[Row]], path: Path) -> None:
         axes.set_title(title, fontsize="medium")
         axes.spines[["top", "right"]].set_visible(False)
         (draw_methods if compares_methods(rows) else draw_runs)(axes, rows)
-    with rc_context({"svg.hashsalt": "scape"}):  # the same results give the same file
-        figure.savefig(path, metadata={"Date": None})
+    save(figure, path)

@@ -63,8 +63,9 @@ def markdown(rows: list[Row]) -> str:
 
 def plot(rows: list[Row], path: Path) -> None:
     """A line through the models that start from random weights. Bars span the seeds."""
-    from matplotlib import rc_context  # --help works without it
-    from matplotlib.figure import Figure
+    from matplotlib.figure import Figure  # --help works without it
+
+    from ..convergence.plot import save
 
     figure = Figure(figsize=(6.5, 3.5), layout="constrained", facecolor="white")
     axes = figure.add_subplot(xscale="log", xlabel="parameters", ylabel="loss above dense training")
@@ -80,5 +81,4 @@ def plot(rows: list[Row], path: Path) -> None:
             axes.vlines(sizes, [*map(min, gaps)], [*map(max, gaps)], color=color, linewidth=1)
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
-    with rc_context({"svg.hashsalt": "scape"}):  # the same results give the same file
-        figure.savefig(path, metadata={"Date": None})
+    save(figure, path)

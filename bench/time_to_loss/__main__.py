@@ -84,6 +84,10 @@ def main() -> int:
     print(f"{markdown(records, options.targets)}{len(records)} of {len(paths)} runs are finished.")
     for failure in failures:
         print(failure, file=sys.stderr)
+    if records:
+        from .plot import plot  # --help works without matplotlib
+
+        plot(records, options.out / "plot.svg")
     return 1 if failures else 0
 
 

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from matplotlib.figure import Figure
 
 from bench.convergence.corpus import Corpus
 from bench.convergence.files import ROOT
@@ -12,6 +13,7 @@ from bench.convergence.native import Library
 from bench.convergence.store import Store
 from bench.convergence.training import train
 from bench.time_to_loss.__main__ import runs_of
+from bench.time_to_loss.plot import draw_link
 from bench.time_to_loss.table import cells
 from bench.time_to_loss.trial import Record, Trial
 
@@ -25,6 +27,11 @@ def test_times_are_interpolated_and_those_of_a_sampled_run_are_marked():
     }
     assert cells(whole, records, [6, 4.25, 3])[1:5] == ("2", "8", "-", "10")
     assert cells(sampled, records, [6, 4.25, 3])[1:5] == ("20 *", "80 *", "-", "100 *")
+    axes = Figure().subplots()
+    draw_link(axes, "slow", records, highest=4.5)
+    (line,) = axes.lines
+    assert line.get_xydata().tolist() == [[20, 5], [100, 4]]
+    assert line.get_label() == "DiLoCo, extrapolated"
 
 
 @pytest.mark.slow

@@ -37,11 +37,12 @@ constexpr std::size_t offset_of(std::size_t tensor) {
 
 inline std::vector<tensor> tensors_in(float* weights) {
   constexpr std::array<char const*, kinds> names = {".w1", ".b1", ".w2", ".b2"};
+  constexpr std::array<std::size_t, kinds> columns = {width, 0, hidden, 0};
   std::vector<tensor> all;
   for (std::size_t t = 0; t < layers * kinds; ++t) {
     auto const k = t % kinds;
     all.push_back({std::to_string(t / kinds) + names[k], weights + offset_of(t), lengths[k],
-                   k == w1 || k == w2});
+                   k == w1 || k == w2, columns[k]});
   }
   return all;
 }

@@ -68,7 +68,8 @@ static scape::layout layout_of(std::vector<Tensor> const& tensors, int ranks) {
                      .offset = n,
                      .length = static_cast<std::int64_t>(t.length),
                      .policy = t.matrix ? scape::span_policy::sparse : scape::span_policy::always,
-                     .group = t.matrix ? 0 : 1});
+                     .group = t.matrix ? 0 : 1,
+                     .columns = static_cast<std::int64_t>(t.columns)});
     n += spans.back().length;
   }
   return {n, ranks, spans};
@@ -85,7 +86,9 @@ static scape::sparse_optimizer_options options_of(adamw_settings const& settings
           .format = settings.density == 1 ? scape::wire::float32 : scape::wire::float4,
           .master_weights = sizeof(Real) == 2,  // or small updates are lost to rounding
           .buckets = 4,
-          .ramp_power = settings.ramp_power};
+          .ramp_power = settings.ramp_power,
+          .delay = settings.delay,
+          .damping = settings.damping};
 }
 
 //! What the C++17 class and the C interface both do, for weights and gradients of type Real.
@@ -98,7 +101,8 @@ class rank_optimizer {
         comm_(connect(link_)),
         optimizer_(scape::make_optimizer<scape::adamw>(comm_, layout_of(tensors, comm_.size()),
                                                        options_of<Real>(settings), runs_on(link_))),
-        weight_decay_(settings.weight_decay) {
+        weight_decay_(settings.weight_decay),
+        delays_(settings.delay != 0) {
     for (auto const& t : tensors) weights_.emplace_back(t.weights, t.length);
   }
 
@@ -115,7 +119,13 @@ class rank_optimizer {
     auto const used = static_cast<std::size_t>(optimizer_.parameters().parameter_groups());
     optimizer_.set_arguments({.groups = std::span(groups).first(used)});
     optimizer_.finish_step(weights_);
-    optimizer_.wait_for_masks();  // the trainer may use its communicator again
+    // Orders the trainer's own collectives after scape's, which would undo a delay.
+    if (!delays_) optimizer_.wait_for_masks();
+  }
+
+  void deliver() {
+    optimizer_.deliver(weights_);
+    optimizer_.wait_for_masks();
   }
 
   step_result result() {
@@ -139,6 +149,7 @@ class rank_optimizer {
   scape::owning_optimizer<scape::adamw, communicator> optimizer_;
   std::vector<std::span<Real>> weights_;
   float weight_decay_;
+  bool delays_;
 };
 
 struct sparse_adamw::state : rank_optimizer<float> {
@@ -154,6 +165,7 @@ void sparse_adamw::add_gradient(std::size_t tensor, float const* gradient) {
   state_->add_gradient(tensor, gradient, true);
 }
 void sparse_adamw::finish_step(float learning_rate) { state_->finish_step(learning_rate); }
+void sparse_adamw::deliver() { state_->deliver(); }
 step_result sparse_adamw::result() { return state_->result(); }
 void sparse_adamw::save(std::string const& folder) { state_->save(folder); }
 std::int64_t sparse_adamw::load(std::string const& folder) { return state_->load(folder); }
@@ -214,15 +226,17 @@ sparse_adamw_t* make(trainer::rank_link const& link, std::span<sparse_adamw_tens
     Real* weights;
     std::size_t length;
     bool matrix;
+    std::size_t columns;
   };
   std::vector<typed_tensor> typed;
   for (auto const& t : tensors) {
     auto const name = t.name != nullptr ? std::string(t.name) : std::to_string(typed.size());
     if (t.length > 0) required(t.weights, ("`weights` of tensor " + name).c_str());
-    typed.push_back({name, static_cast<Real*>(t.weights), t.length, t.matrix});
+    typed.push_back({name, static_cast<Real*>(t.weights), t.length, t.matrix, t.columns});
   }
   trainer::adamw_settings const settings{s.density, s.ramp_steps,   s.beta1,    s.beta2,
-                                         s.epsilon, s.weight_decay, s.max_norm, s.ramp_power};
+                                         s.epsilon, s.weight_decay, s.max_norm, s.ramp_power,
+                                         s.damping, s.delay};
   return new sparse_adamw_t{decltype(sparse_adamw_t::typed)(
       std::in_place_type<trainer::rank_optimizer<Real>>, link, typed, settings)};
 }
@@ -242,8 +256,8 @@ sparse_adamw_status create(sparse_adamw_t** optimizer, trainer::rank_link const&
 
 sparse_adamw_settings sparse_adamw_defaults(void) {
   trainer::adamw_settings const s;
-  return {s.density,      -1,         s.beta1, s.beta2,     s.epsilon,
-          s.weight_decay, s.max_norm, false,   s.ramp_power};
+  return {s.density,  -1,    s.beta1,      s.beta2,   s.epsilon, s.weight_decay,
+          s.max_norm, false, s.ramp_power, s.damping, s.delay};
 }
 
 char const* sparse_adamw_error(void) { return last_error.data(); }
@@ -272,6 +286,10 @@ sparse_adamw_status sparse_adamw_add_gradient(sparse_adamw_t* optimizer, size_t 
 
 sparse_adamw_status sparse_adamw_finish_step(sparse_adamw_t* optimizer, float learning_rate) {
   return call(optimizer, [&](auto& own) { own.finish_step(learning_rate); });
+}
+
+sparse_adamw_status sparse_adamw_deliver(sparse_adamw_t* optimizer) {
+  return call(optimizer, [](auto& own) { own.deliver(); });
 }
 
 sparse_adamw_status sparse_adamw_get_report(sparse_adamw_t* optimizer,

@@ -37,14 +37,17 @@ typedef struct {
   size_t length;     //!< in elements
   bool matrix;       //!< the others are always sent, and have no weight decay
   char const* name;  //!< for errors and checkpoints; NULL stands for the tensor's number
+  size_t columns;    //!< a matrix's inputs, which are contiguous; only damping needs them
 } sparse_adamw_tensor;
 
 typedef struct {
   double density;      //!< 1 also turns quantization off
-  int64_t ramp_steps;  //!< of the sparsity warm-up; must be set below density 1
+  int64_t ramp_steps;  //!< of the sparsity warm-up; must be set below density 1, unless damped
   float beta1, beta2, epsilon, weight_decay, max_norm;
   bool bfloat16;      //!< weights and gradients are bfloat16, with FP32 master weights; else float
   double ramp_power;  //!< the warm-up's shape; by default 1, which is geometric
+  int damping;        //!< directions per matrix; by default none
+  int delay;          //!< 1 overlaps a step's communication with the next step; by default 0
 } sparse_adamw_settings;
 
 typedef struct {
@@ -84,6 +87,8 @@ sparse_adamw_status sparse_adamw_add_gradient(sparse_adamw_t* optimizer, size_t 
                                               void const* gradient, bool last);
 //! Averages over the ranks, clips, and updates the weights.
 sparse_adamw_status sparse_adamw_finish_step(sparse_adamw_t* optimizer, float learning_rate);
+//! With a delay, applies the last step's changes. Call it after the last step.
+sparse_adamw_status sparse_adamw_deliver(sparse_adamw_t* optimizer);
 //! With NCCL, waits for the device.
 sparse_adamw_status sparse_adamw_get_report(sparse_adamw_t* optimizer, sparse_adamw_report* report);
 

@@ -45,7 +45,8 @@ struct tensor {
   std::string name;
   float* weights;
   std::size_t length;
-  bool matrix;  //!< the others are always sent, and have no weight decay
+  bool matrix;              //!< the others are always sent, and have no weight decay
+  std::size_t columns = 0;  //!< a matrix's inputs, which are contiguous; only damping needs them
 };
 
 struct adamw_settings {
@@ -53,6 +54,8 @@ struct adamw_settings {
   std::int64_t ramp_steps = 0;
   float beta1 = 0.9F, beta2 = 0.95F, epsilon = 1e-8F, weight_decay = 0.1F, max_norm = 1;
   double ramp_power = 1;
+  int damping = 0;  //!< directions per matrix
+  int delay = 0;    //!< 1 overlaps a step's communication with the next step
 };
 
 struct step_result {
@@ -73,6 +76,8 @@ class sparse_adamw {
   //! The gradient's memory may be reused at once; with NCCL, in the order of the stream.
   void add_gradient(std::size_t tensor, float const* gradient);
   void finish_step(float learning_rate);
+  //! With a delay, applies the last step's changes. Call it after the last step.
+  void deliver();
   //! With NCCL, waits for the device.
   [[nodiscard]] step_result result();
 

@@ -49,7 +49,8 @@ int main(int argc, char** argv) {
   int64_t step = 0;
   char const* const folder = argc > 1 ? argv[1] : "checkpoints";
 
-  sparse_adamw_tensor const tensors[] = {{w, matrix_length, true, "w"}, {b, outputs, false, "b"}};
+  sparse_adamw_tensor const matrix = {w, matrix_length, true, "w", inputs};
+  sparse_adamw_tensor const tensors[] = {matrix, {b, outputs, false, "b", 0}};
   sparse_adamw_settings settings = sparse_adamw_defaults();
   settings.ramp_steps = steps * 3 / 4;
   settings.ramp_power = 0.5;

@@ -68,6 +68,7 @@ inline rank_outcome train_rank(rank_link const& link, adamw_settings const& sett
     optimizer.finish_step(learning_rate(step));
   }
   if (!folder.empty() && first < end) optimizer.save(folder);
+  optimizer.deliver();
   return {net, optimizer.result(), first};
 }
 

@@ -26,10 +26,10 @@ static void* element(void* array, bool bfloat16, size_t index) {
 
 static sparse_adamw_status create(sparse_adamw_t** optimizer, c_rank const* self,
                                   sparse_adamw_settings settings, size_t count) {
-  sparse_adamw_tensor const tensors[] = {
-      {element(self->weights, settings.bfloat16, bias_length), matrix_length, true, "matrix"},
-      {self->weights, bias_length, false, NULL},
-      {NULL, 1, false, "missing"}};
+  sparse_adamw_tensor const tensors[] = {{element(self->weights, settings.bfloat16, bias_length),
+                                          matrix_length, true, "matrix", matrix_columns},
+                                         {self->weights, bias_length, false, NULL, 0},
+                                         {NULL, 1, false, "missing", 0}};
 #ifdef TRAINER_NCCL
   return sparse_adamw_create_nccl(optimizer, self->comm, self->stream, tensors, count, settings);
 #else
@@ -55,6 +55,8 @@ int64_t c_train(c_rank const* self, sparse_adamw_settings settings, char const* 
     check(sparse_adamw_get_report(optimizer, last));
     if (step + 1 == saved_steps) check(sparse_adamw_save(optimizer, folder));
   }
+  check(sparse_adamw_deliver(optimizer));
+  check(sparse_adamw_get_report(optimizer, last));
   sparse_adamw_destroy(optimizer);
   return first;
 }

@@ -11,7 +11,8 @@ extern "C" {
 #endif
 
 //! The layout has the matrix first; in memory, the bias is.
-enum { bias_length = 31, matrix_length = 701, model_length = bias_length + matrix_length };
+enum { bias_length = 31, matrix_columns = 37, matrix_length = 19 * matrix_columns };
+enum { model_length = bias_length + matrix_length };
 enum { c_steps = 6, saved_steps = 3, nan_step = 4, step_without_bias = 1 };
 
 typedef struct {

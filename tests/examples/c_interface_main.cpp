@@ -59,16 +59,19 @@ struct outcome {
 };
 
 template <class T>
-outcome<T> train_in_cpp(double density, int rank) {
+outcome<T> train_in_cpp(sparse_adamw_settings const& settings, int rank) {
+  auto const density = settings.density;
   layout const l(model_length, 2,
-                 {{"matrix", 0, matrix_length},
+                 {{.name = "matrix", .length = matrix_length, .columns = matrix_columns},
                   {"1", matrix_length, bias_length, span_policy::always, {}, 1}});
   sparse_optimizer_options const options{.density = density,
-                                         .ramp_steps = 2,
+                                         .ramp_steps = settings.ramp_steps,
                                          .max_norm = 1,
                                          .format = density == 1 ? wire::float32 : wire::float4,
                                          .master_weights = sizeof(T) == 2,
-                                         .buckets = 4};
+                                         .buckets = 4,
+                                         .delay = settings.delay,
+                                         .damping = settings.damping};
   std::array<group_arguments, 2> const groups = {{{0.001F, 0.1F}, {0.001F, 0}}};
   std::array<outcome<T>, 2> all;
   thread_group group(2);
@@ -77,6 +80,7 @@ outcome<T> train_in_cpp(double density, int rank) {
     std::span const weights(own.weights);
     std::vector<T> gradients(2 * weights.size());
     start(weights);
+    std::array const tensors{weights.last(matrix_length), weights.first(bias_length)};
     auto opt = make_optimizer<adamw>(comm, l, options);
     opt.set_arguments({.groups = groups});
     for (int step = 0; step < c_steps; ++step) {
@@ -86,20 +90,26 @@ outcome<T> train_in_cpp(double density, int rank) {
         opt.add_gradient(0, gradient.last(matrix_length), m == 1);
         if (step != step_without_bias) opt.add_gradient(1, gradient.first(bias_length), m == 1);
       }
-      opt.finish_step(std::array{weights.last(matrix_length), weights.first(bias_length)});
+      opt.finish_step(tensors);
     }
+    opt.deliver(tensors);
     own.last = opt.report();
   });
   return all[at(rank)];
 }
 
 template <class T>
-void compare(c_rank const& self, double density, std::string const& folder) {
+void compare(c_rank const& self, double density, std::string const& folder, bool recipe = false) {
   auto settings = sparse_adamw_defaults();
   settings.density = density;
-  settings.ramp_steps = 2;
+  if (recipe) {
+    settings.damping = 8;
+    settings.delay = 1;
+  } else {
+    settings.ramp_steps = 2;
+  }
   settings.bfloat16 = sizeof(T) == 2;
-  auto const want = train_in_cpp<T>(density, self.rank);
+  auto const want = train_in_cpp<T>(settings, self.rank);
   auto const weights = models<T>(self.weights, 1);
   start(weights);
   for (int const first : {0, int{saved_steps}}) {
@@ -116,6 +126,7 @@ void run(c_rank const& self, std::string const& folder) {
   compare<float>(self, 0.1, folder + "/float");
   compare<bfloat16>(self, 0.1, folder + "/bfloat16");
   compare<bfloat16>(self, 1, folder + "/dense");  // where master weights are not implied
+  compare<float>(self, 0.1, folder + "/recipe", true);
   c_check_errors(&self, (folder + "/float").c_str());
 }
 
@@ -151,7 +162,8 @@ int run_ranks(std::string const& folder) {
   alignas(float) std::array<std::byte, sizeof(float) * model_length> weights{};
   alignas(float) std::array<std::byte, 2 * weights.size()> gradients{};
   c_rank self{0, weights.data(), gradients.data()};
-  MPI_Init(nullptr, nullptr);
+  int provided = 0;
+  MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &provided);
   MPI_Comm_rank(MPI_COMM_WORLD, &self.rank);
   if (self.rank == 0) std::filesystem::remove_all(folder);
   MPI_Barrier(MPI_COMM_WORLD);

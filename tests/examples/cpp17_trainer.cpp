@@ -43,6 +43,18 @@ void density_one_is_the_dense_run() {
   expect(sparse.last.skipped_steps == 1, "one skipped step at density 1");
 }
 
+void the_recipe_learns() {
+  adamw_settings settings;
+  settings.beta1 = 0.97F;
+  settings.damping = 8;
+  settings.delay = 1;
+  model start;
+  expect(!same_bits(train_sparse(settings, {}, 1)[0].net, start), "the last step's changes");
+  auto whole = train_sparse(settings);
+  expect(validation_loss(whole[0].net) < validation_loss(start) / 100, "a hundredth of the loss");
+  expect(same_bits(whole[0].net, whole[1].net), "equal replicas");
+}
+
 void a_sparse_run_learns_skips_and_resumes(std::filesystem::path const& folder) {
   adamw_settings settings;
   settings.ramp_steps = steps / 4;
@@ -78,6 +90,7 @@ int main(int argc, char** argv) try {
   using namespace trainer;
   expect(argc == 2, "a folder as the argument");
   density_one_is_the_dense_run();
+  the_recipe_learns();
   a_sparse_run_learns_skips_and_resumes(argv[1]);
 } catch (std::exception const& error) {
   std::fprintf(stderr, "%s\n", error.what());

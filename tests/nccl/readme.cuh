@@ -8,6 +8,7 @@
 #include <doctest/doctest.h>
 
 #include <algorithm>
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <cstdio>
@@ -42,7 +43,9 @@ void train(ncclComm_t nccl, cudaStream_t stream, std::span<float> weights,
   auto const forward_and_backward = [](std::span<float> w, std::span<float> g, cudaStream_t on) {
     scape::testing::enqueue_copy<float>(g, w, on);
   };
-  std::vector<scape::parameter_span> const tensors = {{.length = 1000, .columns = 40}};
+  std::vector<scape::parameter_span> const tensors = {
+      {.length = 960, .columns = 40},
+      {.offset = 960, .length = 40, .policy = scape::span_policy::always, .group = 1}};
   float const dense_lr = 2e-4F;
 #include "trainer_2.inc"
 }

@@ -37,6 +37,11 @@ case $3 in
     cp install_1.cmake CMakeLists.txt
     run_and_expect_output install_1.sh
     run_and_expect_output install_2.sh
+    sed -e '/^find_package/{r install_2.cmake' -e 'd;}' install_1.cmake >CMakeLists.txt
+    # The sources stand in for the download, since they need not be a repository.
+    cmake -B fetched "-DFETCHCONTENT_SOURCE_DIR_SCAPE=$source"
+    cmake --build fetched
+    fetched/app | grep '^built with scape'
     ;;
   nccl) # with the page's changes for a machine without a GPU, and for an emulator
     need nvcc

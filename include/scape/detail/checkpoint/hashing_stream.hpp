@@ -83,8 +83,7 @@ class basic_hashing_reader {
   void read(std::span<std::byte> bytes) {
     in_->read(reinterpret_cast<char*>(bytes.data()), static_cast<std::streamsize>(bytes.size()));
     if (in_->gcount() != static_cast<std::streamsize>(bytes.size())) {
-      fail("the data ends early: " + std::to_string(in_->gcount()) + " of " +
-           std::to_string(bytes.size()) + " bytes are left of a part; the file was cut short");
+      fail("the data ends early; the file was cut short");
     }
     hash_.add(bytes);
   }

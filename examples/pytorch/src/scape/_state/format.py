@@ -54,7 +54,7 @@ class Part(dict[str, Any]):
     def __reduce__(self) -> tuple[Any, ...]:
         warnings.warn(
             "scape: this is one rank's part of the optimizer's state; if other ranks do not save "
-            "theirs too, call consolidate_state_dict() before state_dict()",
+            "theirs too, call consolidate_state_dict() on every rank before state_dict()",
             stacklevel=2,
         )
         return OrderedDict, (), None, None, iter(self.items())

@@ -40,6 +40,7 @@ SCAPE_FOR_ANY_CPU char const* missing_extension() {
 
 }  // namespace
 
+// NOLINTNEXTLINE(bugprone-reserved-identifier,readability-identifier-naming): Python requires it
 PyMODINIT_FUNC PyInit__cpu_check() SCAPE_FOR_ANY_CPU;
 PyMODINIT_FUNC PyInit__cpu_check() {
   if (auto const* const name = missing_extension()) {

@@ -137,8 +137,9 @@ class SavedState:
         if self._ranks != len(saved):
             raise ValueError(
                 f"the state has only the parts of ranks {saved} of {self._ranks}; call "
-                "consolidate_state_dict before state_dict, or give dcp.load scape.LoadPlanner; "
-                "where the others are lost, go on with the weights and a new optimizer"
+                "consolidate_state_dict on every rank before state_dict, or give dcp.load "
+                "scape.LoadPlanner; where the others are lost, go on with the weights and a new "
+                "optimizer"
             )
         return dict(enumerate(saved))  # perhaps of a group of other ranks
 

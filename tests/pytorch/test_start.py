@@ -3,6 +3,7 @@
 
 import sys
 import threading
+import time
 
 import machine
 import pytest
@@ -83,7 +84,10 @@ def other_threads():
         thread = threading.Thread(target=lambda ran=ran, gate=gate: ran.append(gate.acquire()))
         thread.start()
         gate.release()
-        assert any(call() and ran for _ in range(100_000))
+        deadline = time.monotonic() + 20  # on a shared core, it must be scheduled within a call
+        while not ran and time.monotonic() < deadline:
+            call()
+        assert ran
         thread.join()
 
 

@@ -14,6 +14,7 @@ WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
 # docs/damping.md. Each takes 1.5 times dense AdamW's best rate.
 RECIPE = "damping=8 delay=1 ramp=0 beta1=0.97"
 SLOW_LINK = f"{RECIPE} wire=ternary block_length=16 density=0.055"
+TUNED_SLOW_LINK = f"{SLOW_LINK} damping=16 beta2=0.99"  # on the large Llama; 2.5 times the rate
 DENSE_DAMPED = "damping=8 ramp=0 density=1 wire=float32"
 SPARSE_GPT = f"workload=train_gpt density=0.01 {WARM_UP}"
 MEDIUM_LLAMA = "epochs=4 batch=64 size=2 steps=2000"  # the second of bench.ladder
@@ -117,7 +118,9 @@ SUITES = {
         *against_dense("workload=train_gpt seed=2", 1.1e-2, RECIPE),
     ],
     "damping_large": [
-        *against_dense(LARGE_LLAMA, 1.5e-3, *VARIANTS),
+        *against_dense(LARGE_LLAMA, 1.5e-3, RECIPE, SLOW_LINK, f"{DENSE_DAMPED} ranks=1"),
+        f"{LARGE_LLAMA} {TUNED_SLOW_LINK} density=0.06 lr=3.75e-3",
+        f"{MEDIUM_LLAMA} {TUNED_SLOW_LINK} density=0.057 lr=7.5e-3 seed=2",
         *against_dense(DISTILGPT2, 4e-4, RECIPE),
         f"{DISTILGPT2} {RECIPE} beta1=0.9 lr=4e-4",
     ],

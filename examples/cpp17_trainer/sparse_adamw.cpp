@@ -119,7 +119,7 @@ class rank_optimizer {
     auto const used = static_cast<std::size_t>(optimizer_.parameters().parameter_groups());
     optimizer_.set_arguments({.groups = std::span(groups).first(used)});
     optimizer_.finish_step(weights_);
-    // Orders the trainer's own collectives after scape's, which would undo a delay.
+    // Lets the trainer use its communicator again. With a delay, it would wait for the whole step.
     if (!delays_) optimizer_.wait_for_masks();
   }
 

@@ -37,7 +37,7 @@ typedef struct {
   size_t length;     //!< in elements
   bool matrix;       //!< the others are always sent, and have no weight decay
   char const* name;  //!< for errors and checkpoints; NULL stands for the tensor's number
-  size_t columns;    //!< a matrix's inputs, which are contiguous; only damping needs them
+  size_t columns;    //!< for damping: the length of a row, which spans a layer's inputs
 } sparse_adamw_tensor;
 
 typedef struct {

@@ -46,7 +46,7 @@ struct tensor {
   float* weights;
   std::size_t length;
   bool matrix;              //!< the others are always sent, and have no weight decay
-  std::size_t columns = 0;  //!< a matrix's inputs, which are contiguous; only damping needs them
+  std::size_t columns = 0;  //!< for damping: the length of a row, which spans a layer's inputs
 };
 
 struct adamw_settings {

@@ -49,7 +49,7 @@ if(SCAPE_CUDA)
   if(NOT CUDAToolkit_FOUND)
     message(FATAL_ERROR "SCAPE_CUDA needs the CUDA Toolkit 12.4 or later")
   endif()
-  # This level is that of the host code, which only launches kernels. Those are always optimized.
+  # -Og applies to the host code, which mostly launches kernels. nvcc still optimizes the kernels.
   set(CMAKE_CUDA_FLAGS_RELEASE "-Xcompiler=-Og -DNDEBUG" CACHE STRING "Flags of nvcc")
   enable_language(CUDA)
   # An archive is linked last, so an inline function that both have comes from _core's objects.

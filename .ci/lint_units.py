@@ -119,9 +119,15 @@ def share_a_name(a: Path, b: Path) -> bool:
     return "main" in shared or (bool(shared) and inner.startswith(outer))  # main is always global
 
 
+@cache
+def replaces_new(file: Path) -> bool:
+    """The analyzer would pair the replaced operator delete with another program's operator new."""
+    return any(GLOBAL_NEW.search(text_of(each)) for each in with_headers(file))
+
+
 def may_clash(a: Path, b: Path) -> bool:
     of_a, of_b = with_headers(a), with_headers(b)
-    if a in of_b or b in of_a:
+    if a in of_b or b in of_a or replaces_new(a) != replaces_new(b):
         return True
     return any(share_a_name(x, y) for x in of_a - of_b for y in of_b - of_a)
 

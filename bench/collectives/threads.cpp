@@ -53,6 +53,7 @@ measurement measure(bench_case const& c) {
 }  // namespace
 
 int main(int argc, char** argv) {
+  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the registry owns the benchmarks
   return bench_main(argc, argv, [] {
     auto const cores = static_cast<int>(std::thread::hardware_concurrency());
     return run_sweep("threads", rank_counts(std::clamp(cores, 2, 8)), measure);

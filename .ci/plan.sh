@@ -48,11 +48,11 @@ torchtitan_gpu       3/4     50
 pytorch_gpu_extras   10/24  260
 pytorch_extras       1/24   560
 frameworks_extras    13/24  360
-megatron_extras      1/24   200
+megatron_extras      10/24  350
 torchft_extras       1/24   130
-torchtitan_extras    14/24  200
+torchtitan_extras    9/24   900
 oldest_torch         2/24   290
-wheel_extras         18/24  130
+wheel_extras         18/24  180
 convergence          4/24   170  tests/convergence/
 convergence_extras   18/24  170  tests/convergence/test_@(convergence_command|time_to_loss)
 step_timer           5/24    80  tests/step_cli.sh
@@ -63,7 +63,7 @@ asan                 0/4    330
 asan_extras          8/24   390
 tsan                 2/4    280
 tsan_extras          14/24  330
-mpich_extras         9/24    55
+mpich_extras         14/24   55
 cuda_optimizer       0/1    430  tests/nccl/test_sparse_optimizer
 cuda_processes       0/1    220  tests/nccl/test_processes
 cuda_steps           3/4    200  tests/nccl/test_sparse_!(optimizer).cu
@@ -73,12 +73,12 @@ cuda_compose         0/8    140  examples/compose/ bench/collectives/nccl
 cuda_nvidia          22/24  350
 cuda_schedules       5/24   400
 cuda_compat          6/24   270  tests/nccl/test_compat_ tests/compat/*.cu
-cuda_compat_extras   9/24   400
+cuda_compat_extras   14/24  400
 cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/c_interface
 cuda_recovery        12/24  270  tests/nccl/examples/paci examples/regroup/
 cuda_benchmarks      20/24  170
 cuda_headers         1/4     40
-cuda_headers_extras  13/24  130
+cuda_headers_extras  13/24  300
 lint_changed         0/1     20
 lint_slice           0/2    110
 lint                 never 1000  .clang-tidy

@@ -41,6 +41,15 @@ PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} "$program" -m bench.hooks time --ten
   > stdout 2> stderr || fail 'the hooks'
 says '^last micro-batch( +-?[0-9.]+){3}$'
 
+# A slope compares only links with the same packet loss.
+PYTHONPATH=$root "$program" - << 'END' > stdout 2> stderr || fail 'links with packet loss'
+from bench.step.table import Result, print_round_trips
+times = {"": 1, ":20ms": 30, ":100ms": 150, ":20ms:0.1%": 80, ":60ms:0.1%": 240, ":200ms:1%": 999}
+print_round_trips({f"1gbit{link}": {"scape": Result(ms, 0)} for link, ms in times.items()})
+END
+says 'at 1gbit, from 20 to 100 ms$' '^scape +1\.50$' \
+  'at 1gbit with 0\.1% loss, from 20 to 60 ms$' '^scape +4\.00$'
+
 # Its own peers select the synthetic workload.
 step --peers scape fp32-tuned --help
 says '^The workload synthetic'

@@ -45,7 +45,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    links = "loopback (the default), or rates of tc with an optional round trip: 1gbit, 1gbit:50ms"
+    links = "loopback (the default), or RATE[:ROUND_TRIP[:LOSS]], as in 1gbit or 1gbit:50ms:0.1%%"
     parser.add_argument("--links", nargs="+", default=[LOOPBACK], help=links)
     parser.add_argument("--ranks", type=int, default=2, help="(default: %(default)s)")
     if chosen.engine == "mpi":

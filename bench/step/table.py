@@ -113,10 +113,13 @@ def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[
 
 
 def print_round_trips(by_link: Mapping[str, Mapping[str, Result]]) -> None:
-    """Prints nothing unless a rate has two round trips."""
+    """Prints nothing unless a rate has two round trips at the same packet loss."""
     by_rate: dict[str, dict[float, Mapping[str, Result]]] = {}
     for link, results in by_link.items():
-        rate, _, round_trip = link.partition(":")
+        rate, _, rest = link.partition(":")
+        round_trip, _, loss = rest.partition(":")
+        if loss:
+            rate += f" with {loss} loss"
         if round_trip:
             by_rate.setdefault(rate, {})[float(round_trip.removesuffix("ms"))] = results
     for rate, runs in by_rate.items():

@@ -80,7 +80,7 @@ class composed_adam {
         format_(format),
         first_plan_(layout.plan(damping > 0 ? density : 1)),
         sparse_plan_(layout.plan(density)),
-        schedule_(layout, comm.rank()),
+        schedule_(layout, comm.rank(), {.damped = damping > 0}),
         shard_(static_cast<std::size_t>(layout.shard_size(comm.rank()))),
         residual_(static_cast<std::size_t>(layout.size())),
         m_(shard_),
@@ -130,6 +130,7 @@ class composed_adam {
                                                    residual_, schedule_.gradient_coefficient(),
                                                    packed(sums_), format_);
     schedule_.set(ctx_, arguments);
+    arguments_ = arguments;
     gradient_ = own(gradient);
   }
 
@@ -163,7 +164,7 @@ class composed_adam {
     if (!gathering_) return;
     gathering_->wait(ctx_);
     gathering_.reset();
-    if (damper_) damper_->damp_change(ctx_, weights_, step_ - 1);
+    if (damper_) damper_->damp_change(ctx_, weights_, step_ - 1, {&arguments_, 1});
   }
 
   //! After step() or deliver(), waits for the rest; call it before the optimizer is destroyed.
@@ -224,6 +225,7 @@ class composed_adam {
   std::optional<damper> damper_;
   scape::moment_state state_;
   std::int64_t step_ = 0;
+  scape::group_arguments arguments_;
   std::span<float const> gradient_;
   std::span<float> weights_;
   side_stream<context> side_;

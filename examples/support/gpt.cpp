@@ -60,7 +60,9 @@ scape::layout layout_of(gpt_shape const& shape, parameter_range const& range, in
     spans.push_back(
         {.name = t.name, .offset = t.offset - range.begin, .length = t.length(), .policy = policy});
     [&](auto& span) {  // generic, so that it also compiles with the headers of earlier releases
-      if constexpr (requires { span.columns; }) span.columns = t.length() / t.rows;
+      if constexpr (requires { span.columns; })
+        span.columns = t.rows == 1 ? 1 : t.length() / t.rows;
+      if constexpr (requires { span.transposed; }) span.transposed = t.name.starts_with("block");
     }(spans.back());
   }
   scape::layout_options options{.scope = scope, .block_length = block_length};

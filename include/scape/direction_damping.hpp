@@ -5,6 +5,7 @@
 //! Shrinks the few directions in which a matrix's gradients are largest, and in which stale updates
 //! do harm. Include the .cuh beside it for streams.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -20,13 +21,14 @@
 
 namespace scape {
 
-//! Keeps a basis U for each span with parameter_span::columns: the leading eigenvectors of G^T G,
-//! for the gradients G of one rank. With their eigenvalues lambda, a damped matrix is
+//! Keeps a basis U for each matrix (see parameter_span::columns): the leading eigenvectors of G^T
+//! G, for the gradients G of one rank. With their eigenvalues lambda, a damped matrix is
 //!
 //!     X - (X U) diag(1 - k) U^T
 //!     k = sqrt(mean of the other eigenvalues / lambda), within [1/32, 1]
 //!
-//! A matrix gets at most min(rows, columns) / 4 directions. All ranks have the same bases, and get
+//! A matrix gets at most min(rows, columns) / 4 directions, counting only those with a gradient,
+//! and none while at most a quarter of its rows have one. All ranks have the same bases, and get
 //! the same bits from the same input if all or none are compiled with a fused multiply-add.
 //! options.damping does this in step t:
 //!
@@ -35,7 +37,7 @@ namespace scape {
 //!     if (d.refreshes(t - 1)) d.adopt(ctx);
 //!     d.begin_change(ctx, weights);
 //!     ...                                              // the optimizer's step
-//!     d.damp_change(ctx, weights, t);
+//!     d.damp_change(ctx, weights, t, groups);
 //!     if (d.refreshes(t)) d.refresh(ctx, comm);
 //!
 //! Vectors are real_ranges of layout.size() elements. Calls block on the host, and on CUDA enqueue
@@ -49,8 +51,8 @@ class direction_damping {
   //! Throws argument_error for more than max_damping directions, or a layout without shapes.
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout, int directions) {
     workspace_size size;
-    detail::damper<C>::add_storage(size.add<bool>(1), matrices_of(layout, directions),
-                                   layout.shards());
+    size.add<bool>(1).add<group_arguments>(layout.parameter_groups());
+    detail::damper<C>::add_storage(size, matrices_of(layout, directions), layout.shards());
     return size.bytes();
   }
 
@@ -62,6 +64,8 @@ class direction_damping {
         size_(layout.size()),
         memory_(storage, who_),
         broken_(memory_.take<bool>(1).data()),
+        groups_(memory_.take<group_arguments>(layout.parameter_groups())),
+        staged_(groups_.size()),
         damper_(who_, matrices_of(layout, directions), memory_) {
     bool const is_broken = false;
     runtime::copy(who_, broken_, &is_broken, sizeof(is_broken));
@@ -82,7 +86,7 @@ class direction_damping {
     auto const all = checked(ctx, detail::read_reals<C>(gradient));
     detail::row_jobs<context_type, detail::real_of<Gradient const>> jobs;
     for (auto const& m : damper_.plan().matrices) {
-      if (m.observer == who_.rank) jobs.add(damper_.observation_of(m, all.data() + m.begin));
+      if (m.is_observed_by(who_.rank)) jobs.add(damper_.observation_of(m, all.data() + m.begin));
       if (jobs.full()) jobs.observe(who_, ctx, {.scale = scale});
     }
     jobs.observe(who_, ctx, {.scale = scale});
@@ -135,12 +139,18 @@ class direction_damping {
     damper_.around_change(who_, ctx, {}, all.data(), {0, size_});
     changing_ = true;
   }
+  //! With `groups`, one per parameter group and on the host, the change is the update of a rule
+  //! with rebuild_options::damped. A direction then keeps k^(3/4) of it, and spans of 4 or more
+  //! columns are multiplied by 1 - lr * weight_decay.
   template <class Weights>
-  void damp_change(context_type const& ctx, Weights&& weights, std::int64_t step) {
+  void damp_change(context_type const& ctx, Weights&& weights, std::int64_t step,
+                   std::span<group_arguments const> groups = {}) {
     auto const all = checked(ctx, detail::written_reals<C>(weights));
     detail::expect(changing_, who_, "no change has begun; call begin_change() first");
-    damper_.around_change(who_, ctx, {.mode = detail::row_mode::in_place, .step = step},
-                          detail::read_only(all.data()), {0, size_});
+    set_decay(ctx, groups);
+    damper_.around_change(
+        who_, ctx, {.mode = detail::row_mode::in_place, .step = step, .is_update = !groups.empty()},
+        detail::read_only(all.data()), {0, size_});
     changing_ = false;
   }
 
@@ -153,8 +163,25 @@ class direction_damping {
     detail::expect_shapes(name, layout);
     std::vector<detail::damped_matrix> matrices;
     for (auto const& span : layout.spans())
-      detail::add_matrix(matrices, span, {0, span.length}, span.offset, directions);
+      detail::add_matrices(matrices, span, {0, span.length}, span.offset, directions);
     return matrices;
+  }
+  void set_decay(context_type const& ctx, std::span<group_arguments const> groups) {
+    if (!groups.empty()) {
+      detail::expect_equal(who_, "the number of group arguments", std::ssize(groups),
+                           std::ssize(groups_), "give one per parameter group of the layout");
+    }
+    for (auto const& group : groups) {
+      detail::expect(detail::is_finite(group.lr) && detail::is_finite(group.weight_decay), who_,
+                     "a learning rate or a weight decay is not finite");
+    }
+    std::fill(std::ranges::copy(groups, staged_.begin()).out, staged_.end(), group_arguments{});
+    if constexpr (detail::uses_device_memory<context_type>) {
+      runtime::write(who_, ctx, groups_.data(), staged_);
+    } else {
+      std::ranges::copy(staged_, groups_.begin());
+    }
+    damper_.set_decay(who_, ctx, groups_.data());
   }
   static detail::caller checked(layout const& layout, int rank) {
     detail::expect(
@@ -173,7 +200,9 @@ class direction_damping {
   detail::caller who_;
   std::int64_t size_;
   arena memory_;
-  bool* broken_;  // in the context's memory: see seal_alarm
+  bool* broken_;                       // in the context's memory: see seal_alarm
+  std::span<group_arguments> groups_;  // in the context's memory too
+  std::vector<group_arguments> staged_;
   detail::damper<C> damper_;
   bool refreshed_ = false, changing_ = false;
 };

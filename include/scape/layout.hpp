@@ -53,7 +53,25 @@ struct parameter_span {
   //! For damping: the length of a row of this row-major matrix, which for a linear layer should be
   //! its number of inputs. 1 leaves the span undamped; 0 is no shape.
   std::int64_t columns = 0;
+  //! For a stack of matrices, such as experts: the rows of each. 0 makes the span one matrix.
+  std::int64_t rows = 0;
+  //! The layer computes x W, so each row belongs to an input and `columns` counts the outputs.
+  bool transposed = false;
 };
+
+namespace detail {
+
+//! Damping takes at most one direction for so many rows and columns. The others give the scale.
+inline constexpr std::int64_t rank_per_direction = 4;
+inline constexpr std::int64_t most_columns = std::int64_t{1} << 30;
+
+//! Whether damping's passes cover the span, and so apply its weight decay in the rule's place.
+[[nodiscard]] inline bool has_matrices(parameter_span const& span) noexcept {
+  return span.policy != span_policy::frozen && span.columns >= rank_per_direction &&
+         span.columns <= most_columns;
+}
+
+}  // namespace detail
 
 //! Elements [begin, end).
 struct index_range {
@@ -113,6 +131,7 @@ class layout {
     index_range range = {};
     int group = 0;
     bool frozen = false;
+    bool matrices = false;  //!< their spans have shapes that damping uses
   };
 
   //! Shard-relative elements that share their scales; together they cover the shard.
@@ -264,6 +283,8 @@ class layout {
       mix(static_cast<std::uint64_t>(span.length));
       mix(static_cast<std::uint64_t>(span.group));
       if (span.columns != 0) mix(static_cast<std::uint64_t>(span.columns));
+      if (span.rows != 0) mix(static_cast<std::uint64_t>(span.rows));
+      if (span.transposed) mix(~std::uint64_t{0});
       if (has_scales_) {
         mix(std::bit_cast<std::uint32_t>(span.lr_scale));
         mix(std::bit_cast<std::uint32_t>(span.decay_scale));
@@ -397,7 +418,7 @@ class layout {
                               std::min(s.offset + s.length, end) - begin(p)};
       if (range.size() > 0) {
         bool const frozen = s.policy == span_policy::frozen;
-        add_group_range(first_range_.back(), {range, s.group, frozen});
+        add_group_range(first_range_.back(), {range, s.group, frozen, detail::has_matrices(s)});
         add_scale_range(first_scale_.back(), {range, s.lr_scale, s.decay_scale, frozen});
         auto& shared = s.policy == span_policy::always ? shared_always : shared_sparse;
         if (frozen || (s.policy == span_policy::sparse && s.density == 0.0)) {
@@ -427,7 +448,7 @@ class layout {
 
   void add_group_range(std::size_t first, group_range next) {
     if (ranges_.size() > first && ranges_.back().group == next.group &&
-        ranges_.back().frozen == next.frozen) {
+        ranges_.back().frozen == next.frozen && ranges_.back().matrices == next.matrices) {
       ranges_.back().range.end = next.range.end;
     } else {
       ranges_.push_back(next);

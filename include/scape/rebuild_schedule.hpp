@@ -31,6 +31,9 @@ struct rebuild_options {
   //! How many ranks the sums are taken over; by default one per shard.
   std::optional<int> ranks = std::nullopt;
   std::int64_t steps_taken = 0;  //!< to resume a run
+  //! Selects the rule of options.damping. It leaves the weight decay of matrices to
+  //! direction_damping::damp_change(), which then needs the groups' arguments.
+  bool damped = false;
 };
 
 namespace detail {
@@ -62,7 +65,7 @@ class rebuild_schedule {
 
     arena memory(memory_.bytes(), who);
     detail::step_state state;
-    state.scalars = {options.beta1, options.beta2, options.epsilon};
+    state.scalars = {options.beta1, options.beta2, options.epsilon, options.damped};
     state.steps = options.steps_taken;
     state_ = upload(memory, &state, 1);
     auto const ranges = layout_->group_ranges(shard);

@@ -51,6 +51,13 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float within(float x, float most) noexcept
 //! Of one coordinate, as a rule gets it. The square of a longer one may be no float.
 inline constexpr float largest_gradient = 0x1p63F;
 
+//! The decay of the first moment in a step that does not send its coordinate. With damping it is
+//! slow, or a beta1 of 0.9 would leave little momentum after a wait of ten steps.
+SCAPE_HOST_DEVICE constexpr float idle_beta1(float beta1, bool damped) noexcept {
+  constexpr float least = 0.97F;
+  return damped && beta1 < least ? least : beta1;
+}
+
 }  // namespace detail
 
 //! Square root of 0 or a normal x > 0, to about one unit in the last place, with the same bits on
@@ -80,6 +87,13 @@ class decay {
       hundreds_[i] = static_cast<float>(detail::one_minus_power(beta, 256 * std::int64_t{i}));
     }
   }
+  //! The mean decays by `beta` in one of the tau steps, and by `idle` >= beta in the others.
+  SCAPE_HOST_DEVICE decay(float beta, float idle) noexcept : decay(idle) {
+    for (int i = 1; beta != idle && i < 256; ++i) {
+      auto const waited = detail::power(static_cast<double>(idle), i - 1);
+      ones_[i] = static_cast<float>(std::fma(-static_cast<double>(beta), waited, 1.0));
+    }
+  }
   //! tau is an integer from 0 to 65535.
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float after(float tau) const noexcept {
     auto const steps = static_cast<std::int32_t>(tau);
@@ -102,19 +116,22 @@ struct rule_scalars {
   float own_share = 1;          //!< 1 / ranks
   float first_correction = 1;   //!< 1 / (1 - beta1^t), t steps taken
   float second_correction = 1;  //!< 1 / sqrt(1 - beta2^t)
-  decay first_decay = {};
+  decay first_decay = {};       //!< with damping, slower in all of the tau steps but one
   decay second_decay = {};
   rebuild_scalars legacy = {};  //!< deprecated
+  bool damped = false;          //!< the optimizer has damping
 
   rule_scalars() = default;
-  SCAPE_HOST_DEVICE rule_scalars(float first_beta, float second_beta, float eps) noexcept
+  SCAPE_HOST_DEVICE rule_scalars(float first_beta, float second_beta, float eps,
+                                 bool with_damping = false) noexcept
       : beta1(first_beta),
         beta2(second_beta),
         epsilon(eps),
         inverse_one_minus_beta1(static_cast<float>(1 / (1 - static_cast<double>(first_beta)))),
         largest_sum((1 - first_beta) * detail::largest_gradient),
-        first_decay(first_beta),
-        second_decay(second_beta) {}
+        first_decay(first_beta, detail::idle_beta1(first_beta, with_damping)),
+        second_decay(second_beta),
+        damped(with_damping) {}
   //! For the t-th step, from 1 on.
   SCAPE_HOST_DEVICE void correct(std::int64_t t) noexcept {
     first_correction = static_cast<float>(1 / detail::one_minus_power(beta1, t));

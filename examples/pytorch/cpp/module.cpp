@@ -167,8 +167,10 @@ NB_MODULE(_core, m) {
   });
 
   nb::class_<tensor>(m, "Tensor")
-      .def(nb::init<std::string, std::int64_t, bool, std::optional<double>, std::int64_t>(),
-           "name"_a, "length"_a, "sparse"_a, "density"_a.none(), "columns"_a = 0);
+      .def(nb::init<std::string, std::int64_t, bool, std::optional<double>, std::int64_t,
+                    std::int64_t, bool>(),
+           "name"_a, "length"_a, "sparse"_a, "density"_a.none(), "columns"_a = 0, "rows"_a = 0,
+           "transposed"_a = false);
 
   nb::enum_<element_type>(m, "ElementType")
       .value("float32", element_type::float32)

@@ -150,6 +150,8 @@ struct tensor {
   bool sparse;                                   //!< or always sent
   std::optional<double> density = std::nullopt;  //!< of its own
   std::int64_t columns = 0;                      //!< of the whole tensor, for damping
+  std::int64_t rows = 0;                         //!< this and the next: see parameter_span
+  bool transposed = false;
 };
 
 //! The caller's vectors.
@@ -166,6 +168,7 @@ class optimizer_of final : public optimizer {
                node_group node = {})
       : group_(std::move(group)),
         element_type_(given.type),
+        damped_(options.damping > 0),
         pool_(new host_pool(threads)),
         layout_(layout_of(tensors, group_.size,
                           options.buckets > 0 ? without_boundaries(shards) : shards)),
@@ -184,7 +187,9 @@ class optimizer_of final : public optimizer {
     steps_ = memory.take<std::int64_t>(tensor_count()).data();
     scalars_ = memory.take<rule_scalars>(tensor_count());
     intact_ = memory.take<bool>(1).data();
+    paused_ = memory.take<bool>(tensor_count()).data();
     optimizer_.use_group_scalars(scalars_);
+    optimizer_.use_paused_groups(paused_);
     if (plan_)
       node_ = std::make_unique<node_type>(*plan_, std::move(node.calls), node.sums, memory);
   }
@@ -405,7 +410,7 @@ class optimizer_of final : public optimizer {
     detail::runtime<Context>::for_each_index(
         who(), ctx, tensor_count(),
         advance_tensor{settings_, optimizer_->sums().nonfinite, steps_, scalars_.data(),
-                       failure_flag()});
+                       failure_flag(), damped_, paused_});
   }
   //! Replaces the gradients by this rank's part of the node's mean.
   void average_in_node(address stream) {
@@ -437,6 +442,7 @@ class optimizer_of final : public optimizer {
     workspace_size size;
     size.add<tensor_settings>(tensor_count()).template add<std::int64_t>(tensor_count());
     size.add<rule_scalars>(tensor_count()).template add<bool>(1);
+    size.add<bool>(tensor_count());
     if (plan_) node_type::add_storage(size, *plan_);
     return size.bytes();
   }
@@ -457,7 +463,9 @@ class optimizer_of final : public optimizer {
                        .policy = t.sparse ? span_policy::sparse : span_policy::always,
                        .density = t.density,
                        .group = static_cast<int>(spans.size()),
-                       .columns = t.columns});
+                       .columns = t.columns,
+                       .rows = t.rows,
+                       .transposed = t.transposed});
     }
     return {n, ranks, std::move(spans), shards};
   }
@@ -523,6 +531,7 @@ class optimizer_of final : public optimizer {
 
   process_group group_;
   element_type element_type_;
+  bool damped_;
   group_communicator<Context> comm_{group_};
   std::unique_ptr<host_pool, end_pool> pool_;
   layout layout_;
@@ -535,6 +544,7 @@ class optimizer_of final : public optimizer {
   tensor_settings* settings_ = nullptr;
   std::int64_t* steps_ = nullptr;
   bool* intact_ = nullptr;
+  bool* paused_ = nullptr;
   std::span<rule_scalars> scalars_;
   addresses weights_, gradients_;  // of the step that has begun
 };

@@ -40,14 +40,17 @@ struct advance_tensor {
   std::int64_t* steps;
   rule_scalars* scalars;
   int const* failure;  //!< see read_failure
+  bool damped;
+  bool* paused;  //!< by tensor: it has no gradient, and so no weight decay
 
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const {
     auto const wanted = settings[i];
     auto& now = scalars[i];
     if (now.beta1 != wanted.beta1 || now.beta2 != wanted.beta2 || now.epsilon != wanted.epsilon) {
       // In place: a temporary would take 4 KB of every CUDA thread's stack.
-      new (&now) rule_scalars(wanted.beta1, wanted.beta2, wanted.epsilon);
+      new (&now) rule_scalars(wanted.beta1, wanted.beta2, wanted.epsilon, damped);
     }
+    paused[i] = wanted.has_gradient == 0;
     bool const is_taken = *nonfinite == 0 && (failure == nullptr || *failure == 0);
     if (is_taken && wanted.has_gradient != 0) ++steps[i];
     now.correct(steps[i] > 0 ? steps[i] : 1);

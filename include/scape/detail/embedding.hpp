@@ -79,6 +79,8 @@ class embedded_optimizer {
     if (s.damping && s.damping->observes(s.slots.calls()))
       s.damping->forget(s.who(), ctx, elements);
   }
+  //! See stored_arguments::paused_groups.
+  void use_paused_groups(bool const* flags) noexcept { state().arguments.paused_groups = flags; }
   //! sparse_optimizer's members of these names, also with options.delay. For `may_send` see
   //! whole_gradient::check().
   void use_group_scalars(std::span<rule_scalars const> scalars) {

@@ -45,7 +45,9 @@ struct single_buffer_adamw {
     v = select(v < 0x1p126F, v, 0x1p126F);  // an infinite one would hold the weight for ever
     m = detail::fmadd(1 - first, m, first * g);
     auto const mean = m * c.first_correction;
-    auto const next = select(tau == 1, mean, detail::fmadd(1 - look_ahead, mean, look_ahead * g));
+    auto const fresh = select(c.damped, 0, 1);  // the tau, if any, without Nesterov's momentum
+    auto const next =
+        select(tau == fresh, mean, detail::fmadd(1 - look_ahead, mean, look_ahead * g));
     auto const step = next / detail::fmadd(square_root(v), c.second_correction, c.epsilon);
     w = detail::fmadd(-group.lr * tau, step, group.decayed(w, tau));
   }

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from ._comm.consistency import expect_agreement
-from ._model.options import Options
+from ._model.options import DAMPING_NOT_GIVEN, Options
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
@@ -71,24 +71,24 @@ class SparseOptimizer(torch.optim.Optimizer):
     Every rank makes one with the same arguments, after `init_process_group`. All then have the
     weights of rank 0, except for rank-local ones.
 
-    The recipe is `density=0.1, damping=8, delay=1`, a first beta of 0.97, and 1.5 times the dense
-    optimizer's best learning rate. See docs/damping.md in the repository.
+    The recipe is `damping=8, delay=1`, with the dense optimizer's learning rate and betas.
+    See docs/damping.md in the repository.
 
     Args:
         params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups
             may have their own `lr`, `weight_decay`, `betas`, `eps`, `maximize` and `density`, and
             schedulers may change them, alike on all ranks: one that follows the loss needs the mean
             over the ranks. What needs no gradient by now is left alone, and what is listed twice
-            is stepped once.
-        lr: learning rate. Without damping, take that of the dense optimizer.
+            is stepped once. A group with `"damping": 0` is not damped.
+        lr: learning rate. Take that of the dense optimizer.
         betas: decay of the running means of gradient and squared gradient. torch.optim has 0.999 for
             the second by default.
         eps: added to the root.
         weight_decay: decoupled.
         density: fraction of the parameters that are sent in a step; without damping, 1 is the dense
             optimizer. Tensors of one dimension are always sent.
-        ramp_steps: the sparsity warm-up, in which the density falls from 1. With damping it defaults
-            to none. Without, a density below 1 needs it: three quarters of the run, with a
+        ramp_steps: the sparsity warm-up, in which the density falls from 1. It defaults to none.
+            With `damping=0`, a density below 1 needs it: three quarters of the run, with a
             ramp_power of 0.5.
         ramp_power: step t of that warm-up sends density ** ((t / ramp_steps) ** ramp_power). Below
             1 it leaves the high densities sooner, so that the same bytes pay for a longer one.
@@ -102,7 +102,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             split too, as by FSDP2, the ranks with the same model partition.
         model: give it, and its buffers and its parameters that are not trained here become those of
             rank 0 too, and errors and saved states name the parameters: give it always or never.
-            It also lets the optimizer warn of parameters that come to differ between ranks.
+            It also lets the optimizer warn of parameters that come to differ between ranks, and
+            shows damping which matrices are transposed.
         block_length: 8 or 16 selects runs of so many neighbouring parameters (block top-k), which
             makes the step faster and the mask smaller, at some cost in loss. 1 selects singly.
         ranks_per_node: above 1, hierarchical sync. So many consecutive ranks of the whole job are a
@@ -160,7 +161,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         node_pg_options: NCCL's settings for the groups within a node, with `ranks_per_node`. By
             default they are those of `process_group`, like the timeout. gloo ignores them.
         damping: the number of sharp directions, up to 32, that are shrunk in each matrix's gradient
-            and change; 8 is recommended. Sparsity and the delay can then begin in step 0, but the
+            and change. If it is not given, it is 8, or 0 with `ramp_steps` or where everything is
+            sent. With damping, sparsity and the delay can begin in step 0, but the
             run no longer follows the dense optimizer's trajectory, and the gradient norm is that of
             the damped mean. Vectors, rank-local parameters and a second optimizer's are not damped.
     """
@@ -202,7 +204,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         delay: int = 0,
         delay_start: int | None = None,
         node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
-        damping: int = 0,
+        damping: int = DAMPING_NOT_GIVEN,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -214,6 +216,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             own = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
             super().__init__(params, defaults)
+            if damping is DAMPING_NOT_GIVEN and ramp_steps is None:
+                options = options.with_default_damping(self.param_groups)
         except (TypeError, ValueError) as error:
             expect_agreement([process_group], {}, error)  # raises here, and in the others' build()
             raise

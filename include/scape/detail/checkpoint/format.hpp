@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Formats 6 to 13, in which an optimizer's state is saved, one file per rank.
+//! Formats 6 to 17, in which an optimizer's state is saved, one file per rank.
 //!
 //! Little-endian, numbers of 64 bits but for the version: "scapeopt", the version (32 bits); rank,
 //! number of ranks P, lag, steps, skipped steps; the update rule's name; the number of tensors, and
@@ -22,6 +22,9 @@
 //!
 //! Formats 10 to 13 are formats 6 to 9 with a section that some release before 0.5 would skip, and
 //! so lose. Only the number differs, which those releases refuse.
+//!
+//! Formats 14 to 17 are formats 6 to 9 with damping, whose section has grown since 0.5: see
+//! stored_damping.hpp.
 //!
 //! The functions are templates so that only a program that saves or loads compiles them.
 
@@ -110,19 +113,21 @@ inline constexpr magic_bytes checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', '
 inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version = 7;
 inline constexpr std::uint32_t mean_checkpoint_version = 8, nameless_checkpoint_version = 2;
 inline constexpr std::uint32_t interrupted_checkpoint_version = 9;
-inline constexpr std::uint32_t latest_checkpoint_version = 13;
-//! From formats 6 to 9 to formats 10 to 13.
+inline constexpr std::uint32_t latest_checkpoint_version = 17;
+//! From formats 6 to 9 to formats 10 to 13, and from these to formats 14 to 17.
 inline constexpr std::uint32_t extended_version_offset = 4;
 
-//! Whether every release that reads format 6 knows this section.
-[[nodiscard]] inline bool is_original_section(std::string_view name) noexcept {
-  return name != master_section && name != damping_section &&
-         stored_flight::kind_of(name) == stored_flight::none;
+//! What a section adds to the format's number, so that a release which would misread it refuses it.
+[[nodiscard]] inline std::uint32_t version_offset_of(std::string_view section) noexcept {
+  if (section == damping_section) return 2 * extended_version_offset;
+  bool const is_original =
+      section != master_section && stored_flight::kind_of(section) == stored_flight::none;
+  return is_original ? 0 : extended_version_offset;
 }
 
 //! The header of one file. The loader validates it.
 struct stored_header {
-  std::uint32_t version = 0;  //!< formats 10 to 13 count as 6 to 9
+  std::uint32_t version = 0;  //!< formats 10 to 17 count as 6 to 9
   std::int64_t rank = 0;
   std::int64_t lag = 0;
   std::int64_t step = 0;
@@ -185,9 +190,9 @@ void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
   auto const version = version_for(header, sections);
   hashing_writer to(who, out);
   to.write(checkpoint_magic);
-  bool const is_original =
-      std::ranges::all_of(sections, is_original_section, &checkpoint_section::name);
-  to.value(is_original ? version : version + extended_version_offset);
+  std::uint32_t offset = 0;
+  for (auto const& section : sections) offset = std::max(offset, version_offset_of(section.name));
+  to.value(version + offset);
   write_header(to, version, header);
   to.value(std::int64_t{std::ssize(sections)});
   for (auto const& section : sections) {
@@ -210,7 +215,7 @@ stored_header read_header(Reader& from, std::uint32_t version, std::optional<int
               std::to_string(latest_checkpoint_version) +
               (version > latest_checkpoint_version ? "; a later release may have written it" : ""));
   }
-  if (version > interrupted_checkpoint_version) version -= extended_version_offset;
+  while (version > interrupted_checkpoint_version) version -= extended_version_offset;
   auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
   if (ranks) from.expect_same("the number of ranks", size, std::int64_t{*ranks});
   auto const buckets = version == checkpoint_version ? 1 : from.number();

@@ -7,6 +7,9 @@
 //! Another job may cut a tensor into other matrices. Each takes the basis of the old matrix with
 //! the same columns that has most of its elements. If one finds none, the frequent refreshes of a
 //! run's first steps begin again.
+//!
+//! Release 0.5 stored a damped_matrix without its fields from `transposed` on, and a sketch without
+//! its count of rows. Its changes in flight include their weight decay, so the defaults fit.
 
 #include <algorithm>
 #include <cstddef>
@@ -36,77 +39,115 @@ class stored_damping {
   //! ranks of a part must get the same bases in the same order.
   SCAPE_COLD void add(std::span<std::byte const> section, std::span<reshard_run const> runs,
                       int node, bool gives_bases) {
-    auto const header = header_of(section);
-    for (std::size_t i = 0; i < at(header.matrices); ++i) {
-      auto const old = read<damped_matrix>(section, sizeof(header) + i * sizeof(damped_matrix));
-      expect_within(header, old);
+    auto const from = parts_of(section);
+    for (std::size_t i = 0; i < at(from.header.matrices); ++i) {
+      auto const old = from.matrix(i);
+      expect_within(from, old);
       for (auto const& whole : runs) {
         auto const run = whole.cut(old.begin - whole.from, old.rows * old.columns);
         for (auto const& m : plan_->touching({run.to, run.to + run.length})) {
-          if (m.columns != old.columns) continue;
+          if (gives_bases) take_decay(old, m);
           auto const shared = std::min(m.end(), run.to + run.length) - std::max(m.begin, run.to);
-          if (gives_bases) offer_basis(section, header, old, m, shared);
-          if (old.observer != node || m.observer != who_.rank || m.rows != old.rows) continue;
-          if (m.directions != old.directions || shared != m.rows * m.columns) continue;
-          std::memcpy(&state_[plan_->header.sketches() + at(m.sketch) * sizeof(float)],
-                      &section[header.sketches() + at(old.sketch) * sizeof(float)],
-                      at(m.shape().sketch_floats()) * sizeof(float));
+          bool const is_same = m.rows == old.rows && shared == m.rows * m.columns;
+          if (m.columns != old.columns || m.transposed != old.transposed) continue;
+          if (m.directions == 0 || old.directions == 0 || (m.transposed != 0 && !is_same)) continue;
+          if (gives_bases) offer_basis(from, old, m, shared);
+          if (old.observer == node && m.observer == who_.rank && is_same &&
+              m.directions == old.directions) {
+            std::memcpy(&state_[plan_->header.sketches() + at(m.sketch) * sizeof(float)],
+                        from.sketches + at(old.sketch) * sizeof(float),
+                        at(from.sketch_floats(old)) * sizeof(float));
+          }
         }
       }
     }
   }
 
   [[nodiscard]] std::vector<std::byte> finish() {
-    if (std::find(shared_.begin(), shared_.end(), 0) != shared_.end()) start_ = step_;
+    for (auto const& m : plan_->matrices) {
+      if (m.directions > 0 && shared_[number_of(m)] == 0) start_ = step_;
+    }
     std::memcpy(state_.data(), &start_, sizeof(start_));
     return std::move(state_);
   }
 
  private:
+  static constexpr std::size_t short_record = offsetof(damped_matrix, transposed);
+
+  struct section_parts {
+    damping_header header;
+    std::size_t record;  //!< the bytes of a matrix in the table
+    std::byte const *table, *current, *next, *sketches;
+
+    [[nodiscard]] damped_matrix matrix(std::size_t i) const noexcept {
+      damped_matrix m;
+      std::memcpy(static_cast<void*>(&m), table + i * record, record);
+      return m;
+    }
+    [[nodiscard]] std::int64_t sketch_floats(damped_matrix const& m) const noexcept {
+      return record == short_record ? m.shape().used_rows() : m.shape().sketch_floats();
+    }
+  };
+
   void expect_sound(bool ok) const {
     if (!ok) fail_checkpoint(who_, "the bases of damping in the file are corrupt");
   }
-  template <class T>
-  [[nodiscard]] T read(std::span<std::byte const> section, std::size_t offset) const {
-    expect_sound(offset + sizeof(T) <= section.size());
-    T value;
-    std::memcpy(static_cast<void*>(&value), &section[offset], sizeof(T));
-    return value;
+  [[nodiscard]] std::size_t number_of(damped_matrix const& m) const noexcept {
+    return at(&m - plan_->matrices.data());
   }
   static bool within(std::int64_t x, std::int64_t most) noexcept { return x >= 0 && x <= most; }
 
-  [[nodiscard]] damping_header header_of(std::span<std::byte const> section) const {
-    auto const h = read<damping_header>(section, 0);
+  [[nodiscard]] section_parts parts_of(std::span<std::byte const> section) const {
+    damping_header h;
+    expect_sound(section.size() >= sizeof(h));
+    std::memcpy(static_cast<void*>(&h), section.data(), sizeof(h));
     auto const size = std::ssize(section);
     expect_sound(h.start >= 0 && within(h.matrices, size) && within(h.message_bytes, size) &&
-                 within(h.sketch_floats, size) && h.end() == section.size());
-    return h;
+                 within(h.sketch_floats, size));
+    auto const record = h.end() == section.size() ? sizeof(damped_matrix) : short_record;
+    auto const missing = at(h.matrices) * (sizeof(damped_matrix) - record);
+    expect_sound(h.end() == section.size() + missing);
+    auto const part = [&](std::size_t offset) { return section.data() + (offset - missing); };
+    return {h,
+            record,
+            section.data() + sizeof(h),
+            part(h.current()),
+            part(h.next()),
+            part(h.sketches())};
   }
-  void expect_within(damping_header const& h, damped_matrix const& m) const {
+  void expect_within(section_parts const& from, damped_matrix const& m) const {
+    auto const& h = from.header;
     constexpr auto longest = std::int64_t{1} << 60;
     expect_sound(m.columns > 0 && m.columns <= most_columns && within(m.directions, max_damping) &&
                  within(m.begin, longest) && within(m.rows, longest / m.columns) &&
                  within(m.message, h.message_bytes - m.message_bytes()) &&
-                 within(m.sketch, h.sketch_floats - m.shape().sketch_floats()));
+                 within(m.sketch, h.sketch_floats - from.sketch_floats(m)) &&
+                 is_finite(m.decay_factor));
   }
 
-  void offer_basis(std::span<std::byte const> section, damping_header const& header,
-                   damped_matrix const& old, damped_matrix const& m, std::int64_t shared) {
-    auto& best = shared_[at(&m - plan_->matrices.data())];
+  //! The weight decay of a step in flight is due with its changes.
+  void take_decay(damped_matrix const& old, damped_matrix const& m) {
+    auto const record = sizeof(damping_header) + number_of(m) * sizeof(damped_matrix);
+    std::memcpy(&state_[record + offsetof(damped_matrix, decay_factor)], &old.decay_factor,
+                sizeof(float));
+  }
+  void offer_basis(section_parts const& section, damped_matrix const& old, damped_matrix const& m,
+                   std::int64_t shared) {
+    auto& best = shared_[number_of(m)];
     if (shared <= best) return;
     best = shared;
-    start_ =
-        std::max(start_, old.directions < m.directions ? step_ : std::min(header.start, step_));
+    start_ = std::max(
+        start_, old.directions < m.directions ? step_ : std::min(section.header.start, step_));
     auto const directions = at(std::min(old.directions, m.directions));
-    auto const copy = [&](std::size_t from_messages, std::size_t to_messages) {
-      auto const* const from = section.data() + from_messages + at(old.message);
+    auto const copy = [&](std::byte const* from_messages, std::size_t to_messages) {
+      auto const* const from = from_messages + at(old.message);
       basis_message const to(&state_[to_messages], m);
       std::fill_n(to.shares, m.directions, 0.0F);
       std::memcpy(to.shares, from, directions * sizeof(float));
       std::memcpy(to.codes, from + at(old.directions) * sizeof(float), directions * at(m.columns));
     };
-    copy(header.current(), plan_->header.current());
-    copy(header.next(), plan_->header.next());
+    copy(section.current, plan_->header.current());
+    copy(section.next, plan_->header.next());
   }
 
   caller who_;

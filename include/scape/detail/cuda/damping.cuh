@@ -31,7 +31,7 @@ struct half_warp_rows {
   __device__ void load(int j, float* x) const {
 #pragma unroll
     for (int i = 0; i < lane_rows; ++i) {
-      auto const element = (row + i) * job.shape.columns + j;
+      auto const element = job.element(row + i, j);
       x[i] = row + i < job.rows ? static_cast<float>(job.values[element]) : 0;
     }
   }
@@ -69,6 +69,7 @@ struct half_warp_rows {
 
   __device__ void subtract(float coefficient) const {
     auto const seed = pass.seed(job);
+    auto const decay = job.decay();
     auto const stride = job.shape.stride();
 #pragma unroll 1
     for (int j = lane; j < job.shape.columns; j += projection_lanes) {
@@ -82,7 +83,8 @@ struct half_warp_rows {
       }
 #pragma unroll
       for (int i = 0; i < lane_rows; ++i) {
-        if (row + i < job.rows) store((row + i) * job.shape.columns + j, x[i], coefficient, seed);
+        auto const now = __fmul_rn(decay, x[i]);  // nvcc must not fuse it with rounding_error()
+        if (row + i < job.rows) store(job.element(row + i, j), now, coefficient, seed);
       }
     }
   }
@@ -139,7 +141,7 @@ __device__ void sum_column(row_job<T> const& job, float scale, std::int64_t row,
   auto const end = row + sketch_rows < job.rows ? row + sketch_rows : job.rows;
 #pragma unroll 2
   for (; row < end; ++row) {
-    auto const x = scale * static_cast<float>(job.values[row * job.shape.columns + j]);
+    auto const x = scale * static_cast<float>(job.values[job.element(row, j)]);
     auto const* const p = job.projections + row * job.shape.directions + first;
 #pragma unroll
     for (int k = 0; k < direction_group; ++k) {
@@ -147,6 +149,18 @@ __device__ void sum_column(row_job<T> const& job, float scale, std::int64_t row,
     }
     sums[direction_group] = fmadd(x, x, sums[direction_group]);
   }
+}
+
+//! All threads of one block call it.
+template <class T>
+__device__ void count_used_rows(row_job<T> const& job) {
+  std::int64_t used = 0;
+#pragma unroll 1
+  for (std::int64_t first = 0; first < job.rows; first += blockDim.x) {
+    auto const row = first + threadIdx.x;
+    used += __syncthreads_count(row < job.rows && job.is_used(row));
+  }
+  if (threadIdx.x == 0) job.note_used_rows(used);
 }
 
 //! A block has 32 columns and a group of directions. Each warp sums rows of its own, and then adds
@@ -180,6 +194,7 @@ __global__ void __launch_bounds__(sketch_warps* warp_size)
     __syncthreads();
   }
   if (writes) sketch[k * job.shape.columns + j] = total;
+  if (own.block == 0 && first == 0) count_used_rows(job);
 }
 
 //! See update/damping_basis.hpp.

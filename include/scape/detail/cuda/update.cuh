@@ -79,7 +79,7 @@ struct lane_update {
     auto const tau = static_cast<float>(age);
     auto now = static_cast<float>(weight);
     if (own.rest != nullptr) now += rest;
-    Rule::update(scalars, job.groups[range->group],
+    Rule::update(scalars, job.arguments(*range),
                  within(sum * job.mean(range->group), scalars.largest_sum), tau, m, v, now);
     own.age[i] = 0;
     own.m[i] = m;

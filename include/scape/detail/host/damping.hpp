@@ -21,6 +21,31 @@ namespace scape::detail {
   return (n + basis_shape::column_unit - 1) & -basis_shape::column_unit;
 }
 
+//! Writes n damped values, from element `first` of the job on.
+template <class T>
+void store_damped(row_job<T> const& job, row_pass const& pass, std::uint32_t job_seed,
+                  float const* SCAPE_RESTRICT now, std::int64_t first, std::int64_t n) noexcept {
+  auto const shift = first - job.window.begin;
+  auto const begin = std::max<std::int64_t>(-shift, 0), end = std::min(job.window.end - first, n);
+  auto const seed = job_seed + static_cast<std::uint32_t>(first);
+  auto* const values = const_cast<T*>(job.values) + first;
+  if (pass.mode == row_mode::add) {
+    if (begin >= end) return;
+    (residual_pointer{job.out, pass.how.to_float} + (shift + begin)).visit([&](auto* to) {
+      add_run(pass.verdict(job).coefficient, now + begin, to, end - begin,
+              seed + static_cast<std::uint32_t>(begin));
+    });
+  } else if constexpr (std::is_same_v<T, float>) {
+    std::copy_n(now, n, values);
+  } else {
+    for (std::int64_t j = 0; j < n; ++j)
+      values[j] = damped_element(now[j], values[j], seed + static_cast<std::uint32_t>(j));
+    auto* const rest = reinterpret_cast<float*>(job.out);
+    for (auto j = begin; j < end; ++j)
+      rest[shift + j] += rounding_error(now[j], static_cast<float>(values[j]));
+  }
+}
+
 //! Runs a job on tile_rows rows at a time, which stay in the cache between the two products.
 template <class T>
 class row_tiles {
@@ -53,8 +78,9 @@ class row_tiles {
   //! Fetches a tile of an array during one product.
   [[nodiscard]] read_ahead ahead_of(void const* array, std::int64_t first,
                                     std::size_t element) const noexcept {
-    return {reinterpret_cast<std::uintptr_t>(array) + at(first) * element,
-            element * tile_rows * basis_shape::column_unit / at(job_.shape.directions)};
+    return {
+        reinterpret_cast<std::uintptr_t>(array) + at(first) * element,
+        element * tile_rows * basis_shape::column_unit / at(std::max(job_.shape.directions, 1))};
   }
 
   //! Points x_ to n columns as padded floats. A short tile repeats its last row.
@@ -97,33 +123,10 @@ class row_tiles {
       by_tile_row<float*> out = {room_[0], room_[1], room_[2]};
       bool const direct = pass_.mode == row_mode::in_place && x_[0] != room_[0];
       for (std::size_t i = 0; direct && i < at(count_); ++i) out[i] = const_cast<float*>(x_[i]);
-      ahead = combine_tile(x_, factors_, basis(column), padded_columns(n), out, ahead);
+      ahead =
+          combine_tile(x_, factors_, basis(column), padded_columns(n), out, ahead, job_.decay());
       for (std::int64_t i = 0; !direct && i < count_; ++i)
-        store(room_[i], (row_ + i) * columns_ + column, n);
-    }
-  }
-
-  //! Takes n damped values, from element `first` of the job on.
-  void store(float const* SCAPE_RESTRICT now, std::int64_t first, std::int64_t n) const noexcept {
-    auto const shift = first - job_.window.begin;
-    auto const begin = std::max<std::int64_t>(-shift, 0),
-               end = std::min(job_.window.end - first, n);
-    auto const seed = seed_ + static_cast<std::uint32_t>(first);
-    auto* const values = const_cast<T*>(job_.values) + first;
-    if (pass_.mode == row_mode::add) {
-      if (begin >= end) return;
-      (sums() + (shift + begin)).visit([&](auto* to) {
-        add_run(pass_.verdict(job_).coefficient, now + begin, to, end - begin,
-                seed + static_cast<std::uint32_t>(begin));
-      });
-    } else if constexpr (is_float) {
-      std::copy_n(now, n, values);
-    } else {
-      for (std::int64_t j = 0; j < n; ++j)
-        values[j] = damped_element(now[j], values[j], seed + static_cast<std::uint32_t>(j));
-      auto* const rest = reinterpret_cast<float*>(job_.out);
-      for (auto j = begin; j < end; ++j)
-        rest[shift + j] += rounding_error(now[j], static_cast<float>(values[j]));
+        store_damped(job_, pass_, seed_, room_[i], (row_ + i) * columns_ + column, n);
     }
   }
 
@@ -136,6 +139,92 @@ class row_tiles {
   tile_factors factors_ = {};
 };
 
+//! Runs a transposed job on `width` rows at a time, whose elements of one column are neighbours.
+template <class T>
+class transposed_tiles {
+ public:
+  transposed_tiles(row_job<T> const& job, row_pass const& pass) noexcept
+      : job_(job), pass_(pass), seed_(pass.seed(job)) {}
+
+  SCAPE_NOINLINE void run(std::int64_t first_row, std::int64_t last_row) noexcept {
+    for (row_ = first_row; row_ < last_row; row_ += width) {
+      count_ = std::min(last_row - row_, width);
+      for (int k = 0; k < job_.shape.directions; k += group) project(k);
+      if (pass_.mode != row_mode::project) subtract();
+    }
+  }
+
+ private:
+  static constexpr std::int64_t width = 64;
+  static constexpr int group = 9;   // directions per read of the rows
+  static constexpr int depth = 16;  // columns per product
+
+  [[nodiscard]] float basis(int k, std::int64_t column) const noexcept {
+    return job_.basis[k * job_.shape.stride() + column];
+  }
+  //! Copies a column to x_[slot] as floats, and fetches the one that is `ahead` columns later.
+  void load(int slot, std::int64_t column, std::int64_t ahead) noexcept {
+    auto const* const from = job_.values + job_.element(row_, column);
+    read_ahead next{reinterpret_cast<std::uintptr_t>(from) + at(ahead * job_.rows) * sizeof(T) - 64,
+                    64};
+    for (std::size_t byte = 0; byte <= width * sizeof(T); byte += 64) next();
+    for (std::int64_t i = 0; i < count_; ++i) x_[slot * width + i] = static_cast<float>(from[i]);
+  }
+
+  //! Finds the factors of a group of directions.
+  void project(int first) noexcept {
+    auto const directions = std::min(job_.shape.directions - first, group);
+    alignas(64) float sums[projection_lanes][group][width] = {};
+    tile_factors u = {};
+    for (int lane = 0; lane < projection_lanes; ++lane) {
+      for (int j = lane; j < job_.shape.columns; j += depth * projection_lanes) {
+        auto const n = std::min((job_.shape.columns - j - 1) / projection_lanes + 1, depth);
+        for (int c = 0; c < n; ++c)
+          load(c, j + c * projection_lanes, std::int64_t{4} * projection_lanes);
+        for (int k = 0; k < directions; k += tile_rows) {
+          for (int i = 0; i < std::min(directions - k, tile_rows); ++i) {
+            for (int c = 0; c < n; ++c)
+              u[at(i)][at(c)] = basis(first + k + i, j + c * projection_lanes);
+          }
+          auto* const to = sums[lane] + k;
+          combine_tile({to[0], to[1], to[2]}, u, {x_, width, n}, width, {to[0], to[1], to[2]}, {});
+        }
+      }
+    }
+    for (int k = 0; k < directions; ++k) {
+      for (int half = projection_lanes / 2; half > 0; half /= 2) {
+        for (int lane = 0; lane < half; ++lane) {
+          for (std::int64_t i = 0; i < width; ++i) sums[lane][k][i] += sums[lane + half][k][i];
+        }
+      }
+      for (std::int64_t i = 0; i < count_; ++i)
+        factors_[(first + k) * width + i] = pass_.factor(job_, row_ + i, first + k, sums[0][k][i]);
+    }
+  }
+
+  void subtract() noexcept {
+    by_tile_row<float*> const x = {x_, x_ + width, x_ + 2 * width};
+    tile_factors u = {};
+    for (int j = 0; j < job_.shape.columns; j += tile_rows) {
+      auto const n = std::min(job_.shape.columns - j, tile_rows);
+      for (int c = 0; c < n; ++c) {
+        load(c, j + c, std::int64_t{2} * tile_rows);
+        for (int k = 0; k < job_.shape.directions; ++k) u[at(c)][at(k)] = basis(k, j + c);
+      }
+      combine_tile({x[0], x[1], x[2]}, u, {factors_, width, job_.shape.directions}, width, x, {},
+                   job_.decay());
+      for (int c = 0; c < n; ++c)
+        store_damped(job_, pass_, seed_, x[at(c)], job_.element(row_, j + c), count_);
+    }
+  }
+
+  alignas(64) float x_[depth * width] = {}, factors_[max_damping * width] = {};
+  row_job<T> job_;
+  row_pass pass_;
+  std::uint32_t seed_;
+  std::int64_t row_ = 0, count_ = 0;
+};
+
 //! What the jobs write must not overlap.
 template <class T>
 void damp_rows(caller, host_context const& ctx, std::span<row_job<T> const> jobs,
@@ -144,6 +233,7 @@ void damp_rows(caller, host_context const& ctx, std::span<row_job<T> const> jobs
     if (pass.verdict(job).dropped) continue;
     ctx.parallel(job.rows * job.shape.columns, [&](int part, int parts) {
       auto const [first, last] = part_of(job.rows, part, parts);
+      if (job.transposed) return transposed_tiles<T>(job, pass).run(first, last);
       row_tiles<T>(job, pass).run(first, last);
     });
   }
@@ -166,11 +256,16 @@ void sketch_block(row_job<T> const& job, float scale, std::int64_t row, std::int
   alignas(64) float x[sketch_rows * sketch_columns], sums[tile_rows][sketch_columns];
   std::fill_n(sums[0], n, 0.0F);
   for (int i = 0; i < rows; ++i) {
-    auto const* const from = job.values + (row + i) * columns + column;
+    auto const* const from = job.values + job.element(row + i, column);
     auto* const to = x + i * sketch_columns;
-    for (std::int64_t j = 0; j < n; ++j) {
-      to[j] = scale * static_cast<float>(from[j]);
+    auto const take = [&](std::int64_t j, T value) {
+      to[j] = scale * static_cast<float>(value);
       sums[0][j] = fmadd(to[j], to[j], sums[0][j]);
+    };
+    if (job.transposed) {
+      for (std::int64_t j = 0; j < n; ++j) take(j, from[j * job.rows]);
+    } else {
+      for (std::int64_t j = 0; j < n; ++j) take(j, from[j]);
     }
     std::fill(to + n, to + padded_columns(n), 0.0F);
   }
@@ -206,6 +301,9 @@ void add_to_sketches(caller, host_context const& ctx, std::span<row_job<T> const
           sketch_block(job, verdict.coefficient, row, j, std::min(last - j, sketch_columns));
       }
     });
+    std::int64_t used = 0;
+    for (std::int64_t row = 0; row < job.rows; ++row) used += job.is_used(row) ? 1 : 0;
+    job.note_used_rows(used);
   }
 }
 

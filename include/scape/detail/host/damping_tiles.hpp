@@ -61,6 +61,10 @@ struct float_lanes {
     _mm256_storeu_ps(to, low);
     _mm256_storeu_ps(to + 8, high);
   }
+  SCAPE_ALWAYS_INLINE void scale(float x) noexcept {
+    low = _mm256_mul_ps(low, _mm256_set1_ps(x));
+    high = _mm256_mul_ps(high, _mm256_set1_ps(x));
+  }
   template <bool High>
   SCAPE_ALWAYS_INLINE void add_half(float_lanes const& a, float_lanes const& b) noexcept {
     if constexpr (High) {
@@ -94,6 +98,9 @@ struct float_lanes {
     return result;
   }
   SCAPE_ALWAYS_INLINE void store(float* to) const noexcept { std::memcpy(to, this, sizeof(*this)); }
+  SCAPE_ALWAYS_INLINE void scale(float x) noexcept {
+    for (auto& lane : lanes) lane *= x;
+  }
   template <bool High>
   SCAPE_ALWAYS_INLINE void add_half(float_lanes const& a, float_lanes const& b) noexcept {
     for (std::size_t l = High ? 8 : 0; l < (High ? 16 : 8); ++l)
@@ -129,6 +136,11 @@ struct tile_lanes {
     b.store(&rows[1][at(j)]);
     c.store(&rows[2][at(j)]);
   }
+  SCAPE_ALWAYS_INLINE void scale(float x) noexcept {
+    a.scale(x);
+    b.scale(x);
+    c.scale(x);
+  }
   //! Adds half of the lanes' products, whose factors fit the registers that are left.
   template <bool High>
   SCAPE_ALWAYS_INLINE void add_half(tile_lanes const& x, float const* shared) noexcept {
@@ -162,12 +174,12 @@ SCAPE_NOINLINE inline read_ahead project_tile(by_tile_row<float const*> x, strid
   return ahead;
 }
 
-//! out[i][j] = x[i][j] + the sum over k of factors[i][k] * terms[k][j], for j < n. It works in
-//! place.
+//! out[i][j] = scale * (x[i][j] + the sum over k of factors[i][k] * terms[k][j]), for j < n. It
+//! works in place.
 SCAPE_NOINLINE inline read_ahead combine_tile(by_tile_row<float const*> x,
                                               tile_factors const& factors, strided_rows terms,
                                               std::int64_t n, by_tile_row<float*> out,
-                                              read_ahead ahead) noexcept {
+                                              read_ahead ahead, float scale = 1) noexcept {
   for (std::int64_t j = 0; j < n; j += basis_shape::column_unit) {
     auto left = tile_lanes::load(x, j), right = tile_lanes::load(x, j + projection_lanes);
     for (int k = 0; k < terms.count; ++k) {
@@ -179,6 +191,10 @@ SCAPE_NOINLINE inline read_ahead combine_tile(by_tile_row<float const*> x,
       right.add_half<false>(f, u + projection_lanes);
       right.add_half<true>(f, u + projection_lanes);
       ahead();
+    }
+    if (scale != 1) {
+      left.scale(scale);
+      right.scale(scale);
     }
     left.store(out, j);
     right.store(out, j + projection_lanes);

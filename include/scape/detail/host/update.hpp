@@ -34,7 +34,7 @@ T const* padded(window const& w, T const* packed, T* room) noexcept {
   return room;
 }
 
-//! Calls f(group, first, last) for the runs of the window's values that are of one group.
+//! Calls f(range, first, last) for the runs of the window's values that are of one group.
 template <class F>
 void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
   auto range = std::partition_point(ranges.begin(), ranges.end(),
@@ -42,7 +42,7 @@ void for_each_group(window const& w, std::span<layout::group_range const> ranges
   for (std::int64_t first = 0; first < w.count; ++range) {
     auto const end = std::min(range->range.end - w.begin, w.length);
     auto const last = end == w.length ? w.count : w.rank(end);
-    if (last > first) f(range->group, first, last == w.count ? w.lanes() : last);
+    if (last > first) f(*range, first, last == w.count ? w.lanes() : last);
     first = last;
   }
 }
@@ -211,9 +211,9 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
       for (std::int64_t i = 0; i < n; ++i) now[i] += rest[i];
     }
     prefetch_state<4>(w, own, weights);
-    for_each_group(w, ranges, [&](int group, std::int64_t first, std::int64_t last) {
-      update_run<Rule>(job.scalars(group), job.groups[group], job.mean(group), last - first,
-                       sums + first, tau + first, m + first, v + first, now + first);
+    for_each_group(w, ranges, [&](auto const& range, std::int64_t first, std::int64_t last) {
+      update_run<Rule>(job.scalars(range.group), job.arguments(range), job.mean(range.group),
+                       last - first, sums + first, tau + first, m + first, v + first, now + first);
     });
     prefetch_state<5>(w, own, weights);
     w.store(m, own.m);

@@ -48,6 +48,8 @@ class stored_arguments {
   [[nodiscard]] float divisor() const noexcept { return divisor_; }
 
   rule_scalars const* group_scalars = nullptr;  //!< see use_group_scalars()
+  //! If not null, a flag per group in the context's memory: its matrices skip this step's decay.
+  bool const* paused_groups = nullptr;
 
  private:
   std::span<group_arguments> stored_;

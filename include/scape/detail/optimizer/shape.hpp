@@ -52,8 +52,8 @@ struct optimizer_shape {
         auto const first = std::max(span.offset, run.begin);
         auto const last = std::min(span.offset + span.length, run.end);
         if (first >= last) continue;
-        add_matrix(matrices, span, {first - origin, last - origin}, done + first - run.begin,
-                   directions);
+        add_matrices(matrices, span, {first - origin, last - origin}, done + first - run.begin,
+                     directions);
       }
       done += run.size();
     }

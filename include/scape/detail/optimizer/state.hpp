@@ -130,7 +130,8 @@ struct optimizer_state : optimizer_shape {
       delay = std::make_unique<delay_state<C>>(who(), *this, config, spare);
     }
     if (config.options.damping > 0) damping = std::make_unique<damper<C>>(who(), matrices, spare);
-    if (damping && matrices.empty() && where.part.count == 1 && within.slice_begins.empty())
+    if (damping && !damping->plan().has_bases() && where.part.count == 1 &&
+        within.slice_begins.empty())
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
     if constexpr (seals_messages<C>) {  // its first use may page-lock memory
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
@@ -258,7 +259,7 @@ struct optimizer_state : optimizer_shape {
   //! Sets the counters of a run that has come so far.
   void resume(caller op, std::int64_t steps, std::int64_t skipped) {
     auto const& o = config.options;
-    step_state fresh{.scalars = {o.beta1, o.beta2, o.epsilon},
+    step_state fresh{.scalars = {o.beta1, o.beta2, o.epsilon, o.damping > 0},
                      .steps = steps,
                      .skipped_steps = skipped,
                      .divisor = arguments.divisor(),

@@ -106,8 +106,10 @@ class damper {
   template <class T>
   [[nodiscard]] row_job<T> rows_of(damped_matrix const& m, T const* matrix,
                                    index_range rows) const noexcept {
-    return {matrix + rows.begin * m.columns, rows.size(), m.shape(), bases_.data() + m.basis,
-            projections_.data() + m.projections + rows.begin * m.directions};
+    row_job<T> job{matrix + rows.begin * m.columns, rows.size(), m.shape(), bases_.data() + m.basis,
+                   projections_.data() + m.projections + rows.begin * m.directions};
+    job.transposed = m.transposed != 0;
+    return job;
   }
   //! Where the matrix's observer keeps a gradient's projections, from `row` on.
   [[nodiscard]] float* observed_from(damped_matrix const& m, std::int64_t row) const noexcept {
@@ -122,6 +124,12 @@ class damper {
     return job;
   }
 
+  //! Sets the weight decay that comes with the next change: see set_decay_factor.
+  void set_decay(caller op, context_type const& ctx, group_arguments const* groups,
+                 bool const* paused = nullptr, bool const* skip = nullptr) const {
+    runtime::for_each_index(op, ctx, plan_.header.matrices,
+                            set_decay_factor{table(), groups, paused}, skip);
+  }
   //! Goes before and after a change of the weights in `range`: row_mode::project takes the rows
   //! that begin in it, and row_mode::in_place those that end in it. `weights` is an argument of
   //! for_each_run(), whose element `shift` is the vector's first.
@@ -133,8 +141,7 @@ class damper {
     row_jobs<context_type, T> jobs;
     for (auto const& m : plan_.touching(range)) {
       auto const row_at = [&](std::int64_t element) {
-        auto const up = pass.mode == row_mode::project ? m.columns - 1 : 0;
-        return (std::clamp(element, m.begin, m.end()) - m.begin + up) / m.columns;
+        return pass.mode == row_mode::project ? m.rows_begun(element) : m.rows_ended(element);
       };
       index_range const rows{row_at(range.begin), row_at(range.end)};
       auto const first = m.begin + rows.begin * m.columns;
@@ -142,6 +149,7 @@ class damper {
       job.first = static_cast<std::uint32_t>(first + shift);
       job.out = reinterpret_cast<std::byte*>(rest.values);
       job.window = {rest.elements.begin - first, rest.elements.end - first};
+      job.decay_factor = &table()[&m - plan_.matrices.data()].decay_factor;
       jobs.add(job);
       if (jobs.full()) jobs.damp(op, ctx, pass);
     }
@@ -165,7 +173,7 @@ class damper {
   //! Estimates this rank's, and starts their all-gather beside the context's work.
   SCAPE_NOINLINE void refresh(caller op, context_type const& ctx, C& comm, seal_alarm alarm = {}) {
     for_each_basis(op, ctx, plan_.header.matrices, job_on(state_.data(), basis_task::refresh));
-    if (comm.size() == 1 || plan_.matrices.empty()) return;
+    if (comm.size() == 1 || !plan_.has_bases()) return;
     auto const all = state_.subspan(plan_.header.next(), at(plan_.header.message_bytes));
     gather_ =
         std::move(sealed_collective(op, ctx, comm, alarm).all_gather(all, plan_.blocks, &beside_));
@@ -211,6 +219,10 @@ class damper {
  private:
   using runtime = detail::runtime<context_type>;
 
+  //! The plan's matrices, in the context's memory.
+  [[nodiscard]] damped_matrix* table() const noexcept {
+    return reinterpret_cast<damped_matrix*>(state_.data() + sizeof(damping_header));
+  }
   [[nodiscard]] std::span<std::byte> sketch_of(damped_matrix const& m) const noexcept {
     return state_.subspan(plan_.header.sketches() + at(m.sketch) * sizeof(float),
                           at(m.shape().sketch_floats()) * sizeof(float));

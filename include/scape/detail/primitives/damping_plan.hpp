@@ -17,8 +17,6 @@
 
 namespace scape::detail {
 
-inline constexpr std::int64_t most_columns = std::int64_t{1} << 30;
-
 inline void expect_directions(caller op, int directions) {
   expect(directions >= 0, op, "damping is negative; it is a number of directions, such as 8");
   expect_at_most(op, "damping", directions, max_damping);
@@ -38,19 +36,38 @@ SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
       op.fail(concat({"span '", span.name, "' has ", span.length,
                       " elements, which are not whole rows of ", span.columns, " columns"}));
     }
+    if (span.rows < 0 ||
+        (span.rows > 0 && (span.columns == 0 || span.length / span.columns % span.rows != 0))) {
+      op.fail(concat({"span '", span.name, "' has ", span.length,
+                      " elements, which are not whole matrices of ", span.rows, " rows and ",
+                      span.columns, " columns"}));
+    }
   }
   if (!any) op.fail(concat({"damping needs shapes, and no span has one", advice}));
 }
 
-//! Appends the whole rows among `elements` of a span, which a vector has from `begin` on. At most a
-//! quarter of a matrix's rank is damped, so that the other directions give the scale.
-SCAPE_COLD inline void add_matrix(std::vector<damped_matrix>& to, parameter_span const& span,
-                                  index_range elements, std::int64_t begin, int most_directions) {
-  auto const n = span.columns;
-  if (span.policy == span_policy::frozen || n <= 0 || n > most_columns) return;
-  auto const first = (elements.begin + n - 1) / n, rows = elements.end / n - first;
-  auto const directions = std::min<std::int64_t>(std::min(rows, n) / 4, most_directions);
-  if (directions > 0) to.push_back({begin + first * n - elements.begin, rows, n, directions});
+//! Covers `elements` of a span, which a vector has from `begin` on. The whole rows that it has of
+//! each of the span's matrices are one, and so is a part of a row, which has no directions.
+SCAPE_COLD inline void add_matrices(std::vector<damped_matrix>& to, parameter_span const& span,
+                                    index_range elements, std::int64_t begin, int most_directions) {
+  if (!has_matrices(span)) return;
+  auto const n = span.columns,
+             most_rows = span.rows > 0 ? std::min(span.rows, most_columns) : most_columns;
+  for (auto next = elements.begin; next < elements.end;) {
+    auto const left = elements.end - next;
+    damped_matrix m{begin + next - elements.begin, 1, std::min(n - next % n, left)};
+    if (m.columns == n) m.rows = std::min(left / n, most_rows - next / n % most_rows);
+    m.directions =
+        std::min<std::int64_t>(std::min(m.rows, n) / rank_per_direction, most_directions);
+    if (span.transposed && m.directions > 0) {
+      m.transposed = 1;
+      std::swap(m.rows, m.columns);
+    }
+    m.group = span.group;
+    m.decay_scale = span.lr_scale * span.decay_scale;
+    next += m.rows * m.columns;
+    to.push_back(m);
+  }
 }
 
 //! A rank's state is this, the matrices, the bases in use, the next ones, and its sketches.
@@ -100,6 +117,8 @@ struct damping_plan {
     header.matrices = std::ssize(matrices);
   }
 
+  [[nodiscard]] bool has_bases() const noexcept { return header.message_bytes > 0; }
+
   //! The matrices that have any of these elements.
   [[nodiscard]] SCAPE_NOINLINE std::span<damped_matrix const> touching(
       index_range range) const noexcept {
@@ -116,7 +135,8 @@ struct damping_plan {
     std::memcpy(state.data(), &header, sizeof(header));
     std::ranges::copy(std::as_bytes(std::span(matrices)), state.data() + sizeof(header));
     for (auto const& m : matrices) {
-      basis_message const current(&state[header.current()], m), next(&state[header.next()], m);
+      basis_message const current(state.data() + header.current(), m),
+          next(state.data() + header.next(), m);
       for (std::int64_t i = 0; i < m.directions * m.columns; ++i)
         current.codes[i] = next.codes[i] = basis_message::first_code(i);
     }

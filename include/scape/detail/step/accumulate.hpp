@@ -119,8 +119,7 @@ class gradient_adder {
     for (auto const& m : matrices_in(range)) {
       add_until(m.begin);
       next = std::min(m.end(), range.end);
-      index_range const rows{(std::max(range.begin, m.begin) - m.begin) / m.columns,
-                             (next - m.begin - 1) / m.columns + 1};
+      index_range const rows{m.rows_ended(range.begin), m.rows_begun(range.end)};
       auto const origin = m.begin + rows.begin * m.columns;
       auto job = s_->damping->rows_of(m, gradient + (m.begin - first), rows);
       job.projections = observes(m) ? s_->damping->observed_from(m, rows.begin) : nullptr;
@@ -134,7 +133,7 @@ class gradient_adder {
     add_until(range.end);
   }
   [[nodiscard]] bool observes(damped_matrix const& m) const noexcept {
-    return m.observer == s_->rank() && s_->damping->observes(s_->slots.calls());
+    return m.is_observed_by(s_->rank()) && s_->damping->observes(s_->slots.calls());
   }
   //! Uses the projections that add_range() leaves.
   void observe(std::span<T const> gradient, std::int64_t first) {

@@ -31,8 +31,9 @@ void adopt_bases(caller op, typename C::context_type const& ctx, optimizer_state
     s.damping->adopt(op, ctx, &s.arrays.state->broken);
 }
 
-//! Damps what reaches a bucket's weights between begin() and end(). Buckets come in ascending
-//! order, since a row may lie in several. Its rounding errors are kept for the last of them.
+//! Damps what reaches a bucket's weights between begin() and end(), and applies the matrices'
+//! weight decay. Buckets come in ascending order, since a row or a transposed matrix may lie in
+//! several. Its rounding errors are kept for the last of them.
 template <communicator C, class Weights>
 struct damped_change {
   caller op;
@@ -53,8 +54,8 @@ struct damped_change {
       rest.elements = {b.begin + b.layout->begin(s.rank()),
                        b.begin + b.layout->begin(s.rank() + 1)};
     }
-    s.damping->around_change(op, ctx, {.mode = mode, .skip = skip, .step = step}, weights,
-                             {b.begin, b.end()}, b.model_begin - b.begin, rest);
+    s.damping->around_change(op, ctx, {.mode = mode, .skip = skip, .step = step, .is_update = true},
+                             weights, {b.begin, b.end()}, b.model_begin - b.begin, rest);
   }
 };
 

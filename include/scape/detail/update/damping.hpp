@@ -8,6 +8,9 @@
 //! - A projection x U is a sum over projection_lanes lanes, as norm.hpp defines it.
 //! - The directions are subtracted from x in ascending order.
 //! - A sketch gets one sum for every sketch_rows rows; rows and sums are added in ascending order.
+//! - Weight decay multiplies the damped element.
+//!
+//! A row runs over its layer's inputs. A transposed matrix is column-major, and has the same sums.
 
 #include <cstddef>
 #include <cstdint>
@@ -21,7 +24,8 @@ namespace scape::detail {
 
 inline constexpr int projection_lanes = 16, sketch_rows = 32;
 
-//! The floats of a basis: a row for each direction, padded with zeros, and then their shrinks.
+//! The floats of a basis: a row for each direction, padded with zeros, then their shrinks, and
+//! then the smaller shrinks of row_pass::is_update.
 struct basis_shape {
   static constexpr int column_unit = 32;
   int columns, directions;
@@ -34,10 +38,16 @@ struct basis_shape {
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t shrinks() const noexcept {
     return (directions + directions % 2) * stride();
   }
-  [[nodiscard]] std::int64_t floats() const noexcept { return shrinks() + max_damping; }
-  //! A sketch has a row of G^T G U for each direction, and then the diagonal of G^T G.
-  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t sketch_floats() const noexcept {
+  [[nodiscard]] std::int64_t floats() const noexcept {
+    return shrinks() + std::int64_t{2} * max_damping;
+  }
+  //! A sketch has a row of G^T G U for each direction, then the diagonal of G^T G, and at this
+  //! offset the most rows with a gradient in one G.
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t used_rows() const noexcept {
     return (std::int64_t{directions} + 1) * columns;
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t sketch_floats() const noexcept {
+    return used_rows() + 1;
   }
 };
 
@@ -47,7 +57,7 @@ enum class row_mode : std::uint8_t {
   //! projections, writes those of the rows that begin in its window.
   add,
   //! Damps in place what the rows have gained since their projections, or without these all of
-  //! them. Adds the rounding errors of 16-bit rows to the floats in `out`.
+  //! them, and decays them. Adds the rounding errors of 16-bit rows to the floats in `out`.
   in_place
 };
 
@@ -63,7 +73,27 @@ struct row_job {
   index_range window = {};   //!< the elements of `values` that `out` has
   std::uint32_t first = 0;   //!< this and `draw`: see rounding_noise
   int draw = 0;
-  int verdict = 0;  //!< its index
+  int verdict = 0;                      //!< its index
+  bool transposed = false;              //!< the job is a whole column-major matrix
+  float const* decay_factor = nullptr;  //!< multiplies the rows in row_mode::in_place
+
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t element(std::int64_t row,
+                                                       std::int64_t column) const noexcept {
+    return transposed ? column * rows + row : row * shape.columns + column;
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE float decay() const noexcept {
+    return decay_factor == nullptr ? 1 : *decay_factor;
+  }
+  //! Whether a projected row has a gradient. Its first element or first projection shows that.
+  [[nodiscard]] SCAPE_HOST_DEVICE bool is_used(std::int64_t row) const noexcept {
+    return projections[row * shape.directions] != 0 ||
+           static_cast<float>(values[element(row, 0)]) != 0;
+  }
+  //! Notes the number of such rows in the sketch.
+  SCAPE_HOST_DEVICE void note_used_rows(std::int64_t count) const noexcept {
+    auto& most = reinterpret_cast<float*>(out)[shape.used_rows()];
+    if (most < static_cast<float>(count)) most = static_cast<float>(count);
+  }
 };
 
 //! What the jobs of one pass share.
@@ -73,6 +103,8 @@ struct row_pass {
   float scale = 1;             //!< in place of verdicts
   bool const* skip = nullptr;  //!< likewise
   std::int64_t step = 0;       //!< seeds row_mode::in_place, alike on all ranks
+  //! The rows have gained an optimizer's update. A direction then keeps k^(3/4) in place of k.
+  bool is_update = false;
 
   template <class T>
   [[nodiscard]] SCAPE_HOST_DEVICE gradient_verdict verdict(row_job<T> const& job) const noexcept {
@@ -94,13 +126,14 @@ struct row_pass {
       auto& kept = job.projections[row * job.shape.directions + k];
       if (mode == row_mode::in_place) {
         projection -= kept;
-      } else if (mode == row_mode::project || row * job.shape.columns >= job.window.begin) {
+      } else if (mode == row_mode::project ||
+                 (job.transposed ? 0 : job.element(row, 0)) >= job.window.begin) {
         kept = projection;
       }
     }
     // A larger one could overflow a finite element, or spread a NaN over the row.
     if (magnitude_bits(projection) >= bit_cast<std::uint32_t>(0x1p100F)) return 0;
-    return -projection * job.basis[job.shape.shrinks() + k];
+    return -projection * job.basis[job.shape.shrinks() + (is_update ? max_damping : 0) + k];
   }
 };
 
@@ -122,9 +155,10 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T damped_element(float now, T old,
   }
 }
 
-//! What rounding has taken from `now`; 0 if either is not finite.
+//! What rounding has taken from `now`, for its owner to send later. It is 0 for a huge element,
+//! such as a score of -10000, since damping would spread so large a change over the row.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float rounding_error(float now, float stored) noexcept {
-  return select(magnitude_bits(now) < infinity_bits, now - stored, 0.0F);
+  return select(magnitude_bits(now) < bit_cast<std::uint32_t>(16.0F), now - stored, 0.0F);
 }
 
 }  // namespace scape::detail

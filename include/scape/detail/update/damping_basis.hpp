@@ -31,20 +31,51 @@ namespace scape::detail {
   return age >= 0 && age % std::max<std::int64_t>(refresh_interval(age) / 8, 2) == 0;
 }
 
-//! A row-major matrix in a vector. Checkpoints store this struct: see docs/formats.md.
+//! A matrix in a vector. One without directions only decays. Checkpoints store this struct: see
+//! docs/formats.md.
 struct damped_matrix {
   std::int64_t begin = 0, rows = 0, columns = 0, directions = 0;
   std::int64_t observer = 0;                //!< the rank whose gradients give its basis
   std::int64_t message = 0;                 //!< a byte offset; the others count floats
   std::int64_t sketch = 0, observed = 0;    //!< in the observer's arrays
   std::int64_t basis = 0, projections = 0;  //!< in every rank's
+  std::int32_t transposed = 0;              //!< 1 if it is column-major
+  std::int32_t group = 0;
+  float decay_scale = 1;   //!< its span's lr_scale times decay_scale
+  float decay_factor = 1;  //!< 1 - lr * weight decay, for the step whose changes arrive next
 
+  //! The rows that lie wholly before the vector's `element`. Column-major ones end together.
+  [[nodiscard]] std::int64_t rows_ended(std::int64_t element) const noexcept {
+    if (element >= end()) return rows;
+    return element <= begin || transposed != 0 ? 0 : (element - begin) / columns;
+  }
+  //! The rows that begin before it. Column-major ones begin together.
+  [[nodiscard]] std::int64_t rows_begun(std::int64_t element) const noexcept {
+    if (element <= begin) return 0;
+    return element >= end() || transposed != 0 ? rows : (element - begin - 1) / columns + 1;
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE bool is_observed_by(int rank) const noexcept {
+    return observer == rank && directions > 0;
+  }
   [[nodiscard]] std::int64_t end() const noexcept { return begin + rows * columns; }
   [[nodiscard]] SCAPE_HOST_DEVICE basis_shape shape() const noexcept {
     return {static_cast<int>(columns), static_cast<int>(directions)};
   }
   [[nodiscard]] std::int64_t message_bytes() const noexcept {
     return (directions * (std::int64_t{sizeof(float)} + columns) + 15) / 16 * 16;
+  }
+};
+
+//! Sets the decay_factor of matrix i. Pointers are to the context's memory.
+struct set_decay_factor {
+  damped_matrix* matrices;
+  group_arguments const* groups;
+  bool const* paused;  //!< by group, or null
+
+  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
+    auto& m = matrices[i];
+    bool const is_paused = paused != nullptr && paused[m.group];
+    m.decay_factor = is_paused ? 1 : groups[m.group].decayed(1, m.decay_scale);
   }
 };
 
@@ -90,12 +121,12 @@ struct basis_job {
     auto const m = matrices[number];
     bool const skipped = skip != nullptr && *skip;
     if (task == basis_task::forget) {
-      if (skipped && m.observer == rank) clear_sketch(team, m);
+      if (skipped && m.is_observed_by(rank)) clear_sketch(team, m);
       return;
     }
     if (skipped) return;
     if (task == basis_task::refresh) {
-      if (m.observer == rank) refresh(team, m);
+      if (m.is_observed_by(rank)) refresh(team, m);
       return;
     }
     basis_message const from(task == basis_task::adopt ? next : current, m);
@@ -108,6 +139,8 @@ struct basis_job {
   static constexpr double least_kept = 1.0 / 32;
   //! The weight of the pseudo-random first basis in each estimate. It gives a sketch full rank.
   static constexpr double admixture = 0x1p-21;
+  //! A matrix is a lookup table if at most this fraction of its rows has a gradient.
+  static constexpr double table_share = 0.25;
 
   SCAPE_HOST_DEVICE static double product(float a, float b) noexcept {
     return static_cast<double>(a) * static_cast<double>(b);  // exact
@@ -138,10 +171,25 @@ struct basis_job {
     auto const mean = (others > 0 ? others : 0) / static_cast<double>(m.columns - m.directions);
     team.each(m.directions, [&](std::int64_t k) {
       auto const share = static_cast<double>(from.share(k));
-      auto const kept = share > mean ? std::sqrt(mean / share) : 1;
-      bases[m.basis + m.shape().shrinks() + k] =
-          static_cast<float>(1 - (kept > least_kept ? kept : least_kept));
+      auto const ratio = share > mean ? std::sqrt(mean / share) : 1;
+      auto const kept = ratio > least_kept ? ratio : least_kept;
+      auto* const shrinks = bases + m.basis + m.shape().shrinks();
+      shrinks[k] = static_cast<float>(1 - kept);
+      shrinks[max_damping + k] = static_cast<float>(1 - std::sqrt(kept * std::sqrt(kept)));
     });
+  }
+
+  //! How many directions may shrink, given the rows and columns that had a gradient. A lookup
+  //! table, in which few rows have one at a time, gets none: its leading directions are what it
+  //! must learn.
+  template <class Team>
+  SCAPE_HOST_DEVICE std::int64_t most_directions(Team const& team, damped_matrix const& m) const {
+    auto const* const energy = sketches + m.sketch + m.directions * m.columns;
+    auto const rows = static_cast<double>(sketches[m.sketch + m.shape().used_rows()]);
+    auto const columns =
+        team.sum(m.columns, [&](std::int64_t j) { return energy[j] == 0 ? 0.0 : 1.0; });
+    if (rows <= table_share * static_cast<double>(m.rows)) return 0;
+    return static_cast<std::int64_t>(rows < columns ? rows : columns) / rank_per_direction;
   }
 
   //! One step of subspace iteration on the mean of the last estimate and the sketch. Both have a
@@ -151,8 +199,9 @@ struct basis_job {
     basis_message const last(current, m), made(next, m);
     auto* const sketch = sketches + m.sketch;
     auto const n = m.columns;
-    auto const trace = team.sum(
-        n, [&](std::int64_t j) { return static_cast<double>(sketch[m.directions * n + j]); });
+    auto const* const energy = sketch + m.directions * n;
+    auto const most = most_directions(team, m);
+    auto const trace = team.sum(n, [&](std::int64_t j) { return static_cast<double>(energy[j]); });
     bool const usable = is_finite(trace) && trace > 0x1p-100 && trace < 0x1p120;
     if (!usable) copy(team, m, last, made);
     for (std::int64_t k = 0; usable && k < m.directions; ++k) {
@@ -163,9 +212,10 @@ struct basis_job {
       team.each(n, [&](std::int64_t j) {
         v[j] = static_cast<float>(product(seen, v[j]) + product(known, u[j]) +
                                   product(mixed, basis_message::first_code(k * n + j)));
+        if (energy[j] == 0) v[j] = 0;  // or Adam would amplify what leaks into an unused column
       });
       auto const share = orthonormalize(team, sketch, k, n);
-      team.each(1, [&](std::int64_t) { made.shares[k] = share; });
+      team.each(1, [&](std::int64_t) { made.shares[k] = k < most ? share : 0; });
       encode(team, v, n, made.codes + k * n);
     }
     clear_sketch(team, m);
@@ -175,6 +225,7 @@ struct basis_job {
   SCAPE_HOST_DEVICE void clear_sketch(Team const& team, damped_matrix const& m) const {
     for (std::int64_t k = 0; k <= m.directions; ++k)
       team.each(m.columns, [&](std::int64_t j) { sketches[m.sketch + k * m.columns + j] = 0; });
+    team.each(1, [&](std::int64_t) { sketches[m.sketch + m.shape().used_rows()] = 0; });
   }
 
   //! Modified Gram-Schmidt for row k. Returns its length beyond the rows before it.

@@ -41,6 +41,12 @@ struct update_job {
   [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {
     return group_scalars == nullptr ? state->scalars : group_scalars[group];
   }
+  //! The rule gets no weight decay where damping's pass applies it.
+  [[nodiscard]] SCAPE_HOST_DEVICE group_arguments
+  arguments(layout::group_range const& range) const noexcept {
+    auto const given = groups[range.group];
+    return {given.lr, range.matrices && state->scalars.damped ? 0 : given.weight_decay};
+  }
   //! Turns a sum over the ranks into the rule's u. Sums carry the state's factor 1 - beta1.
   [[nodiscard]] SCAPE_HOST_DEVICE float mean(int group) const noexcept {
     if (group_scalars == nullptr) return state->mean;

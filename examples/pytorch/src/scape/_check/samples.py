@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from .._model.parameters import LEAST_DAMPED_SIDE
+from .._model.matrices import LEAST_DAMPED_SIDE
 from ..optimizer import SparseAdamW
 from .job import Job
 from .prediction import DAMPING, RECIPE, Cost, Format

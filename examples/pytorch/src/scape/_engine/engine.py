@@ -23,6 +23,7 @@ from .._core import (
     make_optimizer,
     pinned_bytes,
 )
+from .._model.matrices import Matrices
 
 # The step of a state that has been validated, and the function that restores it.
 Validated = tuple[int, Callable[[], None]]
@@ -58,6 +59,7 @@ class Span(NamedTuple):
     length: int
     sparse: bool  # or always sent
     density: float
+    matrices: Matrices = Matrices()  # of the whole tensor
 
 
 class Engine:
@@ -80,12 +82,11 @@ class Engine:
         dtype: torch.dtype,
         options: dict[str, Any],
         node: NodeGroup | None = None,
-        columns: Sequence[int] = (),
     ) -> None:
         """`options` are make_optimizer's, "offload_residual", "residual_dtype" and optionally
         "keep_weight_residual". In a `node`, `spans` are this rank's node part, and gradients and
-        weights are the whole tensors. Damping needs the `columns` of each."""
-        self._node, self._columns = node, columns or [0] * len(spans)
+        weights are the whole tensors."""
+        self._node = node
         self._comm, self.spans, self._dtype, self._options = comm, spans, dtype, dict(options)
         self._length = sum(span.length for span in spans)
         self.damping: int = options.get("damping", 0)
@@ -149,7 +150,7 @@ class Engine:
             self._options["max_norm"] = max_norm
 
     def set_spans(self, spans: list[Span]) -> None:
-        """Changes densities. The state passes through host memory; all ranks call it."""
+        """Changes densities or matrices. The state passes through host memory; all ranks call it."""
         self.spans = spans
         self.set_ramp_steps(max(self._options["ramp_steps"], 0))
 
@@ -205,8 +206,8 @@ class Engine:
         shared = self._options["density"]  # spans without their own compete with each other
         return make_optimizer(
             tensors=[
-                Tensor(name, length, sparse, None if density == shared else density, columns)
-                for (name, length, sparse, density), columns in zip(self.spans, self._columns)
+                Tensor(name, length, sparse, None if density == shared else density, *matrices)
+                for name, length, sparse, density, matrices in self.spans
             ],
             group=ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, comm.exchange),
             cuda=comm.memory.is_cuda,

@@ -21,6 +21,7 @@ from .._comm.collectives import sum_over
 from .._comm.communicator import Communicator
 from .._comm.topology import Ranks
 from .._model.groups import Settings
+from .._model.matrices import Matrices
 from .._model.parameters import Parameter
 from .._model.tensor_table import TensorTable, elements
 from .._torch import internals
@@ -116,9 +117,9 @@ class ParameterSet:
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
         options = {**options, "buckets": self._engine_buckets}
         node = self.node.core if self.node else None
-        columns = [p.columns() for p in self.parameters if options.get("damping")]
-        spans = self.spans(groups)
-        self.engine = Engine(self.comm, spans, self.table.dtype, options, node, columns)
+        damps = options.get("damping")
+        self._matrices = [p.matrices() if damps else Matrices() for p in self.parameters]
+        self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options, node)
         self.watch = WeightWatch(self.table) if options.get("delay") else None
 
     @property
@@ -150,14 +151,23 @@ class ParameterSet:
         self.parameters[i].tensor = tensor
 
     def spans(self, groups: Sequence[Settings]) -> list[Span]:
-        return [
-            Span(p.saved_name, length, p.tensor.dim() > 1, groups[p.group].density)
-            for p, length in zip(self.parameters, self._lengths)
-        ]
+        spans = []
+        for p, length, found in zip(self.parameters, self._lengths, self._matrices):
+            group = groups[p.group]
+            matrices = found if group.damping else Matrices()
+            spans.append(Span(p.saved_name, length, p.tensor.dim() > 1, group.density, matrices))
+        return spans
 
     def has_other_densities(self, groups: Sequence[Settings]) -> bool:
-        pairs = zip(self.parameters, self.engine.spans)
-        return any(groups[p.group].density != span.density for p, span in pairs)
+        """Also true if a group has switched damping off or on, which changes messages too."""
+        return any(
+            groups[p.group].density != span.density
+            or groups[p.group].damping * found.columns != span.matrices.columns
+            for p, span, found in zip(self.parameters, self.engine.spans, self._matrices)
+        )
+
+    def is_damped(self, i: int) -> bool:
+        return self.engine.spans[i].matrices.columns > 0
 
     def begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
         """Begins a step of an engine with buckets. `scale` is GradScaler's."""

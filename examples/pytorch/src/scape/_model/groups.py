@@ -8,6 +8,9 @@ from typing import Any, NamedTuple
 
 from .options import OPTIMIZER_ONLY, check_density
 
+# These options decide the sizes of messages. A group may lack them.
+MESSAGE_OPTIONS = ("density", "damping")
+
 
 class Settings(NamedTuple):
     """What a step follows of a group."""
@@ -19,6 +22,7 @@ class Settings(NamedTuple):
     eps: float
     density: float
     maximize: bool
+    damping: bool = True  # unless the group switches it off
 
 
 def settings_of(group: dict[str, Any], density: float) -> Settings:
@@ -43,11 +47,13 @@ def settings_of(group: dict[str, Any], density: float) -> Settings:
         float(group["eps"]),
         float(density),
         bool(group.get("maximize")),
+        bool(group.get("damping") != 0),
     )
 
 
-def unsupported(group: dict[str, Any]) -> list[str]:
-    """The options that torch.optim.AdamW or scape knows and a step cannot follow, with reasons."""
+def unsupported(group: dict[str, Any], damping: int = 0) -> list[str]:
+    """The options that torch.optim.AdamW or scape knows and a step cannot follow, with reasons.
+    `damping` is the optimizer's."""
     found = [
         f"{option}=True, which is not implemented"
         for option in ("amsgrad", "differentiable")
@@ -55,6 +61,8 @@ def unsupported(group: dict[str, Any]) -> list[str]:
     ]
     if group["weight_decay"] != 0 and not group.get("decoupled_weight_decay", True):
         found.append("decoupled_weight_decay=False; weight decay is always decoupled")
+    if group.get("damping") not in (None, 0, damping):
+        found.append(f"damping={group['damping']!r}; a group can only switch damping off, with 0")
     return found + [
         f"{option}, which is an argument of the optimizer and not of a group"
         for option in OPTIMIZER_ONLY

@@ -4,8 +4,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from numbers import Integral, Real
 from typing import Any
 
@@ -17,6 +17,14 @@ from .._comm.topology import checked_options
 
 MOST_BUCKETS = 1024
 MOST_DIRECTIONS = 32
+DEFAULT_DIRECTIONS = 8
+
+
+class _NotGiven(int):
+    """A default that equals the released one, and can be told from an explicit argument."""
+
+
+DAMPING_NOT_GIVEN = _NotGiven(0)
 
 
 @dataclass(frozen=True)
@@ -82,6 +90,15 @@ class Options(EngineOptions):
         given["buckets"] = engine_buckets(given["buckets"], overlaps, given, has_own_buffer)
         return Options(**{f.name: given[f.name] for f in fields(Options)})
 
+    def with_default_damping(self, groups: Sequence[Mapping[str, Any]]) -> Options:
+        """For a call with neither damping nor ramp_steps: damps unless everything is sent."""
+        for group in groups:
+            is_sparse = (group.get("density") or self.density) != 1
+            has_matrix = any(p.requires_grad and p.dim() > 1 for p in group["params"])
+            if is_sparse and (has_matrix or self.pipeline_group is not None):  # stages must agree
+                return replace(self, damping=DEFAULT_DIRECTIONS, ramp_steps=0)
+        return self
+
     @property
     def runs_beside_model(self) -> bool:
         """Whether collectives overlap with the model's, and so need groups of their own."""
@@ -100,7 +117,7 @@ _DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name"  # fields that a
 OPTIMIZER_ONLY = (
     *("also_steps", "broadcast_buffers", "max_grad_norm", "process_group", "rank_local", "split"),
     "tied",
-    *(f.name for f in fields(Options) if f.name not in ("density", *_DERIVED)),
+    *(f.name for f in fields(Options) if f.name not in ("density", "damping", *_DERIVED)),
 )
 
 

@@ -12,12 +12,11 @@ import torch.distributed as dist
 
 from .._comm.topology import Ranks, ranks_of
 from .._torch.internals import plain_name as plain_name
+from .matrices import Layer, Matrices, layers_of, matrices_of
 from .parallel import describe, is_distributed, mesh_groups
 from .storage import absence, expect_present
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-LONGEST_KERNEL = 32  # of a convolution; a tensor with a longer side there is a stack of matrices
-LEAST_DAMPED_SIDE = 4  # the engine damps at most a quarter of a matrix's rank
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -39,6 +38,7 @@ class Parameter:
     gradient_name: str = "grad"  # a trainer may accumulate in a buffer of its own
     hides_gradient: bool = False
     form: torch.Tensor | None = None  # what packed() was when the state began, if that counts
+    layer: Layer = Layer.UNKNOWN
 
     @property
     def length(self) -> int:
@@ -49,16 +49,8 @@ class Parameter:
         like = local(self.tensor) if self.form is None else self.form
         return torch.empty_like(like, device="meta")
 
-    def columns(self) -> int:
-        """The length of the rows that damping sees in packed(), or 0 if it finds no matrix. A row
-        is the innermost dimension, or one filter of a convolution."""
-        like = self.packed()
-        strides = sorted(stride for size, stride in zip(like.shape, like.stride()) if size > 1)
-        if len(strides) < 2 or like.numel() == 0:
-            return 0
-        is_stack = any(size > LONGEST_KERNEL for size in like.shape[2:])
-        columns = strides[1 if is_stack else -1]
-        return columns if min(columns, like.numel() // columns) >= LEAST_DAMPED_SIDE else 0
+    def matrices(self) -> Matrices:
+        return matrices_of(self.packed(), self.layer)
 
     @property
     def saved_name(self) -> str:
@@ -104,6 +96,7 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
     """The parameters that need a gradient; raises ValueError if one cannot be trained."""
     named = [] if model is None else model.named_parameters()
     names = {p: name for name, p in named}
+    layers = layers_of(model)
     found: list[Parameter] = []
     for g, group in enumerate(param_groups):
         for i, p in enumerate(group["params"]):
@@ -132,7 +125,7 @@ def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -
             if any(placement.is_partial() for placement in getattr(p, "placements", ())):
                 raise ValueError(f"parameter '{name}' is a partial sum; replicate or shard it")
             expect_present(p, f"parameter '{name}'", ValueError)
-            found.append(Parameter(name, p, g))
+            found.append(Parameter(name, p, g, layer=layers.get(p, Layer.UNKNOWN)))
     if not found:
         raise ValueError("no parameter needs a gradient")
     return found
@@ -199,12 +192,3 @@ def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> 
                 overlapping.shared = True
         if end > reach:
             reach, furthest = end, p
-
-
-def stored_transposed(model: torch.nn.Module | None, parameters: Iterable[Parameter]) -> list[str]:
-    """Names the matrices whose rows in memory run along their layer's outputs, as those of Hugging
-    Face's Conv1D do. Damping needs the inputs, which have the sharp directions."""
-    modules = () if model is None else model.modules()
-    weights = {getattr(m, "weight", None) for m in modules if type(m).__name__ == "Conv1D"}
-    matrices = (p for p in parameters if p.tensor in weights and p.tensor.dim() == 2)
-    return [p.name for p in matrices if p.packed().is_contiguous()]

@@ -21,9 +21,10 @@ from .._comm.topology import check_request, node_size, ranks_of
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model.groups import Settings, settings_of, unsupported
 from .._model.inventory import ModelInventory
+from .._model.matrices import imported_transposed_models
 from .._model.options import Options
 from .._model.parallel import ModelParts, is_distributed
-from .._model.parameters import LEAST_DAMPED_SIDE, local, stored_transposed, with_placeholders
+from .._model.parameters import local, with_placeholders
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._regroup.lineage import Lineage, random_id
@@ -45,7 +46,6 @@ from .._step.worker import expect_no_capture
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 EARLY_STEPS = 100  # of a run whose length is unknown
-_NO_MATRIX = f"damping finds no synced matrix with at least {LEAST_DAMPED_SIDE} rows and columns"
 
 
 def on_own_device(method: Method) -> Method:
@@ -196,7 +196,7 @@ class Training:
         self.node = self.lineage.job, replicas.rank // size
         self._warn_of_ignored_options()
         if options.damping:
-            self._warn_of_weak_damping(inventory)
+            self._warn_of_unseen_layers()
         if unknown := self.rank_local.unknown_marks():
             self.replica.audit.warn(
                 f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
@@ -236,17 +236,12 @@ class Training:
             parts = ModelParts(group, options.pipeline_group)
             parts.include((p.tensor for p in inventory.synced), declared.split_groups)
             declared.check_groups(group, parts.pipeline)
-            if self._damps_nothing(inventory) and not parts.groups:  # other parts may have one
-                raise ValueError(f"{_NO_MATRIX}; leave it out, and set ramp_steps")
             for other in self.followers:
                 self.expect_joinable(other, parts)
         except (TypeError, ValueError) as e:
             error = e
         expect_agreement([group], facts, error)
         return inventory, parts
-
-    def _damps_nothing(self, inventory: ModelInventory) -> bool:
-        return self.options.damping > 0 and not any(p.columns() for p in inventory.synced)
 
     def _agree_within_replica(
         self, group: dist.ProcessGroup | None, inventory: ModelInventory, parts: ModelParts
@@ -369,7 +364,7 @@ class Training:
     def _warn_of_ignored_options(self) -> None:
         warn, parts = self.replica.audit.warn, self.replica.parts
         for g, group in enumerate(self.optimizer.param_groups):
-            for option in unsupported(group):
+            for option in unsupported(group, self.options.damping):
                 names = listed([p.name for p in self.parameters if p.group == g])
                 warn(f"group {g} ({names}) is trained without its {option}")
         if self.optimizer.max_grad_norm and parts.stage is None and parts.has_other_stages():
@@ -378,14 +373,12 @@ class Training:
                 "hold other pipeline stages of this model, pass pipeline_group"
             )
 
-    def _warn_of_weak_damping(self, inventory: ModelInventory) -> None:
-        if self._damps_nothing(inventory):
-            self.replica.audit.warn(f"{_NO_MATRIX} in this rank's part of the model")
-        elif names := stored_transposed(self.rank_local.model, inventory.synced):
+    def _warn_of_unseen_layers(self) -> None:
+        if self.rank_local.model is None and (models := imported_transposed_models()):
             self.replica.audit.warn(
-                f"Conv1D stores {listed(names)} transposed, so damping misses the sharp "
-                "directions, which costs loss. Before making the optimizer, set each such "
-                "weight.data = weight.data.T.contiguous().T; under FSDP2, use nn.Linear"
+                f"the script has imported {listed(models)} of transformers, whose matrices are "
+                "transposed. If it trains these, pass model=, or damping misses their sharp "
+                "directions, which costs loss"
             )
 
     def _warn_of_early_delay(self) -> None:

@@ -10,6 +10,7 @@ import torch
 
 from .._comm import plain
 from .._engine.parameter_set import ParameterSet
+from .._model.groups import MESSAGE_OPTIONS
 from .._state.format import plain_options
 
 
@@ -48,9 +49,9 @@ class LeaderSettings(NamedTuple):
     sets: list[SetNotes]
 
     def merged(self, groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Copies of an optimizer's groups with these options. An absent density stays absent."""
+        """Copies of an optimizer's groups with these options. Absent MESSAGE_OPTIONS stay so."""
         return [
-            {**{k: v for k, v in group.items() if k != "density"}, **options}
+            {**{k: v for k, v in group.items() if k not in MESSAGE_OPTIONS}, **options}
             for group, options in zip(groups, self.options)
         ]
 
@@ -58,8 +59,8 @@ class LeaderSettings(NamedTuple):
 def set_options(groups: Sequence[dict[str, Any]], to: Sequence[dict[str, Any]]) -> None:
     """Writes in place, since schedulers and compiled steps refer to groups and tensors."""
     for group, options in zip(groups, to):
-        if "density" not in options:
-            group.pop("density", None)
+        for name in {*MESSAGE_OPTIONS} - options.keys():
+            group.pop(name, None)
         for name, value in options.items():
             if torch.is_tensor(group.get(name)):
                 group[name].fill_(value.item() if torch.is_tensor(value) else value)

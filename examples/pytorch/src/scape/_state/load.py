@@ -108,8 +108,8 @@ class SavedState:
         has_bases = "damping" in self._open(self._index, 0).header["sections"]
         if has_bases and not self._sets[0].engine.damping:
             self._replica.audit.warn(
-                "the state was saved with damping, and this optimizer has none, so its learning "
-                "rate and betas may not suit; pass damping to continue that run"
+                "the state was saved with damping, and this optimizer has none; pass damping to "
+                "continue that run"
             )
         return warning
 

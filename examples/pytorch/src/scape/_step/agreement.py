@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import torch
 
-from .._model.groups import Settings
+from .._model.groups import MESSAGE_OPTIONS, Settings
 
 _COMPLEMENT = bytes(range(255, -1, -1))
 _SCALARS = ("max_grad_norm", "the number of entries removed from opt.state")
@@ -57,7 +57,8 @@ class StepAgreement:
 
     def densities_agree(self) -> bool:
         """Call it after the all-reduce. Waits for the device."""
-        return all(option != "density" for option, _ in differing(self.differences()))
+        options = {option for option, _ in differing(self.differences())}
+        return options.isdisjoint(MESSAGE_OPTIONS)
 
 
 def differing(differences: torch.Tensor) -> list[tuple[str, int | None]]:

@@ -1,0 +1,96 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the matrices that damping sees in a parameter's memory."""
+
+from __future__ import annotations
+
+import sys
+from enum import Enum, auto
+from typing import NamedTuple
+
+import torch
+from torch import nn
+from torch.nn.utils import parametrize
+
+LEAST_DAMPED_SIDE = 4  # The engine damps at most a quarter of a matrix's rank.
+LEAST_STACKED_SIDE = 8  # Smaller matrices of a stack share one basis.
+LONGEST_KERNEL = 32  # A tensor of an unknown layer with a longer side there is no convolution.
+
+# These layers and models of Hugging Face compute x @ weight. Its other such experts have a flag.
+_TRANSPOSED_LAYERS = {"Conv1D", "GptOssExperts", "Llama4TextExperts"}
+_TRANSPOSED_MODELS = ("gpt2", "gpt_oss", "llama4")
+
+
+class Layer(Enum):
+    """How a parameter's module uses it."""
+
+    UNKNOWN = auto()  # The optimizer has no model, or the model lacks the parameter.
+    OTHER = auto()
+    TRANSPOSED = auto()  # The second last dimension runs over the inputs.
+    CONVOLUTION = auto()
+    TRANSPOSED_CONVOLUTION = auto()
+    UNDAMPED = auto()
+
+
+class Matrices(NamedTuple):
+    """The fields of C++'s parameter_span. Without columns, a tensor is not damped."""
+
+    columns: int = 0
+    rows: int = 0
+    transposed: bool = False
+
+
+def _layer_of(module: nn.Module) -> Layer:
+    if isinstance(module, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):
+        return Layer.CONVOLUTION
+    if isinstance(module, (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)):
+        return Layer.TRANSPOSED_CONVOLUTION
+    names = {base.__name__ for base in type(module).__mro__}  # FSDP2 derives a class
+    if names & _TRANSPOSED_LAYERS or getattr(module, "is_transposed", None) is True:
+        return Layer.TRANSPOSED
+    return Layer.OTHER
+
+
+def layers_of(model: nn.Module | None) -> dict[torch.Tensor, Layer]:
+    """A parameter that several modules share counts for the first."""
+    found: dict[torch.Tensor, Layer] = {}
+    for module in () if model is None else model.modules():
+        layer = _layer_of(module)
+        for p in module.parameters(recurse=False):
+            found.setdefault(p, layer)
+        for chain in module.parametrizations.values() if parametrize.is_parametrized(module) else ():
+            # torch's orthogonal() keeps signs on the diagonal, which must stay exactly 1 or -1.
+            keeps_signs = any(type(each).__name__ == "_Orthogonal" for each in chain)
+            for p in chain.parameters(recurse=False):
+                found.setdefault(p, Layer.UNDAMPED if keeps_signs else layer)
+    return found
+
+
+def _is_convolution(like: torch.Tensor, layer: Layer) -> bool:
+    if layer in (Layer.CONVOLUTION, Layer.TRANSPOSED_CONVOLUTION):
+        return True
+    if layer is Layer.TRANSPOSED or any(size > LONGEST_KERNEL for size in like.shape[2:]):
+        return False
+    return layer is Layer.UNKNOWN or like.dim() != 3 or min(like.shape[1:]) < LEAST_STACKED_SIDE
+
+
+def matrices_of(like: torch.Tensor, layer: Layer) -> Matrices:
+    """`like` has no gaps. A row is its innermost dimension, or one filter of a convolution."""
+    dims = sorted((d for d in range(like.dim()) if like.shape[d] > 1), key=like.stride)
+    if len(dims) < 2 or like.numel() == 0 or layer is Layer.UNDAMPED:
+        return Matrices()
+    if _is_convolution(like, layer):
+        transposed = layer is Layer.TRANSPOSED_CONVOLUTION and dims[-1] == 0
+        found = Matrices(like.stride(dims[-1]), 0, transposed)
+    else:
+        columns, rows = like.shape[dims[0]], like.shape[dims[1]]
+        transposed = layer is Layer.TRANSPOSED and dims[1] == like.dim() - 2
+        is_stack = len(dims) > 2 and (transposed or rows >= LEAST_STACKED_SIDE)
+        found = Matrices(columns, rows if is_stack else 0, transposed)
+    rows = found.rows or like.numel() // found.columns
+    return found if min(found.columns, rows) >= LEAST_DAMPED_SIDE else Matrices()
+
+
+def imported_transposed_models() -> list[str]:
+    """Without a model, the script's imports are the only sign of transposed matrices."""
+    modules = {name: f"transformers.models.{name}.modeling_{name}" for name in _TRANSPOSED_MODELS}
+    return [name for name, module in modules.items() if module in sys.modules]

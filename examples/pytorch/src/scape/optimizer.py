@@ -372,10 +372,10 @@ class SparseOptimizer(torch.optim.Optimizer):
             for parameter_set in optimizer._replica.parameter_sets:
                 parameter_set.table.expect_unchanged()
         for optimizer in optimizers:
-            for watch in optimizer._replica.watches:
-                watch.assume_no_edits()
+            optimizer._replica.notice_edits(is_last=True)
             optimizer._replica.deliver()
-            optimizer._replica.warn_of_replaced_weights()
+            optimizer._replica.edits.after_step()
+            optimizer._replica.edits.warn()
         if optimizers:
             self._replica.end_call()
 

@@ -27,7 +27,6 @@ from .._model.tensor_table import TensorTable, elements
 from .._torch import internals
 from .engine import Engine, Span
 from .node_part import NodePart
-from .weight_watch import WeightWatch
 
 # By default an engine has so many buckets, unless they would have fewer elements than that.
 DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH = 8, 1 << 19
@@ -76,7 +75,6 @@ class ParameterSet:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
         in_flight: None unless a step is yet to be delivered. Call it once its tail has ended.
-        watch: with a delay, keeps that step from weights that a script has replaced.
     """
 
     def __init__(
@@ -105,7 +103,6 @@ class ParameterSet:
         self.comm = Communicator(between, self.table.device)
         self.withheld: set[int] = set()
         self.in_flight: Callable[[], Held] | None = None
-        self.watch: WeightWatch | None = None
         self.gradients: list[torch.Tensor] = []
         self._whole: list[torch.Tensor] = []  # the weights, during a step
         self._synced = self.node.slices if self.node else [slice(0, p.length) for p in parameters]
@@ -120,7 +117,6 @@ class ParameterSet:
         damps = options.get("damping")
         self._matrices = [p.matrices() if damps else Matrices() for p in self.parameters]
         self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options, node)
-        self.watch = WeightWatch(self.table) if options.get("delay") else None
 
     @property
     def started(self) -> bool:
@@ -221,8 +217,6 @@ class ParameterSet:
     def check(self, may_send: bool = False) -> None:
         """`may_send` promises that reduce() is the next to use the group and the skip flag."""
         self._whole = self.table.weights()
-        if self.watch is not None:
-            self.watch.compare(self._whole)
         for gradient in self._negated:
             gradient.neg_()
         weights = [tensor.data_ptr() for tensor in self._whole]
@@ -252,18 +246,13 @@ class ParameterSet:
             if wait_for_masks:
                 engine.core.wait_for_masks(engine.stream())
             self._count_bytes()
-        weights = self._whole
         self._write_weights()
-        if self.watch is not None:
-            self.watch.record(weights)
         self.release_tensors()
 
     def hand_over(self, held: Callable[[], Held]) -> bool:
         """In a delayed step, after check(). Returns whether release_tensors() may follow at once,
         and not only after the tail."""
         self.in_flight = held
-        if self.watch is not None:
-            self.watch.record(self._whole)
         return bool(self.engine.core.hand_over(self.engine.stream()))
 
     def release_tensors(self) -> None:
@@ -322,8 +311,6 @@ class ParameterSet:
 
     def _apply_changes(self, held: Held) -> None:
         self._whole = self.table.weights()
-        if self.watch is not None:
-            self.watch.compare(self._whole, self.engine.skipped)
         with self._holding(held):
             self.engine.core.deliver([w.data_ptr() for w in self._whole], self.engine.stream())
         self.in_flight = None

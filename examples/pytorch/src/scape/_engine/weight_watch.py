@@ -3,96 +3,156 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 import torch
 
-from .._model.tensor_table import TensorTable
+from .._model.parameters import Parameter
+from .parameter_set import ParameterSet
+from .weight_sample import Sampler, Slot
 
 TENSORS, ELEMENTS = 16, 512  # the sample has so many of each tensor
+HISTORY = 1 << 15  # hashes of earlier samples, two for each step
+LEAST_ELEMENTS = 64  # a clamp may return fewer to their earlier values
+UNUSUAL = 4  # times the size of the script's recent edits
+
+
+class _Change(NamedTuple):
+    """What a script has done to the sample since the last step, as scalars on the device."""
+
+    size: torch.Tensor
+    is_wide: torch.Tensor  # it reaches half of the tensors
+    is_whole: torch.Tensor  # and also every tensor that the optimizer moves
+    is_load: torch.Tensor  # the values are those of an earlier step, or unrelated to the last ones
+
+
+def _spread(slots: Sequence[Slot], count: int) -> list[Slot]:
+    """Returns at most `count` of them, from the first to the last."""
+    count = min(count, len(slots))
+    return [slots[j * (len(slots) - 1) // max(count - 1, 1)] for j in range(count)]
+
+
+def _differing_rows(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+    return (a.view(torch.int32) != b.view(torch.int32)).any(1)
 
 
 class WeightWatch:
     """Compares a sample of the weights at the end of a step with one at the start of the next.
 
-    They are replaced if at least half of the sampled tensors have changed. A tensor that had also
-    changed one step earlier does not count: a script that clamps it in every step still trains it.
+    Only a change of the whole model is a replacement, and only values decide. So ranks with equal
+    weights decide alike without a message, and a rank's own edit of some tensors cannot make the
+    others differ. Version counters and hooks would miss writes through `data`.
 
-    Only values decide. Version counters and hooks miss writes through `data`, and would let ranks
-    with equal weights decide differently. It allocates nothing, and the host does not wait.
+    An average of earlier weights may be Lookahead's or the final model. It counts as an edit if
+    training goes on, and as a replacement in deliver() unless the script has made such edits
+    before. The host does not wait.
 
     Attributes:
         has_dropped: a device flag, set once a step in flight has met replaced weights.
+        has_mixed: likewise, once deliver() has added a step to a model that is partly replaced.
     """
 
-    def __init__(self, table: TensorTable) -> None:
-        self._table, device = table, table.device
-        rows = min(TENSORS, len(table.parameters))
-        samples = torch.zeros(3, rows * ELEMENTS, dtype=table.dtype, device=device)
-        self._then, self._now, self._padding = samples
-        self._differs = torch.zeros(rows, ELEMENTS, dtype=torch.bool, device=device)
-        self._changed, self._edited, self._fresh = self._differs.new_zeros(3, rows)
-        self._count = torch.zeros(1, dtype=torch.uint8, device=device)
-        self._replaced, self.has_dropped = self._differs.new_zeros(2, 1)
-        self._chosen: list[int] = []
+    def __init__(self, sets: Sequence[ParameterSet], overwrites: bool) -> None:
+        """A step `overwrites` edits if it sends weights and not their changes."""
+        self._sampler, self._overwrites = Sampler(sets, TENSORS, ELEMENTS), overwrites
+        self._then, self._now = self._sampler.new_samples(2)
+        device, shape = self._now.device, self._now.view(torch.int32).shape
+        random = torch.Generator().manual_seed(0)
+        self._factors = torch.randint(1 << 62, shape, generator=random, device="cpu").to(device)
+        self._history, self._hashes = self._factors.new_zeros(HISTORY), 0
+        # The tensors that have moved in the last step which has moved any.
+        self._moving = torch.zeros(len(self._now), dtype=torch.bool, device=device)
+        flags = self._moving.new_zeros(4)
+        self.has_dropped, self.has_mixed, self._has_moved, self._edits_each_step = flags
+        self._usual_size = torch.zeros((), dtype=torch.float32, device=device)
+        self._trained: list[Slot] = []
+        self._chosen: list[Slot] = []
+        self._matrices = self._elements = 0  # of the chosen tensors; matrices come first
         self.forget()
 
     def forget(self) -> None:
         """For a loaded state, whose weights may be loaded after it."""
-        self._has_sample = self._knows_edits = False
+        self._has_then = self._has_now = False
+        self._edits_each_step.fill_(True)
 
-    def assume_no_edits(self) -> None:
-        """Without a step to compare with, a change counts as an edit unless this is called."""
-        if self._has_sample and not self._knows_edits:
-            self._edited.zero_()
-            self._knows_edits = True
-
-    def record(self, weights: Sequence[torch.Tensor]) -> None:
-        """Like compare(), it takes TensorTable.weights()."""
-        every = enumerate(self._table.parameters)
-        trained = [i for i, p in every if p.listed and p.length and p.tensor.requires_grad]
-        count = min(len(trained), TENSORS)
-        chosen = [trained[j * len(trained) // count] for j in range(count)]
-        self._knows_edits &= chosen == self._chosen
-        self._chosen, self._has_sample = chosen, bool(chosen)
-        self._sample(weights, self._then)
-
-    def compare(self, weights: Sequence[torch.Tensor], skip: torch.Tensor | None = None) -> None:
-        """Uses up the recorded sample, and sets the flag `skip` if the weights are replaced."""
-        if not self._has_sample:
+    def compare(
+        self, skips: Sequence[torch.Tensor], unequal: Collection[Parameter], is_last: bool
+    ) -> None:
+        """Call it before the optimizer changes weights. If they are replaced, it sets the flags
+        `skips` of the step in flight. It ignores the parameters that are `unequal` among ranks."""
+        if self._has_now:
             return
-        self._judge(weights)
-        if skip is not None and self._knows_edits:
-            skip |= self._replaced
-            self.has_dropped |= self._replaced
-        self._changed, self._edited = self._edited, self._changed
-        self._has_sample, self._knows_edits = False, True
+        if self._has_then and self._sampler.take(self._chosen, self._now):
+            self._judge(self._change(), skips, is_last)
+            self._has_now = True
+        if self._choose(unequal) or not self._has_now:
+            self._has_now = bool(self._chosen) and self._sampler.take(self._chosen, self._now)
+        self._has_then = False
+        self._remember(self._now)
+
+    def record(self) -> None:
+        """Call it once the optimizer has changed them."""
+        self._has_then = self._has_now and self._sampler.take(self._chosen, self._then)
+        self._has_now = False
+        if self._has_then:
+            moved = _differing_rows(self._then, self._now)
+            self._has_moved = moved.any()
+            self._moving = moved.where(self._has_moved, self._moving)
+            self._remember(self._then)
 
     def finds_replaced(self) -> bool:
-        """What compare() would decide now. Waits for the device."""
-        if not (self._has_sample and self._knows_edits):
+        """Whether deliver() would drop the step now. Waits for the device."""
+        if not (self._has_then and self._sampler.take(self._chosen, self._now)):
             return False
-        try:
-            weights = self._table.weights()
-        except RuntimeError:  # they are offloaded
+        return bool(self._is_replacement(self._change(), is_last=True) > self._edits_each_step)
+
+    def _choose(self, unequal: Collection[Parameter]) -> bool:
+        """Returns whether the choice is new. It has vectors too, which most edits leave alone."""
+        trained = [s for s in self._sampler.slots if s.is_trained and s.parameter not in unequal]
+        if trained == self._trained:
             return False
-        self._judge(weights)
-        return bool(self._replaced)
+        vectors = [slot for slot in trained if slot.packed.dim() < 2]
+        matrices = [slot for slot in trained if slot.packed.dim() >= 2]
+        matrices = _spread(matrices, TENSORS - min(len(vectors), TENSORS // 2))
+        self._trained, self._matrices = trained, len(matrices)
+        self._chosen = matrices + _spread(vectors, TENSORS - len(matrices))
+        self._elements = sum(slot.packed.numel() for slot in self._chosen)
+        self._moving.zero_()[: len(self._chosen)].fill_(True)
+        self._edits_each_step.fill_(True)
+        return True
 
-    def _judge(self, weights: Sequence[torch.Tensor]) -> None:
-        self._sample(weights, self._now)
-        torch.ne(self._now, self._then, out=self._differs.view(-1))
-        torch.any(self._differs, 1, out=self._changed)
-        torch.gt(self._changed, self._edited, out=self._fresh)
-        torch.sum(self._fresh.view(torch.uint8), 0, True, dtype=torch.uint8, out=self._count)
-        torch.ge(self._count, (len(self._chosen) + 1) // 2, out=self._replaced)
+    def _change(self) -> _Change:
+        now, then = self._now, self._then
+        size = (now - then).abs_().nan_to_num_(0).sum(dtype=torch.float32)
+        changed = _differing_rows(now, then)
+        is_wide = changed.sum() >= (len(self._chosen) + 1) // 2
+        is_whole = is_wide & (changed >= self._moving).all()
+        signs = now[: self._matrices].sign() * then[: self._matrices].sign()
+        is_unrelated = 2 * (signs < 0).sum() > (signs > 0).sum()
+        is_load = is_unrelated | (self._history == self._hash(now)).any()
+        if self._elements < LEAST_ELEMENTS:
+            is_load.zero_()
+        return _Change(size, is_wide, is_whole, is_load)
 
-    def _sample(self, weights: Sequence[torch.Tensor], out: torch.Tensor) -> None:
-        pieces = []
-        for i in self._chosen:
-            length = weights[i].numel()
-            stride = max(length // ELEMENTS - 1, 0) | 1  # an odd one reaches all columns
-            pieces.append(weights[i].detach().as_strided((min(length, ELEMENTS),), (stride,)))
-            if length < ELEMENTS:
-                pieces.append(self._padding[length:ELEMENTS])
-        torch.cat([*pieces, self._padding[len(self._chosen) * ELEMENTS :]], out=out)
+    def _is_replacement(self, change: _Change, is_last: bool) -> torch.Tensor:
+        found = (change.is_whole if self._overwrites else change.is_load) > self._edits_each_step
+        if is_last:
+            found |= change.size > UNUSUAL * self._usual_size
+        return found & change.is_whole
+
+    def _judge(self, change: _Change, skips: Sequence[torch.Tensor], is_last: bool) -> None:
+        replaced, usual = self._is_replacement(change, is_last), self._usual_size
+        for flag in (*skips, self.has_dropped) if skips else ():
+            flag.logical_or_(replaced)
+        if is_last:
+            self.has_mixed |= (change.is_wide > replaced) & (usual == 0)
+        self._usual_size = change.size.maximum(usual / 2).where(change.is_wide > replaced, usual)
+        self._edits_each_step = change.is_whole | (self._edits_each_step > self._has_moved)
+
+    def _hash(self, sample: torch.Tensor) -> torch.Tensor:
+        return (sample.view(torch.int32) * self._factors).sum()
+
+    def _remember(self, sample: torch.Tensor) -> None:
+        self._history[self._hashes % HISTORY].copy_(self._hash(sample))
+        self._hashes += 1

@@ -96,6 +96,18 @@ class TensorTable:
             for i, (p, tensor, fits) in enumerate(zip(self.parameters, tensors, fitting))
         ]
 
+    def weight(self, i: int) -> torch.Tensor | None:
+        """One of weights(), for reading. It is None if a step could not use it."""
+        tensor = self.parameters[i].tensor
+        tensor = (local_tensor(tensor) if is_distributed(tensor) else tensor).detach()
+        if self._fits(self._weight_forms[i], tensor):
+            return tensor
+        try:
+            self._expect_weight(i, tensor)
+        except RuntimeError:
+            return None
+        return self._copy(i, tensor, self.dtype)
+
     def write_back(self, weights: list[torch.Tensor], after_step: bool) -> None:
         """Memory that parameters share gets the step of each, as with torch.optim."""
         copies = [

@@ -159,8 +159,7 @@ class Checkpointer:
         self._replica.repeats = 0
         self.end_overwrite_warning()
         self._overwrite_warning = saved.restore()
-        for watch in self._replica.watches:
-            watch.forget()
+        self._replica.edits.forget()
         for adopt in equalize_copies(self._replica) if isinstance(saved, FailedState) else ():
             adopt()
         for group, options in zip(training.optimizer.param_groups, loaded):
@@ -206,12 +205,12 @@ class Checkpointer:
         return groups if len(given) == len(own) == len(present) else given
 
     def _warn_of_replaced_weights(self) -> None:
-        for each in () if self._replica.interrupted else self._replica.parameter_sets:
-            if each.in_flight and each.watch and each.watch.finds_replaced():
-                self._replica.audit.warn(
-                    "this state has a delayed step for weights that the model no longer has; load "
-                    "it with those, or call deliver() on all ranks before saving"
-                )
+        replica = self._replica
+        if replica.in_flight and not replica.interrupted and replica.edits.finds_replaced():
+            replica.audit.warn(
+                "this state has a delayed step for weights that the model no longer has; load "
+                "it with those, or call deliver() on all ranks before saving"
+            )
 
     def _own_parts(self) -> dict[str, Any]:
         training = self._training

@@ -290,6 +290,7 @@ class Regrouper:
                 for training in trainings:
                     training.replica.settle("regroup()")
                     training.follow_changes()
+                    training.replica.notice_edits()
                     training.replica.deliver()
                     training.replica.progress()
             except PeerError as error:

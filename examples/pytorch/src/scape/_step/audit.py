@@ -24,6 +24,7 @@ from .._model.storage import absence, expect_present
 from .._torch import internals
 from .agreement import differing
 from .finite import FiniteBroadcast, nonfinite_counts
+from .renormed_tables import RenormedTables
 
 PERIOD = 128  # steps between audits, once the first ones have passed
 OFFLOADED = -(1 << 64)  # for the checksum or fingerprint of a tensor that is not in memory
@@ -33,10 +34,10 @@ _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 Check = Generator[Sequence[object], Sequence[bool], None]
 
 
-def listed(names: Collection[str]) -> str:
+def listed(names: Collection[str], most: int = 3) -> str:
     """Quotes the first few names for a message."""
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return ", ".join(f"'{name}'" for name in list(names)[:3]) + more
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(f"'{name}'" for name in list(names)[:most]) + more
 
 
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
@@ -105,9 +106,11 @@ class Audit:
         self._broadcast = FiniteBroadcast(replicas)
         self._differences: torch.Tensor | None = None
         self._warned: set[object] = set()
+        self.tables = RenormedTables(replicas, self._model, parameters)
         self.restart()
 
     def restart(self) -> None:
+        self.tables.restart()
         self._steps = 0
         self._due, self.needs_repair = True, False
 
@@ -242,9 +245,11 @@ class Audit:
                 )
         sums = dict(zip(names, _weight_checksums(list(names), self._device)))
 
-        by_name = {names[p]: sums[p] for p in names}
+        renormed = {p.tensor for p in self.tables.declared}
+        by_name = {names[p]: sums[p] for p in names if p not in renormed}
         (same,) = yield (by_name,)
         apart = [] if same else self._keys_apart(self._replicas.group, by_name)
+        self.tables.note_audit(apart)
         ours = set(held.values())
         if others := [name for name in apart if name not in ours]:
             self.warn(
@@ -255,7 +260,8 @@ class Audit:
         if changed := [name for name in apart if name in ours]:
             self.needs_repair = True
             self.warn(
-                f"ranks have different {listed(changed)}; change weights alike on all ranks",
+                f"ranks have different {listed(changed)}; change weights alike on all ranks. Only "
+                "an embedding with max_norm may differ, which scape finds through model=",
                 "changed",
             )
         self._check_copies(names, sums)

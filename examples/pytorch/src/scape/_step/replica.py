@@ -23,7 +23,6 @@ from .._comm.lifeline import link_of
 from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
 from .._engine.parameter_set import ParameterSet, sort_into_sets
-from .._engine.weight_watch import WeightWatch
 from .._model.groups import Settings
 from .._model.options import Options
 from .._model.parallel import ModelParts
@@ -33,6 +32,7 @@ from .agreement import StepAgreement
 from .audit import Audit
 from .delay import Delay, TailGroups
 from .drop import Drop
+from .edits import Edits
 from .gradient_queue import GradientQueue
 from .life_cycle import Status
 from .local_optimizer import LocalOptimizer
@@ -132,6 +132,7 @@ class Replica:
             ParameterSet(members, between, self.within, options.buckets, divisor, parts.meshes)
             for members in sort_into_sets(parameters, order)
         ]
+        self.edits = Edits(self.parameter_sets, audit, options)
         self.delay = None if tail is None else Delay(tail, device)
         self.queue: GradientQueue | None = None
         if order is not None:
@@ -308,6 +309,8 @@ class Replica:
             delay.worker.stop()
             delay.note_accounted_for()
             has_arrived = delay.has_arrived and not any(engine.core.failed for engine in engines)
+        if has_arrived and is_sound:
+            self.edits.after_script()
         for parameter_set in self.parameter_sets:
             parameter_set.interrupt(deliver=has_arrived and is_sound)
         if engines and is_sound:
@@ -350,6 +353,12 @@ class Replica:
     def in_flight(self) -> bool:
         return any(parameter_set.in_flight for parameter_set in self.parameter_sets)
 
+    def notice_edits(self, is_last: bool = False) -> None:
+        """Call it before deliver(), which then leaves replaced weights as they are."""
+        if self.in_flight:
+            self.join()
+        self.edits.after_script(is_last)
+
     def deliver(self) -> None:
         """Collective. Applies the changes of a delayed step, or those of a loaded state."""
         self.note_state_changed()  # every step passes here
@@ -366,18 +375,6 @@ class Replica:
             agreement, delay.agreement, delay.has_arrived = delay.agreement, None, False
             if agreement is not None:
                 self.note_agreement(agreement)
-
-    @property
-    def watches(self) -> list[WeightWatch]:
-        return [each.watch for each in self.parameter_sets if each.watch is not None]
-
-    def warn_of_replaced_weights(self) -> None:
-        """Waits for the device."""
-        if any(watch.has_dropped for watch in self.watches):
-            self.audit.warn(
-                "the weights were replaced while a delayed step was in flight, so its changes were "
-                "left out; call deliver() on all ranks before you replace or edit weights"
-            )
 
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None

@@ -55,6 +55,8 @@ def take_step(
     if steps[0].begin_again():
         again = _Step(requests[0], max_norm, scale, flush, alone)
         _run(DELAYED if replicas[0].delays() else UNDELAYED, [again])
+    for replica in replicas:
+        replica.edits.after_step()
     replicas[0].end_call()
 
 
@@ -122,6 +124,7 @@ class _Step:
         """Brings in and audits the gradients, and delivers the last step if it was delayed."""
         replica = self.replica
         if self.flush:
+            replica.notice_edits(is_last=replica.in_flight)
             replica.deliver()
         if self._queue is None:
             used = [has for parameter_set in self._sets for has in parameter_set.collect()]
@@ -135,9 +138,11 @@ class _Step:
         if not self.flush:
             has_gradient = any(used) or bool(self._drop or replica.local.with_gradient())
             replica.audit.before_step(gradients, has_gradient)
-        replica.deliver()
+        replica.notice_edits()
         if may_wait:
-            replica.warn_of_replaced_weights()
+            replica.edits.warn()
+        replica.edits.before_step()
+        replica.deliver()
         if not self.flush:
             self._health.examine(replica, gradients)
         for engine in self.engines:
@@ -189,6 +194,9 @@ class _Step:
             self._announce_flush()
         else:
             self._queue.in_step = False
+        if (tables := self.replica.audit.tables).begin_step(self._sets):
+            self._wait_for_agreement()  # two groups must not run at once
+            tables.equalize()
         for parameter_set in self._sets:
             parameter_set.set_arguments(self._settings, self._scale)
             parameter_set.check(may_send=not self.shares)

@@ -1,0 +1,119 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the damped matrices that a script keeps masking, clamping or renormalizing.
+
+The gradient does not vanish at a constrained minimum. Damping mixes it into the free directions of
+each row, so training settles elsewhere. Lookahead, noise and single edits move no minimum.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+from .parameter_set import ParameterSet
+from .weight_sample import Sampler, Slot
+
+TENSORS, ELEMENTS = 16, 256  # that one step samples
+PROJECTIONS, REVERSALS = 5, 10  # either count proves a constraint
+ROUNDING = 2.0**-19  # of the mean weight; adding and subtracting a perturbation leaves less
+_BEFORE, _STEPPED, _EDITED = range(3)
+
+
+@dataclass
+class _Evidence:
+    """What the samples of one matrix have shown.
+
+    Attributes:
+        projections: the edits that looked like a mask, a clamp or a rescaling, less the others.
+        reversals: the last samples in a row in which an edit took back part of the step.
+    """
+
+    projections: int = 0
+    reversals: int = 0
+
+    def add(self, before: torch.Tensor, stepped: torch.Tensor, edited: torch.Tensor) -> None:
+        step, edit, weights = stepped - before, edited - stepped, stepped.abs()
+        sizes, mean = edit.abs(), weights.mean()
+        changed = sizes > ROUNDING * mean
+        if not (changed.any() and edited.any()):  # a reset to zero is no constraint
+            self.reversals = 0
+            return
+        masks = 2 * (edited[changed] == 0).sum() > changed.sum()
+        spares_small_weights = sizes[weights < 0.3 * mean].mean() < 0.35 * sizes.mean()
+        is_projection = masks or spares_small_weights
+        self.projections = max(self.projections + (1 if is_projection else -1), 0)
+        reverses = (edit * step).sum() < -0.1 * edit.norm() * step.norm()
+        self.reversals = self.reversals + 1 if reverses else 0
+
+    def strength(self) -> float:
+        return max(self.projections / PROJECTIONS, self.reversals / REVERSALS)
+
+
+class ConstraintWatch:
+    """Samples a few matrices before a step, after it and before the next. They take turns in a
+    shuffled order, so that no period of edits escapes. Only constrained() waits for the device."""
+
+    def __init__(self, sets: Sequence[ParameterSet], steps: int) -> None:
+        """It has room for so many `steps` between two calls of constrained()."""
+        self._sampler = Sampler(sets, TENSORS, ELEMENTS)
+        self._samples = self._sampler.new_samples(steps, 3)
+        self._complete: list[list[Slot]] = []  # whose samples these are
+        self._waiting: list[Slot] = []
+        self._current: list[Slot] = []
+        self._random, self._shift, self._phase = random.Random(0), 0, _BEFORE
+        self._evidence: dict[Slot, _Evidence] = defaultdict(_Evidence)
+
+    def before_step(self) -> None:
+        self.forget()
+        if not self._waiting:
+            slots = self._sampler.slots
+            self._waiting = [s for s in slots if s.is_trained and s.parameter_set.is_damped(s.i)]
+            self._random.shuffle(self._waiting)
+        self._current, self._waiting = self._waiting[:TENSORS], self._waiting[TENSORS:]
+        self._shift = self._random.getrandbits(40)
+        if self._current and len(self._complete) < len(self._samples):
+            self._take(_BEFORE)
+
+    def after_step(self) -> None:
+        self._take(_STEPPED)
+
+    def after_script(self) -> None:
+        if self._take(_EDITED):
+            self._complete.append(self._current)
+
+    def forget(self) -> None:
+        """Discards the samples of the current step."""
+        self._phase = _BEFORE
+
+    def constrained(self) -> list[str]:
+        """Once one matrix is certain, returns the names of all likely ones. Call it between
+        after_script() and before_step()."""
+        complete, self._complete = self._complete, []
+        if not complete:
+            return []
+        samples = self._samples[: len(complete)]
+        differs = (samples[:, _STEPPED] != samples[:, _EDITED]).any(-1).tolist()
+        if any(map(any, differs)):
+            samples = samples.cpu().float()
+        is_certain, found = False, self._evidence
+        for step, slots in enumerate(complete):
+            for row, slot in enumerate(slots):
+                if differs[step][row]:
+                    found[slot].add(*samples[step, :, row, : slot.packed.numel()])
+                    is_certain |= found[slot].strength() >= 1
+                elif slot in found:
+                    found[slot].reversals = 0
+        suspects = self._sampler.slots if is_certain else []
+        return [s.parameter.name for s in suspects if found[s].strength() >= 1 / PROJECTIONS]
+
+    def _take(self, phase: int) -> bool:
+        """Returns whether the step now has its samples up to this one."""
+        has_all = phase == self._phase and self._sampler.take(
+            self._current, self._samples[len(self._complete), phase], self._shift
+        )
+        self._phase = phase + 1 if has_all else _BEFORE
+        return has_all

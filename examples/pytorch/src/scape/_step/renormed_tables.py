@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lets embedding tables with `max_norm` differ between the ranks, as they do under DDP.
+
+Each rank's forward pass shortens the rows that it looks up. But an engine's first step refuses
+unequal weights, so all ranks take rank 0's tables before it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection, Sequence
+
+import torch
+
+from .._comm.communicator import Communicator
+from .._engine.parameter_set import ParameterSet
+from .._model.parameters import Parameter, local
+
+PIECE = 1 << 22  # elements that are compared at once
+
+
+class RenormedTables:
+    """Its attributes are the same on all ranks.
+
+    Attributes:
+        declared: the weights of the model's embeddings with `max_norm`.
+        unequal: those, and the other parameters that differed in the last audit.
+    """
+
+    def __init__(
+        self, replicas: Communicator, model: torch.nn.Module | None, parameters: Sequence[Parameter]
+    ) -> None:
+        self._replicas, self._parameters = replicas, parameters
+        kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
+        modules = () if model is None else model.modules()
+        weights = {m.weight for m in modules if isinstance(m, kinds) and m.max_norm is not None}
+        self.declared = {p for p in parameters if p.tensor in weights}
+        self.unequal = set(self.declared)
+        self._recognized = set(self.declared)
+        # An engine makes `steps` anew with each C++ optimizer.
+        self._started: list[weakref.ref[torch.Tensor]] = []
+
+    def restart(self) -> None:
+        """The engines compare their weights again after a load."""
+        self._started = []
+
+    def note_audit(self, apart: Collection[str]) -> None:
+        self.unequal = self.declared | {p for p in self._parameters if p.name in apart}
+
+    def begin_step(self, sets: Sequence[ParameterSet]) -> bool:
+        """Returns whether this step needs equalize()."""
+        started, self._started = self._started, [weakref.ref(each.engine.steps) for each in sets]
+        is_first = not started or any(a() is not b() for a, b in zip(started, self._started))
+        return is_first and bool(self.unequal)
+
+    def equalize(self) -> None:
+        """Collective. Without a model, or with F.embedding, only its values show such a table."""
+        unequal = [p for p in self._parameters if p in self.unequal]
+        if all(p in self._recognized or self._is_rescaled(local(p.tensor)) for p in unequal):
+            self._recognized.update(unequal)
+            self._replicas.broadcast_all(local(p.tensor) for p in unequal)
+
+    def _is_rescaled(self, table: torch.Tensor) -> bool:
+        """Collective. Whether all ranks' rows differ from rank 0's mostly in their lengths."""
+        if table.dim() != 2:
+            return False
+        along = total = 0.0
+        for rows in table.split(max(PIECE // table.shape[1], 1)):
+            first = rows.to(torch.float32, copy=True).contiguous()
+            self._replicas.broadcast_all([first])
+            difference = rows - first
+            along += float((difference * torch.nn.functional.normalize(first)).sum(1).norm()) ** 2
+            total += float(difference.norm()) ** 2
+        is_rescaled = 2 * along >= total
+        return self._replicas.same([is_rescaled])[0] and is_rescaled

@@ -147,6 +147,17 @@ def deliver_at_end(optimizer: SparseOptimizer) -> None:
         optimizer.deliver()
 
 
+def after_each_step(optimizer: SparseOptimizer, hook: Callable[..., None]) -> Any:
+    """Registers a hook that writes to no weight, and spares it the cost of being watched."""
+    return torch.optim.Optimizer.register_step_post_hook(optimizer, hook)
+
+
+def run_step_hook(optimizer: SparseOptimizer, hook: Callable[[], Any]) -> Any:
+    """Calls a framework's hook after a step. If it writes to the weights, deliver() repeats it."""
+    training = optimizer._training
+    return training.step_hooks.run(lambda _: hook(), optimizer, training.parameters)
+
+
 def deliver_after_load(optimizer: SparseOptimizer) -> None:
     """Collective, once model and optimizer are both loaded. Only a delayed step takes its gradient
     without the changes that were in flight."""
@@ -204,7 +215,7 @@ class NormEstimate:
 
             self._observe = observe
             optimizer._training.observers.append(observe)
-            self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
+            self._after_step = after_each_step(optimizer, lambda *_: sketch.clear())
 
     def __call__(self) -> torch.Tensor | None:
         """Collective. None if the gradients have been freed unseen."""

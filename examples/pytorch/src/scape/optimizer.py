@@ -8,6 +8,7 @@ from typing import Any, Callable, Iterable, Iterator, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
+from torch.utils.hooks import RemovableHandle
 
 from ._comm.consistency import expect_agreement
 from ._model.options import DAMPING_NOT_GIVEN, Options
@@ -338,6 +339,23 @@ class SparseOptimizer(torch.optim.Optimizer):
         for other in self._followers:
             other.zero_grad(set_to_none)
 
+    def register_step_post_hook(self, hook: Callable[..., None]) -> RemovableHandle:
+        """As in torch.optim. If the hook writes to the weights after a step, as a pruning mask
+        does, `deliver` and `flush` call it again once they have changed them."""
+
+        def watched(optimizer: SparseOptimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            others = args[1:]  # the first is the optimizer
+
+            def call(owner: SparseOptimizer) -> None:
+                if handle.id in handle.hooks_dict_ref():  # else it has been removed since
+                    hook(owner, (owner, *others), kwargs)
+
+            training = optimizer._training
+            training.step_hooks.run(call, optimizer, training.parameters)
+
+        handle = super().register_step_post_hook(watched)
+        return handle
+
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
         step does not count for a parameter without a gradient on any rank: that only receives
@@ -360,7 +378,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         """With `delay`, applies the changes of the step in flight, also those of `also_steps`: for
         the last evaluation and the final model. Every rank calls it, between steps. Training may go
         on, and its next gradient is taken at the new weights. Without such a step it does nothing.
-        If the script has replaced the weights since that step, they stay as they are."""
+        If the script has replaced the weights since that step, they stay as they are. Otherwise
+        the post-step hooks that wrote to the weights after that step run again."""
         if self._replica.status is Status.LEFT:
             return
         self._replica.expect_working()
@@ -371,6 +390,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             optimizer._training.follow_groups()
             for parameter_set in optimizer._replica.parameter_sets:
                 parameter_set.table.expect_unchanged()
+        changed = [opt for opt in optimizers if not opt._replica.edits.finds_replaced()]
         for optimizer in optimizers:
             optimizer._replica.notice_edits(is_last=True)
             optimizer._replica.deliver()
@@ -378,13 +398,16 @@ class SparseOptimizer(torch.optim.Optimizer):
             optimizer._replica.edits.warn()
         if optimizers:
             self._replica.end_call()
+        for optimizer in changed:
+            optimizer._training.step_hooks.repeat(optimizer)
 
     @torch.no_grad()
     @on_own_device
     def flush(self, lr_scale: float = 0.25) -> None:
         """For the end of a run: delivers what error feedback still holds. Every rank calls it,
         between steps. It clears the gradients, and sends every coordinate once; only the
-        quantization error of that remains. Training may go on.
+        quantization error of that remains. Training may go on. Like `deliver`, it repeats the
+        post-step hooks that wrote to the weights.
 
         It uses `lr_scale` times the groups' learning rates. At 1, all stale coordinates take their
         whole steps at once, and together they overshoot."""
@@ -402,6 +425,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         self.zero_grad()
         with hidden_gradients([p for opt in optimizers for p in opt._training.parameters]):
             self._step_all(scaled=False, flush=True, lr_scale=lr_scale)
+        for optimizer in optimizers:
+            optimizer._training.step_hooks.repeat(optimizer)
 
     @on_own_device
     def state_dict(self) -> dict[str, Any]:
@@ -467,6 +492,7 @@ class SparseOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     @on_own_device
     def _take_step(self) -> None:
+        self._training.step_hooks.forget()
         found_inf, self._training.found_inf = self._training.found_inf, None
         if self._training.leader is None:
             self._step_all(found_inf is not None or hasattr(self, "found_inf"))

@@ -42,6 +42,7 @@ from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from .._step.step import Request, take_step
 from .._step.worker import expect_no_capture
+from .step_hooks import StepHooks
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -95,7 +96,7 @@ class Training:
         self._leader: Callable[[], Training | None] = lambda: None
         self._costly_drops = 0  # in the last steps, in a row
         self.run_length: int | None = None
-        self.health = Health()
+        self.health, self.step_hooks = Health(), StepHooks()
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:

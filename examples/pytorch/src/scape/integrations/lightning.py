@@ -38,6 +38,17 @@ STRATEGY_ARGUMENTS = (
 )
 
 
+def _deliver_keeping_zeros(optimizer: SparseOptimizer) -> None:
+    """After an early stop, the hooks that mask weights have run, and they cannot be called outside
+    their batch. So pruned weights stay zero. A tensor of only zeros has yet to be trained."""
+    groups = optimizer.param_groups if _host.in_flight(optimizer) else []
+    weights = [p.detach() for group in groups for p in group["params"] if p.requires_grad]
+    pruned = [(weight, weight == 0) for weight in weights if weight.any() and not weight.all()]
+    _host.deliver_at_end(optimizer)
+    for weight, zeros in pruned:
+        weight.masked_fill_(zeros, 0)
+
+
 class ScapeStrategy(CheckpointingStrategy):
     """DDPStrategy with scape in place of DDP and AdamW.
 
@@ -112,7 +123,7 @@ class ScapeStrategy(CheckpointingStrategy):
     def _end_run(self) -> None:
         """Callbacks save or replace the weights in on_train_end, which a strategy gets last."""
         for optimizer in self._clippings:
-            _host.deliver_at_end(optimizer)
+            _deliver_keeping_zeros(optimizer)
         loop = self.lightning_module.trainer.fit_loop
         type(loop).on_run_end(loop)
 

@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +19,14 @@ from transformers.utils import check_torch_load_is_safe
 from .. import _host
 from .._host import rank_files, restore_rank_local, warn_of_rank_0
 from ._shared.conversion import Conversion, repoint
-from ._shared.freed_gradients import refusing_gradients
+from ._shared.freed_gradients import allowing_gradients, refusing_gradients
 from ._shared.prepared_optimizer import PreparedOptimizer
 from .accelerate import Accelerator, refuse_parallelism
 
 __all__ = ["Trainer"]
 
 EVENTS_WITH_GRADIENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
+EVENTS_AFTER_STEP = ("on_optimizer_step", "on_step_end")
 
 
 class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
@@ -31,7 +34,23 @@ class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
         sparse = getattr(self.optimizer, "optimizer", None)
         optimizers = [sparse] if event in EVENTS_WITH_GRADIENTS else []
         with refusing_gradients(optimizers, f"a callback's {event}"):
+            if event in EVENTS_AFTER_STEP and isinstance(self.optimizer, PreparedOptimizer):
+                return self._call_after_step(event, *args, **kwargs)
             return super().call_event(event, *args, **kwargs)
+
+    def _call_after_step(self, event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
+        """Callbacks may mask the weights. The last step is delivered before them, and after an
+        early stop deliver() repeats those that have written to the weights."""
+        sparse = self.optimizer.optimizer
+        if event == "on_optimizer_step" and state.global_step + 1 >= state.max_steps:
+            with allowing_gradients():
+                _host.deliver_at_end(sparse)
+        for callback in self.callbacks:
+            single = copy.copy(self)
+            single.callbacks = [callback]
+            call = partial(CallbackHandler.call_event, single, event, args, state, control, **more)
+            control = _host.run_step_hook(sparse, call)
+        return control
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]

@@ -1,0 +1,92 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Repeats the hooks that edit weights after a step, once deliver() or flush() has changed those.
+
+Other hooks may count steps or read gradients, and must not run again. Operations tell the two kinds
+apart: a clamp need not change a value, and writes through `data` leave the version counter alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from .._model.parallel import is_distributed
+from .._model.parameters import Parameter
+from .._torch import internals
+
+_ASSIGNMENTS = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__idiv__"}
+_KEEP_VALUES = {"requires_grad_", "share_memory_", "detach_"}
+
+
+def _storage(tensor: torch.Tensor) -> int:
+    """Returns its address, or 0 if it has none."""
+    try:
+        part = internals.local_tensor(tensor) if is_distributed(tensor) else tensor
+        return int(part.untyped_storage().data_ptr())
+    except RuntimeError:
+        return 0
+
+
+class _Writes(TorchFunctionMode):  # type: ignore[misc]
+    """Notices operations that write to the memory of some tensors."""
+
+    def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+        super().__init__()
+        self._tensors, self.found = tensors, False
+
+    @cached_property
+    def _storages(self) -> set[int]:
+        return {*map(_storage, self._tensors)} - {0}
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if not torch.compiler.is_compiling() and not self.found:
+            self._inspect(function, args, kwargs)
+        return function(*args, **kwargs)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _inspect(self, function: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> None:
+        name = getattr(function, "__name__", "")
+        in_place = name.endswith("_") and not name.endswith("__") and name not in _KEEP_VALUES
+        sets_data = name == "__set__" and getattr(function, "__self__", None) is torch.Tensor.data
+        written = kwargs.get("out")
+        if in_place or sets_data or name in _ASSIGNMENTS or kwargs.get("inplace"):
+            written = args[0] if args else kwargs.get("tensor")
+        targets = written if isinstance(written, (list, tuple)) else [written]
+        self.found = any(torch.is_tensor(t) and _storage(t) in self._storages for t in targets)
+
+
+class StepHooks:
+    """Keeps the calls that have written to the weights since the last step."""
+
+    def __init__(self) -> None:
+        self._editing: list[Callable[[Any], object]] = []
+
+    def forget(self) -> None:
+        self._editing = []
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def run(
+        self, hook: Callable[[Any], Any], optimizer: object, parameters: Sequence[Parameter]
+    ) -> Any:
+        """Returns hook(optimizer). The optimizer is not kept, so that `del` frees it."""
+        tensors = [p.tensor for p in parameters]
+        versions = [*map(internals.version_of, tensors)]  # which show a compiled hook's writes
+        with _Writes(tensors) as writes:
+            result = hook(optimizer)
+        if writes.found or versions != [*map(internals.version_of, tensors)]:
+            self._editing.append(hook)
+        return result
+
+    def repeat(self, optimizer: object) -> None:
+        """A hook may itself call deliver() or flush()."""
+        editing, self._editing = self._editing, []
+        for hook in editing:
+            hook(optimizer)
+        self._editing = editing

@@ -108,6 +108,10 @@ class BackwardHooks:
         if self._queue is not None:
             self._queue.clear(key, to_none, call)
 
+    def on_missed(self) -> None:
+        if self._queue is not None:
+            self._queue.two_passes.note_read()
+
     def on_replaced(self, key: int) -> None:
         if self._queue is not None and self._queue.has_part_of(key):  # else step() refuses it
             self._queue.clear(key, False, "an assignment to grad")
@@ -177,6 +181,8 @@ class BackwardHooks:
                 queue.reopen(queue.failed_pass)
             self._may_repeat = False
             if queue.is_emptied:
+                if queue.failed_pass is None:
+                    queue.two_passes.expect_one_pass()
                 queue.set_scale(loss_scale.current())
             if queue.closed[k]:
                 raise RuntimeError(self._too_late(p))

@@ -20,6 +20,7 @@ from .agreement import StepAgreement
 from .audit import checksum
 from .delay import Delay
 from .drop import Drop
+from .two_passes import TwoPassGuard
 from .worker import OUT_OF_MEMORY, Job, Worker, expect_no_capture, worker_beside
 
 # The worker shows it each batch of gradients, by their places, before they are added. An empty
@@ -104,6 +105,7 @@ class GradientQueue:
         self.scale: torch.Tensor | None = None
         self.drop: Drop | None = None
         self.failed_pass: str | None = None
+        self.two_passes = TwoPassGuard()
         self.failure: str | None = None
         self._audited: list[torch.Tensor] = []
         self._batch: dict[int, torch.Tensor] = {}
@@ -307,6 +309,7 @@ class GradientQueue:
         if self._has_nodes or self._comm.nccl:  # two groups must not run at once
             self.wait_for_densities()
         self._set_in_doubt(False)
+        self.two_passes.end_step(self.failed_pass is not None)
         had = self._had = self._used | self._zeroed
         self._zeroed = set()
         used = [

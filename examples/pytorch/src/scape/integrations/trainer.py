@@ -26,7 +26,7 @@ from .accelerate import Accelerator, refuse_parallelism
 __all__ = ["Trainer"]
 
 EVENTS_WITH_GRADIENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
-EVENTS_AFTER_STEP = ("on_optimizer_step", "on_step_end")
+_EVENTS_AFTER_STEP = ("on_optimizer_step", "on_step_end")
 
 
 class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
@@ -34,7 +34,7 @@ class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
         sparse = getattr(self.optimizer, "optimizer", None)
         optimizers = [sparse] if event in EVENTS_WITH_GRADIENTS else []
         with refusing_gradients(optimizers, f"a callback's {event}"):
-            if event in EVENTS_AFTER_STEP and isinstance(self.optimizer, PreparedOptimizer):
+            if event in _EVENTS_AFTER_STEP and isinstance(self.optimizer, PreparedOptimizer):
                 return self._call_after_step(event, *args, **kwargs)
             return super().call_event(event, *args, **kwargs)
 
@@ -49,7 +49,8 @@ class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
             single = copy.copy(self)
             single.callbacks = [callback]
             call = partial(CallbackHandler.call_event, single, event, args, state, control, **more)
-            control = _host.run_step_hook(sparse, call)
+            is_built_in = type(callback).__module__.startswith("transformers.")
+            control = call() if is_built_in else _host.run_step_hook(sparse, call)
         return control
 
 

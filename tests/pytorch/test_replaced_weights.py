@@ -85,7 +85,7 @@ def edits():
             model = mlp()
             optimizer = ours(model, DELAYED, delay_start=0)
             if not watches:
-                optimizer._replica.parameter_sets[0].watch = None
+                optimizer._replica.edits.replacements = None
             for step in range(6):
                 train(model, optimizer, [step])
                 edit(model, step)

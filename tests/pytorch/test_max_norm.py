@@ -1,0 +1,64 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Each rank shortens its own rows of an embedding with max_norm. The other layers stay equal."""
+
+import machine
+import pytest
+import scape
+import torch
+from reference import batch, equal_on_all_ranks, scape_warnings, train
+from test_edited_weights import DAMPED, NODES, OVERLAP
+from torch import nn
+
+
+class Recommender(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.users = nn.Embedding(200, 16, max_norm=1)
+        self.items = nn.EmbeddingBag(200, 16, max_norm=3, norm_type=1)
+        self.score = nn.Linear(16, 8)
+        self.to(machine.device())
+
+    def loss(self, step):
+        ids = (1e4 * batch(step)).long() % 200
+        return (self.score(self.users(ids[:, 0]) + self.items(ids[:, 1:3])) - 1).square().mean()
+
+
+def trains(options, steps):
+    """The engines compare the ranks' weights at the start, after a load and for a new density."""
+    model = Recommender()
+    optimizer = scape.SparseAdamW(model.parameters(), 3e-2, **{"model": model, **DAMPED, **options})
+    first = model.loss(0)
+    with scape_warnings() as texts:
+        train(model, optimizer, steps, Recommender.loss)
+        optimizer.load_state_dict(optimizer.state_dict())
+        train(model, optimizer, [200, 201, 202], Recommender.loss)
+        optimizer.param_groups[0]["density"] = 0.2
+        train(model, optimizer, [203, 204], Recommender.loss)
+        optimizer.deliver()
+    assert equal_on_all_ranks(model.score) and model.loss(0) < 0.8 * first
+    return texts
+
+
+@pytest.mark.gloo_only("the tables are broadcast like the initial weights")
+@pytest.mark.parametrize(
+    ("count", "options", "steps"),
+    [(2, {}, 130), (2, OVERLAP, 6), (2, {"delay": 0, **OVERLAP}, 6), (4, NODES, 6)],
+)
+def test_it_trains_without_a_warning(ranks, count, options, steps):
+    assert not any(ranks(count, trains, options, steps))
+
+
+def other_differences():
+    model = Recommender()
+    optimizer = scape.SparseAdamW(model.parameters(), **DAMPED)
+    model.score.weight.data += batch(0)[:8, :16]
+    with pytest.raises(ValueError, match="weights of this rank"):
+        train(model, optimizer, 1, Recommender.loss)
+
+
+@pytest.mark.gloo_only("the tables are broadcast like the initial weights")
+def test_without_the_model(ranks):
+    for texts in ranks(2, trains, {"model": None}, 6):
+        assert "model=" in texts[0] and not any("replaced" in text for text in texts)
+    ranks(2, other_differences)

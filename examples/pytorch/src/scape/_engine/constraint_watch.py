@@ -29,19 +29,25 @@ class _Evidence:
 
     Attributes:
         projections: the edits that looked like a mask, a clamp or a rescaling, less the others.
-        reversals: the last samples in a row in which an edit took back part of the step.
+        edits: the last samples in a row that had an edit.
+        reversals: the last ones in a row in which it took back part of the step.
     """
 
     projections: int = 0
+    edits: int = 0
     reversals: int = 0
+
+    def add_unedited(self) -> None:
+        self.edits = self.reversals = 0
 
     def add(self, before: torch.Tensor, stepped: torch.Tensor, edited: torch.Tensor) -> None:
         step, edit, weights = stepped - before, edited - stepped, stepped.abs()
         sizes, mean = edit.abs(), weights.mean()
         changed = sizes > ROUNDING * mean
         if not (changed.any() and edited.any()):  # a reset to zero is no constraint
-            self.reversals = 0
+            self.add_unedited()
             return
+        self.edits += 1
         masks = 2 * (edited[changed] == 0).sum() > changed.sum()
         spares_small_weights = sizes[weights < 0.3 * mean].mean() < 0.35 * sizes.mean()
         is_projection = masks or spares_small_weights
@@ -49,8 +55,11 @@ class _Evidence:
         reverses = (edit * step).sum() < -0.1 * edit.norm() * step.norm()
         self.reversals = self.reversals + 1 if reverses else 0
 
-    def strength(self) -> float:
-        return max(self.projections / PROJECTIONS, self.reversals / REVERSALS)
+    def is_certain(self) -> bool:
+        return self.projections >= PROJECTIONS or self.reversals >= REVERSALS
+
+    def is_likely(self) -> bool:
+        return self.projections > 0 or self.edits >= REVERSALS - 1  # its turn may come later
 
 
 class ConstraintWatch:
@@ -104,11 +113,11 @@ class ConstraintWatch:
             for row, slot in enumerate(slots):
                 if differs[step][row]:
                     found[slot].add(*samples[step, :, row, : slot.packed.numel()])
-                    is_certain |= found[slot].strength() >= 1
+                    is_certain |= found[slot].is_certain()
                 elif slot in found:
-                    found[slot].reversals = 0
+                    found[slot].add_unedited()
         suspects = self._sampler.slots if is_certain else []
-        return [s.parameter.name for s in suspects if found[s].strength() >= 1 / PROJECTIONS]
+        return [s.parameter.name for s in suspects if found[s].is_likely()]
 
     def _take(self, phase: int) -> bool:
         """Returns whether the step now has its samples up to this one."""

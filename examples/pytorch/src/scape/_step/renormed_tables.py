@@ -71,5 +71,5 @@ class RenormedTables:
             difference = rows - first
             along += float((difference * torch.nn.functional.normalize(first)).sum(1).norm()) ** 2
             total += float(difference.norm()) ** 2
-        is_rescaled = 2 * along >= total
+        is_rescaled = along >= 0.8 * total  # unrelated tables have half
         return self._replicas.same([is_rescaled])[0] and is_rescaled

@@ -130,7 +130,7 @@ def constraints():
     for edit, period, options in cases:
         model = mlp().to(torch.bfloat16 if edit is clamp else torch.float32)
         with one_warning("of '0.weight', '2.weight', and", SWITCH):
-            run(model, ours(model, DAMPED, **options), 20, edit, range(0, 20, period))
+            run(model, ours(model, DAMPED, **options), 30, edit, range(0, 30, period))
 
 
 def one_of_many_and_late():

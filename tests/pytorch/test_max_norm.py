@@ -27,7 +27,9 @@ class Recommender(nn.Module):
 def trains(options, steps):
     """The engines compare the ranks' weights at the start, after a load and for a new density."""
     model = Recommender()
-    optimizer = scape.SparseAdamW(model.parameters(), 3e-2, **{"model": model, **DAMPED, **options})
+    tables = {"params": [model.users.weight, model.items.weight], "damping": 0}
+    groups = [tables, {"params": model.score.parameters()}]
+    optimizer = scape.SparseAdamW(groups, 3e-2, **{"model": model, **DAMPED, **options})
     first = model.loss(0)
     with scape_warnings() as texts:
         train(model, optimizer, steps, Recommender.loss)
@@ -53,7 +55,7 @@ def other_differences():
     model = Recommender()
     optimizer = scape.SparseAdamW(model.parameters(), **DAMPED)
     model.score.weight.data += batch(0)[:8, :16]
-    with pytest.raises(ValueError, match="weights of this rank"):
+    with pytest.raises(RuntimeError, match="weights of this rank"):
         train(model, optimizer, 1, Recommender.loss)
 
 

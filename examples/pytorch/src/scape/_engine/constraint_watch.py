@@ -30,12 +30,13 @@ class _Evidence:
     Attributes:
         projections: the edits that looked like a mask, a clamp or a rescaling, less the others.
         edits: the last samples in a row that had an edit.
-        reversals: the last ones in a row in which it took back part of the step.
+        reversals: a CUSUM statistic, up to 1 for each of those, of how clearly the edits take back
+            part of their steps. It stays near 0 for noise.
     """
 
     projections: int = 0
     edits: int = 0
-    reversals: int = 0
+    reversals: float = 0
 
     def add_unedited(self) -> None:
         self.edits = self.reversals = 0
@@ -52,8 +53,9 @@ class _Evidence:
         spares_small_weights = sizes[weights < 0.3 * mean].mean() < 0.35 * sizes.mean()
         is_projection = masks or spares_small_weights
         self.projections = max(self.projections + (1 if is_projection else -1), 0)
-        reverses = (edit * step).sum() < -0.1 * edit.norm() * step.norm()
-        self.reversals = self.reversals + 1 if reverses else 0
+        cosine = float(((edit * step).sum() / (edit.norm() * step.norm())).nan_to_num(0))
+        deviations = -cosine * len(edit) ** 0.5
+        self.reversals = max(self.reversals + min((deviations - 0.5) / 2, 1), 0)
 
     def is_certain(self) -> bool:
         return self.projections >= PROJECTIONS or self.reversals >= REVERSALS

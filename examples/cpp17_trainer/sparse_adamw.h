@@ -46,7 +46,7 @@ typedef struct {
   float beta1, beta2, epsilon, weight_decay, max_norm;
   bool bfloat16;      //!< weights and gradients are bfloat16, with FP32 master weights; else float
   double ramp_power;  //!< the warm-up's shape; by default 1, which is geometric
-  int damping;        //!< directions per matrix; by default none
+  int damping;        //!< directions per matrix; by default none, and 8 is recommended
   int delay;          //!< 1 overlaps a step's communication with the next step; by default 0
 } sparse_adamw_settings;
 

@@ -42,8 +42,8 @@ static void check(sparse_adamw_status status) {
 }
 
 int main(int argc, char** argv) {
-  int rank = 0, ranks = 0;
-  MPI_Init(&argc, &argv);
+  int rank = 0, ranks = 0, provided = 0;
+  MPI_Init_thread(&argc, &argv, MPI_THREAD_MULTIPLE, &provided);  // for the delay
   MPI_Comm_rank(MPI_COMM_WORLD, &rank);
   MPI_Comm_size(MPI_COMM_WORLD, &ranks);
   int64_t step = 0;
@@ -52,8 +52,8 @@ int main(int argc, char** argv) {
   sparse_adamw_tensor const matrix = {w, matrix_length, true, "w", inputs};
   sparse_adamw_tensor const tensors[] = {matrix, {b, outputs, false, "b", 0}};
   sparse_adamw_settings settings = sparse_adamw_defaults();
-  settings.ramp_steps = steps * 3 / 4;
-  settings.ramp_power = 0.5;
+  settings.damping = 8;
+  settings.delay = 1;
   sparse_adamw_t* optimizer;
   check(sparse_adamw_create_mpi(&optimizer, MPI_COMM_WORLD, tensors, 2, settings));
   check(sparse_adamw_load(optimizer, folder, &step));
@@ -67,6 +67,7 @@ int main(int argc, char** argv) {
     check(sparse_adamw_finish_step(optimizer, learning_rate));
     if (step == steps / 2 - 1) check(sparse_adamw_save(optimizer, folder));
   }
+  check(sparse_adamw_deliver(optimizer));
   if (rank == 0) printf("step %3d  loss %.6e\n", (int)step, forward_and_backward(0));
   sparse_adamw_destroy(optimizer);
   MPI_Finalize();

@@ -5,7 +5,7 @@ RUST_LOG=warn torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1 --heart
 
 Then, in as many terminals as you like and at any time:
 
-python elastic.py
+python elastic.py --damping 8 --delay 1
 
 Ctrl-C or `kill` makes a replica hand its state over and leave. `kill -9` and Ctrl-Z lose it.
 With `--checkpoint FILE` the replicas resume from that file, and save it now and then. So does the
@@ -48,7 +48,8 @@ def parse() -> argparse.Namespace:
     add("--timeout", type=float, default=30, metavar="SECONDS")
     add("--device", default="cpu", help="such as cuda:1; each replica needs a GPU of its own")
     add("--steps", type=int, default=4000)
-    add("--damping", type=int, default=0, help="such as 8: the recipe, without its delay")
+    add("--damping", type=int, default=0, help="such as 8; without --delay, lr and beta1 rise")
+    add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--batch", type=int, default=16, help="sequences per step, of all replicas together")
     add("--context", type=int, default=64)
     add("--width", type=int, default=64)
@@ -125,8 +126,11 @@ def main() -> None:
 
     model = GPT(args.context, layers=2, width=args.width, heads=4).to(device)
     text = Text(args.text, args.context, 0, device)
-    damped = {"lr": 4.5e-3, "betas": (0.97, 0.95), "damping": args.damping}
-    options = damped if args.damping else {"lr": 3e-3, "ramp_steps": 100}
+    options = {"lr": 3e-3, "damping": args.damping, "delay": args.delay or 0}
+    if not args.damping:
+        options.update(ramp_steps=100)
+    elif args.delay is None:
+        options.update(lr=4.5e-3, betas=(0.97, 0.95))  # as in 0.5.0
     optimizer = scape.SparseAdamW(model.parameters(), model=model, max_grad_norm=1.0, **options)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda t: min((t + 1) / 50, 0.55 + 0.45 * math.cos(math.pi * t / args.steps))

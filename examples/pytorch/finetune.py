@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Fine-tunes a pretrained language model on any text with Hugging Face's Trainer and scape:
 
-    torchrun --nproc_per_node=2 finetune.py book.txt
-    torchrun --nproc_per_node=2 finetune.py book.txt --resume               # after an interruption
+    torchrun --nproc_per_node=2 finetune.py book.txt --damping 8 --delay 1
+    torchrun --nproc_per_node=2 finetune.py book.txt --damping 8 --delay 1 --resume
     torchrun --nproc_per_node=2 finetune.py book.txt --ddp --out baseline   # DDP + AdamW instead
 
 Needs the package's `trainer` extra, and peft for --lora.
@@ -38,7 +38,8 @@ def parse() -> argparse.Namespace:
     add("--dtype", choices=["float32", "bfloat16"], default="float32", help="of the weights")
     add("--lora", type=int, metavar="RANK", help="train LoRA adapters instead of all weights")
     add("--density", type=float, default=0.1, help="fraction of the gradient that scape sends")
-    add("--damping", type=int, default=0, help="such as 8: beta1 0.97, and no sparsity warm-up")
+    add("--damping", type=int, default=0, help="such as 8; without --delay, beta1 is 0.97")
+    add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--ddp", action="store_true", help="the baseline: DistributedDataParallel and AdamW")
     add("--steps", type=int, default=100)
     add("--lr", type=float, help="default: 5e-5, with LoRA 5e-4")
@@ -48,8 +49,8 @@ def parse() -> argparse.Namespace:
     add("--save-every", type=int, default=50, metavar="STEPS")
     add("--resume", action="store_true", help="continue from the last checkpoint in --out")
     args = parser.parse_args()
-    if args.ddp and args.damping:
-        parser.error("--damping does not go with --ddp")
+    if args.ddp and (args.damping or args.delay):
+        parser.error("--damping and --delay do not go with --ddp")
     return args
 
 
@@ -77,9 +78,6 @@ def main() -> None:
     sequences = read_sequences(args.text, tokenizer, args.context)
     held_out = min(HELD_OUT, max(1, len(sequences) // 10))
     model = AutoModelForCausalLM.from_pretrained(args.model, dtype=args.dtype)
-    for layer in model.modules():
-        if args.damping and isinstance(layer, transformers.Conv1D):  # see docs/damping.md
-            layer.weight.data = layer.weight.data.T.contiguous().T
     if args.lora:
         from peft import LoraConfig, get_peft_model
 
@@ -97,7 +95,7 @@ def main() -> None:
             max_steps=args.steps,
             learning_rate=args.lr or (5e-4 if args.lora else 5e-5),
             warmup_steps=args.steps // 10,
-            adam_beta1=0.97 if args.damping else 0.9,
+            adam_beta1=0.97 if args.damping and args.delay is None else 0.9,  # as in 0.5.0
             adam_beta2=0.95,
             per_device_train_batch_size=args.batch,
             per_device_eval_batch_size=args.batch,
@@ -112,7 +110,8 @@ def main() -> None:
     if args.ddp:
         trainer = transformers.Trainer(**setup)
     else:
-        trainer = Trainer(**setup, scape={"density": args.density, "damping": args.damping})
+        options = {"density": args.density, "damping": args.damping, "delay": args.delay or 0}
+        trainer = Trainer(**setup, scape=options)
 
     before = trainer.evaluate()["eval_loss"]
     with Traffic() as traffic:

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Trains a small Megatron-Core GPT on Python's standard library, with scape or densely:
 
-    torchrun --nproc_per_node=2 examples/pytorch/megatron_gpt.py --checkpoint gpt-checkpoint
+    torchrun --nproc_per_node=2 examples/pytorch/megatron_gpt.py --damping 8 --delay 1
 
 Only build_optimizer() knows of scape. See docs/pytorch/megatron.md.
 """
@@ -41,7 +41,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--stop", type=int, help="ends after this step, as if the job were preempted")
     add("--lr", type=float, default=6e-3)
     add("--density", type=float, default=0.1)
-    add("--damping", type=int, default=0, help="such as 8: beta1 0.97, and no sparsity warm-up")
+    add("--damping", type=int, default=0, help="such as 8; without --delay, beta1 is 0.97")
+    add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--dense", action="store_true", help="Megatron's own Adam and all-reduce")
     add("--save-adamw-state", action="store_true", help="lets --dense go on from the checkpoint")
     add("--overlap", action="store_true", help="overlap_grad_reduce")
@@ -50,8 +51,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--seed", type=int, default=0)
     add("--checkpoint", type=Path, help="resumes from the latest step here, and saves at the end")
     args = parser.parse_args()
-    if args.dense and args.damping:
-        parser.error("--damping does not go with --dense")
+    if args.dense and (args.damping or args.delay):
+        parser.error("--damping and --delay do not go with --dense")
     return args
 
 
@@ -87,10 +88,11 @@ def build_optimizer(args: argparse.Namespace, model: DistributedDataParallel) ->
     config = megatron.OptimizerConfig(lr=args.lr, min_lr=args.lr / 10, adam_beta2=0.95)
     if args.dense:
         return megatron.get_megatron_optimizer(config, [model])
-    options = {"density": args.density, "ramp_steps": args.steps // 4}
+    options = {"density": args.density, "ramp_steps": args.steps // 4, "delay": args.delay or 0}
     if args.damping:
-        config.adam_beta1 = 0.97
         options.update(damping=args.damping, ramp_steps=0)
+        if args.delay is None:
+            config.adam_beta1 = 0.97  # as in 0.5.0
     options["save_adamw_state"] = args.save_adamw_state
     return get_megatron_optimizer(config, [model], scape=options)
 
@@ -167,6 +169,8 @@ def main() -> None:
         loss = run(model, training, args.seed * args.steps + step, training=True)
         optimizer.step()
         schedule.step(1)
+        if args.delay and step == args.steps:  # an earlier checkpoint keeps the step in flight
+            optimizer.deliver()
         if step % max(args.steps // 10, 1) == 0:
             sent = "" if args.dense else f", density {optimizer.optimizer.report()['density']:.2f}"
             say(f"step {step}: loss {loss:.4f}{sent}")

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Trains a small GPT on the bytes of any text, one process per rank:
 
-torchrun --nproc_per_node=4 train.py --damping 8 --delay 1 --beta1 0.97 --lr 3e-3 book.txt
+torchrun --nproc_per_node=4 train.py --damping 8 --delay 1 book.txt
 
 The log has the bytes that a rank received in its steps, in the mean over ranks; see traffic.py.
 """
@@ -63,7 +63,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     )
     add("--seconds", type=float, default=math.inf, help="stops then, if the steps take longer")
     add("--lr", type=float, default=1e-3)
-    add("--beta1", type=float, default=0.9, help="use 0.97 with damping")
+    add("--beta1", type=float, default=0.9)
     add("--batch", type=int, default=4, help="sequences per rank and micro-batch")
     add("--accumulate", type=int, default=1, help="micro-batches per step")
     add("--context", type=int, default=128)

@@ -1,32 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-// Four ranks fit a noisy quadratic; a step moves 10 % of gradients and weights, 4 bits for each.
+// Four ranks fit a matrix with AdamW; a step moves 10 % of gradients and weights, in 4 bits.
 #include <cstdio>
 #include <random>
 #include <vector>
 
 #include <scape/comm/threads.hpp>
-#include <scape/optim/adams.hpp>
+#include <scape/optim/adamw.hpp>
 #include <scape/optim/make_optimizer.hpp>
 
 int main() {
   constexpr int ranks = 4, steps = 400;
-  constexpr std::int64_t n = 20'000;
+  constexpr std::int64_t rows = 100, columns = 200, n = rows * columns;
 
   scape::run_threads(ranks, [](scape::thread_communicator& comm) {
-    scape::sparse_optimizer_options const options{
-        .density = 0.1, .ramp_steps = steps * 3 / 4, .ramp_power = 0.5};
-    scape::layout const layout(n, comm.size(), scape::layout_options{.balance = options.density});
-    auto opt = scape::make_optimizer<scape::adams>(comm, layout, options);
+    scape::sparse_optimizer_options const options{.delay = 1, .damping = 8};
+    std::vector<scape::parameter_span> const tensors = {{.length = n, .columns = columns}};
+    scape::layout const layout(n, comm.size(), tensors, {.balance = options.density});
+    auto opt = scape::make_optimizer<scape::adamw>(comm, layout, options);
 
-    std::mt19937 random(static_cast<unsigned>(comm.rank()));  // each rank sees data of its own
-    std::normal_distribution<float> noise(0.0F, 0.5F);
-    std::vector<float> weights(n), gradient(n);
+    std::vector<float> weights(n), gradient(n), target(n);
+    std::mt19937 random(0);
+    std::uniform_real_distribution<float> uniform(-1.0F, 1.0F);
+    for (auto& value : target) value = uniform(random);
+    random.seed(static_cast<unsigned>(1 + comm.rank()));  // each rank sees noise of its own
     for (int step = 0; step < steps; ++step) {
       double loss = 0;
       for (std::size_t j = 0; j < weights.size(); ++j) {
-        auto const error = weights[j] - 1.0F;
+        auto const error = weights[j] - target[j];
         loss += 0.5 * error * error / n;
-        gradient[j] = error + noise(random);
+        gradient[j] = error + uniform(random);
       }
       auto const lr = 1e-2F * (1.0F - static_cast<float>(step) / steps);
       auto const& report = opt.step(weights, gradient, {.lr = lr});
@@ -37,5 +39,6 @@ int main() {
                     100.0 * static_cast<double>(report.bytes.total()) / dense);
       }
     }
+    opt.deliver(weights);  // the last step's changes
   });
 }

@@ -159,7 +159,7 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
 
 recipe recipe_of_flags(settings const& s) { return {s.damping, s.delay, s.beta1}; }
 
-// That of docs/damping.md, where no flag says otherwise. --damping 0 turns all of it off.
+// That of release 0.5.0, where no flag says otherwise. --damping 0 turns all of it off.
 recipe demo_recipe(support::command_line const& options, settings const& s) {
   if (options.given("--damping") && s.damping == 0) return recipe_of_flags(s);
   return {.damping = options.given("--damping") ? s.damping : 8,

@@ -65,13 +65,16 @@ def run_length(folder):
     assert expected == densities({}, lambda opt: lr_scheduler.OneCycleLR(opt, 1e-3, 32))
     assert expected == densities({}, lambda opt: transformers.get_wsd_schedule(opt, 2, 10, 32))
     assert densities({"density": 1, "optimizer_class": scape.SparseAdamS}) == [1] * 6
+    damped = densities({"damping": 8})
+    assert damped != expected
     for schedule, arguments in (
         (None, {}),
         (lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 32), {}),
         (cosine(32), {"step_scheduler_with_optimizer": False}),
     ):
+        assert damped == densities({}, schedule, **arguments)
         with raises(".*total_steps"):
-            densities({}, schedule, **arguments)
+            densities({"damping": 0}, schedule, **arguments)
 
 
 def test_run_length(launch):

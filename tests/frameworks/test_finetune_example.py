@@ -77,11 +77,11 @@ def test_it_learns_and_resumes_exactly(launch: Launch, options: list[str], weigh
     torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
 
 
-@pytest.mark.filterwarnings("error:scape. Conv1D")
+@pytest.mark.filterwarnings("error:scape. the script has imported")
 def test_damped_gpt2_learns_and_resumes_exactly(launch: Launch) -> None:
     config = GPT2Config(vocab_size=len(WORDS) + 1, n_positions=16, n_embd=32, n_layer=1, n_head=2)
     GPT2LMHeadModel(config).save_pretrained("model")
-    test_it_learns_and_resumes_exactly(launch, ["--damping=8"], "model.safetensors")
+    test_it_learns_and_resumes_exactly(launch, ["--damping=8", "--delay=1"], "model.safetensors")
 
 
 def test_the_baseline_learns(launch: Launch) -> None:

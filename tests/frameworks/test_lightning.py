@@ -118,6 +118,21 @@ def test_own_optimizer(launch):
     assert first == second
 
 
+def unknown_length(folder):
+    def weights(options, **group):
+        module = Regression(lambda parameters: torch.optim.AdamW([{"params": parameters, **group}]))
+        return fit(folder, options, module, iter(Batches()))[1]
+
+    damped = weights({"damping": 8})
+    assert torch.equal(weights({}), damped)
+    assert not torch.equal(weights({}, damping=0), damped)
+
+
+@pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
+def test_a_run_of_unknown_length_is_damped_unless_a_group_opts_out(launch):
+    launch(unknown_length)
+
+
 class ClipsItself(Regression):
     def configure_gradient_clipping(self, optimizer, **_):
         torch.nn.utils.clip_grad_norm_(self.parameters(), 0.01)
@@ -131,7 +146,7 @@ def refusals(folder):
     with pytest.raises(ValueError, match="^scape: clipping by value"):
         fit(folder, {}, Regression(), gradient_clip_algorithm="value")
     with pytest.raises(ValueError, match="^scape: .*max_steps"):
-        fit(folder, {}, Regression(), iter(Batches()))
+        fit(folder, {"damping": 0}, Regression(), iter(Batches()))
     audit = pytest.warns(UserWarning, match="seems to have been clipped")
     with audit, pytest.warns(UserWarning, match="^scape: gradients were changed"):
         fit(folder, {}, ClipsItself())

@@ -47,7 +47,7 @@ def damp(folder):
     make(PLAIN).train(1).save(folder / "plain")
     run = make(damped).load(folder / "plain").save(folder / "idle").train(3).save(folder / "busy")
     assert shapes(folder / "idle") == shapes(folder / "busy")
-    resumed = make(damped).load(folder / "busy")
+    resumed = make({"delay": 1}).load(folder / "busy")  # damps by default
     for each in run, resumed:
         each.train(2).optimizer.deliver()
     assert resumed.distance(run) == 0 and run.copies_are_equal()

@@ -191,7 +191,7 @@ def refusals():
         ({"scape": {"desnity": 0.1}}, "'desnity' is not one of the options"),
         ({"scape": {**SPARSE, "lag": 0}}, "lag must be 1 or more"),
         ({"scape": {**SPARSE, "ranks_per_node": 3}}, "do not divide into nodes of 3"),
-        ({"scape": {}}, "ramp_steps"),
+        ({"scape": {"damping": 0}}, "ramp_steps"),
     ]:
         with pytest.raises(ValueError, match=message):
             Run(**{"scape": SPARSE, **options})

@@ -46,7 +46,7 @@ void train(ncclComm_t nccl, cudaStream_t stream, std::span<float> weights,
   std::vector<scape::parameter_span> const tensors = {
       {.length = 960, .columns = 40},
       {.offset = 960, .length = 40, .policy = scape::span_policy::always, .group = 1}};
-  float const dense_lr = 2e-4F;
+  float const lr = 3e-4F;
 #include "trainer_2.inc"
 }
 

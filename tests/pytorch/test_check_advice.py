@@ -56,7 +56,7 @@ def test_the_verdict_follows_the_link(network):
 
 def construct():
     for choice in RECIPE, SLOW_LINKS:
-        names = {"scape": scape, "model": torch.nn.Linear(64, 64), "dense_lr": 1e-3}
+        names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
         options = eval(advice._call(choice, 2), names)._training.options
         assert Format(options.density, options.wire, options.block_length) == choice
         assert options.overlap_backward and (options.damping, options.delay) == (8, 1)

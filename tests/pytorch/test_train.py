@@ -61,6 +61,6 @@ def test_it_does_with_two_nodes_and_blocks(ranks, tmp_path):
 @pytest.mark.slow
 @pytest.mark.gloo_only("test_damping.py has GPUs")
 def test_it_does_with_the_recipe(ranks, tmp_path):
-    log, recipe = tmp_path / "log.csv", "--damping 8 --delay 1 --beta1 0.97 --lr 1e-2 --steps 120"
+    log, recipe = tmp_path / "log.csv", "--damping 8 --delay 1 --lr 1e-2 --steps 120"
     ranks(2, run_script, "--out", str(log), *recipe.split())
     expect_learned(log)

@@ -4,8 +4,7 @@
 `SparseAdamW` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
 
     model = GPT(config)  # not wrapped
-    opt = scape.SparseAdamW(model.parameters(), lr=1.5 * dense_lr, betas=(0.97, 0.95),
-                            density=0.1, damping=8, delay=1, model=model)
+    opt = scape.SparseAdamW(model.parameters(), lr, betas, damping=8, delay=1, model=model)
     ...  # the training loop
     opt.deliver()
 

@@ -7,9 +7,7 @@ from collections.abc import Iterator, Mapping
 
 from .prediction import (
     AS_GOOD,
-    BETA1,
     DAMPING,
-    LR_FACTOR,
     RECIPE,
     SLOW_LINKS,
     Cost,
@@ -35,15 +33,16 @@ def table(
 
 
 def _call(choice: Format, ranks_per_node: int) -> str:
-    adamw = f"model.parameters(), lr={LR_FACTOR} * dense_lr, betas=({BETA1}, 0.95)"
-    sparse = f"density={choice.density:g}, damping={DAMPING}, delay=1"
+    lines = [f"model.parameters(), lr=lr, betas=betas, damping={DAMPING}, delay=1"]
     if choice != RECIPE:
-        sparse += f', wire="{choice.wire}", block_length={choice.block_length}'
+        lines.append(
+            f'density={choice.density:g}, wire="{choice.wire}", block_length={choice.block_length}'
+        )
     further = "model=model, max_grad_norm=1.0, overlap_backward=True"
     if ranks_per_node > 1:
         further += f", ranks_per_node={ranks_per_node}"
     start = "  scape.SparseAdamW("
-    return start + f",\n{' ' * len(start)}".join([adamw, sparse, further]) + ")"
+    return start + f",\n{' ' * len(start)}".join([*lines, further]) + ")"
 
 
 def verdict(
@@ -64,7 +63,7 @@ def verdict(
     else:
         yield f"No recipe hides this network; longer steps would. The best is the {name}:"
     yield _call(choice, ranks_per_node)
-    yield "dense_lr is dense AdamW's best learning rate. Call deliver() after the last step."
+    yield "Keep your AdamW's lr and betas. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
     if choice != RECIPE:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 DENSITIES = 1.0, 0.3, 0.1, 0.03, 0.01
-DAMPING, BETA1, LR_FACTOR = 8, 0.97, 1.5  # the recipe of docs/damping.md
+DAMPING = 8  # the recipe of docs/damping.md
 BUCKETS = 8
 NCCL_SHARED_BYTES = 1 << 20  # up to which buckets share an all-to-all
 BACKWARD_FRACTION = 2 / 3

@@ -36,10 +36,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     `save_state` and `load_state`. Without torch.distributed this is a plain Accelerator.
 
     Args:
-        scape: keyword arguments of scape.SparseAdamW, such as `density` and `damping`. Without
-            damping, `ramp_steps` defaults to a quarter of `total_steps`, the run's optimizer steps.
-            That may be left out if `prepare` gets, with the optimizer, a OneCycleLR or a
-            Transformers schedule that has an end.
+        scape: keyword arguments of scape.SparseAdamW, such as {"damping": 8, "delay": 1}. Without
+            `damping`, `ramp_steps` defaults to a quarter of `total_steps`, the run's optimizer
+            steps. That is also known if `prepare` gets, with the optimizer, a OneCycleLR or a
+            Transformers schedule that has an end. A run of unknown length is damped instead.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
             holds the optimizer's state, in place of one per rank.
     """
@@ -133,7 +133,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             _stop_broadcasting_buffers(optimizer)
         return self._conversion(
             optimizer,
-            lambda: self._required_run_length(optimizer),
+            lambda: self._run_length(optimizer),
             model=models[0] if len(models) == 1 else torch.nn.ModuleList(models),
             broadcast_buffers=broadcast_buffers,
             rank_local=self._rank_local_of(models),
@@ -177,15 +177,6 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 # A prepared scheduler advances once for every process's batch.
                 return end if self.split_batches else end // int(self.num_processes)
         return None
-
-    def _required_run_length(self, optimizer: torch.optim.Optimizer) -> int:
-        if (steps := self._run_length(optimizer)) is None:
-            raise ValueError(
-                "scape: the sparsity warm-up needs the length of the run; pass "
-                'Accelerator(scape={"total_steps": n}) with the number of optimizer steps, or '
-                '"damping": 8, which needs no warm-up'
-            )
-        return steps
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         for prepared in self._prepared_optimizers():

@@ -56,9 +56,9 @@ class ScapeStrategy(CheckpointingStrategy):
     it is. `gradient_clip_val` and `self.clip_gradients` take effect in the optimizer's step.
 
     Args:
-        **options: keyword arguments of scape.SparseAdamW, such as `density` and `damping`. Without
-            damping, `ramp_steps` defaults to a quarter of `total_steps`, and that to
-            `trainer.estimated_stepping_batches`.
+        **options: keyword arguments of scape.SparseAdamW, such as `damping=8, delay=1`. Without
+            `damping`, `ramp_steps` defaults to a quarter of `total_steps`, and that to
+            `trainer.estimated_stepping_batches`. A run of unknown length is damped instead.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=False` each
             rank writes its part of the optimizer's state beside the .ckpt file. DDPStrategy's
             arguments for launching, such as `timeout` and `start_method`, are passed on.
@@ -198,15 +198,9 @@ class ScapeStrategy(CheckpointingStrategy):
     def _scaler(self) -> Any:
         return getattr(self.precision_plugin, "scaler", None)
 
-    def _run_length(self) -> int:
+    def _run_length(self) -> int | None:
         steps = self.lightning_module.trainer.estimated_stepping_batches
-        if not 0 <= steps < math.inf:
-            raise ValueError(
-                "scape: the sparsity warm-up needs the length of the run; pass "
-                "Trainer(max_steps=n) or ScapeStrategy(total_steps=n), in optimizer steps, or "
-                "damping=8, which needs no warm-up"
-            )
-        return int(steps)
+        return int(steps) if 0 <= steps < math.inf else None
 
     def _clip_gradients(
         self, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: str = "norm"

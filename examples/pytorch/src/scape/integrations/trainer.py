@@ -64,8 +64,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         class ScapeSeq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer): ...
 
     Args:
-        scape: keyword arguments of scape.SparseAdamW, such as `density` and `damping`. Without
-            damping, `ramp_steps` defaults to a quarter of the run's optimizer steps.
+        scape: keyword arguments of scape.SparseAdamW, such as {"damping": 8, "delay": 1}. Without
+            `damping`, `ramp_steps` defaults to a quarter of the run's optimizer steps.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
             holds the optimizer's state, in place of one per rank.
     """

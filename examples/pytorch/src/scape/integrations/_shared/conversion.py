@@ -23,7 +23,8 @@ _follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 class Conversion:
     """Holds the user's options: SparseAdamW's keyword-only arguments except `model`, and
 
-    total_steps: the run's optimizer steps. Without damping, `ramp_steps` defaults to a quarter.
+    total_steps: the run's optimizer steps. Without `damping`, `ramp_steps` defaults to a quarter;
+        a run of unknown length is damped instead.
     optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
     consolidate_checkpoints: whether the framework's file holds the state of all ranks.
     """
@@ -66,7 +67,10 @@ class Conversion:
         return self._options.get(name, default)
 
     def __call__(
-        self, optimizer: torch.optim.Optimizer, total_steps: Callable[[], int], **defaults: Any
+        self,
+        optimizer: torch.optim.Optimizer,
+        total_steps: Callable[[], int | None],
+        **defaults: Any,
     ) -> SparseOptimizer:
         """Collective. Returns the optimizer to use. Calls `total_steps` only if the sparsity
         warm-up depends on it. The user's options override the framework's `defaults`."""
@@ -91,13 +95,20 @@ class Conversion:
         steps = self.total_steps
         if derived:
             steps = steps or total_steps()
-            options["ramp_steps"] = _warm_up(steps)
+            if steps is not None:
+                options["ramp_steps"] = _warm_up(steps)
+            elif "damping" in options:
+                raise ValueError(
+                    "scape: the sparsity warm-up needs the length of the run; pass the option "
+                    "total_steps or Lightning's max_steps, in optimizer steps, or set damping to "
+                    "8, which needs no warm-up"
+                )
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         if steps is not None:
             _host.set_run_length(sparse, steps)
         internals.track_steps(sparse)
         _host.warn_of_rank_local_shapes(sparse)
-        if derived and self._total_steps is None:
+        if derived and steps is not None and self._total_steps is None:
             _follow_the_framework.add(sparse)
         return sparse
 

@@ -3,7 +3,7 @@
 
     from scape.integrations.megatron import get_megatron_optimizer
 
-    options = {"density": 0.1, "damping": 8, "delay": 1}
+    options = {"damping": 8, "delay": 1}
     optimizer = get_megatron_optimizer(config, chunks, scape=options)
 
 See docs/pytorch/megatron.md in the repository.

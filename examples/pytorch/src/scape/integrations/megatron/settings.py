@@ -100,7 +100,7 @@ def expect_supported(config: Any, chunks: Sequence[Any], groups: Any, options: O
     if options.arguments.get("overlap_backward", overlaps) != overlaps:
         found.append("overlap_backward follows overlap_grad_reduce; set that")
     given = options.arguments
-    if given.get("density") != 1 and given.get("ramp_steps") is None and not given.get("damping"):
+    if given.get("density") != 1 and given.get("ramp_steps") is None and given.get("damping") == 0:
         found.append(
             "the option ramp_steps is missing; set damping to 8, which needs none, or take 3/4 of "
             "the run, with ramp_power 0.5"

@@ -3,7 +3,7 @@
 
     from scape.integrations.torchtitan import Trainer
 
-    config = Trainer.Config(..., scape={"density": 0.1, "damping": 8, "delay": 1})
+    config = Trainer.Config(..., scape={"damping": 8, "delay": 1})
 
 See docs/pytorch/torchtitan.md in the repository.
 """

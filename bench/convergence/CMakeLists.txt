@@ -8,9 +8,13 @@ set(SCAPE_NATIVE ON)
 add_subdirectory(../.. scape EXCLUDE_FROM_ALL)
 set_target_properties(scape PROPERTIES INTERFACE_INCLUDE_DIRECTORIES "${SCAPE_HEADERS}")
 
-add_library(ranks MODULE ranks.cpp)
-target_link_libraries(ranks PRIVATE scape_development)
-set_target_properties(ranks PROPERTIES CXX_VISIBILITY_PRESET hidden)
+# Each weight format has its own module, so a run compiles only the optimizer that it needs.
+foreach(target ranks ranks_bfloat16)
+  add_library(${target} MODULE ranks.cpp)
+  target_link_libraries(${target} PRIVATE scape_development)
+  set_target_properties(${target} PROPERTIES CXX_VISIBILITY_PRESET hidden)
+endforeach()
+target_compile_definitions(ranks_bfloat16 PRIVATE SCAPE_BENCH_BFLOAT16)
 
 add_library(llama MODULE llama_gradient.cpp)
 target_link_libraries(llama PRIVATE scape_eigen)

@@ -15,10 +15,10 @@ SOURCE_CHARACTERS = 2_500_000
 CHUNK_CHARACTERS = 5_000
 
 
-def installed(pattern: str, package: str) -> Path:
+def installed(pattern: str, package: str, alternative: str = ", or use --corpus") -> Path:
     found = sorted(Path("/usr").glob(pattern))
     if not found:
-        raise ValueError(f"/usr/{pattern} is missing: install Debian's {package}, or use --corpus")
+        raise ValueError(f"/usr/{pattern} is missing: install Debian's {package}{alternative}")
     return found[-1]
 
 
@@ -55,6 +55,20 @@ class Corpus:
     @cached_property
     def version(self) -> str:
         return digest(self.chunks)
+
+    @cached_property
+    def pages(self) -> list[str]:
+        """Every second page of Python's library reference, with its whitespace collapsed."""
+        if self.folder:
+            texts = ["".join(source) for source in self.chunks]
+        else:
+            folder = installed("share/doc/python3/html/_sources/library", "python3-doc")
+            texts = [path.read_text("utf-8") for path in sorted(folder.glob("*.txt"))[::2]]
+        return [" ".join(text.split()) for text in texts]
+
+    @cached_property
+    def pages_version(self) -> str:
+        return digest(self.pages)
 
     @cached_property
     def gpt_folder(self) -> Path:

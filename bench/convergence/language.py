@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from tokenizers import ByteLevelBPETokenizer
 from torch import Tensor
-from transformers import AutoModelForCausalLM, AutoTokenizer, Conv1D
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from .corpus import Corpus, model_version
 from .files import digest, replacing
@@ -95,22 +95,8 @@ class LanguageModel(Workload):
         return torch.nn.functional.cross_entropy(logits.view(len(targets), -1), targets)
 
 
-def replace_conv1d(module: torch.nn.Module) -> None:
-    """Gives GPT-2's matrices the memory order that damping needs, by equivalent linear layers.
-    Changing their strides would not last, since Workload makes them views of a flat vector."""
-    for name, layer in module.named_children():
-        replace_conv1d(layer)
-        if isinstance(layer, Conv1D):
-            linear = torch.nn.Linear(*layer.weight.shape, device="meta")
-            linear.weight, linear.bias = torch.nn.Parameter(layer.weight.T.contiguous()), layer.bias
-            setattr(module, name, linear)
-
-
 class Pretrained(LanguageModel):
     validation_batches = 16
 
-    def __init__(self, name: str, tokens: Tokens, transpose: bool = False) -> None:
-        model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-        if transpose:
-            replace_conv1d(model)
-        super().__init__(model, tokens)
+    def __init__(self, name: str, tokens: Tokens) -> None:
+        super().__init__(AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32), tokens)

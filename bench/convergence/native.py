@@ -15,6 +15,7 @@ HERE = Path(__file__).resolve().parent
 OUTPUTS = {
     "llama": "libllama.so",
     "ranks": "libranks.so",
+    "ranks_bfloat16": "libranks_bfloat16.so",
     "train_gpt": "scape/examples/train_gpt/train_gpt",
 }
 
@@ -30,7 +31,7 @@ class Library:
         self.cache = cache.resolve()
         self.sources = {
             "llama": digest(read_tree(HERE, "llama_*pp")),
-            "ranks": digest(read_tree(HERE, "ranks.cpp")),
+            **dict.fromkeys(("ranks", "ranks_bfloat16"), digest(read_tree(HERE, "ranks.cpp"))),
             "train_gpt": digest(
                 read_tree(ROOT / "examples/train_gpt"), read_tree(ROOT / "examples/support")
             ),

@@ -15,6 +15,7 @@ from .table import Row, best_rows, compares_methods
 
 STYLES = {  # name, marker, colour
     "dense": ("dense", "s", "#475569"),
+    "muon": ("dense Muon", "X", "#b91c1c"),
     "scape": ("scape", "o", "#2563eb"),
     "prototype": ("scape's prototype", "o", "#0891b2"),
     "accumulate": ("accumulation", "v", "#db2777"),

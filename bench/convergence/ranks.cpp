@@ -17,11 +17,13 @@
 #include <string>
 #include <string_view>
 #include <thread>
+#include <type_traits>
 #include <utility>
 #include <vector>
 
 #include <scape/checkpoint.hpp>
 #include <scape/comm/threads.hpp>
+#include <scape/float16.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/make_optimizer.hpp>
@@ -29,12 +31,25 @@
 #include <scape/regroup.hpp>
 #endif
 
+#ifdef SCAPE_BENCH_BFLOAT16
+using weight_type = scape::bfloat16;
+#else
+using weight_type = float;
+#endif
+
+//! Mirrored by shapes.py.
+struct tensor_shape {
+  std::int64_t length, columns, rows;  //!< A vector has no columns, and only a stack has rows.
+  bool transposed;
+  bool embedding;  //!< The tensor is a lookup table that no other kind of layer shares.
+};
+
 //! Mirrored by ranks.py. Only `weights` and `gradients` must outlive scape_ranks_create.
 struct ranks_config {
   char const *rule, *wire, *residual;
-  float* weights;                              //!< [ranks, parameters]
-  float const* gradients;                      //!< [ranks, micro_batches, parameters]
-  std::int64_t const *tensor_sizes, *columns;  //!< a vector has no columns
+  weight_type* weights;        //!< [ranks, parameters]
+  float const* gradients;      //!< [ranks, micro_batches, parameters]
+  tensor_shape const* shapes;  //!< [tensors]
   int tensors, ranks, ramp_steps, lag, block_length, buckets, micro_batches, delay, delay_start;
   int kill_every, damping;
   double density, ramp_power;
@@ -43,19 +58,25 @@ struct ranks_config {
 
 namespace {
 
-// A template, so that it also compiles with headers that lack columns.
+// A template, so that it also compiles with headers that lack columns or rows.
 template <class Span = scape::parameter_span>
 scape::layout layout_of(ranks_config const& config) {
   std::vector<Span> spans;
   std::int64_t offset = 0;
   for (int i = 0; i < config.tensors; ++i) {
     using enum scape::span_policy;
+    auto const& shape = config.shapes[i];
     spans.push_back({.name = "tensor " + std::to_string(i),
                      .offset = offset,
-                     .length = config.tensor_sizes[i],
-                     .policy = config.columns[i] == 0 ? always : sparse});
-    if constexpr (requires { spans.back().columns; }) spans.back().columns = config.columns[i];
-    offset += config.tensor_sizes[i];
+                     .length = shape.length,
+                     .policy = shape.columns == 0 ? always : sparse});
+    if constexpr (requires { spans.back().columns; }) spans.back().columns = shape.columns;
+    if constexpr (requires { spans.back().rows; }) {
+      spans.back().rows = shape.rows;
+      spans.back().transposed = shape.transposed;
+      if (shape.embedding) spans.back().columns = 1;  // Versions without rows damp embeddings.
+    }
+    offset += shape.length;
   }
   return {offset, config.ranks, std::move(spans), {.block_length = config.block_length}};
 }
@@ -82,6 +103,7 @@ Options options_of(ranks_config const& config) {
                   .max_norm = config.max_norm,
                   .format = wire_named(config.wire),
                   .lag = config.lag};
+  options.master_weights = !std::is_same_v<weight_type, float>;
   if constexpr (requires { options.buckets; }) {
     options.buckets = config.buckets;
     options.residual_format = wire_named(config.residual);
@@ -174,8 +196,10 @@ class rank_team {
         job_(std::make_shared<scape::thread_group>(config.ranks, patient)) {
     if (config.rule == scape::adamw::name) {
       launcher_ = std::thread([this] { launch<scape::adamw>(); });
+#ifndef SCAPE_BENCH_BFLOAT16  // A second rule would lengthen the build.
     } else if (config.rule == scape::adams::name) {
       launcher_ = std::thread([this] { launch<scape::adams>(); });
+#endif
     } else {
       throw std::invalid_argument(std::string("unknown rule ") + config.rule);
     }
@@ -283,7 +307,7 @@ class rank_team {
     auto const weights = weights_of(rank);
     if (rank == victim) {
       last.reset();
-      std::ranges::fill(weights, std::numeric_limits<float>::quiet_NaN());
+      std::ranges::fill(weights, weight_type{std::numeric_limits<float>::quiet_NaN()});
     } else {
       try {
         counter.add(step_rank(last->optimizer, rank));
@@ -305,7 +329,7 @@ class rank_team {
 #endif
   }
 
-  [[nodiscard]] std::span<float> weights_of(int rank) const {
+  [[nodiscard]] std::span<weight_type> weights_of(int rank) const {
     return {weights_ + rank * layout_.size(), static_cast<std::size_t>(layout_.size())};
   }
 
@@ -356,7 +380,7 @@ class rank_team {
   scape::sparse_optimizer_options options_;
   bool in_buckets_;
   int micro_batches_, kill_every_;
-  float* weights_;
+  weight_type* weights_;
   float const* gradients_;
   std::shared_ptr<scape::thread_group> job_;  // step() replaces it while the ranks sleep
 

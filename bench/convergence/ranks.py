@@ -8,8 +8,11 @@ import weakref
 from ctypes import POINTER, byref, c_bool, c_char_p, c_double, c_float, c_int, c_int64, c_void_p
 from pathlib import Path
 
+import torch
+
 from .method import Method
 from .settings import Run
+from .shapes import TensorShape, shapes_of
 from .store import dense_bytes
 from .workload import Workload
 
@@ -23,8 +26,7 @@ class Config(ctypes.Structure):
         ("residual", c_char_p),
         ("weights", c_void_p),
         ("gradients", c_void_p),
-        ("tensor_sizes", POINTER(c_int64)),
-        ("columns", POINTER(c_int64)),
+        ("shapes", POINTER(TensorShape)),
         ("tensors", c_int),
         ("ranks", c_int),
         ("ramp_steps", c_int),
@@ -53,7 +55,7 @@ class Scape(Method):
     """Raises the library's exceptions as RuntimeError."""
 
     def __init__(self, run: Run, workload: Workload, binary: Path) -> None:
-        self.replicas = workload.initial.repeat(run.ranks, 1)
+        self.replicas = workload.initial.to(getattr(torch, run.weights)).repeat(run.ranks, 1)
         # The replicas stay bitwise identical. Each micro-batch has a gradient of its own.
         super().__init__(self.replicas[:1], run.ranks * run.micro_batches)
         self.run = run
@@ -63,15 +65,14 @@ class Scape(Method):
         self.library.scape_ranks_step.restype = c_char_p
         self.library.scape_ranks_checkpoint.restype = c_char_p
         self.library.scape_ranks_destroy.restype = None
-        shapes = workload.shapes
+        shapes = shapes_of(workload.module, workload.parameters)
         config = Config(
             rule=run.rule.encode(),
             wire=run.wire.encode(),
             residual=run.residual.encode(),
             weights=self.replicas.data_ptr(),
             gradients=self.gradients.data_ptr(),
-            tensor_sizes=(c_int64 * len(shapes))(*(shape.numel() for shape in shapes)),
-            columns=(c_int64 * len(shapes))(*(shape[-1] * (len(shape) > 1) for shape in shapes)),
+            shapes=(TensorShape * len(shapes))(*shapes),
             tensors=len(shapes),
             ranks=run.ranks,
             ramp_steps=run.ramp_steps,

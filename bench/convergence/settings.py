@@ -9,13 +9,25 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 SOURCES = 4  # kinds of data; with skew, a rank sees only one
+PYTHIA = "EleutherAI/pythia-14m"
 
+TWO_RANKS = {"ranks": 2, "weight_decay": 0.01}
 WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
     "llama": {},
     "train_gpt": {},
-    "finetune": {"steps": 150, "model": "EleutherAI/pythia-14m"},
+    "finetune": {"steps": 150, "model": PYTHIA},
     "regression": {"batch": 64},
+    "resnet": {**TWO_RANKS, "steps": 800, "batch": 64},
+    "flow": {**TWO_RANKS, "steps": 1000, "batch": 256},
+    "experts": {**TWO_RANKS, "steps": 600, "batch": 32},
+    "short_finetune": {**TWO_RANKS, "steps": 250},
+    "lora": {**TWO_RANKS, "steps": 250},
+    "recommender": {**TWO_RANKS, "steps": 2000, "batch": 512},
 }
+WITH_SOURCES = ("llama", "finetune", "regression")
+SMALL_LANGUAGE = ("experts", "short_finetune", "lora")
+# Each rank of train_gpt draws its own data. BatchNorm and load balancing couple a rank's examples.
+DEPEND_ON_RANKS = ("train_gpt", "resnet", "experts")
 LLAMAS = {1: (2, 64, 176), 2: (4, 128, 352), 3: (5, 256, 704)}  # layers, width, the MLP's width
 BUCKET_SETTINGS = ("residual", "micro_batches")  # of scape with buckets
 LOCAL_SETTINGS = ("local_share", "outer_lr", "error_decay")  # of the prototype with local steps
@@ -23,6 +35,7 @@ SCHEDULE = ("ramp", "ramp_power", "flush", "delay", "delay_start", "kill_every",
 DILOCO_SETTINGS = ("interval", "outer_lr", "outer_momentum", "bits", "overlap")
 METHOD_SETTINGS = {
     "dense": (),
+    "muon": ("muon_scale",),
     "scape": ("density", "wire", "lag", "block_length", "buckets", *SCHEDULE, *BUCKET_SETTINGS),
     "prototype": (
         *("density", "ramp", "ramp_power", "start_density", "block_length", "mask_every"),
@@ -44,6 +57,7 @@ CHOICES = {
     "wire": ("float32", "bfloat16", "float8", "float4", "ternary"),
     "block_length": ("1", "8", "16"),
     "residual": ("float32", "bfloat16"),
+    "weights": ("float32", "bfloat16"),
     "change_bits": ("4", "2"),
 }
 RANGES = {
@@ -74,6 +88,15 @@ RATES = {
     "finetune": {"adamw": (5e-5, 1e-4, 2e-4), "adams": (2.5e-5, 5e-5, 1e-4)},
     "regression": {"adamw": (5e-3, 1e-2, 2e-2), "adams": (2.5e-3, 5e-3, 1e-2)},
 }
+# Dense AdamW ends higher on seed 1 at half and at twice these rates. AdamS has not been tuned.
+BEST_RATES = {
+    "resnet": 8e-3,
+    "flow": 8e-3,
+    "experts": 6e-3,
+    "short_finetune": 2e-4,
+    "lora": 2.8e-3,
+    "recommender": 1e-2,
+}
 LARGE_BATCH_LLAMA_RATES = {"adamw": (4e-3, 8e-3, 1.6e-2), "adams": (1.5e-3, 3e-3, 6e-3)}
 LARGE_BETA2_LLAMA_RATES = (1.5e-3, 3e-3, 6e-3)
 
@@ -86,6 +109,7 @@ class Run:
     model: str = ""
     size: int = 1
     epochs: int = 0
+    weights: str = "float32"
     rule: str = "adamw"
     steps: int = 2000
     batch: int = 16
@@ -135,20 +159,24 @@ class Run:
     @property
     def needs_only_mean_gradient(self) -> bool:
         """Whether the result is independent of how the batch is divided among ranks."""
-        return self.workload != "train_gpt" and self.method in ("dense", "accumulate", "powersgd")
+        averages = self.method in ("dense", "muon", "accumulate", "powersgd")
+        return averages and self.workload not in DEPEND_ON_RANKS
 
     @property
     def target(self) -> str:
         """The C++ program that the run needs, or an empty string."""
         if self.workload == "train_gpt":
             return "train_gpt"
-        return "ranks" if self.method == "scape" else ""
+        if self.method != "scape":
+            return ""
+        return "ranks_bfloat16" if self.weights == "bfloat16" else "ranks"
 
     @property
     def resumes(self) -> bool:
         """Whether an interrupted run goes on from its last snapshot. The others start over."""
-        saves = self.method in ("dense", "scape") and not self.kill_every and not self.delay
-        return saves and self.workload != "train_gpt"
+        saves = self.method in ("dense", "muon", "scape") and not self.kill_every and not self.delay
+        # A snapshot lacks BatchNorm's running statistics.
+        return saves and self.workload not in ("train_gpt", "resnet")
 
     def uses(self, key: str) -> bool:
         if key in WORKLOAD_SPECIFIC:
@@ -159,10 +187,13 @@ class Run:
 
     def canonical(self) -> Run:
         """The one run that stands for all runs with this result."""
-        return replace(self, ranks=Run.ranks, skew=0) if self.needs_only_mean_gradient else self
+        ranks = WORKLOAD_DEFAULTS[self.workload].get("ranks", Run.ranks)
+        return replace(self, ranks=ranks, skew=0) if self.needs_only_mean_gradient else self
 
     def rates(self) -> tuple[float, float, float]:
         """The learning rates of the dense baselines. The middle one is the default."""
+        if best := BEST_RATES.get(self.workload):
+            return best / 2, best, 2 * best
         if self.workload == "llama" and self.batch >= 64:
             return LARGE_BATCH_LLAMA_RATES[self.rule]
         if (self.workload, self.rule) == ("llama", "adamw") and self.beta2 >= 0.99:
@@ -172,7 +203,7 @@ class Run:
     def baselines(self) -> list[Run]:
         unused = {key: getattr(Run, key) for key in METHOD_SPECIFIC}
         if self.damping:
-            unused["beta1"] = Run.beta1  # dense AdamW is worse with that of the recipe
+            unused["beta1"] = Run.beta1  # dense AdamW is worse with that of 0.5.0's recipe
         return [replace(self, method="dense", lr=lr, **unused).canonical() for lr in self.rates()]
 
     def lr_at(self, step: int) -> float:
@@ -209,6 +240,12 @@ def make_run(**given: Any) -> Run:
         raise ValueError("train_gpt supports only the methods dense and scape, without skew")
     if run.workload == "train_gpt" and run.flush:
         raise ValueError("train_gpt does not flush")
+    if run.skew and run.workload not in WITH_SOURCES:
+        raise ValueError(f"skew needs several data sources, and {run.workload} has one")
+    if run.method == "muon" and run.workload != "llama":
+        raise ValueError("muon supports only the workload llama")
+    if run.weights == "bfloat16" and (run.workload == "train_gpt" or run.rule != "adamw"):
+        raise ValueError("weights=bfloat16 needs rule=adamw, and another workload than train_gpt")
     if run.uses("bits") and run.bits not in (bits := PEER_BITS[run.method]):
         raise ValueError(f"bits={run.bits}: {run.method} sends {bits[0]} or {bits[1]} bits")
     if run.method in ("sparseloco", "prototype") and run.density == 0:
@@ -230,7 +267,7 @@ def make_run(**given: Any) -> Run:
         raise ValueError(f"kill_every={run.kill_every} kills no rank in steps={run.steps}")
     if (rows := run.batch // run.ranks) % run.micro_batches:
         raise ValueError(f"micro_batches={run.micro_batches} does not divide a rank's {rows} rows")
-    if run.workload != "train_gpt" and run.batch % SOURCES:
+    if run.workload in WITH_SOURCES and run.batch % SOURCES:
         raise ValueError(f"batch={run.batch} is not a multiple of the {SOURCES} data sources")
     if run.skew and run.ranks % SOURCES:
         raise ValueError(f"skew needs a multiple of {SOURCES} ranks")

@@ -12,7 +12,7 @@ from pathlib import Path
 from .corpus import Corpus, model_version
 from .files import ROOT, digest, read_tree, replacing
 from .native import Library
-from .settings import Run
+from .settings import SMALL_LANGUAGE, Run
 
 # Increase this with any change to a workload, a peer or a training loop that alters results.
 REVISION = 2
@@ -42,10 +42,14 @@ class Store:
 
     def key(self, run: Run) -> dict[str, object]:
         key = {name: value for name, value in asdict(run).items() if run.uses(name)}
+        if run.weights == Run.weights:
+            del key["weights"]  # results from before this setting stay valid
         key["revision"] = REVISION
         if run.workload == "train_gpt":
             key.update(corpus=self.corpus.gpt_version, model=self.gpt_version)
-        elif run.workload != "regression":
+        elif run.workload in SMALL_LANGUAGE:
+            key.update(corpus=self.corpus.pages_version)
+        elif run.workload in ("llama", "finetune"):
             key.update(corpus=self.corpus.version, model=self.model_version(run.model))
         if run.method == "scape":
             key.update(headers=self.library.version, program=self.library.sources[run.target])

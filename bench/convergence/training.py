@@ -9,8 +9,11 @@ import time
 from collections.abc import Callable
 
 import torch
+from torch import Tensor
 
 from .corpus import Corpus
+from .fashion_mnist import labelled_images
+from .frequent_tokens import cached_text
 from .language import Pretrained, cached_tokens
 from .llama import Llama
 from .method import Method
@@ -18,10 +21,13 @@ from .native import Library
 from .peers import PEERS
 from .prototype import prototype
 from .ranks import Scape
+from .recommender import Recommender
 from .regression import Regression
 from .settings import Run
+from .small_language import Experts, ShortFinetune
 from .snapshots import Done, Snapshots
 from .store import Result, Store
+from .vision import FlowMatching, ResNet
 from .workload import Workload, distribute
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # from glibc's malloc.h
@@ -37,22 +43,56 @@ def tune_process() -> None:
         mallopt(M_MMAP_MAX, 0)
 
 
-def make_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
-    torch.manual_seed(run.seed)
+def float32_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
     if run.workload == "regression":
         return Regression()
+    if run.workload == "recommender":
+        return Recommender()
+    if run.workload == "resnet":
+        return ResNet(labelled_images())
+    if run.workload == "flow":
+        return FlowMatching(labelled_images())
+    if run.workload == "experts":
+        return Experts(cached_text(corpus, Experts.vocabulary, library.cache))
+    if run.workload in ("short_finetune", "lora"):
+        text = cached_text(corpus, ShortFinetune.vocabulary, library.cache)
+        return ShortFinetune(text, lora=run.workload == "lora")
     tokens = cached_tokens(corpus, run.model, library.cache)
     if run.workload == "llama":
         return Llama(tokens, library.binary("llama"), run.size)
-    return Pretrained(run.model, tokens, transpose=run.damping > 0)
+    return Pretrained(run.model, tokens)
+
+
+def make_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
+    torch.manual_seed(run.seed)
+    workload = float32_workload(run, corpus, library)
+    if run.weights == "bfloat16":
+        workload.round_to_bfloat16()
+    return workload
 
 
 def make_method(run: Run, workload: Workload, library: Library) -> Method:
     if run.method == "scape":
-        return Scape(run, workload, library.binary("ranks"))
+        return Scape(run, workload, library.binary(run.target))
     if run.method == "prototype":
         return prototype(run, workload)
     return PEERS[run.method](run, workload)
+
+
+def model_weights(run: Run, method: Method) -> Tensor:
+    """Rounds master weights to the run's format. The model always computes in float32."""
+    return method.weights.to(getattr(torch, run.weights)).float()
+
+
+def backward(run: Run, workload: Workload, method: Method, batches: Tensor) -> float:
+    """Gives the method the gradient of each batch, or their mean if it takes only one."""
+    weights = model_weights(run, method)
+    if len(batches) == len(method.gradients):
+        return workload.backward(weights, batches, method.gradients)
+    gradients = torch.empty(len(batches), weights.shape[1])
+    loss = workload.backward(weights, batches, gradients)
+    torch.mean(gradients, 0, keepdim=True, out=method.gradients)
+    return loss
 
 
 def fit(
@@ -63,20 +103,21 @@ def fit(
     snapshots: Snapshots | None = None,
 ) -> Result:
     done = snapshots.restore(method) if snapshots else Done()
+    parts = 1 if run.needs_only_mean_gradient else run.ranks * run.micro_batches
     for step, batch in enumerate(workload.batches(run)):
         # Also for the steps before a snapshot, which advances the random numbers as they did.
-        batches = distribute(batch, len(method.gradients), bool(run.skew))
+        batches = distribute(batch, parts, bool(run.skew))
         if step < done.steps:
             continue
         start = time.process_time()
-        loss = workload.backward(method.weights, batches, method.gradients)
+        loss = backward(run, workload, method, batches)
         traffic = method.step(step)
         done = Done(step + 1, done.traffic + traffic, done.seconds + time.process_time() - start)
         if snapshots:
             snapshots.save_if_due(method, done)
         progress(f"{step + 1}/{run.steps}  loss {loss:.3f}")
     return Result(
-        loss=workload.validation_loss(method.weights[0]),
+        loss=workload.validation_loss(model_weights(run, method)[0]),
         parameters=len(workload.initial),
         traffic=done.traffic / run.steps,
         step_ms=1000 * done.seconds / run.steps,

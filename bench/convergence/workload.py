@@ -28,21 +28,28 @@ def distribute(batch: Tensor, ranks: int, skew: bool) -> Tensor:
 
 
 class Workload(ABC):
-    validation_batches = 48
+    """Weights and gradients are flat vectors of the parameters that are not frozen."""
+
+    validation_batches, validation_rows = 48, 32
 
     def __init__(self, module: torch.nn.Module) -> None:
         self.module = module.eval()  # no dropout
-        self.parameters = list(module.parameters())
+        self.parameters = [each for each in module.parameters() if each.requires_grad]
         self.shapes = [parameter.shape for parameter in self.parameters]
         self.initial = torch.nn.utils.parameters_to_vector(self.parameters).detach()
 
     @abstractmethod
     def sample(self, rows: int, generator: torch.Generator, held_out: bool = False) -> Tensor:
-        """A batch whose row i is from source i % SOURCES."""
+        """A batch. If the data has sources, row i is from source i % SOURCES."""
 
     @abstractmethod
     def loss(self, batch: Tensor) -> Tensor:
         """The module's mean loss."""
+
+    def round_to_bfloat16(self) -> None:
+        """Rounds the initial weights, including the frozen ones."""
+        for tensor in (self.initial, *self.module.parameters()):
+            tensor.data = tensor.data.bfloat16().float()
 
     def batches(self, run: Run) -> Iterator[Tensor]:
         """The global batch of each step, which is the same for every method and rank count."""
@@ -63,11 +70,18 @@ class Workload(ABC):
             total += loss.item()
         return total / len(batches)
 
+    def validation_data(self, generator: torch.Generator) -> Iterator[Tensor]:
+        """Yields batches of equal size."""
+        for _ in range(self.validation_batches):
+            yield self.sample(self.validation_rows, generator, held_out=True)
+
     def validation_loss(self, weights: Tensor) -> float:
         """The loss on held-out batches, which are the same for every run."""
         torch.nn.utils.vector_to_parameters(weights, self.parameters)
         generator = torch.Generator().manual_seed(0)
-        count = self.validation_batches
+        was_training = self.module.training
+        self.module.eval()
         with torch.no_grad():
-            batches = (self.sample(32, generator, held_out=True) for _ in range(count))
-            return sum(float(self.loss(batch)) for batch in batches) / count
+            losses = [float(self.loss(batch)) for batch in self.validation_data(generator)]
+        self.module.train(was_training)
+        return sum(losses) / len(losses)

@@ -11,11 +11,13 @@ from ..workload import Workload
 from .dense import Accumulate, Dense
 from .diloco import DiLoCo
 from .muloco import MuLoCo
+from .muon import Muon
 from .powersgd import PowerSgd
 from .sparseloco import SparseLoCo
 
 PEERS: dict[str, Callable[[Run, Workload], Method]] = {
     "dense": Dense,
+    "muon": Muon,
     "accumulate": Accumulate,
     "powersgd": PowerSgd,
     "diloco": DiLoCo,

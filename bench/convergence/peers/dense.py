@@ -41,7 +41,7 @@ def ends_interval(run: Run, step: int) -> bool:
 
 
 class Dense(Method):
-    """An all-reduce in every step, computed as one gradient of the whole batch."""
+    """An all-reduce in every step, so it takes only the mean gradient of the ranks."""
 
     def __init__(self, run: Run, workload: Workload) -> None:
         super().__init__(workload.initial.repeat(1, 1), ranks=1)

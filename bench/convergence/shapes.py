@@ -1,0 +1,44 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Describes a model's tensors for damping, as the PyTorch package does."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from ctypes import Structure, c_bool, c_int64
+
+from torch import Tensor, nn
+from transformers import Conv1D
+
+
+class TensorShape(Structure):
+    """Mirrors tensor_shape in ranks.cpp."""
+
+    _fields_ = (
+        ("length", c_int64),
+        ("columns", c_int64),
+        ("rows", c_int64),
+        ("transposed", c_bool),
+        ("embedding", c_bool),
+    )
+
+
+def shape_of(tensor: Tensor, layers: list[nn.Module]) -> TensorShape:
+    """`layers` own the tensor. A tied tensor has several."""
+    if tensor.dim() < 2:
+        return TensorShape(tensor.numel())
+    if tensor.dim() == 3 and not isinstance(layers[0], (nn.Conv1d, nn.ConvTranspose1d)):
+        return TensorShape(tensor.numel(), rows=tensor.shape[1], columns=tensor.shape[2])
+    return TensorShape(
+        tensor.numel(),
+        columns=tensor.shape[1:].numel(),  # a convolution has one filter per row
+        transposed=isinstance(layers[0], Conv1D),
+        embedding=all(isinstance(layer, nn.Embedding) for layer in layers),
+    )
+
+
+def shapes_of(module: nn.Module, parameters: list[nn.Parameter]) -> list[TensorShape]:
+    owners = defaultdict(list)
+    for layer in module.modules():
+        for parameter in layer.parameters(recurse=False):
+            owners[parameter].append(layer)
+    return [shape_of(parameter, owners[parameter]) for parameter in parameters]

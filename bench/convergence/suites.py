@@ -4,19 +4,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
-from .settings import Run, parse_grid, parse_runs
+from .settings import BEST_RATES, Run, parse_grid, parse_runs
 
 BEST_BATCH = "batch=64 steps=1000"
 LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
-# docs/damping.md. Each takes 1.5 times dense AdamW's best rate.
+# docs/damping.md recommends these, at dense AdamW's own rate and betas.
+RECOMMENDED = "damping=8 delay=1 ramp=0"
+RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} wire=ternary block_length=16 density=0.055"
+# These are the settings of 0.5.0, which take 1.5 times dense AdamW's best rate.
 RECIPE = "damping=8 delay=1 ramp=0 beta1=0.97"
 SLOW_LINK = f"{RECIPE} wire=ternary block_length=16 density=0.055"
-TUNED_SLOW_LINK = f"{SLOW_LINK} damping=16 beta2=0.99"  # on the large Llama; 2.5 times the rate
 DENSE_DAMPED = "damping=8 ramp=0 density=1 wire=float32"
 SPARSE_GPT = f"workload=train_gpt density=0.01 {WARM_UP}"
+SMALL_LLAMA = f"epochs=4 {BEST_BATCH}"
 MEDIUM_LLAMA = "epochs=4 batch=64 size=2 steps=2000"  # the second of bench.ladder
 LARGE_LLAMA = "epochs=4 batch=64 size=3 steps=3000"
 DISTILGPT2 = "epochs=1 workload=finetune model=distilbert/distilgpt2 steps=200"
@@ -102,27 +106,57 @@ PLOTTED = (
 )
 
 
-def against_dense(model: str, rate: float, *variants: str) -> list[str]:
-    """Dense AdamW at its best rate, and the variants at 1.5 times that."""
-    damped = (f"{model} {variant} lr={1.5 * rate:g}" for variant in variants)
-    return [f"{model} method=dense lr={rate}", *damped]
+@dataclass(frozen=True)
+class Model:
+    settings: str
+    rate: float  # the best one of dense training on seed 1
+    seeds: str = "2,3"  # those that are reported
+
+    def changed(self, settings: str) -> Model:
+        return replace(self, settings=f"{self.settings} {settings}")
+
+    def line(self, settings: str, rate_factor: float = 1) -> str:
+        return f"{self.settings} lr={rate_factor * self.rate:g} seed={self.seeds} {settings}"
+
+    def rate_search(self, method: str) -> list[str]:
+        return [self.line(f"method={method} seed=1", factor) for factor in (1, 0.5, 2)]
 
 
-VARIANTS = (RECIPE, SLOW_LINK, DENSE_DAMPED)
+def against_dense(settings: str, *models: Model, rate_factor: float = 1) -> list[str]:
+    """Each model runs with dense AdamW at its best rate, and then with `settings`."""
+    pairs = ((model.line("method=dense"), model.line(settings, rate_factor)) for model in models)
+    return [line for pair in pairs for line in pair]
+
+
+SMALL = Model(SMALL_LLAMA, 6e-3)
+MEDIUM = Model(MEDIUM_LLAMA, 3e-3)
+LARGE = Model(LARGE_LLAMA, 1.5e-3, seeds="1")
+GPT = Model("workload=train_gpt", 1.1e-2, seeds="2")
+PRETRAINED = Model(DISTILGPT2, 4e-4, seeds="1")
+SKEWED = replace(SMALL.changed("ranks=16 skew=1"), seeds="2")
+WORKLOADS = {name: Model(f"workload={name}", rate) for name, rate in BEST_RATES.items()}
+VARIANTS = ("beta2=0.999", "weights=bfloat16")
+SMALL_MUON = Model(SMALL_LLAMA, 1.2e-2)
+
 SUITES = {
-    "damping": [
-        *against_dense(
-            f"{BEST_BATCH} epochs=4 seed=2", 6e-3, *VARIANTS, f"{RECIPE} ranks=16 skew=1"
-        ),
-        *against_dense(f"{MEDIUM_LLAMA} seed=2", 3e-3, *VARIANTS),
-        *against_dense("workload=train_gpt seed=2", 1.1e-2, RECIPE),
+    "damping": against_dense(
+        RECOMMENDED, SMALL, *map(SMALL.changed, VARIANTS), SKEWED, MEDIUM, GPT
+    ),
+    "damping_workloads": against_dense(
+        RECOMMENDED, *WORKLOADS.values(), *map(WORKLOADS["lora"].changed, VARIANTS)
+    ),
+    "damping_large": against_dense(RECOMMENDED, LARGE, PRETRAINED),
+    "slow_links": against_dense(RECOMMENDED_SLOW_LINK, MEDIUM, LARGE),
+    "previous_recipe": against_dense(RECIPE, SMALL, MEDIUM, rate_factor=1.5),
+    "dense_damped": against_dense(DENSE_DAMPED, SMALL, MEDIUM),
+    "dense_rates": [
+        line
+        for model in (*WORKLOADS.values(), SMALL, GPT, MEDIUM, LARGE, PRETRAINED)
+        for line in model.rate_search("dense")
     ],
-    "damping_large": [
-        *against_dense(LARGE_LLAMA, 1.5e-3, RECIPE, SLOW_LINK, f"{DENSE_DAMPED} ranks=1"),
-        f"{LARGE_LLAMA} {TUNED_SLOW_LINK} density=0.06 lr=3.75e-3",
-        f"{MEDIUM_LLAMA} {TUNED_SLOW_LINK} density=0.057 lr=7.5e-3 seed=2",
-        *against_dense(DISTILGPT2, 4e-4, RECIPE),
-        f"{DISTILGPT2} {RECIPE} beta1=0.9 lr=4e-4",
+    "muon": [
+        *SMALL_MUON.rate_search("muon"),
+        *against_dense("method=muon", SMALL, MEDIUM, rate_factor=SMALL_MUON.rate / SMALL.rate),
     ],
     # At equal tokens. A third of the steps sends a third of the bytes that the table shows.
     "fewest_bytes": [
@@ -208,9 +242,9 @@ SUITES = {
     "fewer_bytes": [f"{BEST_BATCH} {line}" for line in FEWER_BYTES],
     "smoke": [
         "steps=10 ranks=16 skew=1",
-        f"steps=10 {RECIPE}",
+        f"steps=10 {RECOMMENDED}",
         "steps=10 method=accumulate,diloco,muloco,sparseloco interval=4",
-        "steps=10 method=powersgd",
+        "steps=10 method=muon,powersgd",
         "workload=train_gpt steps=10",
         "workload=regression steps=100",
     ],

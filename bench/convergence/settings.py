@@ -90,12 +90,12 @@ RATES = {
 }
 # Dense AdamW ends higher on seed 1 at half and at twice these rates. AdamS has not been tuned.
 BEST_RATES = {
-    "resnet": 8e-3,
+    "resnet": 1.6e-2,
     "flow": 8e-3,
     "experts": 6e-3,
     "short_finetune": 2e-4,
     "lora": 2.8e-3,
-    "recommender": 1e-2,
+    "recommender": 2e-2,
 }
 LARGE_BATCH_LLAMA_RATES = {"adamw": (4e-3, 8e-3, 1.6e-2), "adams": (1.5e-3, 3e-3, 6e-3)}
 LARGE_BETA2_LLAMA_RATES = (1.5e-3, 3e-3, 6e-3)

@@ -41,7 +41,6 @@ using weight_type = float;
 struct tensor_shape {
   std::int64_t length, columns, rows;  //!< A vector has no columns, and only a stack has rows.
   bool transposed;
-  bool embedding;  //!< The tensor is a lookup table that no other kind of layer shares.
 };
 
 //! Mirrored by ranks.py. Only `weights` and `gradients` must outlive scape_ranks_create.
@@ -74,7 +73,6 @@ scape::layout layout_of(ranks_config const& config) {
     if constexpr (requires { spans.back().rows; }) {
       spans.back().rows = shape.rows;
       spans.back().transposed = shape.transposed;
-      if (shape.embedding) spans.back().columns = 1;  // Versions without rows damp embeddings.
     }
     offset += shape.length;
   }

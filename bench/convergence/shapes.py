@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from ctypes import Structure, c_bool, c_int64
 
 from torch import Tensor, nn
@@ -18,27 +17,24 @@ class TensorShape(Structure):
         ("columns", c_int64),
         ("rows", c_int64),
         ("transposed", c_bool),
-        ("embedding", c_bool),
     )
 
 
-def shape_of(tensor: Tensor, layers: list[nn.Module]) -> TensorShape:
-    """`layers` own the tensor. A tied tensor has several."""
+def shape_of(tensor: Tensor, layer: nn.Module) -> TensorShape:
     if tensor.dim() < 2:
         return TensorShape(tensor.numel())
-    if tensor.dim() == 3 and not isinstance(layers[0], (nn.Conv1d, nn.ConvTranspose1d)):
+    if tensor.dim() == 3 and not isinstance(layer, (nn.Conv1d, nn.ConvTranspose1d)):
         return TensorShape(tensor.numel(), rows=tensor.shape[1], columns=tensor.shape[2])
     return TensorShape(
         tensor.numel(),
         columns=tensor.shape[1:].numel(),  # a convolution has one filter per row
-        transposed=isinstance(layers[0], Conv1D),
-        embedding=all(isinstance(layer, nn.Embedding) for layer in layers),
+        transposed=isinstance(layer, Conv1D),
     )
 
 
 def shapes_of(module: nn.Module, parameters: list[nn.Parameter]) -> list[TensorShape]:
-    owners = defaultdict(list)
+    owners: dict[Tensor, nn.Module] = {}
     for layer in module.modules():
         for parameter in layer.parameters(recurse=False):
-            owners[parameter].append(layer)
+            owners.setdefault(parameter, layer)
     return [shape_of(parameter, owners[parameter]) for parameter in parameters]

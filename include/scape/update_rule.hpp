@@ -57,6 +57,8 @@ SCAPE_HOST_DEVICE constexpr float idle_beta1(float beta1, bool damped) noexcept 
   constexpr float least = 0.97F;
   return damped && beta1 < least ? least : beta1;
 }
+//! The second moment must outlast that momentum, or a rare gradient would move its weight for ever.
+inline constexpr float damped_idle_weight = 0.01F;
 
 }  // namespace detail
 
@@ -120,6 +122,8 @@ struct rule_scalars {
   decay second_decay = {};
   rebuild_scalars legacy = {};  //!< deprecated
   bool damped = false;          //!< the optimizer has damping
+  //! The most weight in the second moment of a step that does not send its coordinate.
+  float idle_weight = 1;
 
   rule_scalars() = default;
   SCAPE_HOST_DEVICE rule_scalars(float first_beta, float second_beta, float eps,
@@ -131,12 +135,17 @@ struct rule_scalars {
         largest_sum((1 - first_beta) * detail::largest_gradient),
         first_decay(first_beta, detail::idle_beta1(first_beta, with_damping)),
         second_decay(second_beta),
-        damped(with_damping) {}
+        damped(with_damping),
+        idle_weight(with_damping ? detail::damped_idle_weight : 1) {}
   //! For the t-th step, from 1 on.
   SCAPE_HOST_DEVICE void correct(std::int64_t t) noexcept {
     first_correction = static_cast<float>(1 / detail::one_minus_power(beta1, t));
     auto const second = detail::one_minus_power(beta2, t);
     second_correction = static_cast<float>(1 / std::sqrt(second));
+    if (damped) {  // a mean over more than half of the run would still be biased towards 0
+      auto const early = static_cast<float>(2 / static_cast<double>(t));
+      idle_weight = early > detail::damped_idle_weight ? early : detail::damped_idle_weight;
+    }
     legacy.first_correction = first_correction;
     legacy.second_correction = static_cast<float>(1 / second);
   }

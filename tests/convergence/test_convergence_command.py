@@ -5,6 +5,7 @@ import math
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -65,6 +66,12 @@ def test_the_gap_is_to_the_best_dense_rate_on_the_same_seeds():
     assert gap_to_dense(rows[3], rows[2:]) == ("-0.5000", "3 (only 1 tried)")
 
 
+def test_the_recommended_settings_keep_the_rate_and_betas_of_a_dense_run():
+    runs = select(["damping", "damping_workloads", "damping_large"])
+    for run in runs:
+        assert replace(run.baselines()[0], lr=run.lr, beta1=run.beta1) in runs
+
+
 def test_filters_pick_runs_and_baselines():
     assert select(["all"], "seed=3", "ranks=64 skew=1") == parse_runs(
         "batch=64 steps=1000 ranks=64 skew=1 lr=6e-3 seed=3"
@@ -81,6 +88,10 @@ def test_filters_pick_runs_and_baselines():
         ("ranks=64", "not a multiple"),
         ("method=dense density=0.5", "does not apply"),
         ("workload=train_gpt skew=1", "without skew"),
+        ("workload=resnet ranks=4 skew=1", "several data sources"),
+        ("workload=lora method=muon", "only the workload llama"),
+        ("workload=train_gpt weights=bfloat16", "another workload"),
+        ("rule=adams weights=bfloat16", "needs rule=adamw"),
         ("residual=bfloat16", "needs buckets"),
         ("delay_start=5", "needs delay=1"),
         ("kill_every=5 ranks=1", "at least 2 ranks"),

@@ -55,6 +55,14 @@ def test_muloco_steps_its_hidden_matrices_as_torchs_muon():
     assert error.norm() < 0.03 * matrix.norm()  # torch iterates in bfloat16
 
 
+def test_dense_muon_is_mulocos_inner_optimizer():
+    shapes = [2, 2], [24, 8], [2, 2]
+    dense, local = peer("method=muon lr=1", *shapes), peer("method=muloco ranks=1 lr=1", *shapes)
+    local.gradients.copy_(dense.gradients.normal_())
+    assert [dense.step(0), local.step(0)] == [1, 0]
+    assert dense.weights.any() and torch.equal(dense.weights, local.weights)
+
+
 def test_muloco_sends_its_rounding_error_later():
     outer = "outer_lr=1 outer_momentum=0 error_decay=1"
     method = peer(f"method=muloco bits=4 ranks=1 interval=1 {outer}", [2])

@@ -14,7 +14,8 @@ STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
 # docs/damping.md recommends these, at dense AdamW's own rate and betas.
 RECOMMENDED = "damping=8 delay=1 ramp=0"
-RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} wire=ternary block_length=16 density=0.055"
+# The settings for the slowest links take twice that rate.
+RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.057"
 # These are the settings of 0.5.0, which take 1.5 times dense AdamW's best rate.
 RECIPE = "damping=8 delay=1 ramp=0 beta1=0.97"
 SLOW_LINK = f"{RECIPE} wire=ternary block_length=16 density=0.055"
@@ -146,7 +147,9 @@ SUITES = {
         RECOMMENDED, *WORKLOADS.values(), *map(WORKLOADS["lora"].changed, VARIANTS)
     ),
     "damping_large": against_dense(RECOMMENDED, LARGE, PRETRAINED),
-    "slow_links": against_dense(RECOMMENDED_SLOW_LINK, MEDIUM, LARGE),
+    "slow_links": against_dense(
+        RECOMMENDED_SLOW_LINK, replace(MEDIUM, seeds="3"), LARGE, rate_factor=2
+    ),
     "previous_recipe": against_dense(RECIPE, SMALL, MEDIUM, rate_factor=1.5),
     "dense_damped": against_dense(DENSE_DAMPED, SMALL, MEDIUM),
     "dense_rates": [

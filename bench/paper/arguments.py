@@ -14,7 +14,7 @@ from .runs import Run, Setup, Sparse
 from .sizes import SCRATCH, SHARDED_STATE
 
 TINY_CORPUS = "tiny_corpus"
-DAMPED = "damped"  # in --densities: the recipe of docs/damping.md
+DAMPED = "damped"  # in --densities: the recipe of release 0.5.0
 
 
 def positive(text: str) -> int:
@@ -53,7 +53,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--models", nargs="+", choices=MODELS, default=list(MODELS))
     add("--gpt-data", metavar="PREFIX", help=f"of the .bin and .idx of {CORPORA['gpt']}")
     add("--llama-data", metavar="PREFIX", help=f"of the .bin and .idx of {CORPORA['llama']}")
-    choices = f"default: dense 0.1 0.01; {DAMPED} is scape's recipe"
+    choices = f"default: dense 0.1 0.01; {DAMPED} is scape 0.5's recipe"
     add("--densities", nargs="+", type=density, default=[None, 0.1, 0.01], help=choices)
     add("--steps", type=positive, help="default: 100000; both warm-ups keep their fraction")
     add("--seed", type=positive, default=1234)

@@ -33,6 +33,8 @@ class Trial:
             raise ValueError(f"{run}: expected the Llama, AdamW, and one of {', '.join(METHODS)}")
         if run.flush or run.micro_batches > 1 or run.ranks < 2:
             raise ValueError(f"{run}: expected several ranks, no flush and no micro-batches")
+        if run.weights != "float32":
+            raise ValueError(f"{run}: expected float32 weights")
 
     def __str__(self) -> str:
         return f"{self.link} {self.run}"

@@ -140,8 +140,8 @@ class direction_damping {
     changing_ = true;
   }
   //! With `groups`, one per parameter group and on the host, the change is the update of a rule
-  //! with rebuild_options::damped. A direction then keeps k^(3/4) of it, and spans of 4 or more
-  //! columns are multiplied by 1 - lr * weight_decay.
+  //! with rebuild_options::damped. In a matrix of at least 32 x 32 a direction then keeps k^(3/4),
+  //! and spans of 4 or more columns are multiplied by 1 - lr * weight_decay.
   template <class Weights>
   void damp_change(context_type const& ctx, Weights&& weights, std::int64_t step,
                    std::span<group_arguments const> groups = {}) {

@@ -5,10 +5,12 @@
 //! direction_damping and options.damping on every communicator. Include the backend's hierarchy/
 //! header first.
 
+#include <algorithm>
 #include <bit>
 #include <cmath>
 #include <cstdint>
 #include <limits>
+#include <utility>
 #include <vector>
 
 #include <doctest/doctest.h>
@@ -36,27 +38,33 @@ void check_primitive(C& comm, layout const& l, int directions) {
   CHECK(serial.damped(x) != x);
   CHECK(same_bits(rig.damped(x), serial.damped(x)));
   CHECK(same_bits(rig.changed(before, x), serial.damped(x, before)));
+  group_arguments const group{.lr = 0.25F, .weight_decay = 0.1F};
+  CHECK(same_bits(rig.changed(before, x, {&group, 1}), serial.updated(l, x, before, 0.025F)));
 }
 
 TEST_CASE_TEMPLATE("direction_damping equals its serial reference", Backend, COMMUNICATORS) {
   for (int const size : {2, 4}) {  // with 4, a rank observes nothing
-    Backend::ranks(size,
-                   [&](auto& comm) { check_primitive<Backend>(comm, matrix_layout(size), 8); });
+    Backend::ranks(size, [&](auto& comm) {
+      check_primitive<Backend>(comm, size == 2 ? varied_layout(size) : matrix_layout(size), 8);
+    });
   }
   Backend::ranks(1, [](auto& comm) {
-    check_primitive<Backend>(comm,
-                             end_to_end({{.length = 5305, .columns = 1061},
-                                         {.length = 2025, .columns = 45},
-                                         {.length = 1500, .columns = 5}},
-                                        1),
-                             11);
+    check_primitive<Backend>(
+        comm,
+        end_to_end({{.length = 5305, .columns = 1061},
+                    {.length = 2025, .columns = 45},
+                    {.length = 1500, .columns = 5},
+                    {.length = 3150, .columns = 70, .transposed = true},
+                    {.length = 2700, .columns = 5, .rows = 270, .transposed = true}},
+                   1),
+        11);
   });
 }
 
 TEST_CASE_TEMPLATE("damping rounds bfloat16 by a hash of step and element", Backend,
                    COMMUNICATORS) {
   Backend::ranks(1, []<class C>(C& comm) {
-    auto const l = matrix_layout(1);
+    auto const l = varied_layout(1);
     damping_rig<Backend, C> wide(comm, l, 2);
     damping_rig<Backend, C, bfloat16> narrow(comm, l, 2);
     auto const x = sharp_gradient(l, 0, 0);  // has 7 bits
@@ -69,10 +77,41 @@ TEST_CASE_TEMPLATE("damping rounds bfloat16 by a hash of step and element", Back
   });
 }
 
-//! The reference is the optimizer without damping or delay, within serial damping.
+TEST_CASE_TEMPLATE("only rows and columns with a gradient count, and only they change", Backend,
+                   COMMUNICATORS) {
+  Backend::ranks(1, []<class C>(C& comm) {
+    for (bool const transposed : {false, true}) {
+      auto const l = end_to_end({{.length = 1024, .columns = 32, .transposed = transposed}}, 1);
+      for (auto const& [rows, columns] : {std::pair{8, 32}, {9, 32}, {32, 7}}) {
+        auto g = sharp_gradient(l, 0, 0);
+        std::vector<std::size_t> unused;
+        for (int e = 0; e < 1024; ++e) {
+          auto const [i, j] = transposed ? std::pair{e % 32, e / 32} : std::pair{e / 32, e % 32};
+          if (i >= rows || j >= columns) g[unused.emplace_back(at(e))] = 0;
+        }
+        damping_rig<Backend, C> rig(comm, l, 3);
+        serial_damping serial;
+        serial.add_part<Backend>(l, {{0, l.size()}}, 1, 3);
+        for (int t = 0; t < 2; ++t) {
+          rig.learn(g);
+          serial.matrices[0].observe(g, 1);
+          serial.refresh();
+          serial.adopt();
+        }
+        auto const damped = rig.damped(g);
+        CHECK(same_bits(damped, serial.damped(g)));
+        CHECK((damped == g) == (rows == 8));  // a lookup table
+        CHECK(std::ranges::all_of(unused, [&](auto e) { return damped[e] == 0; }));
+      }
+    }
+  });
+}
+
+//! The reference is the optimizer with the damped rule but without damping's passes or a delay,
+//! within serial damping.
 template <class Backend, class Ranks>
 void check_step(Ranks& ranks, int parts, sparse_optimizer_options o) {
-  auto const l = matrix_layout(ranks.size());
+  auto const l = varied_layout(ranks.size());
   o.ramp_steps = 2;  // with this power, both send everything until they have selected a mask
   o.ramp_power = o.lag == 2 ? 50 : 0.01;
   o.beta1 = 0.75F;
@@ -84,13 +123,18 @@ void check_step(Ranks& ranks, int parts, sparse_optimizer_options o) {
   delays::trainer<Backend, Ranks> damped(ranks, l, o);
   o.damping = o.delay = 0;
   delays::trainer<Backend, Ranks> plain(ranks, l, o);
+  rule_scalars const rule(o.beta1, o.beta2, o.epsilon, true);
+  detail::runtime<typename Backend::context>::copy(
+      "check_step", &detail::internals::part_state(plain.opt).arrays.state->scalars, &rule,
+      sizeof(rule));
   constexpr int steps = 5;
   for (int t = 0; t < steps; ++t) {
     auto const before = plain.read();
     step_with(plain, serial.damped(sharp_gradient(l, ranks.rank() / parts, t)));
     if (t % 2 == 0) serial.observe(l, t, 0.25F);
     t % 2 == 0 ? serial.refresh() : serial.adopt();
-    plain.set_weights(serial.damped(plain.read(), before));
+    auto const a = delays::arguments_at(t);
+    plain.set_weights(serial.updated(l, plain.read(), before, a.lr * a.weight_decay));
   }
   plain.opt.synchronize();
   for (int t = 0; t < steps; ++t) step_with(damped, sharp_gradient(l, ranks.rank() / parts, t));
@@ -136,7 +180,7 @@ TEST_CASE_TEMPLATE("a damped step is the plain one within serial damping", Backe
 
 template <class Backend, class T, class Ranks>
 void check_resume(Ranks& ranks, sparse_optimizer_options const& o) {
-  auto const l = matrix_layout(ranks.size());
+  auto const l = varied_layout(ranks.size());
   delays::trainer<Backend, Ranks, T> straight(ranks, l, o), a(ranks, l, o), b(ranks, l, o);
   auto const step = [&](auto& r) {
     auto g = sharp_gradient(l, ranks.rank(), r.opt.calls());
@@ -148,7 +192,7 @@ void check_resume(Ranks& ranks, sparse_optimizer_options const& o) {
   CHECK(straight.opt.report().skipped_steps == 1);
   auto const last = straight.saved();
   auto const version = last[last.find("scapeopt") + detail::checkpoint_magic.size()];
-  CHECK(int{version} >= 10);  // earlier releases would skip the bases
+  CHECK(int{version} >= 14);  // earlier releases would misread the bases
   for (int t = 0; t < 4; ++t) {
     auto &from = t % 2 == 0 ? a : b, &to = t % 2 == 0 ? b : a;
     step(from);

@@ -113,18 +113,14 @@ def test_shapes_follow_the_kind_of_layer():
     def first(*layers):
         model = nn.ModuleList(layers)
         shape = shapes_of(model, list(model.parameters()))[0]
-        return shape.rows, shape.columns, shape.transposed, shape.embedding
+        return shape.rows, shape.columns, shape.transposed
 
-    table, head = nn.Embedding(7, 4), nn.Linear(4, 7)
-    assert first(head) == (0, 4, False, False)
-    assert first(table, head) == (0, 4, False, True)
-    head.weight = table.weight
-    assert first(table, head) == (0, 4, False, False)
-    assert first(nn.LayerNorm(4)) == (0, 0, False, False)
-    assert first(nn.Conv1d(2, 5, 3)) == (0, 6, False, False)
-    assert first(nn.Conv2d(2, 5, 3)) == (0, 18, False, False)
-    assert first(transformers.Conv1D(6, 4)) == (0, 6, True, False)
-    assert first(nn.ParameterList([torch.zeros(8, 5, 3)])) == (5, 3, False, False)
+    assert first(nn.Linear(4, 7)) == first(nn.Embedding(7, 4)) == (0, 4, False)
+    assert first(nn.LayerNorm(4)) == (0, 0, False)
+    assert first(nn.Conv1d(2, 5, 3)) == (0, 6, False)
+    assert first(nn.Conv2d(2, 5, 3)) == (0, 18, False)
+    assert first(transformers.Conv1D(6, 4)) == (0, 6, True)
+    assert first(nn.ParameterList([torch.zeros(8, 5, 3)])) == (5, 3, False)
 
 
 def test_rare_tokens_are_dropped_and_the_others_renumbered():

@@ -61,6 +61,7 @@ std::vector<float> shares_of(Trainer& r) {
   auto const& damper = *detail::internals::part_state(r.opt).damping;
   std::vector<float> shares;
   for (auto const& m : damper.plan().matrices) {
+    if (m.directions == 0) continue;
     shares.push_back(
         detail::basis_message(&damper.state()[damper.plan().header.current()], m).shares[0]);
   }
@@ -80,8 +81,8 @@ TEST_CASE("damping shrinks the leading singular values to the size of the others
 TEST_CASE("a gradient of rank 1 keeps a 32nd of its length, and a spike is soon forgotten") {
   thread_backend::ranks(1, [](auto& comm) {
     host_rig<> rig(comm, square(), 4);
-    rig.learn(hadamard(0, 1e9F, 0));
-    for (int i = 0; i < 12; ++i) rig.learn(hadamard(1, 0, 0));
+    rig.learn(make_vector(square_size, [](std::int64_t e) { return e % 2 == 0 ? 1e9F : -1e9F; }));
+    for (int i = 0; i < 12; ++i) rig.learn(std::vector(square_size, 1.0F));
     CHECK(std::abs(32 * kept_of(rig, hadamard(1, 0, 0)) - 1) < 0.05);
     CHECK(kept_of(rig, hadamard(0, 0, 1)) <= 1);
   });
@@ -125,8 +126,12 @@ TEST_CASE("float16 is damped without a bias or an overflow") {
 
 TEST_CASE("a pool's threads change no bit of damping") {
   thread_backend::ranks(1, [](auto& comm) {
-    check_primitive<pooled_backend<3>>(comm, end_to_end({{.length = 100'000, .columns = 200}}, 1),
-                                       3);
+    check_primitive<pooled_backend<3>>(
+        comm,
+        end_to_end({{.length = 100'000, .columns = 200},
+                    {.length = 100'000, .columns = 200, .transposed = true}},
+                   1),
+        3);
   });
 }
 
@@ -150,6 +155,43 @@ TEST_CASE("the owner keeps the rounding errors of damped 16-bit weights") {
     constexpr double ulp = 0x1p-7;  // a random walk of roundings would reach 3 of them
     CHECK(norm_of(error) / side < 1.5 * ulp);
   });
+}
+
+TEST_CASE("the damped rule follows its equations") {
+  rule_scalars c(0.9F, 0.95F, 1e-8F, true);
+  for (double const t : {30, 100, 1000}) {
+    c.correct(static_cast<std::int64_t>(t));
+    for (double const tau : {1, 2, 10, 26}) {
+      float m = 0.5F, v = 2, w = 0;
+      adamw::update(c, {.lr = 1}, static_cast<float>(-0.1 * tau), static_cast<float>(tau), m, v, w);
+      auto const c1 = 1 / (1 - std::pow(0.9, t)), c2 = 1 / (1 - std::pow(0.95, t));
+      auto const b1 = 0.9 * std::pow(0.97, tau - 1);
+      auto const b2 = std::max(std::pow(0.95, tau), 0.95 - (tau - 1) * std::max(0.01, 2 / t));
+      auto const s = std::pow(-1 - 0.5 * c1, 2) * (1 + b1) / 2;
+      auto const first = b1 * 0.5 - (1 - b1), second = b2 * 2 + (1 - b2) * (1 + (tau - 1) * s);
+      CHECK(double{m} == doctest::Approx(first));
+      CHECK(double{v} == doctest::Approx(second));
+      CHECK(double{w} == doctest::Approx(-tau * (5 * first * c1 - 3) / 8 / std::sqrt(second * c2)));
+    }
+  }
+}
+
+TEST_CASE("the weight decay of a step in flight outlives a change of ranks") {
+  temporary_folder const folder;
+  std::vector<float> delivered;
+  for (int const size : {2, 3}) {
+    thread_backend::ranks(size, [&](auto& comm) {
+      host_trainer<> r(comm, varied_layout(size), recipe);
+      checkpoint_directory files(folder.path);
+      if (!files.load(r.opt.context(), r.opt, r.weights)) {
+        train_until(r, 6);
+        files.save(r.opt.context(), r.opt, r.weights);
+      }
+      r.deliver();
+      if (size == 2 && comm.rank() == 0) delivered = r.read();
+      if (size == 3) CHECK(same_bits(r.read(), delivered));
+    });
+  }
 }
 
 TEST_CASE("no damped step is dense, and the bases count as the mask's bytes") {
@@ -238,7 +280,7 @@ TEST_CASE("a crafted table of bases is refused or harmless") {
       }
     }
   }
-  CHECK(refused == 26);  // all that could lead out of the section
+  CHECK(refused == 28);  // all that could lead out of the section, and two NaNs as the decay
 }
 
 TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
@@ -250,6 +292,10 @@ TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
     CHECK(rejects(make(end_to_end({{.length = 9, .policy = span_policy::always}}, 1), 8),
                   {"no span"}));
     CHECK(rejects(make(end_to_end({{.length = 100, .columns = 7}}, 1), 8), {"100", "7 columns"}));
+    for (int const rows : {-1, 3}) {
+      CHECK(rejects(make(end_to_end({{.length = 100, .columns = 10, .rows = rows}}, 1), 8),
+                    {"whole matrices"}));
+    }
     CHECK(rejects(make(square(), -1), {"damping is negative"}));
     CHECK(rejects(make(square(), 33), {"damping", "32"}));
 
@@ -260,6 +306,8 @@ TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
     CHECK(rejects([&] { rig.damper.refresh({}, comm); }, {"adopt()"}));
     rig.damper.begin_change({}, rig.values);
     CHECK(rejects([&] { rig.damper.adopt({}); }, {"damp_change()"}));
+    std::vector<group_arguments> const two(2);
+    CHECK(rejects([&] { rig.damper.damp_change({}, rig.values, 0, two); }, {"number of group"}));
   });
   thread_backend::ranks(2, [](auto& comm) {
     host_trainer<> r(comm, matrix_layout(2), {.damping = 1 + comm.rank()});

@@ -23,7 +23,6 @@ from reference import (
 from runs import WAYS, Run
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job
 from scape._comm import routes
-from scape._model.parameters import Parameter
 from scape._state.record import Record
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -36,34 +35,14 @@ DAMPED = {"damping": 4, "ramp_steps": None, "wire": "float4"}
 RECIPE = {**DAMPED, "delay": 1}
 
 
-def test_rows_follow_the_memory():
-    for tensor, columns in (
-        (torch.empty(8, 20), 20),
-        (torch.empty(8, 20).T, 20),
-        (torch.empty(8, 40)[:, ::2], 20),
-        (torch.empty(8, 5, 3), 15),
-        (torch.empty(8, 5, 1, 1), 5),
-        (torch.empty(8, 40, 3, 3).to(**LAST), 360),
-        (torch.empty(2, 48, 64), 64),
-        (torch.empty(1, 48, 64).mT, 64),
-        *((torch.empty(shape), 0) for shape in ((), (64,), (1, 64), (3, 64), (0, 8, 8))),
-    ):
-        assert Parameter("p", tensor, 0).columns() == columns, tensor.shape
-
-
 def refuse():
     for value in True, 8.0, None, -1, 33, 4 + dist.get_rank():
         with pytest.raises(ValueError, match="damping is "):
             ours(mlp(), damping=value)
-    with pytest.raises(ValueError, match="damping finds no synced matrix"):
-        ours(nn.Linear(64, 2), DAMPED)
-    stages = {"process_group": dist.new_subgroups(1)[0], "pipeline_group": dist.group.WORLD}
-    with one_warning("no synced matrix", "this rank's part"):
-        ours(nn.LayerNorm(64), DAMPED, **stages)
 
 
 @on_host
-def test_bad_values_and_models_without_a_matrix(ranks):
+def test_bad_values(ranks):
     ranks(2, refuse)
 
 

@@ -130,7 +130,7 @@ def test_wrong_input_is_one_error_on_every_rank(ranks):
         (activation_checkpointing, "no error"),
         (nothing_to_train, "no parameter needs a gradient"),
         (lambda: make(Model(), density=2), "density is 2, expected more than 0"),
-        (lambda: make(Model(), ramp_steps=None), "ramp_steps is not set"),
+        (lambda: make(Model(), ramp_steps=None, damping=0), "ramp_steps is not set"),
         (lambda: make(Model(), ramp_steps=2.5), "ramp_steps is 2.5, expected a whole number"),
         (lambda: make(Model(), wire="float5"), "wire is 'float5'"),
         (lambda: make(Model(), lr=dist.get_rank()), r"rank 1: .*lr.* 1.0, which differs from 0.0"),

@@ -51,7 +51,7 @@ def with_one_gradient() -> None:
         nn.Parameter(torch.ones(shape, device=machine.device())) for shape in [(5, 7), 3]
     )
     with pytest.raises(ValueError, match="ramp_steps is not set"):
-        scape.SparseAdamW([used, unused], ranks_per_node=2)
+        scape.SparseAdamW([used, unused], damping=0, ranks_per_node=2)
     optimizer = scape.SparseAdamW([used, unused], 0.1, density=1, wire="float32", ranks_per_node=2)
     if dist.get_rank() == 3:
         used.sum().backward()

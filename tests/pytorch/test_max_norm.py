@@ -27,7 +27,9 @@ class Recommender(nn.Module):
 def trains(options, steps):
     """The engines compare the ranks' weights at the start, after a load and for a new density."""
     model = Recommender()
-    tables = {"params": [model.users.weight, model.items.weight], "damping": 0}
+    tables = {"params": [model.users.weight, model.items.weight]}
+    if "model" in options:  # which would show the tables
+        tables["damping"] = 0
     groups = [tables, {"params": model.score.parameters()}]
     optimizer = scape.SparseAdamW(groups, 3e-2, **{"model": model, **DAMPED, **options})
     first = model.loss(0)

@@ -34,6 +34,20 @@ inline layout matrix_layout(int ranks, int block_length = 1) {
                     ranks, block_length);
 }
 
+//! It has a stack, a transposed matrix, and a matrix that only decays.
+inline layout varied_layout(int ranks) {
+  return end_to_end(
+      {{.name = "stack", .length = 1200, .columns = 20, .rows = 30},
+       {.name = "bias", .length = 33, .policy = span_policy::always},
+       {.name = "frozen", .length = 64, .policy = span_policy::frozen, .columns = 8},
+       {.name = "transposed", .length = 1088, .columns = 32, .transposed = true},
+       {.name = "narrow", .length = 150, .columns = 3},
+       {.name = "empty"},
+       {.name = "odd", .length = 481, .density = 0.3, .decay_scale = 2, .columns = 37},
+       {.name = "flat", .length = 200, .columns = 100}},
+      ranks);
+}
+
 //! Noise, and in each matrix a direction that is 8 times as large.
 inline std::vector<float> sharp_gradient(layout const& l, int node, std::int64_t t) {
   std::vector<float> g;
@@ -47,6 +61,18 @@ inline std::vector<float> sharp_gradient(layout const& l, int node, std::int64_t
   return g;
 }
 
+//! Returns a span for each trained matrix, also for those of a stack.
+inline std::vector<parameter_span> single_matrices(layout const& l) {
+  std::vector<parameter_span> result;
+  for (auto span : l.spans()) {
+    if (span.columns == 0 || span.policy == span_policy::frozen) continue;
+    auto const end = span.offset + span.length;
+    if (span.rows > 0) span.length = span.rows * span.columns;
+    for (; span.offset < end; span.offset += span.length) result.push_back(span);
+  }
+  return result;
+}
+
 //! Of a whole job, whose gradients are sharp_gradient() of each node.
 struct serial_damping {
   std::vector<reference_matrix> matrices;
@@ -58,15 +84,15 @@ struct serial_damping {
                 std::int64_t most) {
     std::vector<std::size_t> bytes(at(nodes));
     for (auto const& run : runs) {
-      for (auto const& span : l.spans()) {
-        if (span.columns == 0 || span.policy == span_policy::frozen) continue;
+      for (auto const& span : single_matrices(l)) {
         auto begin = span.offset;
         while (begin < run.begin) begin += span.columns;
         auto const rows = (std::min(span.offset + span.length, run.end) - begin) / span.columns;
         auto const directions = std::min({rows / 4, span.columns / 4, most});
         if (directions <= 0) continue;
-        matrices.emplace_back(at(begin), at(rows), at(span.columns), at(directions),
-                              Backend::cuda || detail::has_fused_multiply_add);
+        matrices.emplace_back(at(begin), at(span.transposed ? span.columns : rows),
+                              at(span.transposed ? rows : span.columns), at(directions),
+                              Backend::cuda || detail::has_fused_multiply_add, span.transposed);
         auto const fewest = std::ranges::min_element(bytes);
         *fewest += matrices.back().message_bytes();
         observers.push_back(static_cast<int>(fewest - bytes.begin()));
@@ -80,10 +106,21 @@ struct serial_damping {
   }
   void refresh() { std::ranges::for_each(matrices, &reference_matrix::refresh); }
   void adopt() { std::ranges::for_each(matrices, &reference_matrix::adopt); }
-  [[nodiscard]] std::vector<float> damped(std::vector<float> x,
-                                          std::span<float const> before = {}) const {
+  [[nodiscard]] std::vector<float> damped(std::vector<float> x, std::span<float const> before = {},
+                                          bool is_update = false) const {
     for (auto const& m : matrices)
-      m.damp(x, before.empty() ? std::vector<float>() : m.project(before));
+      m.damp(x, before.empty() ? std::vector<float>() : m.project(before), is_update);
+    return x;
+  }
+  //! Damps an optimizer's update, and decays the matrices.
+  [[nodiscard]] std::vector<float> updated(layout const& l, std::vector<float> const& after,
+                                           std::span<float const> before, float decay) const {
+    auto x = damped(after, before, true);
+    for (auto const& span : l.spans()) {
+      if (span.columns < 4 || span.policy == span_policy::frozen) continue;
+      for (auto& w : std::span(x).subspan(at(span.offset), at(span.length)))
+        w *= 1 - decay * span.decay_scale;
+    }
     return x;
   }
 };
@@ -114,10 +151,11 @@ struct damping_rig {
     damper.damp(ctx, put(x), step);
     return read();
   }
-  std::vector<float> changed(std::vector<float> const& before, std::vector<float> const& after) {
+  std::vector<float> changed(std::vector<float> const& before, std::vector<float> const& after,
+                             std::span<group_arguments const> groups = {}) {
     damper.begin_change(ctx, put(before));
     finish();
-    damper.damp_change(ctx, put(after), 0);
+    damper.damp_change(ctx, put(after), 0, groups);
     return read();
   }
 

@@ -22,12 +22,13 @@ class reference_matrix {
 
   //! Every vector below has the matrix from `begin` on.
   reference_matrix(std::size_t begin, std::size_t rows, std::size_t columns, std::size_t directions,
-                   bool fused)
+                   bool fused, bool transposed)
       : begin_(begin),
         rows_(rows),
         n_(columns),
         r_(directions),
         fused_(fused),
+        transposed_(transposed),
         next_shares_(r_),
         next_(r_, floats(n_)),
         sketch_(r_ + 1, floats(n_)) {
@@ -48,10 +49,13 @@ class reference_matrix {
   }
 
   //! Damps what x has gained since it had the projections `before`, or all of it.
-  void damp(std::span<float> x, floats const& before = {}) const {
+  void damp(std::span<float> x, floats const& before, bool is_update) const {
     for (std::size_t p = 0; auto const now : project(x)) {
       auto const gained = before.empty() ? now : now - before[p];
-      auto const factor = std::abs(gained) < 0x1p100F ? -gained * shrinks_[p % r_] : 0;
+      auto const k = kept_[p % r_];
+      auto const shrink =
+          narrow(1 - (is_update && std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k));
+      auto const factor = std::abs(gained) < 0x1p100F ? -gained * shrink : 0;
       for (std::size_t j = 0; j < n_; ++j) add(x[at(p / r_, j)], factor, u_[p % r_][j]);
       ++p;
     }
@@ -59,6 +63,13 @@ class reference_matrix {
 
   void observe(std::span<float const> g, float scale) {
     auto const p = project(g);
+    std::size_t used = 0;
+    for (std::size_t i = 0; i < rows_; ++i) {
+      bool any = false;
+      for (std::size_t j = 0; j < n_; ++j) any = any || g[at(i, j)] != 0;
+      used += any ? 1 : 0;
+    }
+    used_rows_ = std::max(used_rows_, used);
     for (std::size_t e = 0; e < (r_ + 1) * n_; ++e) {
       auto const k = e / n_, j = e % n_;
       for (std::size_t first = 0; first < rows_; first += 32) {
@@ -74,6 +85,8 @@ class reference_matrix {
 
   void refresh() {
     auto const trace = dot(sketch_[r_], floats(n_, 1));
+    auto const used_columns = n_ - static_cast<std::size_t>(std::ranges::count(sketch_[r_], 0.0F));
+    auto const most = 4 * used_rows_ <= rows_ ? 0 : std::min(used_rows_, used_columns) / 4;
     for (std::size_t k = 0; trace > 0x1p-100 && trace < 0x1p120 && k < r_; ++k) {
       auto& v = sketch_[k];
       double const seen = narrow(0.5 / trace), known = shares_[k] / 2;
@@ -81,20 +94,23 @@ class reference_matrix {
       for (std::size_t j = 0; j < n_; ++j) {
         v[j] = narrow(seen * double{v[j]} + known * double{u_[k][j]} +
                       mixed * double{first_code(k * n_ + j)});
+        if (sketch_[r_][j] == 0) v[j] = 0;
       }
       for (auto const& q : std::span(sketch_).first(k)) {
         double const along = narrow(dot(v, q));
         for (std::size_t j = 0; j < n_; ++j) v[j] = narrow(double{v[j]} - along * double{q[j]});
       }
       next_shares_[k] = narrow(normalize(v));
+      if (k >= most) next_shares_[k] = 0;
       next_[k] = codes_of(v);
     }
+    used_rows_ = 0;
     sketch_.assign(r_ + 1, floats(n_));
   }
 
   void adopt() {
     u_ = next_;
-    shares_ = shrinks_ = next_shares_;
+    shares_ = next_shares_;
     for (auto& u : u_) {
       for (auto& x : u) x *= std::abs(x);
       normalize(u);
@@ -102,13 +118,14 @@ class reference_matrix {
     double others = 1;
     for (double const share : shares_) others -= share;
     auto const mean = std::max(others, 0.0) / static_cast<double>(n_ - r_);
-    for (auto& s : shrinks_)
-      s = double{s} > mean ? narrow(1 - std::max(std::sqrt(mean / double{s}), 1.0 / 32)) : 0;
+    kept_.clear();
+    for (double const s : shares_)
+      kept_.push_back(s > mean ? std::max(std::sqrt(mean / s), 1.0 / 32) : 1);
   }
 
  private:
   [[nodiscard]] std::size_t at(std::size_t row, std::size_t j) const {
-    return begin_ + row * n_ + j;
+    return begin_ + (transposed_ ? j * rows_ + row : row * n_ + j);
   }
   void add(float& sum, float a, float b) const { sum = fused_ ? std::fma(a, b, sum) : a * b + sum; }
   static float narrow(double x) { return static_cast<float>(x); }
@@ -145,8 +162,10 @@ class reference_matrix {
   }
 
   std::size_t begin_, rows_, n_, r_;
-  bool fused_;
-  floats shares_, shrinks_, next_shares_;
+  bool fused_, transposed_;
+  std::size_t used_rows_ = 0;
+  floats shares_, next_shares_;
+  std::vector<double> kept_;
   std::vector<floats> u_, next_, sketch_;
 };
 

@@ -103,7 +103,7 @@ struct row_pass {
   float scale = 1;             //!< in place of verdicts
   bool const* skip = nullptr;  //!< likewise
   std::int64_t step = 0;       //!< seeds row_mode::in_place, alike on all ranks
-  //! The rows have gained an optimizer's update. A direction then keeps k^(3/4) in place of k.
+  //! The rows have gained an optimizer's update, which is damped less than a gradient.
   bool is_update = false;
 
   template <class T>

@@ -141,6 +141,8 @@ struct basis_job {
   static constexpr double admixture = 0x1p-21;
   //! A matrix is a lookup table if at most this fraction of its rows has a gradient.
   static constexpr double table_share = 0.25;
+  //! A thinner matrix, such as LoRA's, has too few directions to afford less damping of its update.
+  static constexpr std::int64_t thin_side = 32;
 
   SCAPE_HOST_DEVICE static double product(float a, float b) noexcept {
     return static_cast<double>(a) * static_cast<double>(b);  // exact
@@ -175,7 +177,9 @@ struct basis_job {
       auto const kept = ratio > least_kept ? ratio : least_kept;
       auto* const shrinks = bases + m.basis + m.shape().shrinks();
       shrinks[k] = static_cast<float>(1 - kept);
-      shrinks[max_damping + k] = static_cast<float>(1 - std::sqrt(kept * std::sqrt(kept)));
+      bool const is_thin = m.rows < thin_side || m.columns < thin_side;
+      shrinks[max_damping + k] =
+          static_cast<float>(1 - (is_thin ? kept : std::sqrt(kept * std::sqrt(kept))));
     });
   }
 

@@ -11,6 +11,8 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrize
 
+from .._torch.internals import is_orthogonal_parametrization
+
 LEAST_DAMPED_SIDE = 4  # The engine damps at most a quarter of a matrix's rank.
 LEAST_STACKED_SIDE = 8  # Smaller matrices of a stack share one basis.
 LONGEST_KERNEL = 32  # A tensor of an unknown layer with a longer side there is no convolution.
@@ -44,6 +46,10 @@ def _layer_of(module: nn.Module) -> Layer:
         return Layer.CONVOLUTION
     if isinstance(module, (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)):
         return Layer.TRANSPOSED_CONVOLUTION
+    if isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
+        # The engine knows a long table by its unused rows. A short one, such as a prompt, has none.
+        is_short = module.num_embeddings <= module.embedding_dim
+        return Layer.UNDAMPED if is_short or module.max_norm is not None else Layer.OTHER
     names = {base.__name__ for base in type(module).__mro__}  # FSDP2 derives a class
     if names & _TRANSPOSED_LAYERS or getattr(module, "is_transposed", None) is True:
         return Layer.TRANSPOSED
@@ -51,15 +57,18 @@ def _layer_of(module: nn.Module) -> Layer:
 
 
 def layers_of(model: nn.Module | None) -> dict[torch.Tensor, Layer]:
-    """A parameter that several modules share counts for the first."""
+    """A parameter that several modules share counts for the first, or for a linear layer."""
     found: dict[torch.Tensor, Layer] = {}
     for module in () if model is None else model.modules():
         layer = _layer_of(module)
         for p in module.parameters(recurse=False):
-            found.setdefault(p, layer)
-        for chain in module.parametrizations.values() if parametrize.is_parametrized(module) else ():
+            if p not in found or isinstance(module, nn.Linear):
+                found[p] = layer
+        if not parametrize.is_parametrized(module):
+            continue
+        for chain in module.parametrizations.values():
             # torch's orthogonal() keeps signs on the diagonal, which must stay exactly 1 or -1.
-            keeps_signs = any(type(each).__name__ == "_Orthogonal" for each in chain)
+            keeps_signs = any(map(is_orthogonal_parametrization, chain))
             for p in chain.parameters(recurse=False):
                 found.setdefault(p, Layer.UNDAMPED if keeps_signs else layer)
     return found

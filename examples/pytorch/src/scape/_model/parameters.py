@@ -50,7 +50,8 @@ class Parameter:
         return torch.empty_like(like, device="meta")
 
     def matrices(self) -> Matrices:
-        return matrices_of(self.packed(), self.layer)
+        """Tied copies must have the same, though their layers differ."""
+        return matrices_of(self.packed(), self.layer if self.tied is None else Layer.UNKNOWN)
 
     @property
     def saved_name(self) -> str:

@@ -97,6 +97,10 @@ def set_step_unscales(optimizer_or_class: Any, unscales: bool) -> None:
     optimizer_or_class._step_supports_amp_scaling = unscales
 
 
+def is_orthogonal_parametrization(module: torch.nn.Module) -> bool:
+    return isinstance(module, torch.nn.utils.parametrizations._Orthogonal)
+
+
 class HookedGradScaler(torch.amp.GradScaler):  # type: ignore[misc]
     """A subclass defines `_scape_after_unscale`, which may change the overflow flags."""
 

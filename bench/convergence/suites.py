@@ -15,7 +15,7 @@ WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
 # docs/damping.md recommends these, at dense AdamW's own rate and betas.
 RECOMMENDED = "damping=8 delay=1 ramp=0"
 # The settings for the slowest links take twice that rate.
-RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.057"
+RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.055"
 # These are the settings of 0.5.0, which take 1.5 times dense AdamW's best rate.
 RECIPE = "damping=8 delay=1 ramp=0 beta1=0.97"
 SLOW_LINK = f"{RECIPE} wire=ternary block_length=16 density=0.055"

@@ -154,7 +154,7 @@ def compare_bytes(ranks_per_node):
     for sent, cost in samples.sparse_costs(job, length, formats).items():
         weights = [torch.zeros(length >> 11, 256, requires_grad=True) for _ in range(8)]
         options = {**sent._asdict(), "ranks_per_node": ranks_per_node, "overlap_backward": True}
-        optimizer = scape.SparseAdamW(weights, damping=prediction.DAMPING, **options)
+        optimizer = scape.SparseAdamW(weights, **options)
         for _ in range(4):
             sum(each.sum() for each in weights).backward()
             optimizer.step()

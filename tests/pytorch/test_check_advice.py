@@ -58,8 +58,8 @@ def construct():
     for choice in RECIPE, SLOW_LINKS:
         names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
         options = eval(advice._call(choice, 2), names)._training.options
-        assert Format(options.density, options.wire, options.block_length) == choice
-        assert options.overlap_backward and (options.damping, options.delay) == (8, 1)
+        assert Format(*(getattr(options, name) for name in Format._fields)) == choice
+        assert options.overlap_backward and options.delay == 1
 
 
 @pytest.mark.gloo_only("it tests a text")

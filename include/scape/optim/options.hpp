@@ -103,9 +103,10 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! delay without damping costs loss, so within the first 100 steps it warns on stderr.
   std::int64_t delay_start = -1;
   //! The number of sharp directions that are shrunk in each matrix's gradient and change; 8 is
-  //! recommended. Sparsity and the delay can then begin in step 0, but the run no longer follows
-  //! AdamW's trajectory, and max_norm applies to the damped mean. Needs parameter_span::columns.
-  //! Steps cannot be captured. See direction_damping and docs/damping.md.
+  //! recommended, with AdamW's own rate and betas. Sparsity and the delay can then begin in step 0,
+  //! but the run no longer follows AdamW's trajectory, and max_norm applies to the damped mean.
+  //! Needs parameter_span::columns. Steps cannot be captured. See direction_damping and
+  //! docs/damping.md.
   int damping = 0;
 
   //! The exponent of layout::plan at `step`.

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 
 from .prediction import (
     AS_GOOD,
-    DAMPING,
     RECIPE,
     SLOW_LINKS,
     Cost,
@@ -33,7 +32,8 @@ def table(
 
 
 def _call(choice: Format, ranks_per_node: int) -> str:
-    lines = [f"model.parameters(), lr=lr, betas=betas, damping={DAMPING}, delay=1"]
+    lr = "lr" if choice == RECIPE else "2 * lr"
+    lines = [f"model.parameters(), lr={lr}, betas=betas, damping={choice.damping}, delay=1"]
     if choice != RECIPE:
         lines.append(
             f'density={choice.density:g}, wire="{choice.wire}", block_length={choice.block_length}'
@@ -63,7 +63,7 @@ def verdict(
     else:
         yield f"No recipe hides this network; longer steps would. The best is the {name}:"
     yield _call(choice, ranks_per_node)
-    yield "Keep your AdamW's lr and betas. Call deliver() after the last step."
+    yield "lr and betas are your AdamW's. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
     if choice != RECIPE:

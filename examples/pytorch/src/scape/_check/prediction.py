@@ -24,9 +24,10 @@ class Format(NamedTuple):
     density: float
     wire: str = "float4"
     block_length: int = 1
+    damping: int = DAMPING
 
 
-RECIPE, SLOW_LINKS = Format(0.1), Format(0.055, "ternary", 16)
+RECIPE, SLOW_LINKS = Format(0.1), Format(0.055, "ternary", 16, 16)
 
 
 class Curve(NamedTuple):

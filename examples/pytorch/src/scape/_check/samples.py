@@ -13,7 +13,7 @@ import torch
 from .._model.matrices import LEAST_DAMPED_SIDE
 from ..optimizer import SparseAdamW
 from .job import Job
-from .prediction import DAMPING, RECIPE, Cost, Format
+from .prediction import RECIPE, Cost, Format
 
 # Parameters of the samples.
 TIMED = {"cpu": 1 << 22, "cuda": 1 << 26}  # beyond the caches
@@ -37,9 +37,7 @@ def _reports(job: Job, length: int, steps: int, **options: Any) -> Iterator[dict
     weights = _weights(job, length)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "scape: ")  # of nodes and TCP, which the report covers
-        optimizer = SparseAdamW(
-            [weights], damping=DAMPING, max_grad_norm=1.0, overlap_masks=False, **options
-        )
+        optimizer = SparseAdamW([weights], max_grad_norm=1.0, overlap_masks=False, **options)
         for _ in range(steps):
             job.progress("stepping the optimizer")
             weights.grad = weights.grad.roll(1, 0)

@@ -45,7 +45,6 @@ void density_one_is_the_dense_run() {
 
 void the_recipe_learns() {
   adamw_settings settings;
-  settings.beta1 = 0.97F;
   settings.damping = 8;
   settings.delay = 1;
   model start;

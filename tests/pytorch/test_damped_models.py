@@ -110,7 +110,7 @@ def new_tokens_learn(way):
         def loss(net, goal=goal):
             return functional.mse_loss(net(torch.arange(len(goal))), goal)
 
-        damped, plain = (loss(fit(way, model, loss, 40, lr=0.04, **o)) for o in ({}, UNDAMPED))
+        damped, plain = (loss(fit(way, model, loss, 80, lr=0.04, **o)) for o in ({}, UNDAMPED))
         assert loss(model) - damped > 0.9 * (loss(model) - plain), (rows, count, damped, plain)
 
 
@@ -184,7 +184,8 @@ def defaults():
         assert gap(after(**released), after(**released, damping=0)) == 0
     imports = {"transformers.models.gpt2.modeling_gpt2": mock.Mock()}
     with mock.patch.dict(sys.modules, imports), one_warning("gpt2", "model="):
-        ours(None, {}, mlp().parameters())
+        for model in mlp(), Experts(8, 24):
+            ours(None, {}, model.parameters())
 
 
 @on_host
@@ -236,7 +237,8 @@ def test_a_matrix_decays_only_in_steps_with_a_gradient(ranks):
 
 def resume_released_run():
     run, folder = runpy.run_path(str(FIXTURES / "generate_damped.py")), FIXTURES / "6083d4c/pytorch"
-    saved, expected = (torch.load(folder / n, weights_only=True) for n in ("damped.pt", "losses.pt"))
+    saved = torch.load(folder / "damped.pt", weights_only=True)
+    expected = torch.load(folder / "losses.pt", weights_only=True)
     model, first = run["Model"](), run["SAVED_AT"]
     optimizer = ours(model, run["RECIPE"])
     model.load_state_dict(saved["model"])

@@ -71,7 +71,7 @@ def test_a_scheduler_may_change_the_betas(ranks):
 
 
 def ignored_options():
-    arguments = {*scape.SparseAdamW.__init__.__kwdefaults__} - {"density", "model"}
+    arguments = {*scape.SparseAdamW.__init__.__kwdefaults__} - {"damping", "density", "model"}
     assert arguments == {*scape._model.options.OPTIMIZER_ONLY}
     for option, value in ("amsgrad", True), ("decoupled_weight_decay", False), ("delay", 1):
         model = mlp()

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -17,9 +18,8 @@ LEAST_DAMPED_SIDE = 4  # The engine damps at most a quarter of a matrix's rank.
 LEAST_STACKED_SIDE = 8  # Smaller matrices of a stack share one basis.
 LONGEST_KERNEL = 32  # A tensor of an unknown layer with a longer side there is no convolution.
 
-# These layers and models of Hugging Face compute x @ weight. Its other such experts have a flag.
+# These layers of Hugging Face compute x @ weight. Its other such experts have a flag.
 _TRANSPOSED_LAYERS = {"Conv1D", "GptOssExperts", "Llama4TextExperts"}
-_TRANSPOSED_MODELS = ("gpt2", "gpt_oss", "llama4")
 
 
 class Layer(Enum):
@@ -99,7 +99,9 @@ def matrices_of(like: torch.Tensor, layer: Layer) -> Matrices:
     return found if min(found.columns, rows) >= LEAST_DAMPED_SIDE else Matrices()
 
 
-def imported_transposed_models() -> list[str]:
-    """Without a model, the script's imports are the only sign of transposed matrices."""
-    modules = {name: f"transformers.models.{name}.modeling_{name}" for name in _TRANSPOSED_MODELS}
-    return [name for name, module in modules.items() if module in sys.modules]
+def suspected_transposed_models(shapes: Sequence[torch.Size]) -> list[str]:
+    """Without a model, only the script's imports and these shapes hint at transposed matrices."""
+    has_stack = any(len(shape) == 3 for shape in shapes)
+    has_gpt2_attention = any(len(shape) == 2 and shape[1] == 3 * shape[0] for shape in shapes)
+    models = ["gpt2"] * has_gpt2_attention + ["gpt_oss", "llama4"] * has_stack
+    return [name for name in models if f"transformers.models.{name}.modeling_{name}" in sys.modules]

@@ -21,7 +21,7 @@ from .._comm.topology import check_request, node_size, ranks_of
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model.groups import Settings, settings_of, unsupported
 from .._model.inventory import ModelInventory
-from .._model.matrices import imported_transposed_models
+from .._model.matrices import suspected_transposed_models
 from .._model.options import Options
 from .._model.parallel import ModelParts, is_distributed
 from .._model.parameters import local, with_placeholders
@@ -375,7 +375,8 @@ class Training:
             )
 
     def _warn_of_unseen_layers(self) -> None:
-        if self.rank_local.model is None and (models := imported_transposed_models()):
+        shapes = [p.tensor.shape for p in self.inventory.synced]
+        if self.rank_local.model is None and (models := suspected_transposed_models(shapes)):
             self.replica.audit.warn(
                 f"the script has imported {listed(models)} of transformers, whose matrices are "
                 "transposed. If it trains these, pass model=, or damping misses their sharp "

@@ -62,7 +62,10 @@ def unsupported(group: dict[str, Any], damping: int = 0) -> list[str]:
     if group["weight_decay"] != 0 and not group.get("decoupled_weight_decay", True):
         found.append("decoupled_weight_decay=False; weight decay is always decoupled")
     if group.get("damping") not in (None, 0, damping):
-        found.append(f"damping={group['damping']!r}; a group can only switch damping off, with 0")
+        found.append(
+            f"damping={group['damping']!r}; the optimizer's {damping} applies, since a group can "
+            "only switch damping off, with 0"
+        )
     return found + [
         f"{option}, which is an argument of the optimizer and not of a group"
         for option in OPTIMIZER_ONLY

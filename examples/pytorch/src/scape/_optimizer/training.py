@@ -21,7 +21,7 @@ from .._comm.topology import check_request, node_size, ranks_of
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model.groups import Settings, settings_of, unsupported
 from .._model.inventory import ModelInventory
-from .._model.matrices import suspected_transposed_models
+from .._model.matrices import Layer, suspected_transposed_models
 from .._model.options import Options
 from .._model.parallel import ModelParts, is_distributed
 from .._model.parameters import local, with_placeholders
@@ -375,12 +375,12 @@ class Training:
             )
 
     def _warn_of_unseen_layers(self) -> None:
-        shapes = [p.tensor.shape for p in self.inventory.synced]
-        if self.rank_local.model is None and (models := suspected_transposed_models(shapes)):
+        shapes = [p.tensor.shape for p in self.inventory.synced if p.layer is Layer.UNKNOWN]
+        if models := suspected_transposed_models(shapes):
             self.replica.audit.warn(
                 f"the script has imported {listed(models)} of transformers, whose matrices are "
-                "transposed. If it trains these, pass model=, or damping misses their sharp "
-                "directions, which costs loss"
+                "transposed. If it trains these, start the run with that model as model=, or "
+                "damping misses their sharp directions, which costs loss"
             )
 
     def _warn_of_early_delay(self) -> None:

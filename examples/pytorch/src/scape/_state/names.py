@@ -48,7 +48,8 @@ def match_sets(
         if names
     ]
     if differences:
-        raise ValueError(f"the state is of other parameters: {', and '.join(differences)}")
+        hint = "" if there & here else "; names come from model=, so pass it as the saved run did"
+        raise ValueError(f"the state is of other parameters: {', and '.join(differences)}{hint}")
 
     unmatched = {b: {key: i for i, key in enumerate(keys)} for b, keys in enumerate(theirs)}
     matches = []

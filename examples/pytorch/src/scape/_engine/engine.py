@@ -150,7 +150,7 @@ class Engine:
             self._options["max_norm"] = max_norm
 
     def set_spans(self, spans: list[Span]) -> None:
-        """Changes densities or matrices. The state passes through host memory; all ranks call it."""
+        """Collective. Changes densities or matrices; the state passes through host memory."""
         self.spans = spans
         self.set_ramp_steps(max(self._options["ramp_steps"], 0))
 

@@ -174,6 +174,9 @@ TEST_CASE("the damped rule follows its equations") {
       CHECK(double{w} == doctest::Approx(-tau * (5 * first * c1 - 3) / 8 / std::sqrt(second * c2)));
     }
   }
+  float m = 0, v = 1, w = 0;
+  adamw::update({0.97F, 0.95F, 1e-8F, true}, {.lr = 1}, 0.03F, 1, m, v, w);
+  CHECK(double{w} == doctest::Approx(-0.88 * 0.03 - 0.12));
 }
 
 TEST_CASE("the weight decay of a step in flight outlives a change of ranks") {

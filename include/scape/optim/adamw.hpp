@@ -50,8 +50,10 @@ struct single_buffer_adamw {
     m = detail::fmadd(1 - first, m, first * g);
     auto const mean = m * c.first_correction;
     auto const fresh = select(c.damped, 0, 1);  // the tau, if any, without Nesterov's momentum
-    auto const next =
-        select(tau == fresh, mean, detail::fmadd(1 - look_ahead, mean, look_ahead * g));
+    auto const scaled = 4 * (1 - c.beta1);  // the look-ahead at tau = 1 falls as Nesterov's does
+    auto const ahead =
+        select(tau == 1, select(scaled < look_ahead, scaled, look_ahead), look_ahead);
+    auto const next = select(tau == fresh, mean, detail::fmadd(1 - ahead, mean, ahead * g));
     auto const step = next / detail::fmadd(square_root(v), c.second_correction, c.epsilon);
     w = detail::fmadd(-group.lr * tau, step, group.decayed(w, tau));
   }

@@ -54,7 +54,7 @@ torchtitan_extras    9/24   900
 oldest_torch         2/24   290
 wheel_extras         18/24  180
 convergence          4/24   170  tests/convergence/
-convergence_extras   18/24  170  tests/convergence/test_@(convergence_command|time_to_loss)
+convergence_extras   18/24  220  tests/convergence/test_@(convergence_command|time_to_loss)
 step_timer           5/24    80  tests/step_cli.sh
 bench                1/4     35  bench/collectives/ bench/primitives/@(bench_step|support)
 cost_model           14/24   35  tests/scaling_cli.sh bench/scaling/

@@ -23,7 +23,8 @@ schedule             0/1      3
 tidy                 3/4     60  include/
 package              3/4     15  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
 site                 0/2     40  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
-tests_extras         17/24  500  tests/@(examples|consumer|compat/mpi)/ tests/optim/test_rotated \
+tests_extras         17/24  500  tests/@(consumer|compat/mpi)/ tests/optim/test_rotated \
+                                 tests/examples/!(cpp17_trainer.cpp)$ \
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp

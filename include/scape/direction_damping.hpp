@@ -21,16 +21,16 @@
 
 namespace scape {
 
-//! Keeps a basis U for each matrix (see parameter_span::columns): the leading eigenvectors of G^T
-//! G, for the gradients G of one rank. With their eigenvalues lambda, a damped matrix is
+//! Keeps a basis U for each matrix that the spans describe: the leading eigenvectors of G^T G,
+//! for the gradients G of one rank. With their eigenvalues lambda, a damped matrix is
 //!
 //!     X - (X U) diag(1 - k) U^T
 //!     k = sqrt(mean of the other eigenvalues / lambda), within [1/32, 1]
 //!
-//! A matrix gets at most min(rows, columns) / 4 directions, counting only those with a gradient,
-//! and none while at most a quarter of its rows have one. All ranks have the same bases, and get
-//! the same bits from the same input if all or none are compiled with a fused multiply-add.
-//! options.damping does this in step t:
+//! A matrix gets at most min(rows, columns) / 4 directions, counting the rows and columns that
+//! have a gradient. It gets none while at most a quarter of its rows have one. All ranks have the
+//! same bases, and get the same bits from the same input if all or none are compiled with a fused
+//! multiply-add. options.damping does this in step t:
 //!
 //!     if (d.observes(t)) d.observe(ctx, gradient);
 //!     d.damp(ctx, gradient, t);

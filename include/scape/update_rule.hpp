@@ -122,7 +122,7 @@ struct rule_scalars {
   decay second_decay = {};
   rebuild_scalars legacy = {};  //!< deprecated
   bool damped = false;          //!< the optimizer has damping
-  //! The most weight in the second moment of a step that does not send its coordinate.
+  //! Bounds how much of the second moment is replaced per step in which a coordinate waits.
   float idle_weight = 1;
 
   rule_scalars() = default;

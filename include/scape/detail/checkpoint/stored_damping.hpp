@@ -85,7 +85,7 @@ class stored_damping {
       return m;
     }
     [[nodiscard]] std::int64_t sketch_floats(damped_matrix const& m) const noexcept {
-      return record == short_record ? m.shape().used_rows() : m.shape().sketch_floats();
+      return record == short_record ? m.shape().used_rows_offset() : m.shape().sketch_floats();
     }
   };
 

@@ -158,6 +158,7 @@ class transposed_tiles {
   static constexpr std::int64_t width = 64;
   static constexpr int group = 9;   // directions per read of the rows
   static constexpr int depth = 16;  // columns per product
+  static_assert(group % tile_rows == 0, "combine_tile() writes tile_rows sums at a time");
 
   [[nodiscard]] float basis(int k, std::int64_t column) const noexcept {
     return job_.basis[k * job_.shape.stride() + column];

@@ -46,8 +46,9 @@ SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
   if (!any) op.fail(concat({"damping needs shapes, and no span has one", advice}));
 }
 
-//! Covers `elements` of a span, which a vector has from `begin` on. The whole rows that it has of
-//! each of the span's matrices are one, and so is a part of a row, which has no directions.
+//! Appends matrices that cover `elements` of a span, which a vector has from `begin` on. Each
+//! matrix of a stack gets its own entry. A partial row gets one without directions, so that it
+//! still decays.
 SCAPE_COLD inline void add_matrices(std::vector<damped_matrix>& to, parameter_span const& span,
                                     index_range elements, std::int64_t begin, int most_directions) {
   if (!has_matrices(span)) return;

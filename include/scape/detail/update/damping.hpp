@@ -43,11 +43,11 @@ struct basis_shape {
   }
   //! A sketch has a row of G^T G U for each direction, then the diagonal of G^T G, and at this
   //! offset the most rows with a gradient in one G.
-  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t used_rows() const noexcept {
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t used_rows_offset() const noexcept {
     return (std::int64_t{directions} + 1) * columns;
   }
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t sketch_floats() const noexcept {
-    return used_rows() + 1;
+    return used_rows_offset() + 1;
   }
 };
 
@@ -91,7 +91,7 @@ struct row_job {
   }
   //! Notes the number of such rows in the sketch.
   SCAPE_HOST_DEVICE void note_used_rows(std::int64_t count) const noexcept {
-    auto& most = reinterpret_cast<float*>(out)[shape.used_rows()];
+    auto& most = reinterpret_cast<float*>(out)[shape.used_rows_offset()];
     if (most < static_cast<float>(count)) most = static_cast<float>(count);
   }
 };

@@ -189,7 +189,7 @@ struct basis_job {
   template <class Team>
   SCAPE_HOST_DEVICE std::int64_t most_directions(Team const& team, damped_matrix const& m) const {
     auto const* const energy = sketches + m.sketch + m.directions * m.columns;
-    auto const rows = static_cast<double>(sketches[m.sketch + m.shape().used_rows()]);
+    auto const rows = static_cast<double>(sketches[m.sketch + m.shape().used_rows_offset()]);
     auto const columns =
         team.sum(m.columns, [&](std::int64_t j) { return energy[j] == 0 ? 0.0 : 1.0; });
     if (rows <= table_share * static_cast<double>(m.rows)) return 0;
@@ -229,7 +229,7 @@ struct basis_job {
   SCAPE_HOST_DEVICE void clear_sketch(Team const& team, damped_matrix const& m) const {
     for (std::int64_t k = 0; k <= m.directions; ++k)
       team.each(m.columns, [&](std::int64_t j) { sketches[m.sketch + k * m.columns + j] = 0; });
-    team.each(1, [&](std::int64_t) { sketches[m.sketch + m.shape().used_rows()] = 0; });
+    team.each(1, [&](std::int64_t) { sketches[m.sketch + m.shape().used_rows_offset()] = 0; });
   }
 
   //! Modified Gram-Schmidt for row k. Returns its length beyond the rows before it.

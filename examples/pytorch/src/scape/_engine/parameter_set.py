@@ -108,14 +108,15 @@ class ParameterSet:
         self._synced = self.node.slices if self.node else [slice(0, p.length) for p in parameters]
         self._lengths = [own.stop - own.start for own in self._synced]
         self._offsets = [0, *accumulate(self._lengths)]
+        self._matrices = [Matrices()] * len(parameters)  # before any group switches damping off
         self._negated: list[torch.Tensor] = []
         self._received = 0  # bytes, in the last step that has ended
 
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
         options = {**options, "buckets": self._engine_buckets}
         node = self.node.core if self.node else None
-        damps = options.get("damping")
-        self._matrices = [p.matrices() if damps else Matrices() for p in self.parameters]
+        if options.get("damping"):
+            self._matrices = [p.matrices() for p in self.parameters]
         self.engine = Engine(self.comm, self.spans(groups), self.table.dtype, options, node)
 
     @property

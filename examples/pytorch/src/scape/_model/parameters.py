@@ -50,7 +50,7 @@ class Parameter:
         return torch.empty_like(like, device="meta")
 
     def matrices(self) -> Matrices:
-        """Tied copies must have the same, though their layers differ."""
+        """A tied parameter ignores its layer, so that all stages damp their copies alike."""
         return matrices_of(self.packed(), self.layer if self.tied is None else Layer.UNKNOWN)
 
     @property

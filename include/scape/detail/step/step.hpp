@@ -9,7 +9,7 @@
 //!     decide       all-gather of norm and skip flag; the clip factor                    decide.hpp
 //!     update       per bucket: the rule on the shard                                    update.hpp
 //!     gather       all-gather of the weights' changes                                   update.hpp
-//!     apply        every rank adds them to its weights                                  update.hpp
+//!     apply        every rank adds them to its weights                                   apply.hpp
 //!     select       top-k per bucket; one all-gather of a later step's mask              select.hpp
 //!
 //! It has two front ends: run() takes the whole gradient (whole_gradient.hpp), and tensors().add()

@@ -2,7 +2,7 @@
 
 //! @file
 //! The passes of direction_damping over 2^25 elements in square matrices, with 8 directions and on
-//! one thread, against a plain copy. `add` is the optimizer's fused pass into a float residual.
+//! one thread, against a plain copy. `add` and `apply` are the optimizer's fused passes.
 
 #include <algorithm>
 #include <cstdint>
@@ -14,6 +14,7 @@
 #include <scape/direction_damping.hpp>
 
 #include "support/bandwidth.hpp"
+#include "support/damped_passes.hpp"
 #include "support/masked_data.hpp"
 #include "support/stream_buffer.hpp"
 
@@ -80,22 +81,19 @@ void damp_change(benchmark::State& state) {
       [&] { p.damper.begin_change({}, p.values.span()); });
 }
 
-template <class T>
+template <class T, class To = float>
 void add(benchmark::State& state) {
   problem<T> const p(state);
-  stream_buffer<float> const residual(stream_size);
-  detail::basis_shape const shape{static_cast<int>(state.range(0)), directions};
-  detail::step_state const step{};
-  detail::row_job<T> const job{p.values.span().data(),
-                               stream_size / shape.columns,
-                               shape,
-                               random_values<float>().span().data(),
-                               nullptr,
-                               std::as_writable_bytes(residual.span()).data(),
-                               {0, stream_size}};
-  compare(state, 1, one_pass<T> + 2 * one_pass<float>, roof::copy, [&](auto const& ctx) {
-    detail::damp_rows<T>("add", ctx, {&job, 1}, {detail::row_mode::add, {&step, 0, nullptr, true}});
-  });
+  damped_passes<self_communicator, T> const passes({}, p.values.span(), state.range(0));
+  compare(state, 1, passes.template add_bytes<To>(), roof::copy,
+          [&](auto const&) { passes.template add<To>(); });
+}
+
+template <class T, bool Damps = true>
+void apply(benchmark::State& state) {
+  problem<T> const p(state);
+  damped_passes<self_communicator, T> passes({}, p.values.span(), state.range(0));
+  compare(state, 1, passes.apply_bytes(), roof::copy, [&](auto const&) { passes.apply(Damps); });
 }
 
 void refresh(benchmark::State& state) {
@@ -125,4 +123,9 @@ BENCHMARK_TEMPLATE(damp, bfloat16)->Apply(widths);
 BENCHMARK_TEMPLATE(add, bfloat16)->Apply(widths);
 BENCHMARK_TEMPLATE(begin_change, bfloat16)->Apply(widths);
 BENCHMARK_TEMPLATE(damp_change, bfloat16)->Apply(widths);
+BENCHMARK_TEMPLATE(add, bfloat16, bfloat16)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, float)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, float, false)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, bfloat16)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, bfloat16, false)->Apply(widths);
 BENCHMARK(refresh)->Apply(widths)->Iterations(9);

@@ -147,7 +147,7 @@ class composed_adam {
 
     // 4. The quantized changes travel to all ranks. The owner keeps the quantization error.
     weights_ = weights;
-    if (damper_) damper_->begin_change(ctx_, weights_);
+    if (damper_) fill_copy(weights_);
     gathering_ = scape::sparse_all_gather_start(
         beside(), comm_, layout_, plan(), masks_.global(step_), packed(updated_), weights, format_,
         scape::gather_mode::delta, state_.weight_residual);
@@ -164,7 +164,7 @@ class composed_adam {
     if (!gathering_) return;
     gathering_->wait(ctx_);
     gathering_.reset();
-    if (damper_) damper_->damp_change(ctx_, weights_, step_ - 1, {&arguments_, 1});
+    if (damper_) damper_->damp_change(ctx_, weights_, step_ - 1, {&arguments_, 1}, copy());
   }
 
   //! After step() or deliver(), waits for the rest; call it before the optimizer is destroyed.
@@ -176,17 +176,22 @@ class composed_adam {
   }
 
  private:
+  //! With damping it holds the gradient, and then the weights before their change. begin_change()
+  //! would spare the latter, but rounds differently from sparse_optimizer.
+  [[nodiscard]] std::span<float> copy() { return span<float>(damped_); }
+  void fill_copy(std::span<float const> from) {
+    if (from.size() != damped_.size())
+      throw std::invalid_argument("the length of the gradient or weights is not the layout's");
+    copy_to(ctx_, from, copy());
+  }
   //! With damping, a damped copy. A trainer that may overwrite its gradient needs no copy.
   [[nodiscard]] std::span<float const> damped(std::span<float const> gradient) {
     if (!damper_) return gradient;
-    if (gradient.size() != damped_.size())
-      throw std::invalid_argument("the gradient's length is not the layout's");
+    fill_copy(gradient);
     if (damper::observes(step_)) damper_->observe(ctx_, gradient, schedule_.gradient_coefficient());
-    std::span<float> const copy = span<float>(damped_);
-    copy_to(ctx_, gradient, copy);
-    damper_->damp(ctx_, copy, step_);
+    damper_->damp(ctx_, copy(), step_);
     damper_->adopt(ctx_);  // the bases that the last step has refreshed, if any
-    return copy;
+    return copy();
   }
   void select() {
     scape::partitioned_topk_mask(

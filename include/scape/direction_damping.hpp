@@ -13,7 +13,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/primitives/damper.hpp>
+#include <scape/detail/primitives/damped_change.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/span.hpp>
@@ -35,9 +35,8 @@ namespace scape {
 //!     if (d.observes(t)) d.observe(ctx, gradient);
 //!     d.damp(ctx, gradient, t);
 //!     if (d.refreshes(t - 1)) d.adopt(ctx);
-//!     d.begin_change(ctx, weights);
 //!     ...                                              // the optimizer's step
-//!     d.damp_change(ctx, weights, t, groups);
+//!     d.damp_change(ctx, weights, t, groups, weights_before);
 //!     if (d.refreshes(t)) d.refresh(ctx, comm);
 //!
 //! Vectors are real_ranges of layout.size() elements. Calls block on the host, and on CUDA enqueue
@@ -72,7 +71,8 @@ class direction_damping {
   }
 
   //! The optimizer's schedule. Both hold in every second step at first; from step 256 on, one in 4
-  //! is observed and one in 32 refreshes.
+  //! is observed and one in 32 refreshes. The optimizer departs from it with bases of 512 KiB or
+  //! more, which it refreshes in turns.
   [[nodiscard]] static bool observes(std::int64_t step) noexcept {
     return detail::observes_at(step);
   }
@@ -136,21 +136,34 @@ class direction_damping {
   template <class Weights>
   void begin_change(context_type const& ctx, Weights const& weights) {
     auto const all = checked(ctx, detail::read_reals<C>(weights));
-    damper_.around_change(who_, ctx, {}, all.data(), {0, size_});
+    change_of(ctx, all.data(), {}).begin();
     changing_ = true;
   }
   //! With `groups`, one per parameter group and on the host, the change is the update of a rule
   //! with rebuild_options::damped. In a matrix of at least 32 x 32 a direction then keeps k^(3/4),
   //! and spans of 4 or more columns are multiplied by 1 - lr * weight_decay.
+  //!
+  //! A copy of the weights from `before` the change replaces begin_change(). The result then has
+  //! the bits of the optimizer's fused pass, but takes longer.
   template <class Weights>
   void damp_change(context_type const& ctx, Weights&& weights, std::int64_t step,
-                   std::span<group_arguments const> groups = {}) {
+                   std::span<group_arguments const> groups = {},
+                   std::span<detail::real_of<Weights> const> before = {}) {
     auto const all = checked(ctx, detail::written_reals<C>(weights));
-    detail::expect(changing_, who_, "no change has begun; call begin_change() first");
+    bool const has_copy = !before.empty();
+    if (has_copy) before = checked(ctx, before);
+    detail::expect(changing_ || has_copy, who_, "no change has begun; call begin_change() first");
     set_decay(ctx, groups);
-    damper_.around_change(
-        who_, ctx, {.mode = detail::row_mode::in_place, .step = step, .is_update = !groups.empty()},
-        detail::read_only(all.data()), {0, size_});
+    detail::row_pass const pass{.step = step, .is_update = !groups.empty(), .has_gains = has_copy};
+    if (has_copy) {
+      change_of(ctx, before.data(), pass).begin();
+      for (auto const& m : damper_.plan().matrices) {
+        detail::project_difference<detail::real_of<Weights>> const project{
+            damper_.rows_of(m, all.data() + m.begin, {0, m.rows}), before.data() + m.begin};
+        if (m.transposed == 0) runtime::for_each_index(who_, ctx, m.rows, project);
+      }
+    }
+    change_of(ctx, all.data(), pass).end();
     changing_ = false;
   }
 
@@ -165,6 +178,12 @@ class direction_damping {
     for (auto const& span : layout.spans())
       detail::add_matrices(matrices, span, {0, span.length}, span.offset, directions);
     return matrices;
+  }
+  template <class T>
+  [[nodiscard]] detail::damped_change<C, T const*> change_of(context_type const& ctx,
+                                                             T const* weights,
+                                                             detail::row_pass const& pass) {
+    return {who_, ctx, damper_, pass, weights, {0, size_}};
   }
   void set_decay(context_type const& ctx, std::span<group_arguments const> groups) {
     if (!groups.empty()) {

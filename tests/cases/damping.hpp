@@ -39,7 +39,7 @@ void check_primitive(C& comm, layout const& l, int directions) {
   CHECK(same_bits(rig.damped(x), serial.damped(x)));
   CHECK(same_bits(rig.changed(before, x), serial.damped(x, before)));
   group_arguments const group{.lr = 0.25F, .weight_decay = 0.1F};
-  CHECK(same_bits(rig.changed(before, x, {&group, 1}), serial.updated(l, x, before, 0.025F)));
+  CHECK(same_bits(rig.updated(before, x, group), serial.updated(l, x, before, 0.025F)));
 }
 
 TEST_CASE_TEMPLATE("direction_damping equals its serial reference", Backend, COMMUNICATORS) {
@@ -71,8 +71,11 @@ TEST_CASE_TEMPLATE("damping rounds bfloat16 by a hash of step and element", Back
     wide.learn(x);
     narrow.learn(x);
     auto expected = wide.damped(x);
-    for (auto counter = detail::scrambled(~5U); auto& value : expected)
-      value = static_cast<float>(detail::rounded_sum<bfloat16>(value, counter++));
+    for (auto counter = detail::scrambled(~5U); auto& value : expected) {
+      auto const noise = counter * (0x9e3779baU * counter + 1) >> 16;
+      value = std::bit_cast<float>((std::bit_cast<std::uint32_t>(value) + noise) & 0xffff0000U);
+      ++counter;
+    }
     CHECK(same_bits(narrow.damped(x, 5), expected));
   });
 }
@@ -179,8 +182,7 @@ TEST_CASE_TEMPLATE("a damped step is the plain one within serial damping", Backe
 }
 
 template <class Backend, class T, class Ranks>
-void check_resume(Ranks& ranks, sparse_optimizer_options const& o) {
-  auto const l = varied_layout(ranks.size());
+void check_resume(Ranks& ranks, sparse_optimizer_options const& o, layout const& l) {
   delays::trainer<Backend, Ranks, T> straight(ranks, l, o), a(ranks, l, o), b(ranks, l, o);
   auto const step = [&](auto& r) {
     auto g = sharp_gradient(l, ranks.rank(), r.opt.calls());
@@ -205,10 +207,14 @@ void check_resume(Ranks& ranks, sparse_optimizer_options const& o) {
 
 TEST_CASE_TEMPLATE("a damped run resumes bitwise, with bases, changes or a skip in flight", Backend,
                    COMMUNICATORS) {
-  in_each_mode<Backend>(
-      [](auto& ranks, int, auto const& o) { check_resume<Backend, float>(ranks, o); });
+  in_each_mode<Backend>([](auto& ranks, int, auto const& o) {
+    check_resume<Backend, float>(ranks, o, varied_layout(ranks.size()));
+  });
   Backend::ranks(2, [](auto& comm) {
-    check_resume<Backend, bfloat16>(comm, {.buckets = 3, .delay = 1, .damping = 2});
+    sparse_optimizer_options const o{.buckets = 3, .delay = 1, .damping = 2};
+    check_resume<Backend, bfloat16>(comm, o, varied_layout(2));
+    if (!Backend::cuda)  // rows of several segments and shards, which the host projects anyway
+      check_resume<Backend, float>(comm, o, end_to_end({{.length = 10'000, .columns = 2500}}, 2));
   });
 }
 

@@ -4,6 +4,7 @@
 #include <scape/hierarchy/nccl.hpp>
 #include <scape/scape.cuh>
 
+#include "cases/damped_passes.hpp"
 #include "cases/damping.hpp"
 #include "support/raises.hpp"
 #include "support/runtime_calls.hpp"

@@ -13,6 +13,7 @@
 
 #include <scape/checkpoint.hpp>
 
+#include "cases/damped_passes.hpp"
 #include "cases/damping.hpp"
 #include "support/allocation_counter.hpp"
 #include "support/raises.hpp"
@@ -132,6 +133,7 @@ TEST_CASE("a pool's threads change no bit of damping") {
                     {.length = 100'000, .columns = 200, .transposed = true}},
                    1),
         3);
+    check_passes<pooled_backend<3>, float>(comm);
   });
 }
 
@@ -215,6 +217,33 @@ TEST_CASE("no damped step is dense, and the bases count as the mask's bytes") {
   }
 }
 
+TEST_CASE("large bases take turns, each once per interval") {
+  std::vector<detail::damped_matrix> matrices;  // those of Llama-3-8B's layers
+  for (std::int64_t i = 0; i < 224; ++i)
+    matrices.push_back({i << 26, 512, i % 7 == 6 ? 14336 : 4096, 8});
+  for (int const ranks : {2, 16, 64}) {
+    detail::damping_plan const plan(matrices, ranks);
+    for (std::int64_t const first : {0, 32, 64, 128, 256}) {
+      auto const interval = detail::refresh_interval(first);
+      std::vector<int> refreshes(matrices.size());
+      for (auto step = first; step < first + interval; ++step) {
+        auto const turn = plan.turn_at(step);
+        if (!turn) continue;
+        CHECK_FALSE(detail::observes_at(step + 1));
+        std::int64_t bytes = 0;
+        for (auto count = refreshes.begin(); auto const& m : plan.matrices) {
+          auto const due = plan.messages_of(static_cast<int>(m.observer), *turn);
+          int const is_due = m.message >= due.begin && m.message < due.end ? 1 : 0;
+          *count++ += is_due;
+          bytes += is_due * m.message_bytes();
+        }
+        if (first >= 128) CHECK(bytes < plan.header.message_bytes / 5);
+      }
+      CHECK(refreshes == std::vector(matrices.size(), 1));
+    }
+  }
+}
+
 TEST_CASE("what was observed since the last refresh is in a checkpoint") {
   temporary_folder const folder;
   thread_backend::ranks(3, [&](auto& comm) {
@@ -268,7 +297,7 @@ TEST_CASE("bases outlive other ranks, nodes and directions, and begin in a state
 }
 
 TEST_CASE("a crafted table of bases is refused or harmless") {
-  detail::damping_plan const plan({{0, 8, 8, 2}}, 1, 0);
+  detail::damping_plan const plan({{0, 8, 8, 2}}, 1);
   detail::reshard_run const all{0, 0, 0, 0, 64};
   int refused = 0;
   for (std::size_t offset = 0; offset < plan.header.current(); offset += sizeof(std::int64_t)) {

@@ -108,8 +108,7 @@ struct serial_damping {
   void adopt() { std::ranges::for_each(matrices, &reference_matrix::adopt); }
   [[nodiscard]] std::vector<float> damped(std::vector<float> x, std::span<float const> before = {},
                                           bool is_update = false) const {
-    for (auto const& m : matrices)
-      m.damp(x, before.empty() ? std::vector<float>() : m.project(before), is_update);
+    for (auto const& m : matrices) m.damp(x, before, is_update);
     return x;
   }
   //! Damps an optimizer's update, and decays the matrices.
@@ -151,11 +150,16 @@ struct damping_rig {
     damper.damp(ctx, put(x), step);
     return read();
   }
-  std::vector<float> changed(std::vector<float> const& before, std::vector<float> const& after,
-                             std::span<group_arguments const> groups = {}) {
+  std::vector<float> changed(std::vector<float> const& before, std::vector<float> const& after) {
     damper.begin_change(ctx, put(before));
     finish();
-    damper.damp_change(ctx, put(after), 0, groups);
+    damper.damp_change(ctx, put(after), 0);
+    return read();
+  }
+  std::vector<float> updated(std::vector<float> const& before, std::vector<float> const& after,
+                             group_arguments const& group) {
+    decltype(values) const copy(before.begin(), before.end());
+    damper.damp_change(ctx, put(after), 0, {&group, 1}, copy);
     return read();
   }
 

@@ -9,6 +9,7 @@
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <vector>
 
@@ -39,19 +40,22 @@ class reference_matrix {
   [[nodiscard]] std::size_t message_bytes() const { return (r_ * (n_ + 4) + 15) / 16 * 16; }
 
   [[nodiscard]] floats project(std::span<float const> x) const {
-    floats result;
-    for (std::size_t p = 0; p < rows_ * r_; ++p) {
-      floats lanes(16);
-      for (std::size_t j = 0; j < n_; ++j) add(lanes[j % 16], x[at(p / r_, j)], u_[p % r_][j]);
-      result.push_back(fold(lanes));
-    }
+    return project(16, [&](std::size_t e) { return x[e]; });
+  }
+  //! The projections of what x has gained. The optimizer projects the gain itself, where it can.
+  [[nodiscard]] floats gains(std::span<float const> x, std::span<float const> before,
+                             bool is_update) const {
+    if (is_update && !transposed_)
+      return project(1, [&](std::size_t e) { return x[e] - before[e]; });
+    auto result = project(x);
+    if (!before.empty())
+      std::ranges::transform(result, project(before), result.begin(), std::minus{});
     return result;
   }
 
-  //! Damps what x has gained since it had the projections `before`, or all of it.
-  void damp(std::span<float> x, floats const& before, bool is_update) const {
-    for (std::size_t p = 0; auto const now : project(x)) {
-      auto const gained = before.empty() ? now : now - before[p];
+  //! Damps what x has gained since it was `before`, or all of it.
+  void damp(std::span<float> x, std::span<float const> before, bool is_update) const {
+    for (std::size_t p = 0; auto const gained : gains(x, before, is_update)) {
       auto const k = kept_[p % r_];
       auto const shrink =
           narrow(1 - (is_update && std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k));
@@ -124,6 +128,19 @@ class reference_matrix {
   }
 
  private:
+  template <class Element>
+  [[nodiscard]] floats project(std::size_t lane_count, Element const& x) const {
+    floats result(rows_ * r_);
+    for (std::size_t p = 0; p < result.size(); ++p) {
+      for (std::size_t first = 0; first < n_; first += 1024) {
+        floats lanes(lane_count);
+        for (auto j = first; j < std::min(first + 1024, n_); ++j)
+          add(lanes[j % lane_count], x(at(p / r_, j)), u_[p % r_][j]);
+        result[p] += fold(lanes);
+      }
+    }
+    return result;
+  }
   [[nodiscard]] std::size_t at(std::size_t row, std::size_t j) const {
     return begin_ + (transposed_ ? j * rows_ + row : row * n_ + j);
   }

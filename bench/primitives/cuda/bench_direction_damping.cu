@@ -1,21 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
 
 //! @file
-//! The passes of direction_damping over square matrices on a device, with 8 directions. `add` is
-//! the optimizer's fused pass into a float residual.
+//! The passes of direction_damping over matrices on a device, with 8 directions. `add` and `apply`
+//! are the optimizer's fused passes.
 
 #include <cuda_bf16.h>
 
 #include <algorithm>
-#include <cmath>
 #include <cstdint>
 #include <span>
 #include <vector>
 
 #include <benchmark/benchmark.h>
 
+#include <scape/detail/cuda/unpack.cuh>
 #include <scape/direction_damping.cuh>
 
+#include "../support/damped_passes.hpp"
 #include "support/device_data.cuh"
 #include "support/event_timer.cuh"
 #include "support/one_rank.cuh"
@@ -23,18 +24,18 @@
 namespace {
 
 using namespace scape::bench;
-namespace detail = scape::detail;
 using damping = scape::direction_damping<one_rank>;
 
 constexpr int directions = 8;
 
-//! As many as fit into elements(); if none does, a narrower one.
+//! As many as fit into elements(); if none does, one with fewer rows, and then fewer columns.
 scape::layout squares(std::int64_t width) {
-  width = std::min(width, static_cast<std::int64_t>(std::sqrt(elements())));
+  width = std::clamp<std::int64_t>(elements() / 32, 1, width);
+  auto const length = std::min(width, elements() / width) * width;
   std::vector<scape::parameter_span> spans;
   std::int64_t n = 0;
-  for (; n + width * width <= elements(); n += width * width)
-    spans.push_back({.offset = n, .length = width * width, .columns = width});
+  for (; n + length <= elements(); n += length)
+    spans.push_back({.offset = n, .length = length, .columns = width});
   return {n, 1, spans};
 }
 
@@ -80,22 +81,18 @@ void damp_change(benchmark::State& state) {
       begin);
 }
 
-template <class T>
+template <class T, class To = float>
 void add(benchmark::State& state) {
   problem<T> const p(state);
-  auto const n = p.matrices.size();
-  detail::basis_shape const shape{static_cast<int>(p.matrices.spans()[0].columns), directions};
-  random_array<float> const basis(p.ctx, shape.floats());
-  device_array<float> const residual(n);
-  device_array<detail::step_state> const step(1);
-  detail::row_job<T> const job{p.values.data(), n / shape.columns,
-                               shape,           basis.data(),
-                               nullptr,         std::as_writable_bytes(residual.span()).data(),
-                               {0, n}};
-  detail::row_pass const pass{detail::row_mode::add, {step.data(), 0, nullptr, true}};
-  compare(state, p.bytes(sizeof(T) + 2 * sizeof(float)), [&] {
-    detail::damp_rows<T>("add", p.ctx, {&job, 1}, pass);
-  });
+  damped_passes<one_rank, T> const passes(p.ctx, p.values.span(), p.matrices.spans()[0].columns);
+  compare(state, passes.template add_bytes<To>(), [&] { passes.template add<To>(); });
+}
+
+template <class T, bool Damps = true>
+void apply(benchmark::State& state) {
+  problem<T> const p(state);
+  damped_passes<one_rank, T> passes(p.ctx, p.values.span(), p.matrices.spans()[0].columns);
+  compare(state, passes.apply_bytes(), [&] { passes.apply(Damps); });
 }
 
 //! With adopt(). They touch only the bases, so there is no bandwidth to report.
@@ -114,7 +111,7 @@ void refresh(benchmark::State& state) {
 }
 
 void widths(benchmark::internal::Benchmark* b) {
-  b->ArgName("width")->Arg(1024)->Arg(4096)->UseManualTime();
+  b->ArgName("width")->Arg(1024)->Arg(4096)->Arg(14336)->UseManualTime();
 }
 
 }  // namespace
@@ -129,4 +126,8 @@ BENCHMARK_TEMPLATE(damp, __nv_bfloat16)->Apply(widths);
 BENCHMARK_TEMPLATE(add, __nv_bfloat16)->Apply(widths);
 BENCHMARK_TEMPLATE(begin_change, __nv_bfloat16)->Apply(widths);
 BENCHMARK_TEMPLATE(damp_change, __nv_bfloat16)->Apply(widths);
+BENCHMARK_TEMPLATE(add, __nv_bfloat16, __nv_bfloat16)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, float)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, __nv_bfloat16)->Apply(widths);
+BENCHMARK_TEMPLATE(apply, __nv_bfloat16, false)->Apply(widths);
 BENCHMARK(refresh)->Apply(widths);

@@ -8,145 +8,117 @@
 #include <span>
 #include <type_traits>
 
-#include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/cuda/tensor_batch.cuh>
+#include <scape/detail/cuda/damping_correction.cuh>
 #include <scape/detail/update/damping_basis.hpp>
 
 namespace scape::detail {
 namespace cuda {
 
-inline constexpr int direction_group = 8;  //!< whose sums a thread has in registers
-inline constexpr int lane_rows = 2;        //!< of half a warp; they share its loads of the basis
-inline constexpr int row_threads = 128, block_rows = row_threads / projection_lanes * lane_rows;
+//! Adds up 2 Half sums over as many lanes, and returns total l on lane l. Each exchange halves the
+//! sums that a lane keeps.
+template <int Half>
+__device__ float scatter_sums(float* sums) {
+  if constexpr (Half == 0) {
+    return sums[0];
+  } else {
+    bool const upper = (lane_index() & Half) != 0;
+#pragma unroll
+    for (int s = 0; s < Half; ++s) {
+      auto const low = sums[s], high = sums[s + Half];
+      sums[s] = (upper ? high : low) + __shfl_xor_sync(~0U, upper ? low : high, Half);
+    }
+    return scatter_sums<Half / 2>(sums);
+  }
+}
 
-//! The rows of half a warp, which reads them a second time from the cache.
+//! Projects a staged segment on a group of directions. Each half of the warp takes two rows.
 template <class T>
-struct half_warp_rows {
-  row_job<T> const& job;
-  row_pass const& pass;
-  std::int64_t row;
-  float (*factors)[max_damping];  //!< in shared memory
-  int lane = static_cast<int>(threadIdx.x % projection_lanes);
-
-  __device__ void load(int j, float* x) const {
+__device__ void project_segment(warp_tile<T> const& tile, int first) {
+  static_assert(block_rows * direction_group == warp_size && 2 * projection_lanes == warp_size);
+  auto const lane = lane_index() % projection_lanes, half = lane_index() / projection_lanes;
+  auto& room = tile.room();
+  auto const* basis = tile.job.basis + tile.job.shape.by_column(first) +
+                      std::int64_t{tile.column + lane} * direction_group;
+  float sums[2 * direction_group] = {};
+  int j = lane;
+  auto const add_column = [&] {
+    element_run<float, direction_group> u;
+    u.load(in_global_memory(basis));
+    basis += projection_lanes * direction_group;
+    float const x[] = {static_cast<float>(room.values[half][j]),
+                       static_cast<float>(room.values[half + 2][j])};
 #pragma unroll
-    for (int i = 0; i < lane_rows; ++i) {
-      auto const element = job.element(row + i, j);
-      x[i] = row + i < job.rows ? static_cast<float>(job.values[element]) : 0;
-    }
-  }
-
-  //! Finds the factors of a group of directions.
-  __device__ void project(int first) const {
-    auto const stride = job.shape.stride();
-    auto const count = job.shape.directions - first;
-    float sums[lane_rows][direction_group] = {};
-#pragma unroll 2
-    for (int j = lane; j < job.shape.columns; j += projection_lanes) {
-      float x[lane_rows];
-      load(j, x);
-#pragma unroll
-      for (int k = 0; k < direction_group; ++k) {
-        auto const u = k < count ? job.basis[(first + k) * stride + j] : 0;
-#pragma unroll
-        for (int i = 0; i < lane_rows; ++i) sums[i][k] = fmadd(x[i], u, sums[i][k]);
-      }
-    }
-    static_assert(lane_rows * direction_group == projection_lanes, "a sum for each lane");
-    float own = 0;
-#pragma unroll
-    for (int l = 0; l < projection_lanes; ++l) {
-      auto sum = sums[l / direction_group][l % direction_group];
-#pragma unroll
-      for (int half = projection_lanes / 2; half > 0; half /= 2)
-        sum += __shfl_xor_sync(~0U, sum, half);
-      if (l == lane) own = sum;
-    }
-    auto const i = lane / direction_group, k = lane % direction_group;
-    if (k < count)
-      factors[i][first + k] = row + i < job.rows ? pass.factor(job, row + i, first + k, own) : 0;
-  }
-
-  __device__ void subtract(float coefficient) const {
-    auto const seed = pass.seed(job);
-    auto const decay = job.decay();
-    auto const stride = job.shape.stride();
+    for (int s = 0; s < 2 * direction_group; ++s)
+      sums[s] = fmadd(x[s / direction_group], u[s % direction_group], sums[s]);
+    j += projection_lanes;
+  };
+  constexpr int unrolled = 8;
 #pragma unroll 1
-    for (int j = lane; j < job.shape.columns; j += projection_lanes) {
-      float x[lane_rows];
-      load(j, x);
-#pragma unroll 4
-      for (int k = 0; k < job.shape.directions; ++k) {
-        auto const u = job.basis[k * stride + j];
+  for (auto left = tile.width() / (unrolled * projection_lanes); left > 0; --left) {
 #pragma unroll
-        for (int i = 0; i < lane_rows; ++i) x[i] = fmadd(factors[i][k], u, x[i]);
-      }
-#pragma unroll
-      for (int i = 0; i < lane_rows; ++i) {
-        auto const now = __fmul_rn(decay, x[i]);  // nvcc must not fuse it with rounding_error()
-        if (row + i < job.rows) store(job.element(row + i, j), now, coefficient, seed);
-      }
-    }
+    for (int c = 0; c < unrolled; ++c) add_column();
   }
-
-  template <class To>
-  [[nodiscard]] __device__ To& out(std::int64_t element) const {
-    return reinterpret_cast<To*>(job.out)[element - job.window.begin];
-  }
-
-  __device__ void store(std::int64_t e, float now, float c, std::uint32_t seed) const {
-    auto const counter = seed + static_cast<std::uint32_t>(e);
-    bool const inside = e >= job.window.begin && e < job.window.end;
-    auto& value = const_cast<T*>(job.values)[e];
-    if (pass.mode == row_mode::add) {
-      if (inside && pass.how.to_float) {
-        out<float>(e) = add_scaled(c, now, out<float>(e), counter);
-      } else if (inside) {
-        out<bfloat16>(e) = add_scaled(c, now, out<bfloat16>(e), counter);
-      }
-    } else if constexpr (std::is_same_v<T, float>) {
-      value = now;
-    } else {
-      value = damped_element(now, value, counter);
-      if (inside) out<float>(e) += rounding_error(now, static_cast<float>(value));
-    }
-  }
-};
+#pragma unroll 1
+  while (j < tile.width()) add_column();
+  room.sums[first + lane % direction_group][half + lane / direction_group * 2] =
+      scatter_sums<projection_lanes / 2>(sums);
+}
 
 template <class T>
-__global__ void __launch_bounds__(row_threads)
+__global__ void __launch_bounds__(most_tile_warps* warp_size, 1)
     damp_matrices(tensor_batch<row_job<T>> const __grid_constant__ batch,
                   row_pass const __grid_constant__ pass) {
-  __shared__ float factors[block_rows][max_damping];
   auto const own = batch.current();
-  auto const job = batch.entries[own.entry];
+  auto const& job = batch.entries[own.entry];
   auto const verdict = pass.verdict(job);
   if (verdict.dropped) return;
-  auto const first = threadIdx.x / projection_lanes * lane_rows;
-  half_warp_rows<T> const rows{job, pass, std::int64_t{own.block} * block_rows + first,
-                               factors + first};
+  warp_tile<T> tile{job, pass, std::int64_t{own.block} * block_rows};
+  tile.find_factors([&] {
+    tile.stage();
 #pragma unroll 1
-  for (int k = 0; k < job.shape.directions; k += direction_group) rows.project(k);
-  __syncwarp();
-  if (pass.mode != row_mode::project) rows.subtract(verdict.coefficient);
+    for (int k = 0; k < job.shape.directions; k += direction_group) project_segment(tile, k);
+  });
+  if (pass.mode == row_mode::project) return;
+  tile.for_each_staged([&] {
+    if (pass.mode == row_mode::in_place) {
+      correct<row_mode::in_place, float>(tile, job.decay());
+    } else if (pass.how.to_float) {
+      correct<row_mode::add, float>(tile, verdict.coefficient);
+    } else {
+      correct<row_mode::add, bfloat16>(tile, verdict.coefficient);
+    }
+  });
 }
 
 //! As many as a thread has sums: one for each direction of a group, and one of squares.
 inline constexpr int sketch_warps = direction_group + 1;
 
-//! Those sums of column j over up to sketch_rows rows, for the directions from `first` on.
+//! Finds those sums of column j over up to sketch_rows rows, for the directions from `first` on.
+//! All lanes call it, since each scales the projections of one row.
 template <class T>
 __device__ void sum_column(row_job<T> const& job, float scale, std::int64_t row, int j, int first,
                            float* sums) {
-  auto const end = row + sketch_rows < job.rows ? row + sketch_rows : job.rows;
-#pragma unroll 2
-  for (; row < end; ++row) {
-    auto const x = scale * static_cast<float>(job.values[job.element(row, j)]);
-    auto const* const p = job.projections + row * job.shape.directions + first;
+  static_assert(sketch_rows == warp_size);
+  __shared__ __align__(vector_bytes) float scaled[sketch_warps][sketch_rows][direction_group];
+  auto const rows = static_cast<int>(min(job.rows - row, std::int64_t{sketch_rows}));
+  element_run<float, direction_group> p;
+  if (lane_index() < rows) {
+    auto const* const own = job.projections + (row + lane_index()) * job.shape.directions + first;
 #pragma unroll
     for (int k = 0; k < direction_group; ++k) {
-      if (first + k < job.shape.directions) sums[k] = fmadd(scale * p[k], x, sums[k]);
+      if (first + k < job.shape.directions) p.set(k, scale * own[k]);
     }
+    p.store(scaled[warp_index()][lane_index()]);
+  }
+  __syncwarp();
+  if (j >= job.shape.columns) return;
+  auto const* value = job.values + job.element(row, j);
+#pragma unroll 4
+  for (int i = 0; i < rows; ++i, value += job.element(1, 0)) {
+    auto const x = scale * static_cast<float>(*value);
+    p.load(scaled[warp_index()][i]);
+#pragma unroll
+    for (int k = 0; k < direction_group; ++k) sums[k] = fmadd(p[k], x, sums[k]);
     sums[direction_group] = fmadd(x, x, sums[direction_group]);
   }
 }
@@ -185,8 +157,7 @@ __global__ void __launch_bounds__(sketch_warps* warp_size)
 #pragma unroll 1
   for (std::int64_t block = 0; block * sketch_rows < job.rows; block += sketch_warps) {
     float sums[sketch_warps] = {};
-    if (j < job.shape.columns)
-      sum_column(job, verdict.coefficient, (block + warp) * sketch_rows, j, first, sums);
+    sum_column(job, verdict.coefficient, (block + warp) * sketch_rows, j, first, sums);
 #pragma unroll
     for (int s = 0; s < sketch_warps; ++s) partial[s][warp][lane] = sums[s];
     __syncthreads();
@@ -230,14 +201,13 @@ __global__ void __launch_bounds__(sum_lanes) visit_bases(Job job) {
 
 }  // namespace cuda
 
-//! One launch, for at most batch_tensors jobs.
+//! For at most batch_tensors jobs.
 template <class T>
 void damp_rows(caller who, cuda_context const& ctx, std::span<row_job<T> const> jobs,
                row_pass const& pass) {
-  cuda::tensor_batch<row_job<T>> batch;
-  for (auto const& job : jobs)
-    batch.add(job, static_cast<unsigned>((job.rows + cuda::block_rows - 1) / cuda::block_rows));
-  cuda::launch(who, ctx, cuda::damp_matrices<T>, batch.blocks(), cuda::row_threads, batch, pass);
+  using format = cuda::format_of<T>;
+  cuda::launch_over_tiles<cuda::tile_room<format>>(who, ctx, jobs, cuda::damp_matrices<format>,
+                                                   pass);
 }
 
 //! One launch, for at most batch_tensors jobs.
@@ -248,7 +218,7 @@ void add_to_sketches(caller who, cuda_context const& ctx, std::span<row_job<T> c
   int groups = 0;
   for (auto const& job : jobs) {
     batch.add(job, static_cast<unsigned>((job.shape.columns - 1) / cuda::warp_size + 1));
-    groups = std::max(groups, (job.shape.directions - 1) / cuda::direction_group + 1);
+    groups = std::max(groups, (job.shape.directions - 1) / direction_group + 1);
   }
   cuda::launch(who, ctx, cuda::sketch_matrices<T>, {batch.blocks(), static_cast<unsigned>(groups)},
                cuda::sketch_warps * cuda::warp_size, batch, pass);

@@ -11,6 +11,7 @@
 #include <cuda_runtime.h>
 
 #include <algorithm>
+#include <cstddef>
 #include <cstdint>
 
 #include <scape/context/cuda.hpp>
@@ -41,14 +42,22 @@ __device__ inline bool is_last_block(unsigned* arrived, unsigned blocks) {
   return last;
 }
 
+//! A block's threads and its dynamic shared memory.
+struct block_size {
+  int threads;
+  std::size_t shared_bytes;
+  block_size(int count, std::size_t bytes = 0) noexcept : threads(count), shared_bytes(bytes) {}
+};
+
 //! Enqueues kernel(arguments...) on ctx.stream; nothing if the grid is empty.
 template <class... Parameters, class... Arguments>
 void launch(caller who, cuda_context const& ctx, void (*kernel)(Parameters...), dim3 grid,
-            int block, Arguments const&... arguments) {
+            block_size block, Arguments const&... arguments) {
   if (grid.x == 0 || grid.y == 0) return;
   cudaLaunchConfig_t config = {};
   config.gridDim = grid;
-  config.blockDim = dim3(static_cast<unsigned>(block));
+  config.blockDim = dim3(static_cast<unsigned>(block.threads));
+  config.dynamicSmemBytes = block.shared_bytes;
   config.stream = ctx.stream;
   check_cuda(cudaLaunchKernelEx(&config, kernel, static_cast<Parameters>(arguments)...), who,
              "a kernel launch");

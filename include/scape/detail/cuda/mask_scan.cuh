@@ -22,6 +22,11 @@
 
 namespace scape::detail::cuda {
 
+struct window_start {
+  std::int64_t packed;  //!< set bits of the shard before the window
+  std::int64_t place;   //!< of its first value in a message
+};
+
 //! The masks of consecutive shards with their prefix sums.
 struct ranked_mask {
   mask_word const* words;
@@ -48,6 +53,12 @@ struct ranked_mask {
   [[nodiscard]] SCAPE_HOST_DEVICE int segments() const { return (windows >> segment_shift) + 1; }
   [[nodiscard]] __device__ mask_word const* of_shard(int shard) const {
     return words + shard * words_per_shard;
+  }
+  //! Takes the sum of `prefix` over all of a shard's windows before one.
+  [[nodiscard]] __device__ window_start start_of(std::int64_t sums) const {
+    auto const odd = paired ? sums >> odd_shift : 0;
+    auto const packed = sums - (odd << odd_shift);
+    return {packed, packed + odd};
   }
   //! Set bits of a window.
   [[nodiscard]] __device__ int count_bits(int shard, int window) const {
@@ -84,11 +95,6 @@ __global__ void __launch_bounds__(Threads) scan_mask(ranked_mask mask, std::int6
   if (threadIdx.x == 0) prefix[segment] = total;
 }
 
-struct window_start {
-  std::int64_t packed;  //!< set bits of the shard before the window
-  std::int64_t place;   //!< of its first value in a message
-};
-
 //! Reads one shard's prefix sums. All lanes of a warp construct it and call start() together, for
 //! any windows from 0 to ranked_mask::windows.
 class prefix_reader {
@@ -104,10 +110,8 @@ class prefix_reader {
     return prefix_[scan_segments + window];
   }
   [[nodiscard]] __device__ window_start start(int window, std::int64_t loaded) const {
-    auto const sums = loaded + __shfl_sync(~0U, before_segment_, window >> mask_.segment_shift);
-    auto const odd = mask_.paired ? sums >> ranked_mask::odd_shift : 0;
-    auto const packed = sums - (odd << ranked_mask::odd_shift);
-    return {packed, packed + odd};
+    return mask_.start_of(loaded +
+                          __shfl_sync(~0U, before_segment_, window >> mask_.segment_shift));
   }
   [[nodiscard]] __device__ window_start start(int window) const {
     return start(window, load(window));

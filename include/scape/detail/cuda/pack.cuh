@@ -160,8 +160,9 @@ __global__ void __launch_bounds__(window_threads, 3)
 //! Touches the selected elements alone.
 template <class Code, class T>
 __global__ void __launch_bounds__(window_threads, 4)
-    send_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const*,
+    send_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,
                   T* residual) {
+  if (is_skipped(skip)) return;
   auto const shard = shards.current();
   for_each_window(shard, ranks, [&](warp_window const& w) {
     if (w.count == 0) return;

@@ -55,6 +55,8 @@ class packed_vector {
     auto& word = words_[i / per_word];
     word = per_word == 1 ? bits : __byte_perm(word, bits, i % 2 == 0 ? 0x3254 : 0x5410);
   }
+  //! Sets the 2-byte elements i and i + 1, for an even i.
+  __device__ void set_pair(int i, std::uint32_t bits) { words_[i / 2] = bits; }
 
  private:
   static constexpr int per_word = vector_length<T> / 4;

@@ -7,8 +7,10 @@
 #include <algorithm>
 #include <cstdint>
 #include <span>
+#include <type_traits>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/host/stochastic_rounding.hpp>
 #include <scape/detail/message/residual.hpp>
 #include <scape/detail/update/accumulate.hpp>
 #include <scape/error.hpp>
@@ -18,7 +20,10 @@ namespace scape::detail {
 template <class From, class To>
 void add_run(float c, From const* SCAPE_RESTRICT terms, To* SCAPE_RESTRICT sums, std::int64_t n,
              std::uint32_t seed) noexcept {
-  for (std::int64_t i = 0; i < n; ++i)
+  std::int64_t i = 0;
+  if constexpr (std::is_same_v<From, float> && std::is_same_v<To, bfloat16>)
+    i = simd::round_leading<true>(c, terms, sums, n, seed);
+  for (; i < n; ++i)
     sums[i] = add_scaled(c, terms[i], sums[i], seed + static_cast<std::uint32_t>(i));
 }
 

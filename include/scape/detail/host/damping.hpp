@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <span>
 #include <type_traits>
+#include <utility>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/host/accumulate.hpp>
@@ -38,7 +39,10 @@ void store_damped(row_job<T> const& job, row_pass const& pass, std::uint32_t job
   } else if constexpr (std::is_same_v<T, float>) {
     std::copy_n(now, n, values);
   } else {
-    for (std::int64_t j = 0; j < n; ++j)
+    std::int64_t done = 0;
+    if constexpr (std::is_same_v<T, bfloat16>)
+      done = simd::round_leading<false>(1, now, values, n, seed);
+    for (auto j = done; j < n; ++j)
       values[j] = damped_element(now[j], values[j], seed + static_cast<std::uint32_t>(j));
     auto* const rest = reinterpret_cast<float*>(job.out);
     for (auto j = begin; j < end; ++j)
@@ -54,21 +58,39 @@ class row_tiles {
       : job_(job), pass_(pass), seed_(pass.seed(job)), columns_(job.shape.columns) {}
 
   SCAPE_NOINLINE void run(std::int64_t first_row, std::int64_t last_row) noexcept {
-    for (row_ = first_row; row_ < last_row; row_ += tile_rows) {
-      count_ = std::min<std::int64_t>(last_row - row_, tile_rows);
-      auto next = ahead_of(job_.values, (row_ + tile_rows) * columns_, sizeof(T));
+    for (auto row = first_row; row < last_row; row += tile_rows) {
+      auto next = start(row, std::min<std::int64_t>(last_row - row, tile_rows));
       if (pass_.mode == row_mode::add) {
         project(ahead_of(job_.out, row_ * columns_ - job_.window.begin, sums().bytes(1)));
       } else {
         if (pass_.mode == row_mode::in_place) next.step /= 2;
         next = project(next);
       }
-      if (pass_.mode != row_mode::project) subtract(next);
+      correct(next);
     }
   }
 
+  //! Moves to the tile of `count` rows from `row` on, and returns what fetches the next one.
+  read_ahead start(std::int64_t row, std::int64_t count) noexcept {
+    row_ = row;
+    count_ = count;
+    loaded_ = -1;
+    for (auto& each : factors_) each = {};
+    return ahead_of(job_.values, (row + tile_rows) * columns_, sizeof(T));
+  }
+  //! The projections of the tile's row i. They begin as zeros.
+  [[nodiscard]] float* projections(std::int64_t i) noexcept { return factors_[at(i)].data(); }
+  //! Ends a tile whose projections are complete.
+  SCAPE_NOINLINE void correct(read_ahead ahead) noexcept {
+    for (std::int64_t i = 0; i < count_; ++i) {
+      for (int k = 0; k < job_.shape.directions; ++k)
+        projections(i)[k] = pass_.factor(job_, row_ + i, k, projections(i)[k]);
+    }
+    if (pass_.mode != row_mode::project) subtract(ahead);
+  }
+
  private:
-  static constexpr std::int64_t chunk = 1024;  // columns
+  static constexpr std::int64_t chunk = segment_columns;
   static constexpr bool is_float = std::is_same_v<T, float>;
 
   [[nodiscard]] residual_pointer sums() const noexcept { return {job_.out, pass_.how.to_float}; }
@@ -85,6 +107,7 @@ class row_tiles {
 
   //! Points x_ to n columns as padded floats. A short tile repeats its last row.
   void load(std::int64_t column, std::int64_t n) noexcept {
+    if (std::exchange(loaded_, column) == column) return;
     for (std::int64_t i = 0; i < tile_rows; ++i) {
       auto const* const from = job_.values + (row_ + std::min(i, count_ - 1)) * columns_ + column;
       if constexpr (is_float) {
@@ -98,20 +121,10 @@ class row_tiles {
   }
 
   read_ahead project(read_ahead ahead) noexcept {
-    auto const directions = job_.shape.directions;
-    alignas(64) tile_sums lanes;
-    for (auto& row : lanes)
-      std::fill_n(row.data(), (directions + directions % 2) * projection_lanes, 0.0F);
     for (std::int64_t column = 0; column < columns_; column += chunk) {
       auto const n = std::min(columns_ - column, chunk);
       load(column, n);
-      ahead = project_tile(x_, basis(column), padded_columns(n), lanes, ahead);
-    }
-    for (std::int64_t i = 0; i < count_; ++i) {
-      for (int k = 0; k < directions; ++k) {
-        auto const sum = float_lanes::load(&lanes[at(i)][at(k) * projection_lanes]).sum();
-        factors_[at(i)][at(k)] = pass_.factor(job_, row_ + i, k, sum);
-      }
+      ahead = project_tile(x_, basis(column), padded_columns(n), factors_, ahead);
     }
     return ahead;
   }
@@ -119,7 +132,7 @@ class row_tiles {
   void subtract(read_ahead ahead) noexcept {
     for (std::int64_t column = 0; column < columns_; column += chunk) {
       auto const n = std::min(columns_ - column, chunk);
-      if (columns_ > chunk) load(column, n);
+      load(column, n);
       by_tile_row<float*> out = {room_[0], room_[1], room_[2]};
       bool const direct = pass_.mode == row_mode::in_place && x_[0] != room_[0];
       for (std::size_t i = 0; direct && i < at(count_); ++i) out[i] = const_cast<float*>(x_[i]);
@@ -135,6 +148,7 @@ class row_tiles {
   row_pass pass_;
   std::uint32_t seed_;
   std::int64_t columns_, row_ = 0, count_ = 0;
+  std::int64_t loaded_ = -1;  // the first column in x_
   by_tile_row<float const*> x_ = {};
   tile_factors factors_ = {};
 };
@@ -172,34 +186,46 @@ class transposed_tiles {
     for (std::int64_t i = 0; i < count_; ++i) x_[slot * width + i] = static_cast<float>(from[i]);
   }
 
+  //! Adds one lane's terms of a segment to `sums`: every projection_lanes-th column of [j, end).
+  void add_lane(int j, int end, int first, int directions, float (*sums)[width]) noexcept {
+    tile_factors u = {};
+    for (; j < end; j += depth * projection_lanes) {
+      auto const n = std::min((end - j - 1) / projection_lanes + 1, depth);
+      for (int c = 0; c < n; ++c)
+        load(c, j + c * projection_lanes, std::int64_t{4} * projection_lanes);
+      for (int k = 0; k < directions; ++k) {
+        for (int c = 0; c < n; ++c)
+          u[at(k % tile_rows)][at(c)] = basis(first + k, j + c * projection_lanes);
+        if ((k + 1) % tile_rows != 0 && k + 1 < directions) continue;
+        auto* const to = sums + (k - k % tile_rows);
+        combine_tile({to[0], to[1], to[2]}, u, {x_, width, n}, width, {to[0], to[1], to[2]}, {});
+      }
+    }
+  }
+  //! Adds a segment's sums for some directions to their projections, which factors_ holds.
+  void add_segment(int column, int first, int directions) noexcept {
+    alignas(64) float sums[projection_lanes][group][width] = {};
+    auto const end = std::min(column + segment_columns, job_.shape.columns);
+    for (int lane = 0; lane < projection_lanes; ++lane)
+      add_lane(column + lane, end, first, directions, sums[lane]);
+    auto const add = [](float* to, float const* terms) {
+      for (std::int64_t i = 0; i < width; ++i) to[i] += terms[i];
+    };
+    for (int k = 0; k < directions; ++k) {
+      for (int half = projection_lanes / 2; half > 0; half /= 2) {
+        for (int lane = 0; lane < half; ++lane) add(sums[lane][k], sums[lane + half][k]);
+      }
+      add(factors_ + (first + k) * width, sums[0][k]);
+    }
+  }
   //! Finds the factors of a group of directions.
   void project(int first) noexcept {
     auto const directions = std::min(job_.shape.directions - first, group);
-    alignas(64) float sums[projection_lanes][group][width] = {};
-    tile_factors u = {};
-    for (int lane = 0; lane < projection_lanes; ++lane) {
-      for (int j = lane; j < job_.shape.columns; j += depth * projection_lanes) {
-        auto const n = std::min((job_.shape.columns - j - 1) / projection_lanes + 1, depth);
-        for (int c = 0; c < n; ++c)
-          load(c, j + c * projection_lanes, std::int64_t{4} * projection_lanes);
-        for (int k = 0; k < directions; k += tile_rows) {
-          for (int i = 0; i < std::min(directions - k, tile_rows); ++i) {
-            for (int c = 0; c < n; ++c)
-              u[at(i)][at(c)] = basis(first + k + i, j + c * projection_lanes);
-          }
-          auto* const to = sums[lane] + k;
-          combine_tile({to[0], to[1], to[2]}, u, {x_, width, n}, width, {to[0], to[1], to[2]}, {});
-        }
-      }
-    }
-    for (int k = 0; k < directions; ++k) {
-      for (int half = projection_lanes / 2; half > 0; half /= 2) {
-        for (int lane = 0; lane < half; ++lane) {
-          for (std::int64_t i = 0; i < width; ++i) sums[lane][k][i] += sums[lane + half][k][i];
-        }
-      }
+    std::fill_n(factors_ + first * width, directions * width, 0.0F);
+    for (int j = 0; j < job_.shape.columns; j += segment_columns) add_segment(j, first, directions);
+    for (int k = first; k < first + directions; ++k) {
       for (std::int64_t i = 0; i < count_; ++i)
-        factors_[(first + k) * width + i] = pass_.factor(job_, row_ + i, first + k, sums[0][k][i]);
+        factors_[k * width + i] = pass_.factor(job_, row_ + i, k, factors_[k * width + i]);
     }
   }
 

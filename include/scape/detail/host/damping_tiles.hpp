@@ -20,7 +20,6 @@ inline constexpr int tile_rows = 3;  //!< with four vectors each, their sums fil
 template <class T>
 using by_tile_row = std::array<T, tile_rows>;
 using tile_factors = by_tile_row<std::array<float, max_damping>>;
-using tile_sums = by_tile_row<std::array<float, std::size_t{max_damping} * projection_lanes>>;
 
 //! Spreads the fetch of the next rows over the arithmetic on these, which would else wait for it.
 struct read_ahead {
@@ -28,6 +27,11 @@ struct read_ahead {
 
   SCAPE_ALWAYS_INLINE void operator()() noexcept {
     prefetch(reinterpret_cast<void const*>(address += step));  // NOLINT(*-no-int-to-ptr)
+  }
+  //! Fetches the next bytes at once.
+  SCAPE_ALWAYS_INLINE void fetch(std::size_t bytes) noexcept {
+    read_ahead lines{address, 64};
+    for (address += bytes; lines.address < address;) lines();
   }
 };
 
@@ -61,6 +65,7 @@ struct float_lanes {
     _mm256_storeu_ps(to, low);
     _mm256_storeu_ps(to + 8, high);
   }
+  SCAPE_ALWAYS_INLINE void store_half(float* to) const noexcept { _mm256_storeu_ps(to, low); }
   SCAPE_ALWAYS_INLINE void scale(float x) noexcept {
     low = _mm256_mul_ps(low, _mm256_set1_ps(x));
     high = _mm256_mul_ps(high, _mm256_set1_ps(x));
@@ -98,6 +103,9 @@ struct float_lanes {
     return result;
   }
   SCAPE_ALWAYS_INLINE void store(float* to) const noexcept { std::memcpy(to, this, sizeof(*this)); }
+  SCAPE_ALWAYS_INLINE void store_half(float* to) const noexcept {
+    std::memcpy(to, this, sizeof(*this) / 2);
+  }
   SCAPE_ALWAYS_INLINE void scale(float x) noexcept {
     for (auto& lane : lanes) lane *= x;
   }
@@ -141,6 +149,11 @@ struct tile_lanes {
     b.scale(x);
     c.scale(x);
   }
+  SCAPE_ALWAYS_INLINE void add_sums(tile_factors& to, std::size_t k) const noexcept {
+    to[0][k] += a.sum();
+    to[1][k] += b.sum();
+    to[2][k] += c.sum();
+  }
   //! Adds half of the lanes' products, whose factors fit the registers that are left.
   template <bool High>
   SCAPE_ALWAYS_INLINE void add_half(tile_lanes const& x, float const* shared) noexcept {
@@ -151,13 +164,12 @@ struct tile_lanes {
   }
 };
 
-//! sums[i][16 k + j % 16] += x[i][j] * basis[k][j], for j < n. An odd basis has one row more.
+//! sums[i][k] += the sum over j < n of x[i][j] * basis[k][j]. An odd basis has one row more.
 SCAPE_NOINLINE inline read_ahead project_tile(by_tile_row<float const*> x, strided_rows basis,
-                                              std::int64_t n, tile_sums& sums,
+                                              std::int64_t n, tile_factors& sums,
                                               read_ahead ahead) noexcept {
   for (std::int64_t k = 0; k < basis.count; k += 2) {
-    auto even = tile_lanes::load(sums, k * projection_lanes);
-    auto odd = tile_lanes::load(sums, (k + 1) * projection_lanes);
+    tile_lanes even = {}, odd = {};
     auto const *const u = basis.data + k * basis.stride, *const v = u + basis.stride;
     for (std::int64_t j = 0; j < n; j += projection_lanes) {
       auto const low = tile_lanes::load_half(x, j);
@@ -168,8 +180,8 @@ SCAPE_NOINLINE inline read_ahead project_tile(by_tile_row<float const*> x, strid
       even.add_half<true>(high, u + j);
       odd.add_half<true>(high, v + j);
     }
-    even.store(sums, k * projection_lanes);
-    odd.store(sums, (k + 1) * projection_lanes);
+    even.add_sums(sums, at(k));
+    odd.add_sums(sums, at(k + 1));
   }
   return ahead;
 }

@@ -137,6 +137,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
 template <class T>
 void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
                    message_set const& messages, T* residual) {
+  if (is_skipped(shards.skip)) return;
   for_each_message(shards, messages, [&](shard_message const& m) {
     auto* const e = residual + shards.begin(m.shard);
     windows(ctx, shards.block(m.shard), shards.length(m.shard)).for_each([&](window const& w) {

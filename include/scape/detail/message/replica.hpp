@@ -80,12 +80,17 @@ struct indexed_value {
     return high * (std::int64_t{1} << 32) + low;
   }
 };
+//! Applies value i, and replaces it with what its element has gained.
 template <class Dense>
 struct apply_indexed {
-  indexed_value const* values;
+  indexed_value* values;
   apply_to<Dense> sink;
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
-    if (values[i].index() >= 0) sink(values[i].index(), 0, values[i].value);
+    if (values[i].index() < 0) return;
+    auto& replica = sink.dense[values[i].index()];
+    auto const old = replica;
+    replica = followed(sink.whole, old, values[i].value);
+    values[i].value = static_cast<float>(replica) - static_cast<float>(old);
   }
 };
 

@@ -101,9 +101,9 @@ void add_loaded_sums(caller op, typename C::context_type const& ctx, optimizer_s
 //! Collective, and waits. Returns the next piece of all ranks' loaded changes, by their index in
 //! the weights, in the scratch memory. After the last it clears s.loaded.flight.
 template <communicator C>
-SCAPE_COLD std::span<indexed_value const> next_loaded_changes(caller op,
-                                                              typename C::context_type const& ctx,
-                                                              optimizer_state<C>& s) {
+SCAPE_COLD std::span<indexed_value> next_loaded_changes(caller op,
+                                                        typename C::context_type const& ctx,
+                                                        optimizer_state<C>& s) {
   using runtime = typename optimizer_state<C>::runtime;
   runtime::synchronize(op, ctx, *s.comm);
   auto const ranks = at(s.ranks());

@@ -26,7 +26,6 @@ template <communicator C>
   s.join(ctx);
   s.order.guarded([&] { s.complete_masks(ctx); });
   auto const now = s.observe(ctx);
-  if (s.damping) s.damping->clear_seals(op);
   auto view = view_at(s, now.steps, now.skipped_steps);
   if (s.in_flight()) s.delay->saved = stored_flight_of(op, ctx, s, now.skipped);
   if (auto& [kind, words] = s.in_flight() ? s.delay->saved : s.loaded.flight;

@@ -50,8 +50,8 @@ struct loaded_facts {
   bool whole_master_weights = false;  //!< are in state_arrays::rest, until that step
   stored_flight flight = {};
   //! next_loaded_changes(), which only a program that loads has to compile.
-  std::span<indexed_value const> (*next_changes)(caller, typename C::context_type const&,
-                                                 optimizer_state<C>&) = nullptr;
+  std::span<indexed_value> (*next_changes)(caller, typename C::context_type const&,
+                                           optimizer_state<C>&) = nullptr;
   std::int64_t delivered = 0;  //!< words of `flight`
 };
 

@@ -14,7 +14,6 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/host/damping.hpp>
 #include <scape/detail/host/runtime.hpp>
@@ -52,12 +51,6 @@ class row_jobs {
   std::size_t count_ = 0;
 };
 
-//! What an owner's weights have beyond the model's, for these `elements` of the vector.
-struct weight_rest {
-  float* values = nullptr;
-  index_range elements = {};
-};
-
 template <communicator C>
 class damper {
  public:
@@ -65,19 +58,23 @@ class damper {
 
   SCAPE_COLD static void add_storage(workspace_size& size, std::vector<damped_matrix> matrices,
                                      int ranks) {
-    damping_plan const plan(std::move(matrices), ranks, seal_bytes<C>);
+    damping_plan const plan(std::move(matrices), ranks);
     size.add_bytes(plan.header.end()).add<float>(plan.basis_floats);
     size.add<float>(plan.projection_floats).add<float>(plan.observed_floats);
+    size.add<float>(2 * plan.carry_floats).add<std::byte>(gather_bytes(plan, ranks));
   }
 
   //! `who` has this rank and their number.
   SCAPE_COLD damper(caller who, std::vector<damped_matrix> matrices, arena& storage)
-      : plan_(std::move(matrices), who.size, seal_bytes<C>),
-        rank_(who.rank),
+      : plan_(std::move(matrices), who.size),
+        who_(who),
         state_(take_bytes(storage, plan_.header.end())),
         bases_(storage.take<float>(plan_.basis_floats)),
         projections_(storage.take<float>(plan_.projection_floats)),
-        observed_(storage.take<float>(plan_.observed_floats)) {
+        observed_(storage.take<float>(plan_.observed_floats)),
+        carries_(storage.take<float>(2 * plan_.carry_floats)),
+        gathered_(storage.take<std::byte>(gather_bytes(plan_, who.size))),
+        blocks_(at(who.size)) {
     restore(who, plan_.first_state());
   }
 
@@ -98,7 +95,7 @@ class damper {
     return observes_at(step - plan_.header.start);
   }
   [[nodiscard]] bool refreshes(std::int64_t step) const noexcept {
-    return refreshes_at(step - plan_.header.start);
+    return plan_.turn_at(step).has_value();
   }
 
   // Jobs. `matrix` is at the matrix's first element.
@@ -107,9 +104,13 @@ class damper {
   [[nodiscard]] row_job<T> rows_of(damped_matrix const& m, T const* matrix,
                                    index_range rows) const noexcept {
     row_job<T> job{matrix + rows.begin * m.columns, rows.size(), m.shape(), bases_.data() + m.basis,
-                   projections_.data() + m.projections + rows.begin * m.directions};
+                   projections_of(m) + rows.begin * m.directions};
     job.transposed = m.transposed != 0;
     return job;
+  }
+  [[nodiscard]] std::span<float const> bases() const noexcept { return bases_; }
+  [[nodiscard]] float* projections_of(damped_matrix const& m) const noexcept {
+    return projections_.data() + m.projections;
   }
   //! Where the matrix's observer keeps a gradient's projections, from `row` on.
   [[nodiscard]] float* observed_from(damped_matrix const& m, std::int64_t row) const noexcept {
@@ -130,30 +131,16 @@ class damper {
     runtime::for_each_index(op, ctx, plan_.header.matrices,
                             set_decay_factor{table(), groups, paused}, skip);
   }
-  //! Goes before and after a change of the weights in `range`: row_mode::project takes the rows
-  //! that begin in it, and row_mode::in_place those that end in it. `weights` is an argument of
-  //! for_each_run(), whose element `shift` is the vector's first.
-  template <class Weights>
-  SCAPE_NOINLINE void around_change(caller op, context_type const& ctx, row_pass const& pass,
-                                    Weights const& weights, index_range range,
-                                    std::int64_t shift = 0, weight_rest rest = {}) const {
-    using T = pointee<Weights>;
-    row_jobs<context_type, T> jobs;
-    for (auto const& m : plan_.touching(range)) {
-      auto const row_at = [&](std::int64_t element) {
-        return pass.mode == row_mode::project ? m.rows_begun(element) : m.rows_ended(element);
-      };
-      index_range const rows{row_at(range.begin), row_at(range.end)};
-      auto const first = m.begin + rows.begin * m.columns;
-      auto job = rows_of<T>(m, address_of(window_at(weights, m.begin + shift, 1)), rows);
-      job.first = static_cast<std::uint32_t>(first + shift);
-      job.out = reinterpret_cast<std::byte*>(rest.values);
-      job.window = {rest.elements.begin - first, rest.elements.end - first};
-      job.decay_factor = &table()[&m - plan_.matrices.data()].decay_factor;
-      jobs.add(job);
-      if (jobs.full()) jobs.damp(op, ctx, pass);
-    }
-    jobs.damp(op, ctx, pass);
+  [[nodiscard]] float const* decay_factor(damped_matrix const& m) const noexcept {
+    return &table()[&m - plan_.matrices.data()].decay_factor;
+  }
+  struct carry {
+    float *in, *out;
+  };
+  //! For the change_jobs of the next source. Its `in` is the last call's `out`.
+  [[nodiscard]] carry next_carry() noexcept {
+    std::swap(carry_.in, carry_.out);
+    return carry_;
   }
 
   // The next bases.
@@ -161,7 +148,7 @@ class damper {
   //! Discards what this rank has observed of the matrices in `range` since the last refresh.
   SCAPE_COLD void forget(caller op, context_type const& ctx, index_range range) const {
     for (auto const& m : plan_.touching(range)) {
-      if (m.observer == rank_) runtime::enqueue_clear(op, ctx, sketch_of(m));
+      if (m.observer == who_.rank) runtime::enqueue_clear(op, ctx, sketch_of(m));
     }
   }
   //! The same for all matrices, if `flag` in the context's memory points to true.
@@ -170,29 +157,47 @@ class damper {
     job.skip = flag;
     for_each_basis(op, ctx, plan_.header.matrices, job);
   }
-  //! Estimates this rank's, and starts their all-gather beside the context's work.
-  SCAPE_NOINLINE void refresh(caller op, context_type const& ctx, C& comm, seal_alarm alarm = {}) {
-    for_each_basis(op, ctx, plan_.header.matrices, job_on(state_.data(), basis_task::refresh));
-    if (comm.size() == 1 || !plan_.has_bases()) return;
-    auto const all = state_.subspan(plan_.header.next(), at(plan_.header.message_bytes));
-    gather_ =
-        std::move(sealed_collective(op, ctx, comm, alarm).all_gather(all, plan_.blocks, &beside_));
+  //! Estimates this rank's bases of a turn, and starts their all-gather beside the context's work.
+  SCAPE_NOINLINE void refresh(caller op, context_type const& ctx, C& comm, seal_alarm alarm,
+                              refresh_turn turn = {}) {
+    auto job = job_on(state_.data(), basis_task::refresh);
+    job.due = plan_.messages_of(who_.rank, turn_ = turn);
+    for_each_basis(op, ctx, plan_.header.matrices, job);
+    std::size_t total = 0;
+    for (int rank = 0; rank < who_.size; ++rank)
+      total += at(blocks_[at(rank)] = sealed_size<C>(plan_.messages_of(rank, turn).size()));
+    if (who_.size == 1 || total == 0) return;
+    runtime::enqueue_copy(op, ctx, gathered_.data() + block_begin(blocks_, who_.rank),
+                          job.next + job.due.begin, at(job.due.size()));
+    gather_ = std::move(sealed_collective(op, ctx, comm, alarm)
+                            .all_gather(gathered_.first(total), blocks_, &beside_));
   }
-  //! Of one refresh, without seals.
+  //! What this rank receives in the last refresh, without seals.
   [[nodiscard]] std::int64_t received_bytes() const noexcept {
     std::int64_t bytes = 0;
-    for (auto const& m : plan_.matrices) bytes += m.observer == rank_ ? 0 : m.message_bytes();
+    for (int rank = 0; rank < who_.size; ++rank)
+      bytes += rank == who_.rank ? 0 : plan_.messages_of(rank, turn_).size();
     return bytes;
   }
   [[nodiscard]] bool in_flight() const noexcept { return gather_.has_value(); }
   SCAPE_NOINLINE void wait(context_type const& ctx) {
-    if (auto started = std::exchange(gather_, std::nullopt)) started->wait(ctx, plan_.blocks);
+    auto started = std::exchange(gather_, std::nullopt);
+    if (!started) return;
+    started->wait(ctx, blocks_);
+    auto* const next = state_.data() + plan_.header.next();
+    auto const* block = gathered_.data();
+    for (int rank = 0; rank < who_.size; block += blocks_[at(rank++)]) {
+      auto const to = plan_.messages_of(rank, turn_);
+      if (rank != who_.rank)
+        runtime::enqueue_copy(who_, ctx, next + to.begin, block, at(to.size()));
+    }
   }
   //! As lagged_mask_allgather::drain().
   SCAPE_COLD bool drain(caller op, context_type const& ctx, C& comm) {
     runtime::drain(op, beside_.after(op, ctx), comm);
     try {
       wait(ctx);
+      runtime::drain(op, ctx, comm);  // for its copies
       return true;
     } catch (std::exception const&) {
       return false;
@@ -204,12 +209,6 @@ class damper {
     job.skip = skip;
     for_each_basis(op, ctx, plan_.header.matrices, job);
   }
-  //! Before state() is saved, since seals differ between equal runs.
-  SCAPE_COLD void clear_seals(caller op) const {
-    for (auto end = plan_.header.next(); auto const block : plan_.blocks) {
-      if (block > 0) runtime::clear(op, state_.first(end += at(block)).last(at(seal_bytes<C>)));
-    }
-  }
   //! Replaces what a failed all-gather may have left by the bases in use.
   void discard_next(caller op) const {
     auto const& h = plan_.header;
@@ -219,6 +218,9 @@ class damper {
  private:
   using runtime = detail::runtime<context_type>;
 
+  [[nodiscard]] static std::int64_t gather_bytes(damping_plan const& plan, int ranks) noexcept {
+    return plan.header.message_bytes + ranks * seal_bytes<C>;
+  }
   //! The plan's matrices, in the context's memory.
   [[nodiscard]] damped_matrix* table() const noexcept {
     return reinterpret_cast<damped_matrix*>(state_.data() + sizeof(damping_header));
@@ -235,14 +237,19 @@ class damper {
             state + h.next(),
             bases_.data(),
             reinterpret_cast<float*>(state + h.sketches()),
-            rank_,
+            who_.rank,
             nullptr};
   }
 
   damping_plan plan_;
-  int rank_;
+  caller who_;
   std::span<std::byte> state_;
-  std::span<float> bases_, projections_, observed_;
+  std::span<float> bases_, projections_, observed_, carries_;
+  carry carry_{carries_.data(), carries_.data() + plan_.carry_floats};
+  // The last refresh.
+  std::span<std::byte> gathered_;
+  std::vector<std::int64_t> blocks_;
+  refresh_turn turn_;
   typename runtime::beside beside_;
   std::optional<sealed_collective<C>> gather_;
 };

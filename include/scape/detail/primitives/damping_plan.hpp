@@ -5,9 +5,12 @@
 //! Which matrices of a vector are damped, who observes them, and where their state lies.
 
 #include <algorithm>
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <numeric>
+#include <optional>
 #include <span>
 #include <utility>
 #include <vector>
@@ -87,18 +90,27 @@ struct damping_header {
   }
 };
 
+//! Which bases a refresh renews: turn `index` of `count`. By default, all.
+struct refresh_turn {
+  std::int64_t index = 0, count = 1;
+};
+
 //! Equal on all ranks.
 struct damping_plan {
-  std::vector<damped_matrix> matrices;  //!< ascending
-  std::vector<std::int64_t> blocks;     //!< by rank: its bytes in the all-gather
-  damping_header header;
-  std::int64_t basis_floats = 0, projection_floats = 0, observed_floats = 0;
+  //! Bases are refreshed in up to most_turns turns, so that no step carries them all. Each turn
+  //! costs a collective, so it has at least turn_bytes.
+  static constexpr std::int64_t most_turns = 8, turn_bytes = 1 << 18;
 
-  //! `trailer`: the bytes that follow each block that is not empty.
-  SCAPE_COLD damping_plan(std::vector<damped_matrix> found, int ranks, std::int64_t trailer)
-      : matrices(std::move(found)), blocks(at(ranks)) {
+  std::vector<damped_matrix> matrices;  //!< ascending
+  //! Offsets in the messages: most_turns nearly equal parts for each observer, and the end.
+  std::vector<std::int64_t> parts;
+  damping_header header;
+  std::int64_t basis_floats = 0, projection_floats = 0, observed_floats = 0, carry_floats = 0;
+
+  SCAPE_COLD damping_plan(std::vector<damped_matrix> found, int ranks)
+      : matrices(std::move(found)), parts(at(ranks * most_turns + 1)) {
     auto const take = [](std::int64_t& end, std::int64_t n) { return std::exchange(end, end + n); };
-    std::vector<std::int64_t> sketched(blocks), observed(blocks), begins(blocks);
+    std::vector<std::int64_t> blocks(at(ranks)), sketched(blocks), observed(blocks), begins(blocks);
     for (auto& m : matrices) {
       m.observer = std::min_element(blocks.begin(), blocks.end()) - blocks.begin();
       auto const rank = at(m.observer);
@@ -109,16 +121,41 @@ struct damping_plan {
       m.projections = take(projection_floats, m.rows * m.directions);
       header.sketch_floats = std::max(header.sketch_floats, sketched[rank]);
       observed_floats = std::max(observed_floats, observed[rank]);
+      carry_floats = std::max(carry_floats, m.shape().segments() * m.directions);
     }
-    for (std::size_t rank = 0; rank < blocks.size(); ++rank) {
-      if (blocks[rank] > 0) blocks[rank] += trailer;
+    for (std::size_t rank = 0; rank < blocks.size(); ++rank)
       begins[rank] = take(header.message_bytes, blocks[rank]);
+    for (auto& m : matrices) {
+      if (m.directions > 0) {
+        auto const part = m.message * most_turns / blocks[at(m.observer)];
+        parts[at(m.observer * most_turns + part + 1)] += m.message_bytes();
+      }
+      m.message += begins[at(m.observer)];
     }
-    for (auto& m : matrices) m.message += begins[at(m.observer)];
+    std::partial_sum(parts.begin(), parts.end(), parts.begin());
     header.matrices = std::ssize(matrices);
   }
 
   [[nodiscard]] bool has_bases() const noexcept { return header.message_bytes > 0; }
+
+  //! The refresh that is due in a step, if any. Every basis has one in each refresh_interval().
+  [[nodiscard]] SCAPE_NOINLINE std::optional<refresh_turn> turn_at(
+      std::int64_t step) const noexcept {
+    auto const age = step - header.start, interval = refresh_interval(age);
+    auto const worthwhile = std::bit_floor(at(header.message_bytes / turn_bytes));
+    auto const count = std::clamp<std::int64_t>(static_cast<std::int64_t>(worthwhile), 1,
+                                                interval / observation_interval(age));
+    auto const period = interval / count;
+    if (age < 0 || age % period != 0) return std::nullopt;
+    return refresh_turn{age / period % count, count};
+  }
+  //! An observer's messages in a turn. Observers start at different parts, since those with few
+  //! matrices leave the same parts empty.
+  [[nodiscard]] index_range messages_of(int rank, refresh_turn turn) const noexcept {
+    auto const length = most_turns / turn.count;
+    auto const first = rank * most_turns + (turn.index + rank) % turn.count * length;
+    return {parts[at(first)], parts[at(first + length)]};
+  }
 
   //! The matrices that have any of these elements.
   [[nodiscard]] SCAPE_NOINLINE std::span<damped_matrix const> touching(

@@ -10,6 +10,7 @@
 #include <cstdint>
 
 #include <scape/detail/optimizer/state.hpp>
+#include <scape/detail/primitives/damped_change.hpp>
 
 namespace scape::detail {
 
@@ -20,8 +21,8 @@ void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<
   if (!s.damping) return;
   if (s.intake && s.damping->observes(s.call()))
     s.damping->forget_if(op, ctx, &s.arrays.state->skipped);
-  if (s.damping->refreshes(s.call()))
-    s.damping->refresh(s.who(op.operation), ctx, *s.comm, alarm_of(s.arrays.state));
+  if (auto const turn = s.damping->plan().turn_at(s.call()))
+    s.damping->refresh(s.who(op.operation), ctx, *s.comm, alarm_of(s.arrays.state), *turn);
 }
 
 //! Once the step has all its gradients and its mask.
@@ -31,32 +32,18 @@ void adopt_bases(caller op, typename C::context_type const& ctx, optimizer_state
     s.damping->adopt(op, ctx, &s.arrays.state->broken);
 }
 
-//! Damps what reaches a bucket's weights between begin() and end(), and applies the matrices'
-//! weight decay. Buckets come in ascending order, since a row or a transposed matrix may lie in
-//! several. Its rounding errors are kept for the last of them.
+//! The update that `step` has made to a bucket's weights, which are as runs_of() gives them.
 template <communicator C, class Weights>
-struct damped_change {
-  caller op;
-  typename C::context_type ctx;
-  optimizer_state<C> const& s;
-  Weights weights;    //!< as runs_of() gives them
-  std::int64_t step;  //!< that has made the changes
-  bool const* skip;
-
-  void begin(bucket<C> const& b) const { run(b, row_mode::project); }
-  void end(bucket<C> const& b) const { run(b, row_mode::in_place); }
-
- private:
-  void run(bucket<C> const& b, row_mode mode) const {
-    if (!s.damping) return;
-    weight_rest rest{s.arrays.owned(b.owned_begin).rest};
-    if (rest.values != nullptr) {
-      rest.elements = {b.begin + b.layout->begin(s.rank()),
-                       b.begin + b.layout->begin(s.rank() + 1)};
-    }
-    s.damping->around_change(op, ctx, {.mode = mode, .skip = skip, .step = step, .is_update = true},
-                             weights, {b.begin, b.end()}, b.model_begin - b.begin, rest);
-  }
-};
+[[nodiscard]] damped_change<C, Weights> change_of(caller op, typename C::context_type const& ctx,
+                                                  optimizer_state<C> const& s, bucket<C> const& b,
+                                                  Weights const& weights, std::int64_t step,
+                                                  bool const* skip) {
+  weight_rest rest{s.arrays.owned(b.owned_begin).rest};
+  if (rest.values != nullptr)
+    rest.elements = {b.begin + b.layout->begin(s.rank()), b.begin + b.layout->begin(s.rank() + 1)};
+  row_pass const pass{
+      .mode = row_mode::in_place, .skip = skip, .step = step, .is_update = true, .has_gains = true};
+  return {op, ctx, *s.damping, pass, weights, {b.begin, b.end()}, b.model_begin - b.begin, rest};
+}
 
 }  // namespace scape::detail

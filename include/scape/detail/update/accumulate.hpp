@@ -15,9 +15,11 @@
 
 namespace scape::detail {
 
+inline constexpr std::uint32_t first_scrambler = 0x21f0aaadU, second_scrambler = 0x735a2d97U;
+
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::uint32_t scrambled(std::uint32_t x) noexcept {
-  x = (x ^ x >> 16) * 0x21f0aaadU;
-  return (x ^ x >> 15) * 0x735a2d97U;
+  x = (x ^ x >> 16) * first_scrambler;
+  return (x ^ x >> 15) * second_scrambler;
 }
 
 //! Stochastic rounding, without which a bfloat16 sum would lose small steady terms. The noise is a

@@ -5,7 +5,9 @@
 //! The arithmetic of damping a matrix's rows: x - (x U) diag(shrink) U^T. host/damping.hpp and
 //! cuda/damping.cuh have the passes, which sum in the same order:
 //!
-//! - A projection x U is a sum over projection_lanes lanes, as norm.hpp defines it.
+//! - A projection x U adds the sums of the row's segments in ascending order. Each of these is a
+//! sum
+//!   over projection_lanes lanes, as norm.hpp defines it; but see damped_change.hpp.
 //! - The directions are subtracted from x in ascending order.
 //! - A sketch gets one sum for every sketch_rows rows; rows and sums are added in ascending order.
 //! - Weight decay multiplies the damped element.
@@ -22,25 +24,31 @@
 
 namespace scape::detail {
 
-inline constexpr int projection_lanes = 16, sketch_rows = 32;
+inline constexpr int projection_lanes = 16, sketch_rows = 32, segment_columns = 1024;
+inline constexpr int direction_group = 8;  //!< directions whose sums are in registers together
 
-//! The floats of a basis: a row for each direction, padded with zeros, then their shrinks, and
-//! then the smaller shrinks of row_pass::is_update.
+//! The floats of a basis: a row for each direction, padded with zeros, then their shrinks, the
+//! smaller shrinks of row_pass::is_update, and the directions again, by_column().
 struct basis_shape {
   static constexpr int column_unit = 32;
   int columns, directions;
 
   //! Not a power of two, or all directions would share their sets in a cache.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t stride() const noexcept {
-    return (std::int64_t{columns} + column_unit - 1) / column_unit * column_unit + column_unit / 2;
+    return ((columns + column_unit - 1) & -column_unit) + column_unit / 2;
   }
-  //! The host projects on two directions at a time.
+  //! The passes take two directions at a time.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t shrinks() const noexcept {
-    return (directions + directions % 2) * stride();
+    return ((directions + 1) & -2) * stride();
+  }
+  //! Where the group that begins with direction `first` has direction_group floats for each column.
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t by_column(std::int64_t first) const noexcept {
+    return shrinks() + std::int64_t{2} * max_damping + first * columns;
   }
   [[nodiscard]] std::int64_t floats() const noexcept {
-    return shrinks() + std::int64_t{2} * max_damping;
+    return by_column((directions + direction_group - 1) & -direction_group);
   }
+  [[nodiscard]] int segments() const noexcept { return (columns - 1) / segment_columns + 1; }
   //! A sketch has a row of G^T G U for each direction, then the diagonal of G^T G, and at this
   //! offset the most rows with a gradient in one G.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t used_rows_offset() const noexcept {
@@ -105,6 +113,8 @@ struct row_pass {
   std::int64_t step = 0;       //!< seeds row_mode::in_place, alike on all ranks
   //! The rows have gained an optimizer's update, which is damped less than a gradient.
   bool is_update = false;
+  //! For row_mode::in_place: the projections of row-major jobs are those of the gain itself.
+  bool has_gains = false;
 
   template <class T>
   [[nodiscard]] SCAPE_HOST_DEVICE gradient_verdict verdict(row_job<T> const& job) const noexcept {
@@ -125,7 +135,7 @@ struct row_pass {
     if (job.projections != nullptr) {
       auto& kept = job.projections[row * job.shape.directions + k];
       if (mode == row_mode::in_place) {
-        projection -= kept;
+        projection = has_gains && !job.transposed ? kept : projection - kept;
       } else if (mode == row_mode::project ||
                  (job.transposed ? 0 : job.element(row, 0)) >= job.window.begin) {
         kept = projection;
@@ -137,21 +147,55 @@ struct row_pass {
   }
 };
 
+//! The noise for rounding weights: c (multiplier c + 1) for the counter c. That is a permutation,
+//! so a hashed seed makes it uniform, and neighbours take only additions, unlike in scrambled().
+class weight_noise {
+ public:
+  static constexpr std::uint32_t multiplier = 0x9e3779baU;
+
+  SCAPE_HOST_DEVICE explicit weight_noise(std::uint32_t counter) noexcept
+      : first_(counter * (multiplier * counter + 1)), slope_(2 * multiplier * counter + 1) {}
+  //! Returns the noise of counter + i.
+  SCAPE_HOST_DEVICE std::uint32_t operator()(std::uint32_t i = 0) const noexcept {
+    return first_ + i * (slope_ + multiplier * i);
+  }
+
+ private:
+  std::uint32_t first_, slope_;
+};
+
+template <class T>
+inline constexpr int dropped_bits = has_half_range<T> ? 13 : 16;
+
+// Stochastic rounding to a 16-bit T adds noise to a float's bits, and truncates them.
+template <class T>
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::uint32_t with_noise(float x,
+                                                               std::uint32_t noise) noexcept {
+  return bit_cast<std::uint32_t>(x) + (noise >> (32 - dropped_bits<T>));
+}
+template <class T>
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T truncated(std::uint32_t bits) noexcept {
+  if constexpr (std::is_same_v<T, bfloat16>) {
+    T result;
+    result.bits = static_cast<std::uint16_t>(bits >> dropped_bits<T>);
+    return result;
+  } else {
+    return static_cast<T>(bit_cast<float>(bits >> dropped_bits<T> << dropped_bits<T>));
+  }
+}
+
 //! Rounds a damped element stochastically, since the correction is mostly below one ulp of a 16-bit
 //! weight. Where it would leave the type's range, the element stays `old`.
 template <class T>
-SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T damped_element(float now, T old,
-                                                       std::uint32_t counter) noexcept {
-  constexpr int dropped = has_half_range<T> ? 13 : 16;
-  constexpr auto largest = has_half_range<T> ? bit_cast<std::uint32_t>(65504.0F) : 0x7f7f0000U;
-  auto const noisy = bit_cast<std::uint32_t>(now) + (scrambled(counter) >> (32 - dropped));
-  auto const bits =
-      magnitude_bits(now) < largest ? noisy : bit_cast<std::uint32_t>(static_cast<float>(old));
-  if constexpr (std::is_same_v<T, bfloat16>) {
-    old.bits = static_cast<std::uint16_t>(bits >> dropped);
-    return old;
+SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T
+damped_element(float now, [[maybe_unused]] T old, [[maybe_unused]] std::uint32_t counter) noexcept {
+  if constexpr (std::is_same_v<T, float>) {
+    return now;
   } else {
-    return static_cast<T>(bit_cast<float>(bits >> dropped << dropped));
+    constexpr auto largest = has_half_range<T> ? bit_cast<std::uint32_t>(65504.0F) : 0x7f7f0000U;
+    auto const noisy = with_noise<T>(now, weight_noise(counter)());
+    auto const kept = bit_cast<std::uint32_t>(static_cast<float>(old));
+    return truncated<T>(magnitude_bits(now) < largest ? noisy : kept);
   }
 }
 

@@ -26,9 +26,12 @@ namespace scape::detail {
 [[nodiscard]] constexpr bool refreshes_at(std::int64_t age) noexcept {
   return age >= 0 && age % refresh_interval(age) == 0;
 }
-//! Never in the step after a refresh, which may still run beside it.
+//! No observation follows a refresh directly, since that may still run beside the next step.
+[[nodiscard]] constexpr std::int64_t observation_interval(std::int64_t age) noexcept {
+  return std::max<std::int64_t>(refresh_interval(age) / 8, 2);
+}
 [[nodiscard]] constexpr bool observes_at(std::int64_t age) noexcept {
-  return age >= 0 && age % std::max<std::int64_t>(refresh_interval(age) / 8, 2) == 0;
+  return age >= 0 && age % observation_interval(age) == 0;
 }
 
 //! A matrix in a vector. One without directions only decays. Checkpoints store this struct: see
@@ -61,7 +64,7 @@ struct damped_matrix {
   [[nodiscard]] SCAPE_HOST_DEVICE basis_shape shape() const noexcept {
     return {static_cast<int>(columns), static_cast<int>(directions)};
   }
-  [[nodiscard]] std::int64_t message_bytes() const noexcept {
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t message_bytes() const noexcept {
     return (directions * (std::int64_t{sizeof(float)} + columns) + 15) / 16 * 16;
   }
 };
@@ -103,7 +106,7 @@ struct basis_message {
 enum class basis_task : std::uint8_t {
   forget,   //!< clears this rank's sketches after a skipped step
   refresh,  //!< from this rank's sketches to its messages in `next`
-  adopt,    //!< from `next` to `current` and the bases
+  adopt,    //!< from `next` to `current` and the bases, where they differ
   decode    //!< from `current` to the bases
 };
 
@@ -115,6 +118,7 @@ struct basis_job {
   float *bases, *sketches;
   int rank;
   bool const* skip;
+  index_range due = {};  //!< the bytes of `next` that basis_task::refresh writes
 
   template <class Team>
   SCAPE_HOST_DEVICE void operator()(Team const& team, std::int64_t number) const {
@@ -126,9 +130,10 @@ struct basis_job {
     }
     if (skipped) return;
     if (task == basis_task::refresh) {
-      if (m.is_observed_by(rank)) refresh(team, m);
+      if (m.directions > 0 && m.message >= due.begin && m.message < due.end) refresh(team, m);
       return;
     }
+    if (task == basis_task::adopt && !is_new(team, m)) return;
     basis_message const from(task == basis_task::adopt ? next : current, m);
     decode(team, m, from);
     if (task == basis_task::adopt) copy(team, m, from, {current, m});
@@ -149,6 +154,13 @@ struct basis_job {
   }
 
   template <class Team>
+  SCAPE_HOST_DEVICE bool is_new(Team const& team, damped_matrix const& m) const {
+    auto const differs = [&](std::int64_t i) {
+      return next[m.message + i] == current[m.message + i] ? 0.0 : 1.0;
+    };
+    return team.sum(m.message_bytes(), differs) > 0;
+  }
+  template <class Team>
   SCAPE_HOST_DEVICE static void copy(Team const& team, damped_matrix const& m, basis_message from,
                                      basis_message to) {
     team.each(m.directions, [&](std::int64_t k) { to.shares[k] = from.shares[k]; });
@@ -167,7 +179,9 @@ struct basis_job {
         return product(u[j], u[j]);
       });
       auto const unit = static_cast<float>(square > 0 ? 1 / std::sqrt(square) : 0);
-      team.each(m.columns, [&](std::int64_t j) { u[j] *= unit; });
+      auto const within = k % direction_group;
+      auto* const by_column = bases + m.basis + m.shape().by_column(k - within) + within;
+      team.each(m.columns, [&](std::int64_t j) { by_column[j * direction_group] = u[j] *= unit; });
       others -= static_cast<double>(from.share(k));
     }
     auto const mean = (others > 0 ? others : 0) / static_cast<double>(m.columns - m.directions);

@@ -1,0 +1,177 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The last stage of a tile: a warp adds the directions to its staged segment, and stores the
+//! result.
+
+#include <cstdint>
+#include <type_traits>
+
+#include <scape/detail/cuda/damping_tile.cuh>
+
+namespace scape::detail::cuda {
+
+//! A lane's vector of each of the tile's rows, as floats.
+template <int N>
+struct lane_rows {
+  float x[block_rows][N];
+
+  //! Calls f(row, column).
+  template <class F>
+  __device__ static void each(F const& f) {
+#pragma unroll
+    for (int e = 0; e < block_rows * N; ++e) f(e / N, e % N);
+  }
+  //! Adds one direction, times each row's factor.
+  __device__ void add(float const* direction, float const* factors) {
+    element_run<float, N> u;
+    element_run<float, block_rows> f;
+    u.load(direction);
+    f.load(factors);
+    each([&](int i, int c) { x[i][c] = fmadd(f[i], u[c], x[i][c]); });
+  }
+  //! Whether the warp's values are all so small that no rounding to T overflows.
+  template <class T>
+  [[nodiscard]] __device__ bool fit() const {
+    float square = 0;
+    each([&](int i, int c) { square = fmadd(x[i][c], x[i][c], square); });
+    return __all_sync(~0U, square < (has_half_range<T> ? 0x1p30F : 0x1p120F));
+  }
+  //! Rounds row i, which must fit(), stochastically by the upper bits of noise(column).
+  template <class T, class Noise>
+  [[nodiscard]] __device__ element_run<T, N> rounded(int i, Noise const& noise) const {
+    element_run<T, N> result;
+    [[maybe_unused]] auto const bits = [&](int c) {
+      return with_noise<T>(x[i][c], noise(static_cast<unsigned>(c)));
+    };
+#pragma unroll
+    for (int c = 0; c < N; ++c) {
+      if constexpr (std::is_same_v<T, float>) {
+        result.set(c, x[i][c]);
+      } else if constexpr (has_half_range<T>) {
+        result.set(c, truncated<T>(bits(c)));
+      } else if (c % 2 == 0) {
+        result.set_pair(c, __byte_perm(bits(c), bits(c + 1), 0x7632));
+      }
+    }
+    return result;
+  }
+};
+
+//! Corrects the leading columns of a whole, aligned tile with 128-bit accesses, and returns how
+//! many it has done. It stops before huge values. Out is the type of job.out.
+template <row_mode Mode, class Out, class T, class Room>
+__device__ int correct_vectors(warp_tile<T, Room> const& tile, float scale) {
+  constexpr int n = vector_length<T>;
+  auto const& job = tile.job;
+  auto const columns = static_cast<unsigned>(job.shape.columns);
+  auto const begin = tile.row * columns, end = begin + std::int64_t{block_rows} * columns;
+  auto const j = lane_index() * n, width = tile.width();
+  auto const first = begin + (tile.column + j);
+  auto* values = tile.values() + first;
+  auto* out = reinterpret_cast<Out*>(job.out) + (first - job.window.begin);
+  bool const has_out =
+      Mode == row_mode::add || (sizeof(T) == 2 && begin < job.window.end && end > job.window.begin);
+  if (!tile.has_vectors() || job.shape.directions == 0) return 0;
+  if (has_out &&
+      (begin < job.window.begin || end > job.window.end || !element_run<Out, n>::is_aligned(out)))
+    return 0;
+  auto counter = tile.pass.seed(job) + static_cast<std::uint32_t>(first);
+  auto const stride = job.shape.stride();
+  auto const* basis = in_global_memory(job.basis + (tile.column + j));
+  auto const out_row = [&](int i) {
+    return in_global_memory(out + static_cast<unsigned>(i) * columns);
+  };
+  constexpr int step = warp_size * n;
+  int done = 0;
+#pragma unroll 1
+  for (; done + step <= width;
+       done += step, values += step, out += step, basis += step, counter += step) {
+    element_run<T, n> old[block_rows];
+    element_run<Out, n> sums[block_rows];
+#pragma unroll
+    for (int i = 0; i < block_rows; ++i) {
+      if (Mode == row_mode::add) sums[i].load(out_row(i));  // in flight during the arithmetic
+      old[i].load(&tile.room().values[i][done + j]);
+    }
+    lane_rows<n> rows;
+    rows.each([&](int i, int c) { rows.x[i][c] = static_cast<float>(old[i][c]); });
+    auto const *u = basis, *factors = tile.factors(0);
+    auto left = job.shape.directions;
+#pragma unroll 1
+    do {  // an odd basis has one row more
+      rows.add(u, factors);
+      rows.add(u + stride, factors + block_rows);
+      u += 2 * stride;
+      factors += 2 * block_rows;
+    } while ((left -= 2) > 0);
+    rows.each([&](int i, int c) {
+      auto& x = rows.x[i][c];  // nvcc must not fuse the product with rounding_error()
+      x = Mode == row_mode::add ? fmadd(scale, x, static_cast<float>(sums[i][c]))
+                                : __fmul_rn(scale, x);
+    });
+    using To = std::conditional_t<Mode == row_mode::add, Out, T>;
+    if (sizeof(To) == 2 && !rows.template fit<To>()) break;
+#pragma unroll
+    for (int i = 0; i < block_rows; ++i) {
+      auto const offset = static_cast<unsigned>(i) * columns;
+      if constexpr (Mode == row_mode::add) {
+        rows.template rounded<To>(i, [&](unsigned c) { return scrambled(counter + offset + c); })
+            .store(out_row(i));
+      } else {
+        old[i] = rows.template rounded<To>(i, weight_noise(counter + offset));
+        old[i].store(values + offset);
+      }
+    }
+    if constexpr (Mode == row_mode::in_place && sizeof(T) == 2) {
+      if (!has_out) continue;
+#pragma unroll
+      for (int i = 0; i < block_rows; ++i) sums[i].load(out_row(i));
+      rows.each([&](int i, int c) {
+        sums[i].set(c, sums[i][c] + rounding_error(rows.x[i][c], static_cast<float>(old[i][c])));
+        if (c == n - 1) sums[i].store(out_row(i));
+      });
+    }
+  }
+  return done;
+}
+
+//! Corrects the segment of any tile from column `first` on, one element per lane at a time.
+template <row_mode Mode, class Out, class T, class Room>
+__device__ void correct_elements(warp_tile<T, Room> const& tile, float scale, int first) {
+  auto const& job = tile.job;
+  auto const i = lane_index() % block_rows;
+  if (first >= tile.width() || i >= tile.rows) return;
+  auto const seed = tile.pass.seed(job);
+#pragma unroll 1
+  for (int j = first + lane_index() / block_rows; j < tile.width(); j += warp_size / block_rows) {
+    auto const old = tile.room().values[i][j];
+    auto x = static_cast<float>(old);
+    auto const* u = in_global_memory(job.basis + (tile.column + j));
+#pragma unroll 1
+    for (int k = 0; k < job.shape.directions; k += 2, u += 2 * job.shape.stride()) {
+      x = fmadd(tile.factors(k)[i], u[0], x);
+      x = fmadd(tile.factors(k + 1)[i], u[job.shape.stride()], x);
+    }
+    auto const e = job.element(tile.row + i, tile.column + j);
+    auto const counter = seed + static_cast<std::uint32_t>(e);
+    bool const inside = e >= job.window.begin && e < job.window.end;
+    auto* const out = reinterpret_cast<Out*>(job.out) + (e - job.window.begin);
+    if constexpr (Mode == row_mode::add) {
+      if (inside) *out = add_scaled(scale, x, *out, counter);
+    } else {
+      x = __fmul_rn(scale, x);
+      auto const stored = tile.values()[e] = damped_element(x, old, counter);
+      if (sizeof(T) == 2 && inside) *out += rounding_error(x, static_cast<float>(stored));
+    }
+  }
+}
+
+//! Writes the staged segment, damped and multiplied by `scale`.
+template <row_mode Mode, class Out, class T, class Room>
+__device__ void correct(warp_tile<T, Room> const& tile, float scale) {
+  correct_elements<Mode, Out>(tile, scale, correct_vectors<Mode, Out>(tile, scale));
+}
+
+}  // namespace scape::detail::cuda

@@ -1,0 +1,134 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Cuts a change of the weights into the jobs of damping's passes.
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <utility>
+
+#include <scape/detail/base/tensor_view.hpp>
+#include <scape/detail/host/damped_change.hpp>
+#include <scape/detail/primitives/damper.hpp>
+
+namespace scape::detail {
+
+//! What an owner's weights have beyond the model's, for these `elements` of the vector.
+struct weight_rest {
+  float* values = nullptr;
+  index_range elements = {};
+};
+
+//! Damps a change of the weights in `range`, and applies the matrices' weight decay. Ranges must
+//! come in ascending order, since a row or a transposed matrix may lie in several. It is corrected
+//! with the last of them, whose `rest` keeps its rounding errors.
+template <communicator C, class Weights>
+struct damped_change {
+  using context_type = typename C::context_type;
+  using T = pointee<Weights>;
+
+  caller op;
+  context_type ctx;
+  damper<C>& bases;
+  row_pass pass;    //!< apply() needs row_mode::in_place
+  Weights weights;  //!< an argument of for_each_run(), whose element `shift` is the vector's first
+  index_range range;
+  std::int64_t shift = 0;
+  weight_rest rest = {};
+
+  //! Adds the messages of the range's shards. Transposed matrices take two more passes, since their
+  //! messages run across their rows.
+  SCAPE_NOINLINE void apply(masked_shards const& shards, message_set const& messages) const {
+    run(row_mode::project, true);
+    change_source source{messages.format};
+    for_each_message(shards, messages, [&](shard_message const& m) {
+      source.add(m);
+      if (source.count < source.capacity && m.shard + 1 < shards.size()) return;
+      auto const first = m.shard + 1 - source.count;
+      apply(shards.only(first, source.count), source, range.begin + shards.begin(first));
+      source.count = 0;
+    });
+    run(row_mode::in_place, true);
+  }
+
+  // These two go before and after a change that the caller makes. See row_pass::has_gains.
+  void begin() const { run(row_mode::project, pass.has_gains); }
+  void end() const { run(row_mode::in_place, false); }
+
+ private:
+  [[nodiscard]] SCAPE_NOINLINE row_job<T> job_of(damped_matrix const& m, index_range rows) const {
+    auto const first = m.begin + rows.begin * m.columns;
+    T const* const matrix = address_of(window_at(weights, m.begin + shift, 1));
+    auto job = bases.rows_of(m, matrix, rows);
+    job.first = static_cast<std::uint32_t>(first + shift);
+    job.out = reinterpret_cast<std::byte*>(rest.values);
+    job.window = {rest.elements.begin - first, rest.elements.end - first};
+    job.decay_factor = bases.decay_factor(m);
+    return job;
+  }
+
+  //! row_mode::project takes the rows that begin in the range, and in_place those that end in it.
+  SCAPE_NOINLINE void run(row_mode mode, bool only_transposed) const {
+    auto each = pass;
+    each.mode = mode;
+    row_jobs<context_type, T> jobs;
+    for (auto const& m : bases.plan().touching(range)) {
+      if (only_transposed && m.transposed == 0) continue;
+      auto const row_at = [&](std::int64_t element) {
+        return mode == row_mode::project ? m.rows_begun(element) : m.rows_ended(element);
+      };
+      jobs.add(job_of(m, {row_at(range.begin), row_at(range.end)}));
+      if (jobs.full()) jobs.damp(op, ctx, each);
+    }
+    jobs.damp(op, ctx, each);
+  }
+
+  //! The source begins at element `begin` of the vector.
+  void apply(masked_shards const& shards, change_source const& source, std::int64_t begin) const {
+    auto const end = begin + source.begin[source.count];
+    if (begin == end) return;
+    std::array<change_job<T>, batch_tensors> jobs = {};
+    std::size_t count = 0;
+    auto const enqueue = [&] {
+      std::span<change_job<T> const> const all(jobs.data(), std::exchange(count, 0));
+      if (!all.empty()) apply_damped(op, ctx, shards, source, all, pass);
+    };
+    auto const add = [&](row_job<T> rows, std::int64_t first, std::int64_t n) -> change_job<T>& {
+      if (count == jobs.size()) enqueue();
+      rows.projections = nullptr;
+      return jobs[count++] = {
+                 rows, first - begin, {std::max(begin, first) - first, std::min(end - first, n)}};
+    };
+    auto next = begin;
+    auto const add_undamped_until = [&](std::int64_t last) {
+      for_each_run(weights + (next + shift), last - next, [&](auto offset, T* values, auto n) {
+        auto const rows = (n - 1) / segment_columns + 1;
+        if (values != nullptr)
+          add({values, rows, {segment_columns, 0}, nullptr, nullptr}, next + offset, n);
+      });
+    };
+    auto const carry = bases.next_carry();
+    auto const add_rows = [&](damped_matrix const& m, index_range rows, bool finishes) {
+      if (rows.size() == 0) return;
+      auto& job = add(job_of(m, rows), m.begin + rows.begin * m.columns, rows.size() * m.columns);
+      job.corrects = finishes;
+      if (job.origin < 0) job.carry_in = carry.in;
+      if (!finishes) job.carry_out = carry.out;
+    };
+    for (auto const& m : bases.plan().touching({begin, end})) {
+      if (m.transposed != 0) continue;
+      add_undamped_until(m.begin);
+      add_rows(m, {m.rows_ended(begin), m.rows_ended(end)}, true);
+      add_rows(m, {m.rows_ended(end), m.rows_begun(end)}, false);
+      next = std::min(m.end(), end);
+    }
+    add_undamped_until(end);
+    enqueue();
+  }
+};
+
+}  // namespace scape::detail

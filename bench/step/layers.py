@@ -5,14 +5,16 @@ Each layer is a 1024 x 1024 matrix and sleeps in place of computing, as if on an
 communication can overlap with it. Its gradient is Gaussian noise. "alone" is the forward and
 backward pass; the other peers add synchronization, clipping and AdamW. DDP uses
 gradient_as_bucket_view, clip_grad_norm_ and fused AdamW; "ddp-bf16" adds the bfloat16 hook, and
-"ddp-zero" shards AdamW's state (ZeRO-1). scape runs at 10 % density.
+"ddp-zero" shards AdamW's state (ZeRO-1). With bfloat16 weights, "ddp" has bfloat16 moments, and
+"ddp-masters" keeps float32 moments and master weights, as scape does. scape runs at 10 % density.
 
 Steps run back to back, so work that one leaves running delays the next. Memory includes weights and
 gradients. On CPUs, ranks pinned to one core each communicate over gloo. On GPUs, ranks communicate
 over NCCL, and a layer is a kernel that spins in one thread.
 
 --warmup is scape's, whose staleness bound acts from step 1.5 / density on. Dense peers take 3.
-Damping refreshes its bases more often until step 256, so its steady state needs --warmup 256.
+Damping refreshes its bases more often until step 256. With --steady, damped peers first take these
+steps without sleeping.
 """
 
 from __future__ import annotations
@@ -29,13 +31,14 @@ import torch
 import torch.distributed as dist
 
 from . import memory, peers
-from .peers import DDP, HOOK, SCAPE, ZERO
+from .peers import DDP, HOOK, MASTERS, SCAPE, ZERO
 from .table import ALONE
 from .workload import Peer, Run, Workload
 
 SIDE = 1024
 LAYER = SIDE * SIDE  # parameters
 DENSE_WARMUP = 3
+EARLY_STEPS = 256  # of damping
 LAYER_MS = {"cpu": 24.0, "cuda": 0.25}  # the latter: 16384 tokens at 400 TFLOP/s
 DDP_BUCKET_MIB = {"cpu": 8, "cuda": 128}  # NCCL needs longer messages to reach its bandwidth
 
@@ -56,12 +59,12 @@ def sleeper(device: torch.device) -> Callable[[float], None]:
 
 
 class Model(torch.nn.Module):  # type: ignore[misc]
-    def __init__(self, layers: int, layer_ms: float, device: torch.device) -> None:
+    def __init__(self, layers: int, layer_ms: float, device: torch.device, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()
         self.weights = torch.nn.ParameterList(
-            torch.full((SIDE, SIDE), 0.1, device=device) for _ in range(layers)
+            torch.full((SIDE, SIDE), 0.1, device=device, dtype=dtype) for _ in range(layers)
         )
-        self.noise = torch.randn(2 * LAYER, device=device).mul_(1e-4)
+        self.noise = torch.randn(2 * LAYER, device=device, dtype=dtype).mul_(1e-4)
         self.random = random.Random(dist.get_rank())
         self.sleep = sleeper(device)
         self.forward_seconds = 1e-3 * layer_ms / 3
@@ -88,7 +91,7 @@ class Layer(torch.autograd.Function):  # type: ignore[misc]
 
 
 class Layers(Workload):
-    kinds = (ALONE, DDP, HOOK, ZERO, SCAPE)
+    kinds = (ALONE, DDP, HOOK, MASTERS, ZERO, SCAPE)
     imports = ("torch.distributed.optim",)
     back_to_back = True
 
@@ -99,18 +102,24 @@ class Layers(Workload):
         self.layer_ms = LAYER_MS[args.device] if args.layer_ms is None else args.layer_ms
         if not 0 <= self.layer_ms < math.inf:
             raise ValueError("--layer-ms must be finite and at least 0")
+        self.dtype = getattr(torch, getattr(args, "dtype", "float32"))
+        self.early_steps = EARLY_STEPS if getattr(args, "steady", False) else 0
 
     @staticmethod
     def add_arguments(parser: argparse.ArgumentParser) -> None:
         add = parser.add_argument
         add("--size", type=int, default=16, help="layers, or parameters / 2^20 (default: 16)")
         add("--layer-ms", type=float, help="forward and backward (default: 24; on GPUs 0.25)")
+        add("--dtype", choices=["float32", "bfloat16"], default="float32", help="of the weights")
+        add("--steady", action="store_true", help=f"skip damping's first {EARLY_STEPS} steps")
         parser.set_defaults(steps=9, warmup=18, rounds=3)
 
     def default_peers(self) -> Sequence[str]:
         overlapped = f"{SCAPE}:overlap_backward=True"
         further = ("residual_dtype=bfloat16", "delay=1", "delay=1,damping=8")
-        return [*self.kinds, overlapped, *(f"{overlapped},{option}" for option in further)]
+        needless = MASTERS if self.dtype == torch.float32 else HOOK
+        kinds = (kind for kind in self.kinds if kind != needless)
+        return [*kinds, overlapped, *(f"{overlapped},{option}" for option in further)]
 
     def variants(self, folder: Path) -> Iterator[str]:
         size = self.args.size
@@ -121,7 +130,7 @@ class Layers(Workload):
 
     def start(self, peer: Peer, device: torch.device) -> Run:
         memory.keep_freed_memory()
-        model = Model(self.args.size, self.layer_ms, device)
+        model = Model(self.args.size, self.layer_ms, device, self.dtype)
         sparse = {"density": 0.1, "ramp_steps": 0}
         training = peers.training_of(model, peer, {}, sparse, DDP_BUCKET_MIB[device.type])
 
@@ -130,6 +139,10 @@ class Layers(Workload):
             training.update()
             (training.optimizer or model).zero_grad()
 
+        sleep, model.sleep = model.sleep, lambda _: None
+        for _ in range(self.early_steps - self.warmup(peer) if peer.options.get("damping") else 0):
+            step()
+        model.sleep = sleep
         noise_mib = model.noise.nbytes / memory.MIB
         return Run(step, self.args.size * LAYER, training.optimizer, input_mib=noise_mib)
 

@@ -75,9 +75,13 @@ def time_back_to_back(run: Run, warmup: int, count: int, device: torch.device) -
         torch.cuda.synchronize()
         cpu = wall  # NCCL's threads spin
         wall = [a.elapsed_time(b) for a, b in zip(events[warmup - 1 :], events[warmup:])]
-    # On a long link the ranks take turns at being ahead, so long and short steps alternate.
-    pairs = [(a + b) / 2 for a, b in zip(wall, wall[1:])] or wall
-    return [max(over_ranks(statistics.median(pairs), device)), statistics.median(cpu)]
+    return [max(over_ranks(typical(wall), device)), typical(cpu)]
+
+
+def typical(times: list[float]) -> float:
+    """The median over the means of 4 consecutive steps. On a long link the ranks take turns at
+    being ahead, so long and short steps alternate, and damping observes every fourth gradient."""
+    return statistics.median(statistics.fmean(times[i : i + 4]) for i in range(max(len(times) - 3, 1)))
 
 
 def phases_ms(run: Run, device: torch.device) -> list[float]:

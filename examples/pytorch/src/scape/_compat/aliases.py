@@ -37,7 +37,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.feed": ("_step.gradient_queue", _from("feed", "Feed")),
     "scape.flat_gradient": ("_compat.flat_gradient", {}),
     "scape.gradient_watch": ("_step.gradient_watch", {}),
-    "scape.groups": ("_model.groups", {}),
+    "scape.groups": ("_model.groups", _from("groups", "Settings", "settings_of")),
     "scape.heap": ("_comm.heap", {}),
     "scape.integrations.checkpoint_files": ("integrations._shared.checkpoint_files", {}),
     "scape.integrations.clipping": ("integrations._shared.clipping", {}),

@@ -1,13 +1,35 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The released calls of `scape.private_groups`, `scape.topology` and `scape.parallel`."""
+"""The released calls of `scape.groups`, `private_groups`, `topology` and `parallel`."""
 
 from __future__ import annotations
+
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from .._comm import private_groups, topology
-from .._model import parallel
+from .._model import groups, parallel
+
+
+class Settings(NamedTuple):
+    """Has the released fields alone, so that a script can unpack it."""
+
+    lr: float
+    weight_decay: float
+    beta1: float
+    beta2: float
+    eps: float
+    density: float
+    maximize: bool
+
+    @property
+    def damping(self) -> bool:
+        return True
+
+
+def settings_of(group: dict[str, Any], density: float) -> Settings:
+    return Settings._make(groups.settings_of(group, density)[: len(Settings._fields)])
 
 
 class PrivateGroups(private_groups.PrivateGroups):

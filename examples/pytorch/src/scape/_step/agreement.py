@@ -37,7 +37,8 @@ class StepAgreement:
         change_request: Sequence[bool] = (),
         drop_votes: Sequence[bool] = (),
     ) -> None:
-        values = array("f", [*scalars, *(x for group in groups for x in group)]).tobytes()
+        fields = (getattr(group, name) for group in groups for name in Settings._fields)
+        values = array("f", [*scalars, *fields]).tobytes()
         data = (
             bytearray([*drop_votes, *used, *moves])
             + values

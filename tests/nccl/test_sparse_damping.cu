@@ -5,6 +5,7 @@
 #include <scape/scape.cuh>
 
 #include "cases/damping.hpp"
+#include "cases/message_memory.hpp"
 #include "support/raises.hpp"
 #include "support/runtime_calls.hpp"
 

@@ -331,7 +331,8 @@ TEST_CASE("damping allocates nothing in a step, and takes at most 0.2 bytes per 
   auto const l =
       end_to_end(std::vector<parameter_span>(8, {.length = 1 << 20, .columns = 1024}), 2);
   auto const bytes = [&](int directions) {
-    sparse_optimizer_options const o{.buckets = 4, .delay = 1, .damping = directions};
+    sparse_optimizer_options const o{
+        .ramp_steps = 100, .buckets = 4, .delay = 1, .damping = directions};
     return optimizer::storage_bytes(l, o) + optimizer::scratch_bytes(l, o);
   };
   CHECK(bytes(8) - bytes(0) <= at(l.size() / 5));

@@ -107,3 +107,33 @@ def warm_up():
 
 def test_the_warm_up_follows_ramp_power(ranks):
     ranks(2, warm_up)
+
+
+def exceeds_its_memory():
+    """Without a warm-up, a damped optimizer has no memory for dense messages."""
+    pieces = {"overlap_backward": True, "buckets": 3}
+    delayed = {"delay": 1, "delay_start": 0}
+    for mode in [{}, delayed, pieces, {**pieces, **delayed}, {**pieces, **delayed, "ranks_per_node": 2}]:
+        options = {**SPARSE, **mode, "damping": 2, "max_grad_norm": 0.1}
+        ends = []
+        for ramp_steps in 1, 0:
+            model = mlp()
+            train(model, denser := ours(model, {**options, "ramp_steps": 100}), 1)
+            model = mlp()
+            optimizer = ours(model, {**options, "ramp_steps": ramp_steps})
+            optimizer.load_state_dict(denser.state_dict())
+            train(model, optimizer, 2)
+            optimizer.flush()
+            size = sum(optimizer.memory().values())
+            for group in optimizer.param_groups:
+                group["density"] = 0.5
+            train(model, optimizer, 2)
+            optimizer.deliver()
+            assert optimizer.report()["density"] > 0.49
+            ends.append((flat(model), size))
+        assert torch.equal(ends[0][0], ends[1][0]) and ends[1][1] < ends[0][1]
+
+
+@pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
+def test_a_flush_a_denser_state_and_a_higher_density_give_the_same_bits_in_less_memory(ranks):
+    ranks(2, exceeds_its_memory)

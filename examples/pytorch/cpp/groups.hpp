@@ -36,6 +36,8 @@ struct process_group {
   std::function<address(std::size_t bytes)> allocate;
   std::function<waiter(address send, address recv, counts const&)> all_gather;
   std::function<waiter(address send, counts const&, address recv, counts const&)> exchange;
+  //! Further such memory, for a step that needs it: see detail::extra_allocator.
+  std::function<address(std::size_t bytes)> allocate_extra = {};
 };
 
 //! On the host a failed collective throws in its wait, so messages need no seals.

@@ -180,7 +180,8 @@ NB_MODULE(_core, m) {
   nb::class_<process_group>(m, "ProcessGroup")
       .def(nb::init<int, int, decltype(process_group::allocate),
                     decltype(process_group::all_gather), decltype(process_group::exchange)>(),
-           "rank"_a, "size"_a, "allocate"_a, "all_gather"_a, "exchange"_a);
+           "rank"_a, "size"_a, "allocate"_a, "all_gather"_a, "exchange"_a)
+      .def_rw("allocate_extra", &process_group::allocate_extra);
 
   nb::class_<node_group>(m, "NodeGroup")
       .def(nb::new_(&make_node), "lengths"_a, "rank"_a, "size"_a, "batches"_a, "bfloat16_sums"_a,
@@ -236,6 +237,7 @@ NB_MODULE(_core, m) {
       .def("density", &optimizer::density)
       .def("set_max_norm", &optimizer::set_max_norm, "max_norm"_a)
       .def("flush_next", &optimizer::flush_next, "stream"_a, without_gil)
+      .def_prop_ro("awaits_pieces", &optimizer::awaits_pieces)
       .def_prop_ro("state_bytes", &optimizer::state_bytes)
       .def("report", report, "stream"_a)
       .def(

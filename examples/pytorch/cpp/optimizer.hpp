@@ -108,6 +108,8 @@ class optimizer {
   //! Once update_delayed() is done: applies its changes, or collectively those of a loaded state.
   //! Returns whether there were any. In a node, all_gather() follows.
   virtual bool deliver(addresses weights, address stream) = 0;
+  //! Whether deliver() is collective, because it has to exchange the pieces of a flush.
+  [[nodiscard]] virtual bool awaits_pieces() const = 0;
   //! Reads `arguments`, and ends the step for the trainer: its weights and gradients are free. If
   //! it returns false, the weights and add_gradients() have to wait for update_delayed().
   virtual bool hand_over(address stream) = 0;
@@ -190,6 +192,11 @@ class optimizer_of final : public optimizer {
     paused_ = memory.take<bool>(tensor_count()).data();
     optimizer_.use_group_scalars(scalars_);
     optimizer_.use_paused_groups(paused_);
+    if (group_.allocate_extra) {
+      optimizer_.use_allocator([this](std::size_t bytes) {
+        return reinterpret_cast<std::byte*>(group_.allocate_extra(bytes));
+      });
+    }
     if (plan_)
       node_ = std::make_unique<node_type>(*plan_, std::move(node.calls), node.sums, memory);
   }
@@ -292,6 +299,7 @@ class optimizer_of final : public optimizer {
     with_tensors([&](auto const& w, auto const&) { any = optimizer_.deliver(context(stream), w); });
     return any;
   }
+  [[nodiscard]] bool awaits_pieces() const override { return optimizer_.awaits_pieces(); }
   bool hand_over(address stream) override {
     bool has_copies = false;
     with_tensors([&](auto const& w, auto const& g) {

@@ -79,6 +79,8 @@ class embedded_optimizer {
     if (s.damping && s.damping->observes(s.slots.calls()))
       s.damping->forget(s.who(), ctx, elements);
   }
+  //! See optimizer_state::make_room().
+  void use_allocator(extra_allocator allocator) { state().extra.allocator = std::move(allocator); }
   //! See stored_arguments::paused_groups.
   void use_paused_groups(bool const* flags) noexcept { state().arguments.paused_groups = flags; }
   //! sparse_optimizer's members of these names, also with options.delay. For `may_send` see
@@ -106,8 +108,12 @@ class embedded_optimizer {
   template <class Weights>
   bool deliver(context_type const& ctx, Weights const& weights) {
     auto const step = on("sparse_optimizer::deliver", ctx);
-    return step.template deliver<true>(state().tables.weights(step.op, ctx, weights));
+    auto const w = state().tables.weights(step.op, ctx, weights);
+    step.finish_pieces(w);
+    return step.template deliver<true>(w);
   }
+  //! Whether deliver() has yet to exchange the pieces of a flush.
+  [[nodiscard]] bool awaits_pieces() const noexcept { return state().awaits_pieces(); }
   //! Returns delay_state::has_copies.
   template <class Weights, class Gradient>
   bool hand_over(context_type const& ctx, Weights const& weights, Gradient const& gradient) {

@@ -70,7 +70,9 @@ class sparse_optimizer {
                                                   wire residual_format = wire::float32) {
     return detail::residual_bytes(layout.size(), residual_format);
   }
-  //! Scratch bytes of a step, also of the first ones, in which everything is sent.
+  //! Scratch bytes of a step, also of the first ones, in which everything is sent. With damping and
+  //! no warm-up there are no such steps, and both sizes follow the density. A flush or the step
+  //! after a load may then allocate: see docs/cpp/optimizer.md.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options) {
     return state_type::scratch_bytes(layout,

@@ -38,6 +38,12 @@ struct from_dense {
   }
 };
 
+//! A source with the messages of `residual`, which stays unchanged. `room` holds one shard of it.
+struct residual_preview {
+  residual_pointer residual;
+  std::byte* room;
+};
+
 //! How packing and the all-to-all overlap: see chunked_exchange.hpp.
 template <class Context>
 struct exchange_overlap {
@@ -220,6 +226,20 @@ class transfer {
                    residual_pointer source) const {
     (source + shards_.begin(some.first)).visit([&](auto* residual) {
       pack_residual(who_, ctx, some, messages, residual);
+    });
+  }
+  template <class>
+  void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
+                   residual_preview const& source) const {
+    residual_pointer const copy{source.room, source.residual.is_float};
+    for_each_message(some, messages, [&](shard_message const& m) {
+      auto const shard = some.only(m.shard);
+      runtime<context_type>::enqueue_copy(who_, ctx, copy.data,
+                                          (source.residual + shards_.begin(shard.first)).data,
+                                          copy.bytes(shard.length(0)));
+      copy.visit([&](auto* values) {
+        pack_residual(who_, ctx, shard, message_set{format_, m.data}, values);
+      });
     });
   }
 

@@ -82,16 +82,19 @@ struct transfer_buffers {
     return {own, all.first(at(sizes.total - sizes.own)), memory.take<std::byte>(sizes.received()),
             all};
   }
-  //! The most bytes of each buffer with trailers of that size, on any rank and for any mask.
+  //! The most bytes of each buffer with trailers of that size, on any rank and for any mask
+  //! with at most `values` bits in a shard.
   struct bounds {
     std::int64_t own = 0, others = 0, received = 0, gathered = 0;
   };
+  static constexpr std::int64_t all_values = std::numeric_limits<std::int64_t>::max();
   [[nodiscard]] static bounds most_bytes(layout const& layout, wire format,
-                                         std::int64_t trailer = 0) {
+                                         std::int64_t trailer = 0,
+                                         std::int64_t values = all_values) {
     std::int64_t all = 0, longest = 0, shortest = std::numeric_limits<std::int64_t>::max();
     for (int p = 0; p < layout.shards(); ++p) {
       auto const n = layout.shard_size(p);
-      auto const size = message_shape(format, n, n).bytes() + trailer;
+      auto const size = message_shape(format, n, std::min(n, values)).bytes() + trailer;
       all += size;
       longest = std::max(longest, size);
       shortest = std::min(shortest, size);
@@ -101,8 +104,9 @@ struct transfer_buffers {
   }
   //! The most that shared() takes.
   [[nodiscard]] static std::size_t most_shared_bytes(layout const& layout, wire format,
-                                                     std::int64_t trailer = 0) {
-    auto const most = most_bytes(layout, format, trailer);
+                                                     std::int64_t trailer = 0,
+                                                     std::int64_t values = all_values) {
+    auto const most = most_bytes(layout, format, trailer, values);
     return workspace_size()
         .add<std::byte>(most.gathered)
         .add<std::byte>(most.received)

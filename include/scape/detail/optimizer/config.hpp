@@ -4,6 +4,7 @@
 //! @file
 //! An optimizer's options and rule, converted once into what its steps ask for.
 
+#include <algorithm>
 #include <cstdint>
 #include <string_view>
 
@@ -14,6 +15,10 @@
 #include <scape/update_rule.hpp>
 
 namespace scape::detail {
+
+[[nodiscard]] SCAPE_NOINLINE inline std::int64_t largest_count(send_plan const& plan) noexcept {
+  return *std::max_element(plan.counts.begin(), plan.counts.end());
+}
 
 struct step_config {
   sparse_optimizer_options options;
@@ -38,6 +43,20 @@ struct step_config {
   [[nodiscard]] std::int64_t delay_start() const noexcept {
     if (options.delay_start >= 0) return options.delay_start;
     return options.ramp_steps > 0 ? options.ramp_steps : 0;
+  }
+  //! Whether the run begins without a warm-up or a dense step. Its memory then follows the density,
+  //! and only a flush or a loaded mask can exceed it.
+  [[nodiscard]] bool is_always_sparse() const noexcept {
+    return options.damping > 0 && options.ramp(0) == 1;
+  }
+  //! The most values of one shard that the caller's memory has messages for.
+  [[nodiscard]] SCAPE_COLD std::int64_t most_scheduled(layout const& l) const {
+    return is_always_sparse() ? largest_count(l.plan(options.density)) : l.max_shard_size();
+  }
+  //! The most values of one shard that the first delayed step with a mask sends.
+  [[nodiscard]] SCAPE_COLD std::int64_t most_delayed(layout const& l) const {
+    return largest_count(
+        l.plan(options.density, options.ramp(std::max(delay_start(), dense_calls))));
   }
   //! Whether the owner keeps what the model's weights lack of its own.
   [[nodiscard]] bool keeps_weights() const noexcept {

@@ -46,7 +46,12 @@ class delay_state {
     copies_ = take_bytes(storage, bytes.copies);
     std::vector<topk_hint> const none(hints.size());
     runtime::copy(op, hints.data(), none.data(), hints.size_bytes());
-    for (auto const& l : shape.bucket_layouts()) most_.push_back(most_selected(l, config));
+    for (auto const& l : shape.bucket_layouts()) most_.push_back(config.most_delayed(l));
+  }
+  //! With buckets, the scratch memory and the copies lie in tensor_intake::pool.
+  void use_pool(std::span<std::byte> pool, std::size_t scratch_bytes) noexcept {
+    scratch = pool.first(scratch_bytes);
+    copies_ = pool.subspan(scratch_bytes);
   }
 
   //! Frees the last step's copies, and decides, alike on all ranks, whether those of `call` fit.
@@ -55,7 +60,7 @@ class delay_state {
     has_copies = true;
     for (std::size_t i = 0; auto& b : buckets) {
       b.densities.plan(call + 1, b.next_plan);
-      has_copies &= std::max(largest(b.plan), largest(b.next_plan)) <= most_[i++];
+      has_copies &= std::max(largest_count(b.plan), largest_count(b.next_plan)) <= most_[i++];
     }
   }
 
@@ -64,9 +69,9 @@ class delay_state {
   //! and the outcome of the last step that was delivered.
   step_state* trainer_state;
   std::span<group_arguments> arguments;
-  std::span<topk_hint> hints;  //!< of the buckets' shortlists
-  //! Without buckets: the mask and messages of a step, and the scratch memory of its top-k.
-  std::span<std::byte> messages, scratch;
+  std::span<topk_hint> hints;     //!< of the buckets' shortlists
+  std::span<std::byte> messages;  //!< without buckets: the mask and messages of a step
+  std::span<std::byte> scratch;   //!< of its top-k
 
   // The step in flight.
   bool in_flight = false;
@@ -75,6 +80,7 @@ class delay_state {
   bool has_copies = false;
   arena memory{{}, ""};         //!< for its copies, until it is delivered
   std::span<std::byte> blocks;  //!< with buckets: one per rank, for both of its collectives
+  std::span<std::byte> inbox;   //!< one per peer, if it has its copies
   step_report report;
   stored_flight saved;  //!< its changes, as the last state_view has them
   float next_max_norm;  //!< applies once it is delivered
@@ -85,40 +91,17 @@ class delay_state {
     std::size_t messages = 0, scratch = 0, copies = 0;
 
     SCAPE_COLD sizes(optimizer_shape const& shape, step_config const& config) {
-      auto const& whole = shape.layout;
-      auto const format = config.options.format;
-      workspace_size steady;
-      if (config.options.buckets == 0) {
-        messages = workspace_size().add<mask_word>(whole.mask_words()).bytes() +
-                   message_bytes<C>(whole, format);
-        scratch = selection_bytes<C>(whole);
-        copies = steady.add<float>(most_selected(whole, config)).bytes();
+      if (config.options.buckets > 0) {
+        for (auto const& l : shape.bucket_layouts()) hints += most_per_shard(l, &layout::groups);
         return;
       }
-      std::int64_t block = 0, dense_block = 0;
-      for (auto const& l : shape.bucket_layouts()) {
-        auto const n = l.max_shard_size(), k = most_selected(l, config);
-        auto const residuals = config.residual_type().bytes(k);
-        steady.add<float>(k).add_bytes(residuals).add_bytes(residuals);
-        steady.add<mask_word>(l.words_per_shard()).add_bytes(mask_index<context_type>::bytes(l, 1));
-        block += message_shape(format, n, k).bytes() + seal_bytes<C>;
-        dense_block += message_shape(format, n, n).bytes() + seal_bytes<C>;
-        hints += most_per_shard(l, &layout::groups);
-      }
-      auto const ranks = whole.shards();
-      steady.add<std::byte>(ranks * block).add<std::byte>((ranks - 1) * block);
-      copies =
-          std::max(steady.bytes(), workspace_size().add<std::byte>(ranks * dense_block).bytes());
+      auto const& whole = shape.layout;
+      messages = workspace_size().add<mask_word>(whole.mask_words()).bytes() +
+                 message_bytes<C>(whole, config.options.format, config.most_scheduled(whole));
+      scratch = selection_bytes<C>(whole);
+      copies = workspace_size().add<float>(config.most_delayed(whole)).bytes();
     }
   };
-  SCAPE_NOINLINE static std::int64_t largest(send_plan const& plan) noexcept {
-    return *std::max_element(plan.counts.begin(), plan.counts.end());
-  }
-  //! The most elements of one shard that the first delayed step with a mask sends.
-  SCAPE_COLD static std::int64_t most_selected(layout const& l, step_config const& config) {
-    auto const& o = config.options;
-    return largest(l.plan(o.density, o.ramp(std::max(config.delay_start(), config.dense_calls))));
-  }
 
   std::vector<std::int64_t> most_;  // by bucket
   std::span<std::byte> copies_;

@@ -26,13 +26,25 @@ namespace scape::detail {
   return workspace_size().add_bytes(residual_of(format).bytes(n)).bytes();
 }
 
-//! The bytes that step() needs for the mask's index, all messages, and the passes over them.
+//! CUDA keeps the sums of a shard's `values` for the update, if it has room: see sum_and_measure().
+//! It gets no more for that than sparse messages save.
 template <communicator C>
-[[nodiscard]] SCAPE_COLD std::size_t message_bytes(layout const& l, wire format) {
+[[nodiscard]] std::size_t kept_sums_bytes(layout const& l, wire format, std::int64_t values) {
+  if (!uses_device_memory<typename C::context_type> || l.shards() == 1) return 0;
+  auto const n = l.max_shard_size();
+  auto const saved = message_shape(format, n, n).bytes() - message_shape(format, n, values).bytes();
+  return std::min(at(values) * sizeof(float), at(l.shards() * saved));
+}
+//! The bytes that step() needs for the mask's index, all messages, and the passes over them, if no
+//! shard sends more than so many `values`.
+template <communicator C>
+[[nodiscard]] SCAPE_NOINLINE std::size_t message_bytes(layout const& l, wire format,
+                                                       std::int64_t values) {
   workspace_size passes, messages;
   passes.add_bytes(mask_index<typename C::context_type>::bytes(l, l.shards()));
   passes.add<double>(window_count(l.max_shard_size()));
-  messages.add_bytes(transfer_buffers::most_shared_bytes(l, format, seal_bytes<C>));
+  passes.add_bytes(kept_sums_bytes<C>(l, format, values));
+  messages.add_bytes(transfer_buffers::most_shared_bytes(l, format, seal_bytes<C>, values));
   return messages.add_bytes(passes.bytes()).bytes();
 }
 //! The bytes that step() needs for the top-k, or for the coding of a mask.

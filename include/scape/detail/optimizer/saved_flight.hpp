@@ -108,7 +108,8 @@ SCAPE_COLD std::span<indexed_value const> next_loaded_changes(caller op,
   runtime::synchronize(op, ctx, *s.comm);
   auto const ranks = at(s.ranks());
   // The same on all ranks, and within what the decoding of a mask takes.
-  auto const room = at(s.sharded().words_per_shard()) * sizeof(mask_word);
+  auto room = at(s.sharded().words_per_shard()) * sizeof(mask_word);
+  if (s.intake) room = std::min(room, s.intake->pool.size() / ranks);
   constexpr auto least = sizeof(start_record) - sizeof(seal);  // of a rank in `exchanged`
   auto const most = std::max(room, least) / sizeof(indexed_value);
   arena scratch(s.for_masks(ctx).scratch, op);

@@ -23,6 +23,7 @@ template <communicator C>
 [[nodiscard]] state_view view_of(caller op, optimizer_state<C>& s,
                                  typename C::context_type const& ctx) {
   s.expect_ready(op, ctx);
+  s.expect_no_pieces(op);
   s.join(ctx);
   s.order.guarded([&] { s.complete_masks(ctx); });
   auto const now = s.observe(ctx);

@@ -25,6 +25,7 @@
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/delay_state.hpp>
+#include <scape/detail/optimizer/extra_memory.hpp>
 #include <scape/detail/optimizer/lineage.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>
@@ -81,8 +82,11 @@ struct optimizer_state : optimizer_shape {
                                                  state_placement const& within = {}) {
     auto const& o = config.options;
     if (o.buckets > 0) return tensor_intake<C>::scratch_bytes(within.model ? *within.model : l);
-    return std::max({o.delay > 0 ? 0 : message_bytes<C>(l, o.format),
-                     workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l)});
+    return std::max(o.delay > 0 ? 0 : message_bytes<C>(l, o.format, config.most_scheduled(l)),
+                    scratch_beside_messages(l));
+  }
+  [[nodiscard]] static std::size_t scratch_beside_messages(scape::layout const& l) {
+    return std::max(workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l));
   }
   //! Returns `config` if it fits the communicator and the layout.
   static step_config checked(C const& comm, scape::layout const& l, step_config config) {
@@ -106,7 +110,9 @@ struct optimizer_state : optimizer_shape {
       : optimizer_shape(std::move(parameters), given.options, within),
         comm(&communicator),
         config(given),
-        needed_scratch(scratch_bytes(layout, config, within)),
+        needed_scratch(config.is_always_sparse() && config.options.buckets == 0
+                           ? scratch_beside_messages(layout)
+                           : scratch_bytes(layout, config, within)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
         masks(*comm, sharded(), config.options.lag, storage),
         arguments(who(), layout, config.options.weight_decay, storage),
@@ -133,6 +139,8 @@ struct optimizer_state : optimizer_shape {
     if (damping && !damping->plan().has_bases() && where.part.count == 1 &&
         within.slice_begins.empty())
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
+    if (intake) intake->take_workspace(who(), bucket_layouts(), config, spare, own_workspace);
+    if (intake && delay) delay->use_pool(intake->pool, intake->sizes.selection);
     if constexpr (seals_messages<C>) {  // its first use may page-lock memory
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
     }
@@ -173,6 +181,65 @@ struct optimizer_state : optimizer_shape {
     return block;
   }
 
+  //! With buckets: finds memory for the messages of the running step, once it is planned.
+  void make_room(caller op, context_type const& ctx) {
+    for (std::size_t b = 0; b < buckets.size(); ++b) {
+      if (largest_count(buckets[b].plan) > intake->sizes.most[b]) return make_more_room(op, ctx);
+    }
+  }
+  SCAPE_COLD void make_more_room(caller op, context_type const& ctx) {
+    auto& in = *intake;
+    if (buckets[0].densities.flushes(call())) {
+      bool const fits = in.sizes.piece <= in.workspace.size();
+      in.piece = fits ? in.workspace : resize_extra(op, ctx, in.sizes.piece);
+      in.pieces = flush_pieces::due;
+      return;
+    }
+    std::vector<std::int64_t> most;
+    for (auto const& b : buckets) most.push_back(largest_count(b.plan));
+    message_sizes<C> const sizes(bucket_layouts(), config, most, true);
+    in.place_messages(op, sizes, resize_extra(op, ctx, sizes.bytes()));
+  }
+  //! The same without buckets. Returns `given` if the messages fit into it.
+  SCAPE_NOINLINE std::span<std::byte> make_room(caller op, context_type const& ctx,
+                                                std::span<std::byte> given) {
+    if (!config.is_always_sparse()) return given;
+    auto const most = largest_count(buckets[0].plan);
+    auto const bytes = message_bytes<C>(layout, options().format, most);
+    if (bytes <= given.size()) return given;
+    if (bytes <= extra.bytes().size()) return extra.bytes();
+    extra.stays = most <= config.most_scheduled(layout);
+    if (extra.stays) warn_of_short_memory(op, "scratch", bytes);
+    return resize_extra(op, ctx, bytes);
+  }
+  //! Frees what make_room() has allocated, once the step's changes are applied.
+  SCAPE_NOINLINE void end_messages(caller op, context_type const& ctx) {
+    if (intake) intake->pieces = flush_pieces::none;
+    if (extra.bytes().empty() || extra.stays) return;
+    if (intake) intake->place_messages(op);
+    resize_extra(op, ctx, 0);
+  }
+  SCAPE_COLD std::span<std::byte> resize_extra(caller op, context_type const& ctx,
+                                               std::size_t bytes) {
+    if (!on_host && !extra.allocator) {  // cudaFree would wait for the device without a deadline
+      join(ctx);
+      wait_for_mask_transfers(ctx);
+      runtime::synchronize(op, ctx, *comm);
+    }
+    extra.resize(bytes);
+    return extra.bytes();
+  }
+  //! Whether the running step is a flush in pieces, and whether those have yet to be applied.
+  [[nodiscard]] bool in_pieces() const noexcept {
+    return intake && intake->pieces != flush_pieces::none;
+  }
+  [[nodiscard]] bool awaits_pieces() const noexcept {
+    return intake && intake->pieces == flush_pieces::due;
+  }
+  void expect_no_pieces(caller op) const {
+    expect(!awaits_pieces(), op, "a flush was interrupted; call deliver() on all ranks first");
+  }
+
   //! The number of the step that is being exchanged. With a delay the trainer may be in the next.
   [[nodiscard]] std::int64_t call() const noexcept { return running.step; }
   void begin_exchange() noexcept {
@@ -182,6 +249,10 @@ struct optimizer_state : optimizer_shape {
   //! Whether the step that the trainer is in, or begins next, is delayed.
   [[nodiscard]] bool delays() const noexcept {
     return delay && slots.calls() >= config.delay_start();
+  }
+  //! With buckets: whether that step sends nothing before its last gradient.
+  [[nodiscard]] bool sends_late() const noexcept {
+    return delays() || (intake->sizes.splits_flush && buckets[0].densities.flushes(slots.calls()));
   }
   [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
   [[nodiscard]] bool has_failed() const noexcept { return order.is_at(step_phase::failed); }
@@ -301,7 +372,7 @@ struct optimizer_state : optimizer_shape {
     if (damping && !damping->drain(op, ctx, *comm)) order.fail();
     // Within a step the masks take the memory of its messages.
     if (!masks.ring().drain(for_masks(ctx), *comm) || order.is_at(step_phase::update) ||
-        within_step())
+        within_step() || awaits_pieces())
       order.fail();
   }
   //! On CUDA it tells of the steps that the device has finished so far.
@@ -403,6 +474,10 @@ struct optimizer_state : optimizer_shape {
   std::size_t needed_scratch;
   double own_norm_bound = norm_bound(config);
   bool lossy = config.is_lossy(model());
+
+  // These two outlive the buckets' transfers.
+  extra_memory<context_type> extra;          //!< see make_room()
+  extra_memory<context_type> own_workspace;  //!< see tensor_intake::take_workspace()
 
   // In the caller's storage.
   state_arrays arrays;

@@ -13,12 +13,17 @@
 
 #include <scape/detail/comm/routes.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
+#include <scape/detail/optimizer/bucket_sizes.hpp>
+#include <scape/detail/optimizer/extra_memory.hpp>
 #include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/staged_residual.hpp>
 #include <scape/detail/update/bucket_scalars.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 
 namespace scape::detail {
+
+//! A flush whose messages do not fit the storage goes in pieces, which are its buckets.
+enum class flush_pieces : std::uint8_t { none, due, applied };
 
 template <communicator C>
 class tensor_intake {
@@ -31,7 +36,7 @@ class tensor_intake {
     std::span<mask_word> mask;
     std::span<std::int64_t> words;  //!< a copy of bucket::words
     std::span<std::byte> incoming;  //!< the mask's index, and all messages for this rank's shard
-    std::span<std::byte> outgoing;  //!< this and the next: within the pool
+    std::span<std::byte> outgoing;  //!< this and the next: within `shared`
     std::span<std::byte> gathered;  //!< neighbours take different halves
     typename runtime::marker weights_ready = {};
   };
@@ -47,14 +52,12 @@ class tensor_intake {
 
   SCAPE_COLD static void add_storage(workspace_size& size, optimizer_shape const& shape,
                                      step_config const& config) {
-    for (auto const& l : shape.bucket_layouts()) {
-      size.add<mask_word>(l.mask_words()).add<std::int64_t>(2 * std::int64_t{l.shards()});
-      size.add_bytes(incoming_bytes(l, config));
-    }
+    for (auto const& l : shape.bucket_layouts())
+      size.add<std::int64_t>(2 * std::int64_t{l.shards()});
     size.add_bytes(slot_bytes(shape, config)).add_bytes(slot_bytes(shape, config));
     size.add<bucket_scalars>(1).add<double>(std::ssize(shape.bucket_layouts()));
     size.add<group_arguments>(shape.layout.parameter_groups());
-    size.add_bytes(pool_bytes(shape, config));
+    size.add_bytes(bucket_sizes<C>(shape, config).total);
   }
   //! own_norms() needs a sum per window of one tensor, or on CUDA per tile of a batch.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& model) {
@@ -68,27 +71,53 @@ class tensor_intake {
   SCAPE_COLD tensor_intake(caller op, optimizer_shape const& shape,
                            std::span<bucket<C> const> buckets, step_config const& config,
                            residual_pointer all, arena& storage)
-      : residual(all, shape.bucket_layouts(), slot_bytes(shape, config), storage),
+      : sizes(shape, config),
+        residual(all, shape.bucket_layouts(), slot_bytes(shape, config), storage),
         scalars(storage.take<bucket_scalars>(1).data()),
         squares(storage.take<double>(std::ssize(shape.bucket_layouts()))),
         arguments(storage.take<group_arguments>(shape.layout.parameter_groups())),
-        pool(take_bytes(storage, pool_bytes(shape, config))),
         memory(buckets.size()),
         added(shape.layout.spans().size()),
         listed_in(added.size()),
         unsent(buckets.size()) {
-    for (std::size_t b = 0; b < buckets.size(); ++b)  // adjacent, for a shared all-to-all
-      memory[b].incoming = take_bytes(storage, incoming_bytes(*buckets[b].layout, config));
-    arena outgoing(pool, op);
     for (std::size_t b = 0; b < buckets.size(); ++b) {
-      auto const& l = *buckets[b].layout;
-      auto& own = memory[b];
-      own.mask = storage.take<mask_word>(l.mask_words());
-      own.words = storage.take<std::int64_t>(std::ssize(buckets[b].words));
-      own.outgoing = outgoing.take<std::byte>(most_bytes(l, config).others);
-      own.gathered = arena(pool.subspan(b % 2 * (pool.size() / 2)), op).rest();
-      runtime::copy(op, own.words.data(), buckets[b].words.data(), own.words.size_bytes());
+      auto const words = memory[b].words = storage.take<std::int64_t>(std::ssize(buckets[b].words));
+      runtime::copy(op, words.data(), buckets[b].words.data(), words.size_bytes());
     }
+  }
+  //! Completes the constructor, once all else has taken its storage.
+  SCAPE_COLD void take_workspace(caller op, std::span<layout const> buckets,
+                                 step_config const& config, arena& storage,
+                                 extra_memory<context_type>& otherwise) {
+    if (config.is_always_sparse() && storage.rest().size() < sizes.total) {
+      warn_of_short_memory(op, "storage", sizes.total);
+      otherwise.resize(sizes.total);
+      workspace = otherwise.bytes();
+    } else {
+      workspace = take_bytes(storage, sizes.total);
+    }
+    arena parts(workspace, op);
+    for (std::size_t b = 0; b < buckets.size(); ++b)
+      memory[b].mask = parts.take<mask_word>(buckets[b].mask_words());
+    usual_messages_ = parts.rest();
+    place_messages(op);
+    pool = shared;
+  }
+  //! Puts the messages of the next steps into the workspace.
+  void place_messages(caller op) { place_messages(op, sizes.messages, usual_messages_); }
+  SCAPE_COLD void place_messages(caller op, message_sizes<C> const& bytes,
+                                 std::span<std::byte> where) {
+    arena parts(where, op);
+    for (std::size_t b = 0; b < memory.size(); ++b)  // adjacent, for a shared all-to-all
+      memory[b].incoming = take_bytes(parts, bytes.incoming[b]);
+    blocks = take_bytes(parts, bytes.blocks);
+    shared = take_bytes(parts, bytes.shared);
+    arena outgoing(shared, op);
+    for (std::size_t b = 0; b < memory.size(); ++b) {
+      memory[b].outgoing = take_bytes(outgoing, bytes.outgoing[b]);
+      memory[b].gathered = arena(shared.subspan(b % 2 * (shared.size() / 2)), op).rest();
+    }
+    has_inboxes = bytes.has_inboxes;
   }
 
   //! Continues between two steps.
@@ -97,17 +126,30 @@ class tensor_intake {
     begin_step{&fresh.for_sums, op.size}();
     runtime::copy(op, scalars, &fresh, sizeof(fresh));
     unsent = memory.size();
+    pieces = flush_pieces::none;
+    place_messages(op);
   }
   [[nodiscard]] bool has_sent() const noexcept { return unsent < memory.size(); }
+
+  bucket_sizes<C> sizes;
 
   // In the caller's storage.
   staged_residual<context_type> residual;
   bucket_scalars* scalars;
   std::span<double> squares;             //!< by bucket: of the mean gradient in this rank's shard
   std::span<group_arguments> arguments;  //!< for an update that overlaps with the next forward pass
-  //! In turn: the outgoing messages of all buckets, the all-gathers of two, the sums of a skipped
-  //! step, the top-k's scratch memory, and the decoding of the mask.
+  std::span<std::byte> workspace;        //!< the buckets' masks, their messages, and the pool
+  //! In turn: `shared` or a delayed step's copies, the top-k's scratch memory, and the decoding of
+  //! the mask.
   std::span<std::byte> pool;
+
+  // In the workspace, unless a step needs more: see optimizer_state::make_room().
+  //! In turn: the outgoing messages of all buckets, the all-gathers of two, and the sums of a
+  //! skipped step.
+  std::span<std::byte> shared;
+  std::span<std::byte> blocks;  //!< for the collectives that a delayed step's buckets share
+  std::span<std::byte> piece;   //!< for one bucket of a flush, in place of all the rest
+  bool has_inboxes = true;      //!< see message_sizes
   std::vector<bucket_memory> memory;
 
   typename runtime::beside side_stream;  //!< for kernels and collectives beside the model's work
@@ -125,50 +167,17 @@ class tensor_intake {
   bucket_group group;                   //!< of the bucket that was packed last
   step_milliseconds milliseconds;       //!< of adding this step's gradients
   bool marked = false;                  //!< the last update has recorded weights_ready
+  flush_pieces pieces = flush_pieces::none;
 
  private:
-  static transfer_buffers::bounds most_bytes(layout const& l, step_config const& config) {
-    auto most = transfer_buffers::most_bytes(l, config.options.format, seal_bytes<C>);
-    bool const may_pad = uses_device_memory<context_type> || config.options.chunks > 0;
-    if (may_pad) most.others = most.received;
-    return most;
-  }
-  static std::size_t incoming_bytes(layout const& l, step_config const& config) {
-    auto const most = most_bytes(l, config);
-    workspace_size size;
-    size.add<std::byte>(most.own).add<std::byte>(most.received);
-    size.add<double>(window_count(l.max_shard_size()));
-    return size.add_bytes(mask_index<context_type>::bytes(l, l.shards())).bytes();
-  }
   static std::size_t slot_bytes(optimizer_shape const& shape, step_config const& config) {
     if (!uses_device_memory<context_type> || !config.options.offload_residual) return 0;
     std::int64_t longest = 0;
     for (auto const& l : shape.bucket_layouts()) longest = std::max(longest, l.size());
     return config.residual_type().bytes(longest);
   }
-  SCAPE_COLD static std::size_t pool_bytes(optimizer_shape const& shape,
-                                           step_config const& config) {
-    workspace_size outgoing;
-    std::size_t most = lagged_mask_allgather<C>::scratch_bytes(shape.sharded());
-    std::int64_t joint = 0;
-    for (auto const& l : shape.bucket_layouts()) {
-      auto const messages = most_bytes(l, config);
-      if (uses_device_memory<context_type>) joint += messages.own + messages.received;
-      outgoing.add<std::byte>(messages.others);
-      workspace_size gathered, sums, selection;
-      gathered.add<std::byte>(messages.gathered);
-      sums.add<float>(l.max_shard_size());
-      selection.add<mask_word>(l.words_per_shard());
-      if (shape.bucket_layouts().size() > 1) selection.add<mask_word>(l.words_per_shard());
-      selection.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
-      if (config.options.delay > 0)  // see spread_shortlist()
-        selection.add_bytes(config.residual_type().bytes(l.max_shard_size()));
-      auto const halves = std::min<std::size_t>(shape.bucket_layouts().size(), 2);
-      most = std::max({most, halves * gathered.bytes(), sums.bytes(), selection.bytes()});
-    }
-    joint = std::min(joint, shared_collective_bytes);  // see weight_update::joint_blocks()
-    return std::max({most, outgoing.bytes(), at(joint)});
-  }
+
+  std::span<std::byte> usual_messages_;
 };
 
 }  // namespace scape::detail

@@ -3,6 +3,10 @@
 
 //! @file
 //! The exchange of buckets whose gradients are in the residual already: see by_tensor.hpp.
+//!
+//! A flush in pieces has memory for one dense bucket. No update may precede the norm of all
+//! buckets, so with max_norm each travels twice: first to be measured, and then to be applied. Both
+//! times its messages are those of a flush in one piece.
 
 #include <cstddef>
 #include <cstdint>
@@ -73,8 +77,19 @@ struct bucket_exchange {
   //! count the ranks that have set `dropped`.
   [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
     return gather_norm_and_skip(op, ctx, s, s.intake->squares, dropped, [&] {
-      while (s.intake->unsummed > 0) sum_next();
+      while (s.intake->unsummed > 0) s.in_pieces() ? measure_next_piece() : sum_next();
     });
+  }
+  //! After finish_exchanges() of a flush in pieces: runs a bucket's all-to-all.
+  SCAPE_COLD void exchange_piece(std::size_t number) const {
+    auto& b = s.buckets[number];
+    prepare_piece(number);
+    s.intake->residual.join(op, ctx);
+    auto const work = b.beside_messages(ctx);
+    b.exchange().start_exchange(work, b.flight.buffers, s.intake->residual.of(op, ctx, number));
+    s.running.bytes.values += b.exchange().sizes().received();
+    b.flight.received = b.exchange().finish_exchange(work);
+    keep_sums_if_skipped(number, s.intake->piece);
   }
 
   //! A skipped step does not count in the ages.
@@ -84,15 +99,8 @@ struct bucket_exchange {
   //! In a skipped step the owner adds the received sums to its residual. Where every step sends
   //! everything they are dropped, as in dense training.
   void keep_sums_if_skipped() const {
-    for (std::size_t number = 0; s.lossy && number < s.buckets.size(); ++number) {
-      auto const& flight = s.buckets[number].flight;
-      auto const shard = flight.shards.only(s.rank()).unless(&s.arrays.state->stands);
-      auto* const sums = arena(s.intake->pool, op).take<float>(shard.count(0)).data();
-      reduce_messages(op, ctx, shard, s.options().format, flight.received, sums);
-      s.own_residual(op, ctx, number).visit([&]<class T>(T* own) {
-        for_each_selected(op, ctx, shard, add_selected<T>{sums, own, s.noise_of_skip(number)});
-      });
-    }
+    for (std::size_t number = 0; !s.in_pieces() && number < s.buckets.size(); ++number)
+      keep_sums_if_skipped(number, s.intake->shared);
   }
   //! The scores for select_mask().
   template <class Rule>
@@ -108,20 +116,60 @@ struct bucket_exchange {
   }
 
  private:
-  void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
+  void keep_sums_if_skipped(std::size_t number, std::span<std::byte> scratch) const {
+    if (!s.lossy) return;
+    auto const& flight = s.buckets[number].flight;
+    auto const shard = flight.shards.only(s.rank()).unless(&s.arrays.state->stands);
+    auto* const sums = arena(scratch, op).take<float>(shard.count(0)).data();
+    reduce_messages(op, ctx, shard, s.options().format, flight.received, sums);
+    s.own_residual(op, ctx, number).visit([&]<class T>(T* own) {
+      for_each_selected(op, ctx, shard, add_selected<T>{sums, own, s.noise_of_skip(number)});
+    });
+  }
+
+  [[nodiscard]] masked_shards copy_mask(std::size_t number, std::span<mask_word> to) const {
+    auto const& b = s.buckets[number];
+    auto const* const words = s.intake->memory[number].words.data();
+    runtime::for_each_index(op, ctx, std::ssize(to),
+                            b.mask_copy(s.masks.ring().global(s.call()), words, to.data()));
+    return {&b.scaled.parameters(), 0, b.plan.counts, to.data()};
+  }
+  //! Returns the start of the piece's memory, which stays free for a shard of floats.
+  SCAPE_COLD std::byte* prepare_piece(std::size_t number) const {
     auto& b = s.buckets[number];
+    layout const& l = *b.layout;
+    arena memory(s.intake->piece, op);
+    auto const room = std::as_writable_bytes(memory.take<float>(l.max_shard_size()));
+    auto const shards = copy_mask(number, memory.take<mask_word>(l.mask_words()));
+    prepare_exchange(op, ctx, s, b, shards, memory, [&](transfer_sizes const& sizes) {
+      return transfer_buffers::shared(memory, sizes);
+    });
+    return room.data();
+  }
+  //! Counts the step in a bucket's ages and takes its norm, but leaves its residual as it is.
+  SCAPE_COLD void measure_next_piece() const {
+    auto const number = s.intake->unsummed - 1;
+    bool const clips = s.options().max_norm > 0;
+    pack(number, [&](bucket<C>& b, residual_pointer residual) {
+      if (!clips) return;
+      residual_preview const source{residual, prepare_piece(number)};
+      b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, source);
+      s.running.bytes.values += b.exchange().sizes().received() - (s.ranks() - 1) * seal_bytes<C>;
+    });
+    if (clips) return sum_next();
+    s.intake->unsummed = number;
+  }
+
+  void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
     auto const& own = s.intake->memory[number];
-    runtime::for_each_index(
-        op, ctx, std::ssize(own.mask),
-        b.mask_copy(s.masks.ring().global(s.call()), own.words.data(), own.mask.data()));
     arena memory(incoming, op);
     auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
+      if (!s.intake->has_inboxes) return {memory.take<std::byte>(sizes.own), {}, {}, {}};
       return {memory.take<std::byte>(sizes.own), own.outgoing.first(at(sizes.total - sizes.own)),
               memory.take<std::byte>(with_inbox ? sizes.received() : 0),
               own.gathered.first(at(sizes.gathered()))};
     };
-    prepare_exchange(op, ctx, s, b, {&b.scaled.parameters(), 0, b.plan.counts, own.mask.data()},
-                     memory, buffers);
+    prepare_exchange(op, ctx, s, s.buckets[number], copy_mask(number, own.mask), memory, buffers);
   }
   [[nodiscard]] std::int64_t longest_message(std::size_t number) const {
     auto const& b = s.buckets[number];

@@ -9,7 +9,8 @@
 //! once it is complete, and this rank's part of that mean takes the gradient's place.
 //!
 //! A delayed step sends nothing before it is finished, since its mask comes with the last step's
-//! changes. Levels that take turns leave the node's mean until then too.
+//! changes. Levels that take turns leave the node's mean until then too. So does a flush in
+//! pieces.
 
 #include <algorithm>
 #include <cstddef>
@@ -95,12 +96,13 @@ class by_tensor {
   void finish() const {
     complete_from(0, false);
     s_.order.begin(op_, step_phase::accumulate);
-    if (s_.delays()) {
+    if (s_.sends_late()) {
       wait_for_mask();
       if constexpr (Topology::takes_turns) {
         while (in_.unreduced > 0) send_batch(--in_.unreduced);
       }
-      for (std::size_t b = 0; b < s_.buckets.size(); ++b) buckets(ctx_).prepare(b);
+      for (std::size_t b = 0; !s_.in_pieces() && b < s_.buckets.size(); ++b)
+        buckets(ctx_).prepare(b);
     }
     if (Topology::takes_turns) in_.side_stream.join(op_, ctx_);
     adopt_bases(op_, ctx_, s_);
@@ -166,16 +168,17 @@ class by_tensor {
     if constexpr (Topology::is_flat) {
       return can_send_from(complete_begin());
     } else {
-      return in_.unreduced > 0 && !(Topology::takes_turns && s_.delays()) &&
+      return in_.unreduced > 0 && !(Topology::takes_turns && s_.sends_late()) &&
              topology_.batch(in_.unreduced - 1).model_begin >= complete_begin();
     }
   }
   [[nodiscard]] bool can_send_from(std::int64_t element) const {
-    return !s_.delays() && in_.unsent > 0 && s_.buckets[in_.unsent - 1].begin >= element;
+    return !s_.sends_late() && in_.unsent > 0 && s_.buckets[in_.unsent - 1].begin >= element;
   }
   void send_what_is_complete() const {
     while (can_send()) {
-      if (!s_.delays() && !in_.has_sent() && in_.unreduced == topology_.batches()) wait_for_mask();
+      if (!s_.sends_late() && !in_.has_sent() && in_.unreduced == topology_.batches())
+        wait_for_mask();
       timed const sending("scape::reduce_scatter", in_.milliseconds.reduce_scatter);
       if constexpr (Topology::is_flat) {
         buckets(ctx_).send(--in_.unsent, true);
@@ -214,6 +217,7 @@ class by_tensor {
     if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
     complete_mask(op_, ctx_, s_);
     if (Topology::takes_turns) s_.wait_for_mask_transfers(ctx_);  // of later steps
+    s_.make_room(op_, ctx_);
   }
 
   caller op_;

@@ -24,6 +24,18 @@ SCAPE_COLD inline void warn_of_early_delay(caller who, step_config const& config
                     "later delay_start"}));
 }
 
+//! Ends a delayed step that has sent the next mask.
+template <communicator C>
+void end_delayed(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
+  {
+    phase<typename C::context_type> const waiting("scape::mask", s.running.milliseconds.mask);
+    s.complete_masks(ctx);
+  }
+  if (s.counts_last()) optimizer_state<C>::runtime::run(op, ctx, end_step{s.arrays.state});
+  s.running.bytes.mask += s.mask_bytes();
+  s.delay->report = end_transfers(s);
+}
+
 //! Sender is a whole_gradient or a bucket_exchange, and Update a weight_update. After hand_over(),
 //! a thread or a stream runs send(), sum() and finish() of on(its context).
 template <communicator C, class Rule, class Topology, class Sender, class Update>
@@ -50,7 +62,12 @@ struct delayed_step {
                           delay.arguments.size_bytes());
     auto* const scalars = has_buckets ? s.intake->scalars : nullptr;
     runtime::run(op, ctx, hand_over_step{s.arrays.state, delay.trainer_state, scalars});
-    if (has_buckets) delay.blocks = memory.take<std::byte>(s.ranks() * s.joint_block());
+    if (has_buckets && !s.in_pieces()) {
+      arena joint(s.intake->blocks, op);
+      std::int64_t const block = s.joint_block();
+      delay.blocks = joint.take<std::byte>(s.ranks() * block);
+      delay.inbox = joint.take<std::byte>(delay.has_copies ? (s.ranks() - 1) * block : 0);
+    }
     for (auto& b : s.buckets) {
       b.flight.writes_weights = false;
       if (!delay.has_copies) continue;
@@ -75,12 +92,12 @@ struct delayed_step {
   void send() const {
     if constexpr (has_buckets) {
       timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      if (s.in_pieces()) return;
       if (!s.delay->has_copies) return sender.send_each();
-      arena& memory = s.delay->memory;
-      sender.send_together(s.delay->blocks,
-                           memory.take<std::byte>((s.ranks() - 1) * s.joint_block()));
+      sender.send_together(s.delay->blocks, s.delay->inbox);
       // Levels that take turns add no gradient to the residual before the step ends.
-      if (!Topology::takes_turns) make_shortlists<Rule>(op, ctx, s, memory, s.delay->hints);
+      if (!Topology::takes_turns)
+        make_shortlists<Rule>(op, ctx, s, s.delay->memory, s.delay->hints);
     }
   }
   [[nodiscard]] add_terms sum() const {
@@ -90,17 +107,12 @@ struct delayed_step {
   void finish(add_terms const& sums) const {
     decide(op, ctx, s, sums, true);
     sender.take_back_if_skipped();
+    if (s.in_pieces()) return;  // see optimizer_step::finish_pieces()
     update.gather_only(s.delay->blocks, [&] {
       timed const selecting("scape::select", s.running.milliseconds.select);
-      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<Rule>());
+      send_next_mask(op, ctx, s, sender.template scores<Rule>());
     });
-    {
-      timed const waiting("scape::mask", s.running.milliseconds.mask);
-      s.complete_masks(ctx);
-    }
-    if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
-    s.running.bytes.mask += s.mask_bytes();
-    s.delay->report = end_transfers(s);
+    end_delayed(op, ctx, s);
   }
 };
 

@@ -49,8 +49,8 @@ void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_s
         {list[0].shard.mask, bits.size()}, hints.first(b.hints.size()), s.options().nan};
     hints = hints.subspan(b.hints.size());
     s.own_residual(op, ctx, number++).visit([&]<class T>(T* residual) {
-      partitioned_topk_mask(s.for_masks(ctx), *b.layout, b.next_plan, s.rank(),
-                            score_of<Rule>(s, b, residual), bits, others);
+      partitioned_topk_mask(ctx, *b.layout, b.next_plan, s.rank(), score_of<Rule>(s, b, residual),
+                            bits, others);
       arena memory(take_bytes(copies, index::bytes(*b.layout, 1)), op);
       index::build(op, ctx, list[1].shard, memory);
       for (auto& part : list) {

@@ -154,11 +154,17 @@ struct optimizer_step {
       runtime::enqueue_copy(op, ctx, in.arguments.data(), groups, in.arguments.size_bytes());
       groups = in.arguments.data();
     }
-    auto const changes = update_of(in.marked ? in.side_stream.after(op, ctx) : ctx, weights,
-                                   read_only(weights.data()), groups);
-    auto const blocks = changes.joint_blocks();
-    bool const by_bucket = blocks.empty() || (in.marked && !optimizer_state<C>::on_host);
-    by_bucket ? changes.in_turn(topology) : changes.together(topology, blocks);
+    auto const changes =
+        update_of(in.marked && !s.in_pieces() ? in.side_stream.after(op, ctx) : ctx, weights,
+                  read_only(weights.data()), groups);
+    if (s.in_pieces()) {
+      changes.in_pieces(topology, buckets(ctx));
+      mark_weights();
+    } else {
+      auto const blocks = changes.joint_blocks();
+      bool const by_bucket = blocks.empty() || (in.marked && !optimizer_state<C>::on_host);
+      by_bucket ? changes.in_turn(topology) : changes.together(topology, blocks);
+    }
     in.unsent = s.buckets.size();
     s.report = end_transfers(s);
     s.order.end_update();
@@ -196,12 +202,28 @@ struct optimizer_step {
     tensors().finish();
     return leave_in_flight(buckets(ctx), weights, read_only(weights.data()));
   }
+  //! Collective, before deliver(). The pieces of a delayed flush change the weights, so they run in
+  //! the trainer's call.
+  template <class Weights>
+  void finish_pieces(Weights const& weights) const {
+    if (!s.in_flight() || !s.awaits_pieces()) return;
+    s.await_delayed(ctx);
+    s.order.expect_next(op, step_phase::idle);
+    s.order.guarded([&] {
+      auto const sender = buckets(ctx);
+      update_of(ctx, weights, read_only(weights.data()), s.delay->arguments.data())
+          .in_pieces(topology, sender);
+      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<rule>());
+      end_delayed(op, ctx, s);
+    });
+  }
   //! Applies the changes in flight, of this optimizer or of a loaded one. Returns whether there
   //! were any. Only with `Buckets` is their code compiled.
   template <bool Buckets, class Weights>
   bool deliver(Weights const& weights) const {
     if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
     s.await_delayed(ctx);
+    s.expect_no_pieces(op);
     s.order.guarded([&] {
       if (!s.in_flight()) {
         apply_loaded_changes(op, ctx, s, weights.data(), runs_of(weights));
@@ -214,8 +236,12 @@ struct optimizer_step {
       s.end_flight();
       report_outcome<Policy>(op, ctx, s, s.slots.calls());
       phase<context_type> const applying("scape::deliver", s.report.milliseconds.all_gather);
-      apply_changes<typename Policy::codes>(op, ctx, s, topology, 0, s.buckets.size(),
-                                            weights.data(), runs_of(weights), s.slots.calls() - 1);
+      if (!s.in_pieces()) {
+        apply_changes<typename Policy::codes>(op, ctx, s, topology, 0, s.buckets.size(),
+                                              weights.data(), runs_of(weights),
+                                              s.slots.calls() - 1);
+      }
+      s.end_messages(op, ctx);
     });
     s.warn_of_skips();
     return true;
@@ -322,6 +348,7 @@ struct optimizer_step {
     comm_locks const locks{comm_lock::of(op, *s.comm), topology.node_lock(op)};
     s.order.guarded([&] { s.delay->background.start(op, ctx, locks, job); });
     if (!s.delay->has_copies) s.await_delayed(ctx);
+    if constexpr (Rest::has_buckets) finish_pieces(weights);
     return flushes ? deliver_now<Rest::has_buckets>(weights) : s.report;
   }
 
@@ -339,6 +366,7 @@ struct optimizer_step {
       }
       if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
     }
+    s.end_messages(op, ctx);
     s.report.bytes.mask += s.mask_bytes();
     report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
     s.slots.count_step(capturing);

@@ -51,6 +51,24 @@ struct weight_update {
     }
   }
 
+  //! A flush in pieces: each bucket is exchanged, updated and applied before the next takes its
+  //! memory. `sender` is a bucket_exchange.
+  template <class Topology, class Sender>
+  SCAPE_COLD void in_pieces(Topology& topology, Sender const& sender) const {
+    for (std::size_t b = 0; b < s.buckets.size(); ++b) {
+      {
+        timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+        sender.exchange_piece(b);
+      }
+      rebuild(s.buckets[b]);
+      timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
+      start_gather(b);
+      finish_gather(s.buckets[b]);
+      apply_changes<codes>(op, ctx, s, topology, b, b + 1, weights, weight_runs, s.call());
+    }
+    s.intake->pieces = flush_pieces::applied;
+  }
+
   //! Each collective takes a trip, so all buckets share one all-gather if the pool holds that.
   //! Returns its memory, or none.
   [[nodiscard]] std::span<std::byte> joint_blocks() const {
@@ -59,9 +77,9 @@ struct weight_update {
     auto const block = s.joint_block(), bytes = s.ranks() * block;
     bool const is_short =
         !optimizer_state<C>::on_host && s.buckets.size() > 1 && bytes <= shared_collective_bytes;
-    bool const fits = s.ranks() > 1 && bytes <= std::ssize(s.intake->pool) &&
+    bool const fits = s.ranks() > 1 && bytes <= std::ssize(s.intake->shared) &&
                       (is_short || padded_total(total, block, s.ranks()) == bytes);
-    return s.intake->pool.first(fits ? at(bytes) : 0);
+    return s.intake->shared.first(fits ? at(bytes) : 0);
   }
   template <class Topology>
   void together(Topology& topology, std::span<std::byte> blocks) const {

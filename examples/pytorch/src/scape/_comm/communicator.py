@@ -64,6 +64,7 @@ class Communicator:
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self.memory = torch.empty(0, dtype=torch.uint8, device=device)
+        self.extra = self.memory.new_empty(0)  # for one step whose messages exceed `memory`
         self.stagings = [self.memory.new_empty(0)]  # for all-gathers of unequal blocks
         self._free_stagings = {0}
         self.nccl = device.type == "cuda"
@@ -141,14 +142,25 @@ class Communicator:
                     collective(*args, group=group)
 
     def allocate(self, size: int) -> int:
+        self.allocate_extra(0)
         self.memory = self.memory.new_empty(0)  # frees an earlier allocation first
         self.memory = self.memory.new_zeros(size)
         if self.memory.is_cuda:  # the caller fills it on another stream
             torch.cuda.synchronize(self.memory.device)
         return self.memory.data_ptr()
 
+    def allocate_extra(self, size: int) -> int:
+        """Replaces `extra`, after the current stream's work."""
+        if self.extra.is_cuda and self.extra.numel():
+            self.extra.record_stream(torch.cuda.current_stream(self.extra.device))
+        self.extra = self.extra.new_empty(0)  # frees the last one first
+        self.extra = self.extra.new_zeros(size)
+        return int(self.extra.data_ptr())
+
     def at(self, address: int, size: int) -> torch.Tensor:
         """On the host any address will do, whose memory the caller keeps while it is in use."""
+        if 0 <= (offset := address - self.extra.data_ptr()) < self.extra.numel():
+            return self.extra.narrow(0, offset, size)
         offset = address - self.memory.data_ptr() if size else 0
         if self.nccl or 0 <= offset <= self.memory.numel() - size:
             return self.memory.narrow(0, offset, size)

@@ -199,17 +199,19 @@ class Engine:
         return {
             "residual": residual,
             "shard": state if self._offloaded.numel() else state - residual,
-            "scratch": comm.memory.nbytes - state + sum(each.nbytes for each in comm.stagings),
+            "scratch": sum(t.nbytes for t in (comm.memory, comm.extra, *comm.stagings)) - state,
         }
 
     def _make(self, comm: Communicator, boundaries: Sequence[int], residual: int) -> Optimizer:
         shared = self._options["density"]  # spans without their own compete with each other
+        group = ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, comm.exchange)
+        group.allocate_extra = comm.allocate_extra
         return make_optimizer(
             tensors=[
                 Tensor(name, length, sparse, None if density == shared else density, *matrices)
                 for name, length, sparse, density, matrices in self.spans
             ],
-            group=ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, comm.exchange),
+            group=group,
             cuda=comm.memory.is_cuda,
             threads=torch.get_num_threads(),
             boundaries=boundaries,

@@ -129,7 +129,7 @@ class ParameterSet:
         and with `deliver` this rank's node part of the changes that have arrived."""
         if not self.started:
             return
-        if deliver and self.in_flight is not None:
+        if deliver and self.in_flight is not None and not self.engine.core.awaits_pieces:
             self._apply_changes(self.in_flight())
         self.engine.core.interrupt()
         if self._whole:

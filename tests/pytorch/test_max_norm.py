@@ -8,6 +8,8 @@ import torch
 from reference import batch, equal_on_all_ranks, scape_warnings, train
 from test_edited_weights import DAMPED, NODES, OVERLAP
 from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
 
 
 class Recommender(nn.Module):
@@ -66,3 +68,24 @@ def test_without_the_model(ranks):
     for texts in ranks(2, trains, {"model": None}, 6):
         assert "model=" in texts[0] and not any("replaced" in text for text in texts)
     ranks(2, other_differences)
+
+
+def sharded():
+    """FSDP2 renormalizes a gathered copy, so the shards stay equal."""
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
+    model = Recommender()
+    fsdp.fully_shard(model, mesh=mesh["within"])
+    fsdp.register_fsdp_forward_method(model, "loss")
+    options = {**DAMPED, **OVERLAP, "process_group": mesh["between"].get_group()}
+    optimizer = scape.SparseAdamW(model.parameters(), 3e-2, model=model, **options)
+    with scape_warnings() as texts:
+        train(model, optimizer, 12, lambda model, step: model.loss(step))
+        optimizer.deliver()
+    assert not texts and equal_on_all_ranks(model)
+    assert model.loss(0) < 0.8 * Recommender().loss(0)
+
+
+@pytest.mark.gloo_only("FSDP2 hides the edit from the optimizer")
+@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
+def test_with_fsdp2(ranks):
+    ranks(4, sharded)

@@ -35,7 +35,9 @@ def test_an_alias_reads_and_sets_the_names_of_todays_module():
     assert Control is scape._step.agreement.StepAgreement
     assert scape.replica_keys.Replica is scape._state.replica_keys.ReplicaKey
     assert issubclass(scape.sync.Sync, scape._step.replica.Replica)
-    assert pickle.loads(b"cscape.groups\nSettings\n.") is scape._model.groups.Settings
+    assert pickle.loads(b"cscape.groups\nSettings\n.") is scape.groups.Settings
+    group = {"lr": 1, "weight_decay": 0, "betas": (0, 0), "eps": 1}
+    assert scape.groups.settings_of(group, 0.5) == (1, 0, 0, 0, 1, 0.5, False)
     names, period = {}, scape._step.audit.PERIOD
     exec("from scape.sync import *", names)
     assert "Sync" in names

@@ -4,7 +4,7 @@
 include(CheckLanguage)
 include(CheckCXXSourceRuns)
 
-option(SCAPE_ALL_GPUS "The default architectures include 7.5 and 12.x, even without such a GPU" OFF)
+option(SCAPE_ALL_GPUS "The default architectures include 7.5, 8.9 and 12.x, installed or not" OFF)
 
 # The GPUs that get machine code: those of training clusters, and this machine's. For any other the
 # driver compiles PTX while the peers wait, or fails if it is older than the toolkit.
@@ -14,6 +14,10 @@ function(scape_needed_gpus result)
                   OUTPUT_VARIABLE installed ERROR_QUIET TIMEOUT 30)
   if(SCAPE_ALL_GPUS OR installed MATCHES "(^|\n)7\\.5")
     list(APPEND needed sm_75)
+  endif()
+  # Ada runs sm_80 code too, but NVIDIA recommends sm_89 for its doubled FP32 rate.
+  if(SCAPE_ALL_GPUS OR installed MATCHES "(^|\n)8\\.9")
+    list(APPEND needed sm_89)
   endif()
   if(SCAPE_ALL_GPUS OR installed MATCHES "(^|\n)12\\.")
     list(APPEND needed sm_120)

@@ -31,13 +31,15 @@ expect() { # <architectures> <option of cmake>...
   exit 1
 }
 
-stand_in nvcc 'sm_70 sm_75 sm_80 sm_86 sm_90 sm_100 sm_120'
+stand_in nvcc 'sm_70 sm_75 sm_80 sm_86 sm_89 sm_90 sm_100 sm_120'
 stand_in nvidia-smi 'No devices were found'
 expect '75-virtual;sm_80;sm_90;sm_100'
-expect '75-virtual;sm_80;sm_90;sm_100;sm_75;sm_120' -DSCAPE_ALL_GPUS=ON
+expect '75-virtual;sm_80;sm_90;sm_100;sm_75;sm_89;sm_120' -DSCAPE_ALL_GPUS=ON
 expect 86 -DCMAKE_CUDA_ARCHITECTURES=86
 stand_in nvidia-smi '7.0 8.6 12.1'
 expect '75-virtual;sm_80;sm_90;sm_100;sm_120'
+stand_in nvidia-smi '8.9 8.9'
+expect '75-virtual;sm_80;sm_90;sm_100;sm_89'
 stand_in nvcc 'sm_75 sm_80 sm_90'
 stand_in nvidia-smi '7.5 7.5 12.0'
 expect '75-virtual;sm_80;sm_90;sm_75'

@@ -5,6 +5,9 @@ A round shows only who is there. But the Lighthouse's status page lists every na
 sent a heartbeat, with its age, so a heartbeat under a made-up name leaves a note for those who come
 later. Until it is overdue, a note delays a round that lacks a member. Notes therefore follow a
 round or end a replica, when that member's own heartbeat delays the round as long.
+
+The page's wording is no interface of torchft. So a page counts only if the reader finds its own
+heartbeat there, in the form of a note. A made-up name for that test would delay the next round.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ LONGEST_PAGE = 1 << 26
 
 _COUNT = r"(\d{1,19})"
 _BEACON = rf"{HOST},\d{{1,5}},\d{{1,5}}"
-_GROUP = re.compile(rf"scape group {_COUNT} {_COUNT}((?: {_BEACON})+): seen (\d+(?:\.\d+)?)s ago")
+_SEEN = r": seen (\d+(?:\.\d+)?)s ago"
+_GROUP = re.compile(rf"scape group {_COUNT} {_COUNT}((?: {_BEACON})+){_SEEN}")
 _FAREWELL = re.compile(rf"scape left ({_BEACON}) {_COUNT}: seen")
 
 
@@ -104,6 +108,7 @@ class Lighthouse:
         self._client: Any = None
         self._asking: Any = None  # the client that waits for a round
         self._plan_seconds = min(PLAN_SECONDS, timeout / 4)  # the lease counts from the call
+        self._name = ""  # of the last round, which the Lighthouse counts as a heartbeat
         self._sizes, self._answered = list[int](), 0.0
         self._milliseconds = 0  # of the last round, by the Lighthouse's clock
         self._key, self._note, self._next_note = "", "", 0.0
@@ -141,6 +146,7 @@ class Lighthouse:
             raise
         finally:
             self._asking = None
+        self._name = own.name
         found = round_of(quorum.participants, quorum.quorum_id)
         self._sizes, self._answered = [*map(_size, found.reports)], time.monotonic()
         self._milliseconds = quorum.created.seconds * 1000 + quorum.created.nanos // 10**6
@@ -168,12 +174,14 @@ class Lighthouse:
             self.beat(f"scape left {beacon} {step}")
 
     def notes(self) -> Notes | None:
-        """Returns None if the status page cannot be read."""
+        """Call it after a round. Returns None if the status page cannot be read or understood."""
         connection = HTTPConnection(*network.endpoint_of(self._url), CALL.total_seconds())
         with suppress(OSError, HTTPException), closing(connection):
             connection.request("GET", "/status")
             if (response := connection.getresponse()).status == 200:
-                return notes_in(response.read(LONGEST_PAGE).decode(errors="replace"))
+                page = response.read(LONGEST_PAGE).decode(errors="replace")
+                if re.search(re.escape(self._name) + _SEEN, page):
+                    return notes_in(page)
         return None
 
     def close(self) -> None:

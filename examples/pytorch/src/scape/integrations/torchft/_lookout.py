@@ -57,7 +57,10 @@ class Lookout:
         if self._outages != self._lighthouse.outages:
             self._outages, self._since = self._lighthouse.outages, now
         if notes is None:
-            self._warn("the Lighthouse's page /status does not say whether a run is paused")
+            self._warn(
+                "the Lighthouse's page /status does not say whether a run is paused: it is out of "
+                "reach, or does not list heartbeats as that of torchft 0.2 does"
+            )
             return now - self._since >= self._timeout
         if not notes.group:
             return now - self._since >= RETURN_SECONDS

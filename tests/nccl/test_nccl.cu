@@ -25,6 +25,7 @@
 #include <scape/concepts.hpp>
 #include <scape/error.hpp>
 
+#include "nccl/channels.hpp"
 #include "nccl/creation.hpp"
 #include "nccl/nccl_probe.hpp"
 #include "nccl/rank_processes.hpp"

@@ -25,6 +25,8 @@ if(TARGET scape::nccl)
   list(APPEND programs cuda_bench_collectives)
   add_executable(nccl_trips EXCLUDE_FROM_ALL ../../step/nccl/trips.cu)
   target_link_libraries(nccl_trips PRIVATE scape_development scape::core scape::nccl)
+  add_executable(nccl_late_rank EXCLUDE_FROM_ALL ../../step/nccl/late_rank.cu)
+  target_link_libraries(nccl_late_rank PRIVATE scape_development scape::core scape::nccl)
 endif()
 
 # What `bootstrap.sh gpu-bench` builds and runs.

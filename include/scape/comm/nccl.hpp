@@ -46,6 +46,7 @@
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/handle.hpp>
+#include <scape/detail/comm/nccl/channels.hpp>
 #include <scape/detail/comm/nccl/engine.hpp>
 #include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
@@ -144,7 +145,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   //!
   //! Without options.config, the result inherits the settings of a non-blocking parent from NCCL
   //! 2.27 on, and otherwise has NCCL's defaults. If `parent` was created with `splitShare`, NCCL
-  //! aborts it together with the result.
+  //! aborts it together with the result. Beyond 8 ranks, the call runs an all-reduce on `parent` to
+  //! choose the channels: see docs/cpp/cuda.md#channels.
   //!
   //! Throws argument_error or nccl_error, or peer_error if a rank does not come within the start-up
   //! timeout. NCCL cannot cancel a split, so `parent` is unusable after a timeout.
@@ -230,7 +232,6 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
     if (ranks.empty() || ranks.front().size() == 1) return;
     detail::expect(!detail::open_nccl_groups::any(), ranks.front().engine_->name(operation),
                    "preconnect cannot wait while an nccl_group is open; end it first");
-    std::deque<detail::nccl_preconnect> messages;
     auto const for_each_rank = [&](auto const& call) {
       for (std::size_t r = 0; r < ranks.size(); ++r) {
         auto& engine = *ranks[r].engine_;
@@ -238,11 +239,18 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
         call(r, engine);
       }
     };
-    for_each_rank([&](auto, auto& rank) { messages.emplace_back(rank.name(operation), rank); });
-    nccl_group group;
-    for_each_rank([&](auto r, auto&) { messages[r].start(); });
-    group.end();
-    for_each_rank([&](auto r, auto&) { ranks[r].set_machines(messages[r].finish()); });
+    auto const connect = [&](bool with_ring) {
+      std::deque<detail::nccl_preconnect> messages;
+      for_each_rank([&](auto, auto& rank) { messages.emplace_back(rank.name(operation), rank); });
+      nccl_group group;
+      for_each_rank([&](auto r, auto&) { messages[r].start(with_ring); });
+      group.end();
+      for_each_rank([&](auto r, auto&) { ranks[r].set_machines(messages[r].finish()); });
+    };
+    // NCCL's all-gather takes buffers on every channel, so many ranks connect it only to use it.
+    bool const few = ranks.front().size() <= detail::nccl_batch_peers;
+    connect(few);
+    if (!few && ranks.front().rings_.value_or(false)) connect(true);
   }
 
  private:
@@ -407,6 +415,7 @@ struct hints<C> {
   [[nodiscard]] static std::uint64_t machine() { return nccl_machine(); }
   static void set_machines(nccl_communicator& comm, std::span<std::uint64_t const> machines) {
     comm.set_machines(machines);
+    advise_on_channels(comm.engine().name("nccl_communicator"), comm.native_handle(), machines);
   }
 };
 

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d, internals
-from . import plain, routes, sockets
+from . import channels, plain, routes, sockets
 from .aborts import abort
 from .connections import starting
 from .failures import explain_errors as explain_errors
@@ -101,6 +101,8 @@ class Communicator:
             return
         sent = self.memory.new_zeros(self.size, 4, dtype=torch.float32).flatten()
         arrived = torch.empty_like(sent)
+        if self.nccl and channels.sends_only(self.group):
+            return self.run(dist.all_to_all_single, arrived, sent)
         if pairwise:
             self.run(dist.all_to_all_single, arrived, sent)
         else:
@@ -108,7 +110,10 @@ class Communicator:
         self.run(dist.all_gather_into_tensor, arrived, sent[:4])
         self.run(dist.all_reduce, sent)
         if direct and self.nccl:
-            routes.allow_direct(self.group, self.gather_objects(routes.machine()))
+            routes.allow_direct(self.group, machines := self.gather_objects(routes.machine()))
+            if pairwise and self.rank == 0:
+                backend = c10d.unwrapped_backend(self.group or dist.group.WORLD, sent.device)
+                channels.advise(getattr(backend, "options", None), machines)
             self.run(dist.all_to_all, [*arrived.split(4)], [*sent.split(4)])
 
     def tune(self) -> None:

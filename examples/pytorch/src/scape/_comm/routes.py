@@ -30,7 +30,7 @@ def machine() -> str:
 
 
 def allow_direct(group: dist.ProcessGroup | None, machines: Sequence[str]) -> None:
-    """Call it for a group that has connected all pairs of ranks. Any other keeps the ring."""
+    """Call it for a group that connects all pairs of ranks. Any other keeps the ring."""
     _shares_a_machine[group or dist.group.WORLD] = len(set(machines)) < len(machines)
 
 

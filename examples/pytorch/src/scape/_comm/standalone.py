@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d
+from . import channels
 from .communicator import digest
 from .connections import disconnect
 from .failures import explain_errors
@@ -56,9 +57,12 @@ def _make(
     options: Any = None,
 ) -> dist.ProcessGroup:
     size, nccl = len(job_ranks), device.type == "cuda"
+    choice = None
 
     def link() -> Link:
+        nonlocal choice
         if nccl:
+            choice = channels.choose(options, store, rank, size, timeout)
             with tuning_new(timeout):
                 backend = c10d.new_nccl(store, rank, size, timeout, options, device)
         else:
@@ -74,6 +78,7 @@ def _make(
         raise
     group = c10d.register_group(made.backend, store, device, global_ranks, _is_open)
     links[group] = made
+    channels.record(group, choice)
     return group
 
 
@@ -141,6 +146,8 @@ def connect(
     ranks = [dist.get_world_size() + job_rank for job_rank in job_ranks]
     ranks[rank] = dist.get_rank()
     job = job_ranks, job_size, lifeline
+    if device.type == "cuda":
+        options = options or dist.ProcessGroupNCCL.Options()
     return _make(store, rank, ranks, device, timeout, address, *job, options)
 
 

@@ -17,8 +17,9 @@ import torch
 import torch.distributed as dist
 
 from .._torch.c10d import default_store, get_backend, timeout_of, without_other_ranks
-from . import standalone
+from . import channels, standalone
 from .collectives import objects_of
+from .communicator import digest
 from .failures import explain_errors
 from .lifeline import job_ranks, job_size, link_of
 from .rendezvous import reading_at_once
@@ -188,6 +189,12 @@ def options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
     return get_backend(group, device).options
 
 
+def _options_for_part(parent: dist.ProcessGroup, device: torch.device) -> Any:
+    copy = inherited(options_of(parent, device))
+    channels.restore(copy, parent)
+    return copy
+
+
 def new_subgroups(
     parent: dist.ProcessGroup, size: int, device: torch.device, node_options: Any = None
 ) -> Subgroups:
@@ -204,10 +211,16 @@ def _new_group(
     if [*ranks] != sorted(ranks):
         how["sort_ranks"] = False
     options, backend = options_of(parent, device), dist.get_backend(parent)
-    settings = inherited(settings or options)
+    settings = inherited(settings) or _options_for_part(parent, device)
     timeout, has_gloo = timeout_of(options), "gloo" in dist.get_backend_config(parent)
+    choice = None
+    if (rank := dist.get_rank()) in ranks:
+        store = dist.PrefixStore(f"scape {digest(ranks).hex()}", default_store())
+        choice = channels.choose(settings, store, ranks.index(rank), len(ranks), timeout)
     with reading_at_once(default_store(), timeout) if has_gloo else tuning_new(timeout):
-        return dist.new_group([*ranks], timeout, backend, settings, **how)
+        group = dist.new_group([*ranks], timeout, backend, settings, **how)
+    channels.record(group, choice)
+    return group
 
 
 def new_part(
@@ -216,7 +229,8 @@ def new_part(
     """A new group of the one of `parts` that has this rank. Only the ranks of `parent` call it.
     On a GPU, `settings` replace the parent's NCCL options, except for the timeout."""
     options = options_of(parent, device)
-    settings = settings if settings is not None and device.type == "cuda" else options
+    if settings is None or device.type != "cuda":
+        settings = _options_for_part(parent, device)
     own = next(i for i, ranks in enumerate(parts) if dist.get_rank() in ranks)
     if link_of(parent) is not None:
         members = [dist.get_group_rank(parent, rank) for rank in parts[own]]
@@ -237,7 +251,7 @@ def subgroup(
     options = options_of(parent, device)
     if link_of(parent) is not None:
         return standalone.derive(
-            parent, members, timeout_of(options), inherited(options), as_job=True
+            parent, members, timeout_of(options), _options_for_part(parent, device), as_job=True
         )
     ranks = tuple(dist.get_global_rank(parent, member) for member in members)
     count = _made_alone.setdefault(dist.group.WORLD, Counter())

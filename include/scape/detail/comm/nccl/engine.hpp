@@ -32,6 +32,7 @@
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/nccl/abort_notice.hpp>
+#include <scape/detail/comm/nccl/channels.hpp>
 #include <scape/detail/comm/nccl/config.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
 #include <scape/detail/comm/nccl/progress.hpp>
@@ -40,6 +41,7 @@
 #include <scape/detail/comm/nccl/support.hpp>
 #include <scape/detail/comm/nccl/timeouts.hpp>
 #include <scape/detail/comm/nccl/usage.hpp>
+#include <scape/detail/comm/routes.hpp>
 #include <scape/detail/comm/typed_call.hpp>
 #include <scape/detail/cuda/failure_flag.hpp>
 #include <scape/error.hpp>
@@ -59,7 +61,9 @@ class nccl_engine {
                            std::to_string(version / 100 % 100) +
                            "; create it with NCCL and adopt it with nccl_communicator_ref");
     }
-    auto config = checked_config(who, options);
+    auto const requested = checked_config(who, options);
+    // Only siblings are known to share a machine before the communicator exists.
+    auto config = with_channels(requested, needed_channels(size, siblings_ ? size : 1));
     if (siblings_) last_operation_.emplace(who);
     check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
     fault_flags::instance().forget_undelivered(device_);
@@ -67,6 +71,7 @@ class nccl_engine {
     hash.add(std::as_bytes(std::span(&id, 1)));
     share_aborts(hash.value());
     check_nccl(ncclCommInitRankConfig(&comm_, size, id, rank, &config), who);
+    record(requested);
   }
 
   //! Uses somebody else's communicator of the current device.
@@ -86,8 +91,10 @@ class nccl_engine {
     expect(color >= 0, operation, "the color is negative; every rank must join a group");
     poll_for(timeouts_.startup, [&] { return async_state(parent) != ncclInProgress; });
     attach(operation, parent);
-    attach(operation, nccl_split::run(name(operation), parent, device_, color, key, options,
-                                      timeouts_.startup));
+    auto const child =
+        nccl_split::run(name(operation), parent, device_, color, key, options, timeouts_.startup);
+    attach(operation, child.comm);
+    if (child.requested) record(*child.requested);
     fault_flags::instance().forget_undelivered(device_);
   }
 
@@ -288,6 +295,7 @@ class nccl_engine {
       give_up(ncclCommDestroy);
     } else {
       event_.reset();
+      requested_.reset();
       siblings_->adopt(std::exchange(comm_, nullptr), device_);
     }
     auto const ended = std::move(ended_);
@@ -311,6 +319,10 @@ class nccl_engine {
     check_nccl(ncclCommCuDevice(comm, &device_), who);
     expect_device_of(name(who.operation), *this);
     comm_ = comm;
+  }
+
+  void record(ncclConfig_t const& requested) {
+    if (size_ > nccl_batch_peers) requested_.emplace(comm_, requested);
   }
 
   //! Runs call(ncclComm_t) without the mutex, because it may block.
@@ -417,6 +429,7 @@ class nccl_engine {
   //! With the mutex.
   void give_up(ncclResult_t (*last)(ncclComm_t)) {
     event_.reset();  // it may hold captured operations
+    requested_.reset();
     ended_ = shut_down(last, std::exchange(comm_, nullptr), device_, in_use_);
   }
 
@@ -464,6 +477,7 @@ class nccl_engine {
   // Of comm_, event_, failure_, flag_, ended_, registered_ and last_stream_.
   std::recursive_mutex mutex_;
   ncclComm_t comm_ = nullptr;
+  std::optional<requested_config> requested_;
   std::exception_ptr failure_;
   std::optional<device_failure_flag> flag_;
   std::future<void> ended_;

@@ -42,8 +42,8 @@ class nccl_preconnect {
   //! Unless finish() has returned, NCCL may still use stream and memory, so they are leaked.
   ~nccl_preconnect() { [[maybe_unused]] auto const* const leaked = place_.release(); }
 
-  //! May be called in an nccl_group.
-  void start() {
+  //! Starts the all-to-all, and NCCL's all-gather if `with_ring`. May be called in an nccl_group.
+  void start(bool with_ring) {
     auto* const stream = place_->stream.get();
     auto* const gathered = place_->memory.get();
     auto* const received = gathered + who_.size;
@@ -57,6 +57,7 @@ class nccl_preconnect {
       }
       return ncclGroupEnd();
     });
+    if (!with_ring) return;
     engine_->start(who_, call_kind::all_gather, {stream, {}}, [&](ncclComm_t comm) {
       return ncclAllGather(own, gathered, sizeof(greeting), ncclInt8, comm, stream);
     });
@@ -69,9 +70,10 @@ class nccl_preconnect {
     relaxed_capture const relaxed;
     auto& all = place_->on_host;
     copy(all.data(), place_->memory.get());
-    engine_->share_aborts(all.front().name);
     std::vector<std::uint64_t> machines(all.size() / 2);
-    for (std::size_t r = 0; r < machines.size(); ++r) machines[r] = all[r].machine;
+    auto const* const received = all.data() + machines.size();
+    engine_->share_aborts(received[0].name);
+    for (std::size_t r = 0; r < machines.size(); ++r) machines[r] = received[r].machine;
     place_.reset();
     return machines;
   }

@@ -1,0 +1,130 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Gives a communicator enough channels for an all-to-all to take one trip; see routes.hpp.
+//! The Python package has the same rules in _comm/channels.py.
+
+#include <nccl.h>
+
+#include <algorithm>
+#include <atomic>
+#include <bit>
+#include <cstdint>
+#include <cstdlib>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <numeric>
+#include <optional>
+#include <span>
+#include <string>
+
+#include <scape/detail/base/warning.hpp>
+#include <scape/detail/comm/nccl/support.hpp>
+#include <scape/detail/comm/routes.hpp>
+#include <scape/error.hpp>
+
+namespace scape::detail {
+
+//! Like one_trip_channels(), for the loaded NCCL.
+[[nodiscard]] inline int needed_channels(int ranks, int per_machine) {
+  auto const channels = one_trip_channels(ranks, per_machine);
+  // With that many, NCCL 2.28 spreads a message of over 128 KiB over a second peer's channel.
+  bool const spreads = channels > nccl_least_channels && ranks <= 2 * channels &&
+                       nccl_version() / 100 == NCCL_VERSION(2, 28, 0) / 100;
+  return std::min(spreads ? 2 * channels : channels, nccl_most_channels);
+}
+
+//! `machines` has an entry per rank.
+[[nodiscard]] inline int needed_channels(std::span<std::uint64_t const> machines) {
+  std::map<std::uint64_t, int> ranks_on;
+  for (auto const machine : machines) ++ranks_on[machine];
+  int divisor = 0;
+  for (auto const& entry : ranks_on) divisor = std::gcd(divisor, entry.second);
+  return needed_channels(static_cast<int>(machines.size()), divisor);
+}
+
+//! NCCL rounds the channels of sends up to a power of two, and not those of its own collectives,
+//! which have large buffers. So this is the cheapest minCTAs that gives `channels`.
+[[nodiscard]] constexpr int min_ctas_for(int channels) noexcept { return channels / 2 + 1; }
+
+[[nodiscard]] inline int channel_variable(char const* name, int otherwise) {
+  char const* const text = std::getenv(name);
+  auto const value = text == nullptr ? 0 : std::strtol(text, nullptr, 0);
+  return value > 0 ? static_cast<int>(std::min<long>(value, nccl_most_channels)) : otherwise;
+}
+
+//! Lowers `channels` to the user's limits. minCTAs would override NCCL_MAX_NCHANNELS.
+[[nodiscard]] inline int allowed_channels(int channels, int max_ctas = NCCL_CONFIG_UNDEF_INT) {
+  if (max_ctas > 0) channels = std::min(channels, max_ctas);
+  for (auto const* name : {"NCCL_MAX_CTAS", "NCCL_MAX_NCHANNELS", "NCCL_MAX_P2P_NCHANNELS"})
+    channels = std::min(channels, channel_variable(name, channels));
+  return static_cast<int>(std::bit_floor(static_cast<unsigned>(channels)));
+}
+
+//! Raises minCTAs to give the `needed` channels, unless the user has set it.
+[[nodiscard]] inline ncclConfig_t with_channels(ncclConfig_t config, int needed) {
+  auto const channels = allowed_channels(needed, config.maxCTAs);
+  if (channels <= nccl_least_channels || config.minCTAs != NCCL_CONFIG_UNDEF_INT) return config;
+  config.minCTAs = min_ctas_for(channels);
+  // NCCL refuses a minimum without a maximum.
+  if (config.maxCTAs == NCCL_CONFIG_UNDEF_INT) config.maxCTAs = nccl_most_channels;
+  return config;
+}
+
+//! While it exists, it records a communicator's config from before with_channels(). A split starts
+//! from that one, since a node that inherited its job's channels would waste gigabytes.
+class requested_config {
+ public:
+  requested_config(ncclComm_t comm, ncclConfig_t const& config) : comm_(comm) {
+    std::lock_guard const lock(table_->mutex);
+    table_->configs.insert_or_assign(comm, config);
+  }
+  requested_config(requested_config const&) = delete;
+  requested_config& operator=(requested_config const&) = delete;
+  ~requested_config() {
+    std::lock_guard const lock(table_->mutex);
+    table_->configs.erase(comm_);
+  }
+
+  [[nodiscard]] static std::optional<ncclConfig_t> of(ncclComm_t comm) {
+    auto const all = shared_table();
+    std::lock_guard const lock(all->mutex);
+    auto const found = all->configs.find(comm);
+    if (found == all->configs.end()) return std::nullopt;
+    return found->second;
+  }
+
+ private:
+  struct table {
+    std::mutex mutex;
+    std::map<ncclComm_t, ncclConfig_t> configs;
+  };
+  //! It is shared, because a static communicator may outlive this function's variable.
+  static std::shared_ptr<table> shared_table() {
+    static auto const instance = std::make_shared<table>();
+    return instance;
+  }
+
+  std::shared_ptr<table> table_ = shared_table();
+  ncclComm_t comm_;
+};
+
+//! Rank 0 warns, once per process, unless scape or the environment has chosen the channels.
+//! NCCL cannot be asked how many a communicator has.
+inline void advise_on_channels(caller who, ncclComm_t comm,
+                               std::span<std::uint64_t const> machines) {
+  auto const channels = allowed_channels(needed_channels(machines));
+  if (who.rank != 0 || channels <= nccl_least_channels || requested_config::of(comm)) return;
+  for (auto const* name : {"NCCL_MIN_CTAS", "NCCL_MIN_NCHANNELS", "NCCL_MIN_P2P_NCHANNELS"})
+    if (channel_variable(name, 0) >= min_ctas_for(channels)) return;
+  static std::atomic<bool> has_warned = false;
+  if (has_warned.exchange(true)) return;
+  auto const count = std::to_string(channels);
+  warn(who, "with fewer than " + count + " channels, NCCL serves these ranks in batches, at a " +
+                "one-way trip each. On a link with a long round trip, set NCCL_MIN_P2P_NCHANNELS=" +
+                count + " on all ranks, or use nccl_communicator::split with nccl_options::config");
+}
+
+}  // namespace scape::detail

@@ -1,0 +1,92 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The channels of many ranks. bench/step/nccl/late_rank.cu shows their effect on NVIDIA's NCCL.
+
+#include <doctest/doctest.h>
+
+#include <cstdint>
+#include <cstdlib>
+#include <numeric>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <scape/comm/nccl.hpp>
+#include <scape/hierarchy/nccl.hpp>
+
+#include "nccl/nccl_probe.hpp"
+#include "nccl/rank_threads.hpp"
+
+namespace scape::testing {
+
+TEST_CASE("channels follow the machines, within the user's limits") {
+  constexpr int unset = NCCL_CONFIG_UNDEF_INT;
+  nccl_probe probe;
+  probe.version = NCCL_VERSION(2, 30, 7);
+  ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
+  auto const bounds = [&](int ranks, int per_machine) {
+    std::vector<std::uint64_t> machines(at(ranks));
+    for (int r = 0; r < ranks; ++r) machines[at(r)] = at(r / per_machine);
+    auto const chosen = detail::with_channels(config, detail::needed_channels(machines));
+    return std::pair(chosen.minCTAs, chosen.maxCTAs);
+  };
+  CHECK(bounds(8, 1) == std::pair(unset, unset));
+  CHECK(bounds(72, 72) == std::pair(unset, unset));
+  CHECK(bounds(9, 1) == std::pair(9, 64));
+  CHECK(bounds(64, 8) == std::pair(5, 64));
+  CHECK(bounds(63, 8) == std::pair(33, 64));
+  CHECK(bounds(1000, 1) == std::pair(33, 64));
+  probe.version = NCCL_VERSION(2, 28, 9);
+  CHECK(bounds(16, 1) == std::pair(17, 64));
+  config.maxCTAs = 12;
+  CHECK(bounds(16, 1) == std::pair(5, 12));
+  config.minCTAs = 1;
+  CHECK(bounds(16, 1) == std::pair(1, 12));
+}
+
+TEST_CASE("a borrowed communicator gets advice on its channels, once") {
+  nccl_communicator const owner(nccl_unique_id(), 0, 1);
+  nccl_communicator_ref borrowed(owner.native_handle());
+  nccl_probe probe;
+  probe.version = NCCL_VERSION(2, 30, 7);
+  static std::vector<std::string> said;
+  auto const show =
+      std::exchange(detail::show_warning, [](char const* text) { said.emplace_back(text); });
+  auto const warnings_after = [&](int ranks) {
+    std::vector<std::uint64_t> machines(at(ranks));
+    std::iota(machines.begin(), machines.end(), 0);
+    detail::hints<nccl_communicator_ref>::set_machines(borrowed, machines);
+    return said.size();
+  };
+  CHECK(warnings_after(8) == 0);
+  for (auto const& [name, value] :
+       {std::pair("NCCL_MIN_P2P_NCHANNELS", "16"), std::pair("NCCL_MAX_NCHANNELS", "2")}) {
+    setenv(name, value, 1);
+    CHECK(warnings_after(16) == 0);
+    unsetenv(name);
+  }
+  CHECK(warnings_after(16) == 1);
+  CHECK(warnings_after(32) == 1);
+  detail::show_warning = show;
+  CHECK(said.at(0).find("NCCL_MIN_P2P_NCHANNELS=16") != std::string::npos);
+}
+
+TEST_CASE("the levels of a hierarchy inherit their job's settings, but not its channels") {
+  if (!has_devices(9)) return;
+  nccl_probe const probe;
+  ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
+  config.maxCTAs = 16;
+  on_ranks(9, {.config = config}, [](nccl_communicator& job, auto const&) {
+    CHECK(make_hierarchy(job.native_handle(), 3).nodes() == 3);
+  });
+  CHECK(probe.all_gathers == 27);  // one machine has all ranks, so the job connects its ring too
+  REQUIRE(probe.created.size() == 27);
+  for (int i = 0; i < 27; ++i) {
+    auto const& call = probe.created[at(i)];
+    CHECK((call && call->maxCTAs == 16 && call->minCTAs == (i < 9 ? 9 : config.minCTAs)));
+  }
+}
+
+}  // namespace scape::testing

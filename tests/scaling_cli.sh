@@ -125,6 +125,22 @@ between 0 "$(cell far 'SCAPE 10 %' 2 mask_ms)" 0
 between 50 "$(cell far 'dense bf16' 2 all_gather_ms)" 50.1
 refuse '--delay needs a --lag' --delay 1 --lag 2
 
+# Without compute, a delayed step waits for four collectives of 50 ms a batch.
+trips='--round-trip 100 --delay 1 --link 1e300 --flops 1e300 --memory 1e300 --latency 0
+  --peer-latency 0 --from 8 --to 128'
+predict own $trips
+predict borrowed $trips --channels 2
+between 199.9 "$(cell own 'SCAPE 10 %' 64 total_ms)" 200.1
+between 399.9 "$(cell own 'SCAPE 10 %' 128 total_ms)" 400.1
+between 199.9 "$(cell borrowed 'SCAPE 10 %' 8 total_ms)" 200.1
+between 1599.9 "$(cell borrowed 'SCAPE 10 %' 64 total_ms)" 1600.1
+predict bases $trips --damping 8 --instruction-rate 1e300  # a fifth in every fourth step
+between 212.4 "$(cell bases 'SCAPE 10 %' 64 total_ms)" 212.6
+refuse '--channels' --channels 3
+refuse '--matrix-rows needs --damping' --matrix-rows 64
+refuse '--micro-batches needs' --micro-batches 2
+refuse '--damping is not in the model' --offload 50 --damping 8
+
 # Flags of c2d1980.
 predict alias --algorithm ring
 cmp -s alias/scaling.csv ring/scaling.csv || fail "--algorithm is not --route"

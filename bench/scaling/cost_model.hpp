@@ -21,6 +21,12 @@
 
 namespace scaling {
 
+//! Thread instructions per weight of damping's two kernels, for each `counted_directions`.
+inline constexpr double intake_instructions = 40, apply_instructions = 45;
+inline constexpr double counted_directions = 8;
+//! Every basis travels once in `basis_period` steps, in one of `basis_gathers` all-gathers.
+inline constexpr double basis_period = 32, basis_gathers = 8;
+
 struct machine {
   double compute = 0;  //!< seconds of forward and backward of a step on one rank
   //! Bytes per second of the passes over gradient, residual and state.
@@ -39,6 +45,11 @@ struct machine {
   bool separate_tensors = false;
   //! The host's backend, whose collectives are in flight together. NCCL runs them in turn.
   bool host = false;
+  //! Thread instructions per second, of which kernels reach kernel_efficiency.
+  double instruction_rate = std::numeric_limits<double>::infinity();
+  int weight_bytes = 4;    //!< of an element, for damping: 2 or 4
+  int matrix_rows = 4096;  //!< that share a basis
+  int micro_batches = 1;   //!< with flat buckets, which take in the gradient of each
 
   //! Milliseconds of one of them.
   [[nodiscard]] double pass(double bytes) const noexcept {
@@ -46,6 +57,19 @@ struct machine {
   }
   //! Likewise for checking a node's dense messages on CUDA. The sparse ones are too short to count.
   [[nodiscard]] double sealing(double bytes) const noexcept { return host ? 0 : pass(bytes); }
+  //! Likewise for a kernel of damping, which its bytes or its instructions bound.
+  [[nodiscard]] double damped_pass(double bytes, double instructions, int directions) const {
+    auto const all = instructions * std::ceil(directions / counted_directions);
+    return std::max(pass(bytes), 1e3 * all / (instruction_rate * kernel_efficiency));
+  }
+  //! Likewise for adding `n` gradients of `bytes` each to the residual; `directions` may be 0.
+  [[nodiscard]] double intake(double n, double bytes, int directions) const {
+    return damped_pass((bytes + 8) * n, intake_instructions * n, directions);
+  }
+  //! The mean latency per step of the bases' all-gathers. Their bytes count among the mask's.
+  [[nodiscard]] double basis_trips(network_cost const& over, int ranks, int directions) const {
+    return directions == 0 ? 0 : gather(over, ranks, 0) * basis_gathers / basis_period;
+  }
   //! Milliseconds of an all-gather that brings `bytes` to each rank.
   [[nodiscard]] double gather(network_cost const& over, int ranks, std::int64_t bytes) const {
     auto const size = static_cast<double>(bytes);
@@ -94,6 +118,7 @@ struct step_prediction {
 //!     select           10 n/P + n/8P, unless everything is sent
 //!
 //! With blocks, s = d. Compute hides the mask, and packing all but one chunk of the all-to-all.
+//! README.md has damping's passes; with damping the result is the mean of `basis_period` steps.
 [[nodiscard]] inline step_prediction predict(machine const& on, scape::layout const& layout,
                                              scape::sparse_optimizer_options const& o) {
   auto const ranks = layout.shards();
@@ -121,6 +146,7 @@ struct step_prediction {
   auto const n = static_cast<double>(layout.size());
   auto const shard = static_cast<double>(layout.shard_size(0));
   if (n > 0) p.density = static_cast<double>(plan.total()) / n;
+  p.bytes.mask += std::llround(o.damping * (n - shard) / on.matrix_rows / basis_period);
 
   auto const touched = [&](double elements) {
     return touched_sectors(p.density, elements, layout.block_length());
@@ -134,26 +160,34 @@ struct step_prediction {
   auto const keeps_weights = o.master_weights || o.format != scape::wire::float32;
   auto& ms = p.milliseconds;
   if (o.skip_nonfinite) ms.check = pass(on.gradient_bytes * n) + travel(small);
-  auto const packing = pass((on.gradient_bytes + 8.125) * n + values);
+  bool const damps = o.damping > 0;
+  auto const packing =
+      pass((damps ? 0.125 + 8 * touched(8) : on.gradient_bytes + 8.125) * n + values);
   auto const sending = own == 0 ? 0 : 1e3 * on.network.all_to_all(ranks, message);
   auto const rounds = scape::detail::exchange_rounds(layout, o.chunks, on.host);
   ms.reduce_scatter = packing + sending - (1 - 1.0 / rounds) * std::min(packing, sending);
   auto const trip = ranks > on.network.ranks_per_node ? 1e3 * on.network.round_trip / 2 : 0;
   auto const further_trips = on.host ? (rounds - 1) / 2 : rounds - 1;
-  ms.reduce_scatter += further_trips * trip;
+  ms.reduce_scatter += further_trips * on.network.batches(ranks) * trip;
+  if (damps) ms.reduce_scatter += on.intake(n, on.gradient_bytes, o.damping);
   // The host packs twice where that is faster than waiting for the flags.
-  if (on.host && o.skip_nonfinite && o.lag > 0) ms.check -= std::max(0.0, trip - packing);
+  if (on.host && o.skip_nonfinite && o.lag > 0 && !damps) ms.check -= std::max(0.0, trip - packing);
   auto const state_bytes = (keeps_weights ? 24 : 16) + (on.second_moment ? 8 : 0);
   ms.rebuild = shard_pass((4.125 + state_bytes * touched(8)) * shard + (ranks + 1) * message);
   if (o.max_norm > 0) {
     ms.rebuild += shard_pass((0.125 + 2 * touched(16)) * shard + ranks * message) + travel(small);
   }
-  if (ranks > 1) {
+  if (damps) {
+    auto const rest = on.weight_bytes == 2 ? 8 * shard : 0;
+    auto const moved = (0.125 + 2 * on.weight_bytes) * n + rest + values;
+    ms.all_gather =
+        on.damped_pass(moved, apply_instructions * n, o.damping) + travel(p.bytes.weights);
+  } else if (ranks > 1) {
     ms.all_gather =
         pass((0.125 + 8 * touched(8)) * (n - shard) + values - message) + travel(p.bytes.weights);
   }
   if (plan.total() < layout.plan(1).total()) ms.select = shard_pass(10.125 * shard);
-  auto const mask = travel(p.bytes.mask);
+  auto const mask = travel(p.bytes.mask) + on.basis_trips(on.network, ranks, o.damping);
   ms.mask = o.lag == 0 ? mask : std::max(0.0, mask - p.compute);
   return p;
 }

@@ -33,11 +33,13 @@ namespace scaling {
                                                gather(p.bytes.weights + p.bytes.mask)};
   if (o.max_norm > 0 || !on.host) beside.transfers += gather(p.bytes.control);
   if (p.bytes.mask > 0 && !on.host) beside.transfers += gather(0);
+  beside.transfers += on.basis_trips(between, peers, o.damping);
 
   // The own shard's selected weights are copied, and get their changes with the other shards.
   auto const shard = static_cast<double>(elements) / ranks;
+  auto const moved = o.damping > 0 ? 4 : 12;  // damping's pass covers the own shard already
   ms.all_gather +=
-      on.pass((12 * touched_sectors(p.density, 8, shape.block_length) + 4 * p.density) * shard);
+      on.pass((moved * touched_sectors(p.density, 8, shape.block_length) + 4 * p.density) * shard);
   ms.select = 0;
   ms.rebuild = on.contention * beside.kernels;
   ms.mask = std::max(0.0, beside.total() - p.compute - ms.rebuild);
@@ -49,8 +51,16 @@ namespace scaling {
                                                   int ranks, int local,
                                                   scape::layout_options const& shape,
                                                   scape::sparse_optimizer_options const& o) {
-  if (o.delay > 0) return predict_delayed(on, elements, ranks, local, shape, o);
-  if (o.buckets > 0) return predict_buckets(on, elements, ranks, local, o.buckets, shape, o);
+  if (o.delay > 0 || o.buckets > 0) {
+    auto p = o.delay > 0 ? predict_delayed(on, elements, ranks, local, shape, o)
+                         : predict_buckets(on, elements, ranks, local, o.buckets, shape, o);
+    if (o.buckets > 0 && local == 1) {
+      double const n = static_cast<double>(elements), g = on.gradient_bytes;
+      p.milliseconds.reduce_scatter +=
+          (on.micro_batches - 1) * (on.pass(g * n) + on.intake(n, g, o.damping));
+    }
+    return p;
+  }
   return local == 1 ? predict(on, scape::layout(elements, ranks, shape), o)
                     : predict_hierarchical(on, elements, ranks, shape, o);
 }

@@ -24,8 +24,17 @@ struct network_cost {
   link_cost inside = {};
   double per_peer = 0;  //!< seconds that an all-to-all spends on each peer in another node
   //! Seconds between two nodes, on top of link.latency. Each round of a collective takes half of
-  //! it; an all-to-all has one round.
+  //! it; an all-to-all has one round for each of its batches.
   double round_trip = 0;
+  int channels = 0;  //!< the most that NCCL may use; 0 for a transport without batches
+
+  //! The batches of peers that the busiest channel serves in turn.
+  [[nodiscard]] int batches(int ranks) const {
+    if (channels == 0 || ranks <= ranks_per_node) return 1;
+    auto const parts = [](int all, int each) { return (all + each - 1) / each; };
+    return std::min(parts(ranks, scape::detail::nccl_batch_peers),
+                    parts(scape::detail::peer_groups(ranks, ranks_per_node), channels));
+  }
 
   [[nodiscard]] double exchange(int ranks, double bytes) const {
     link_cost const far{link.latency + round_trip / 2, link.inverse_bandwidth};
@@ -36,6 +45,7 @@ struct network_cost {
     auto const local = std::min(ranks, ranks_per_node);
     return scape::network_cost{link, way, ranks_per_node, inside}.exchange(ranks, 0) +
            (ranks > local ? round_trip / 2 : 0) +
+           (batches(ranks) - 1) * (link.latency + round_trip / 2) +
            std::max((local - 1) * message * inside.inverse_bandwidth,
                     (ranks - local) * (per_peer + message * link.inverse_bandwidth));
   }

@@ -26,7 +26,8 @@ constexpr char const* what_it_is =
     "the mask's all-gather. Compare it only with itself, such as with --offload 0.";
 constexpr std::array later_options = {"--flat",         "--block-length", "--kernel-efficiency",
                                       "--peer-latency", "--buckets",      "--delay",
-                                      "--round-trip",   "--contention",   "--separate-tensors"};
+                                      "--round-trip",   "--contention",   "--separate-tensors",
+                                      "--damping",      "--channels",     "--micro-batches"};
 
 // Seconds of forward and backward of a token on one rank.
 double token_compute(settings const& s) { return 6 * static_cast<double>(s.elements) / s.flops; }

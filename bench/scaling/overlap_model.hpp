@@ -101,7 +101,8 @@ struct bucket_costs {
   auto const message = static_cast<double>(one.bytes.values) / std::max(1, peers - 1);
   double const g = on.gradient_bytes, summand = local > 1 ? sizeof(float) : g;
   auto const touched = touched_sectors(one.density, 8, shape.block_length);
-  auto const add_and_pack = on.pass((2 * summand + 8.125 + 8 * touched) * n + peers * message);
+  auto const add_and_pack = on.intake(n, summand, o.damping) +
+                            on.pass((summand + 0.125 + 8 * touched) * n + peers * message);
   bucket_costs c{.buckets = buckets,
                  .send = {.transfers = 1e3 * between.all_to_all(peers, message)},
                  .norm = buckets * (one.milliseconds.rebuild - rule) + gather(p.bytes.control),
@@ -109,6 +110,7 @@ struct bucket_costs {
                  .select = {p.milliseconds.select, gather(p.bytes.mask)},
                  .backward_needs_mask = local == 1 && o.lag == 1,
                  .overlap_forward = o.overlap_forward && !on.host};
+  c.select.transfers += on.basis_trips(between, peers, o.damping);
   if (!c.overlap_forward) c.update.transfers = gather(p.bytes.weights) / buckets;  // they share one
   if (o.chunks > 0) {
     c.group = static_cast<int>(share(buckets, o.chunks));

@@ -25,7 +25,7 @@ struct settings {
   double flops = 4e14;              // of one rank, achieved
   std::vector<double> densities = {0.1, 0.04};
   int from = 1, to = 10'240;  // ranks
-  int lag = 1, buckets = 0, delay = 0;
+  int lag = 1, buckets = 0, delay = 0, damping = 0;
   scape::layout_options shape = {};
   bool flat = false;
   scape::wire format = scape::wire::float4;  // of the sparse runs

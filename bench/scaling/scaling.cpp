@@ -40,6 +40,8 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 3600, inside_us = 3.4, memory_gb = 3400;
   double peer_us = 1, round_trip_ms = 0;
+  s.on.instruction_rate = 33.5e12;
+  s.on.network.channels = scape::detail::nccl_most_channels;
   std::string way = "tree";
   std::map<std::string, route> const routes{{"ring", route::ring},
                                             {"direct", route::direct},
@@ -93,6 +95,16 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
       support::range(0, 1e5));
   add("--delay", &s.delay, "steps by which scape applies its changes late", "the default",
       support::one_of({"0", "1"}));
+  add("--damping", &s.damping, "damped directions of each matrix; 8 is recommended", "the default",
+      support::range(0, scape::max_damping));
+  add("--instruction-rate", &s.on.instruction_rate, "thread instructions per second, at the peak",
+      "data sheet of an H100: 67 TFLOP/s in fp32", rate);
+  add("--matrix-rows", &s.on.matrix_rows, "rows of a damped matrix", "assumed", support::count());
+  add("--micro-batches", &s.on.micro_batches, "gradients that flat buckets take in per step",
+      "assumed", support::count());
+  add("--channels", &s.on.network.channels, "NCCL's channels at most; its default on sockets is 2",
+      "the limit of scape's own communicators",
+      support::one_of({"1", "2", "4", "8", "16", "32", "64"}));
   add("--contention", &s.on.contention, "share of a side stream's kernel time that compute loses",
       "assumed: all of it", support::range(0, 1));
   options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
@@ -124,10 +136,19 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   if (s.on.separate_tensors && !node_buckets) {
     throw usage_error("--separate-tensors needs --buckets and hierarchical sync");
   }
+  bool const flat_buckets = s.buckets > 0 && !node_buckets;
+  if (s.on.micro_batches > 1 && !flat_buckets)
+    throw usage_error("--micro-batches needs --buckets and flat sync");
+  for (std::string const option : {"--instruction-rate", "--matrix-rows"}) {
+    if (s.damping > 0) break;
+    if (options.given(option)) throw usage_error(option + " needs --damping");
+    std::erase_if(listed, [&](assumption const& a) { return a.option == option; });
+  }
   if (s.densities.size() > 4) throw usage_error("--density: at most 4 fit into a chart");
 
   auto const per_byte = [](double gbits) { return 8 / (1e9 * gbits); };
   s.on.compute = 6 * static_cast<double>(s.elements) * static_cast<double>(s.tokens) / s.flops;
+  s.on.weight_bytes = s.on.gradient_bytes;
   s.on.memory_bandwidth = 1e9 * memory_gb;
   s.on.network.link = {1e-6 * link_us, per_byte(link_gbits)};
   s.on.network.inside = {1e-6 * inside_us, per_byte(inside_gbits)};
@@ -137,6 +158,7 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   for (auto& a : listed) {
     if (a.option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
     if (a.option == "--contention" && !overlaps) continue;
+    if (a.option == "--micro-batches" && !flat_buckets) continue;
     bool const is_route = a.option == "--route";
     a.value = is_route ? way : options.value(a.option);
     if (options.given(a.option) || (is_route && options.given("--algorithm"))) {
@@ -178,7 +200,8 @@ std::vector<run> sweep(settings const& s) {
                                             .lag = s.lag,
                                             .buckets = s.buckets,
                                             .overlap_forward = s.buckets > 0,
-                                            .delay = s.delay};
+                                            .delay = s.delay,
+                                            .damping = s.damping};
     add(fmt::format("SCAPE {:.6g} %", 100 * d), [&](machine const& on, int p) {
       auto const local = s.flat ? 1 : std::min(p, on.network.ranks_per_node);
       return predict_step(on, s.elements, p, local, s.shape, o);

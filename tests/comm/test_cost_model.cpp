@@ -162,3 +162,43 @@ TEST_CASE("a step waits for three trips, for two without clipping, and with a de
   CHECK(trips({.max_norm = 1, .buckets = 8}) == Approx(4));
   CHECK(trips({.max_norm = 1, .chunks = 8, .buckets = 8}) == Approx(11));
 }
+
+TEST_CASE("the delay hides neither of damping's kernels") {
+  constexpr std::int64_t n = 1 << 22;
+  machine on{.compute = 100, .instruction_rate = 1e3 * n};  // 1 ms for an instruction per weight
+  auto const added = [&](int local, sparse_optimizer_options const& options) {
+    on.network.ranks_per_node = local;
+    return scaling::predict_step(on, n, 8, local, {}, options).milliseconds.total();
+  };
+  auto const both = scaling::intake_instructions + scaling::apply_instructions;
+  for (int const delay : {0, 1}) {
+    for (int const buckets : {0, 8}) {
+      CHECK(added(1, {.buckets = buckets, .delay = delay, .damping = 8}) == Approx(both));
+      CHECK(added(4, {.buckets = buckets, .delay = delay, .damping = 16}) == Approx(both / 2));
+    }
+  }
+  on.micro_batches = 3;
+  CHECK(added(1, {.buckets = 8, .delay = 1, .damping = 8}) ==
+        Approx(both + 2 * scaling::intake_instructions));
+}
+
+TEST_CASE("damping's bytes, by hand") {
+  machine const on{.memory_bandwidth = 1e3, .weight_bytes = 2, .matrix_rows = 16};
+  auto const p =
+      predict(on, layout(1024, 4), {.density = 1, .format = wire::float32, .damping = 8});
+  CHECK(p.milliseconds.reduce_scatter == Approx((12 + 8.125) * 1024 + 4096));
+  CHECK(p.milliseconds.all_gather == Approx(4.125 * 1024 + 8 * 256 + 4096));
+  CHECK(p.bytes.mask == 8 * 48 / 32);  // the peers have 48 of 64 columns
+}
+
+TEST_CASE("scape's channels are the fewest that leave one batch") {
+  for (int const local : {1, 2, 3, 4, 8, 16}) {
+    for (int ranks = 2 * local; ranks <= 64; ranks += local) {
+      scaling::network_cost network{.ranks_per_node = local,
+                                    .channels = scape::detail::one_trip_channels(ranks, local)};
+      CHECK(network.batches(ranks) == 1);
+      network.channels /= 2;
+      CHECK(network.batches(ranks) == (ranks > 8 ? 2 : 1));
+    }
+  }
+}

@@ -3,6 +3,7 @@
 
 import copy
 import weakref
+from unittest import mock
 
 import machine
 import pytest
@@ -133,6 +134,11 @@ def constraints():
             run(model, ours(model, DAMPED, **options), 30, edit, range(0, 30, period))
 
 
+def after_a_calm_start():
+    with mock.patch("scape._engine.constraint_watch.CALM_STEPS", 3), one_warning(SWITCH):
+        run(model := mlp(), ours(model, DAMPED), 40, mask, range(10, 40))
+
+
 def one_of_many_and_late():
     model = nn.Sequential(*(mlp() for _ in range(10)))
     with one_warning("of '7.2.weight', and", SWITCH):
@@ -148,7 +154,7 @@ def with_the_switch():
 
 
 @same_on_gpus
-@pytest.mark.parametrize("case", [constraints, one_of_many_and_late, with_the_switch])
+@pytest.mark.parametrize("case", [constraints, after_a_calm_start, one_of_many_and_late, with_the_switch])
 def test_one_warning_names_the_damped_constraints(ranks, case):
     ranks(2, case)
 

@@ -20,6 +20,7 @@ from .weight_sample import Sampler, Slot
 TENSORS, ELEMENTS = 16, 256  # that one step samples
 PROJECTIONS, REVERSALS = 5, 10  # either count proves a constraint
 ROUNDING = 2.0**-19  # of the mean weight; adding and subtracting a perturbation leaves less
+CALM_STEPS, CALM_SHARE = 256, 1 / 8  # after so many steps without an edit, this share is sampled
 _BEFORE, _STEPPED, _EDITED = range(3)
 
 
@@ -77,9 +78,13 @@ class ConstraintWatch:
         self._current: list[Slot] = []
         self._random, self._shift, self._phase = random.Random(0), 0, _BEFORE
         self._evidence: dict[Slot, _Evidence] = defaultdict(_Evidence)
+        self._calm_steps = 0
 
     def before_step(self) -> None:
         self.forget()
+        self._calm_steps += 1
+        if self._calm_steps > CALM_STEPS and self._random.random() >= CALM_SHARE:
+            return
         if not self._waiting:
             slots = self._sampler.slots
             self._waiting = [s for s in slots if s.is_trained and s.parameter_set.is_damped(s.i)]
@@ -109,7 +114,7 @@ class ConstraintWatch:
         samples = self._samples[: len(complete)]
         differs = (samples[:, _STEPPED] != samples[:, _EDITED]).any(-1).tolist()
         if any(map(any, differs)):
-            samples = samples.cpu().float()
+            samples, self._calm_steps = samples.cpu().float(), 0
         is_certain, found = False, self._evidence
         for step, slots in enumerate(complete):
             for row, slot in enumerate(slots):

@@ -12,8 +12,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from reference import mlp, ours, train
-from scape._comm import collectives, rendezvous, sockets, standalone, tcp
-from scape._comm.communicator import Communicator
+from scape._comm import collectives, priming, rendezvous, sockets, standalone, tcp
+from scape._comm.communicator import Communicator, PeerError
 from scape._torch import c10d
 
 HOST, LONG = "127.0.0.1", timedelta(minutes=10)
@@ -152,6 +152,55 @@ def congestion(switch, is_long, is_allowed):
 )
 def test_long_links_get_bbr_or_one_warning(ranks, switch, is_long, is_allowed, expected):
     assert ranks(2, congestion, switch, is_long, is_allowed) == [expected] * 2
+
+
+def primed_sizes(congestion, round_trip, seconds):
+    """Only rank 1 sees such a link, on which each exchange takes `seconds`."""
+    rank, state_of = dist.get_rank(), tcp.state_of
+    link = {"congestion": congestion, "round_trip": round_trip * rank}
+    tcp.state_of, os.environ[tcp.SWITCH] = lambda s: state_of(s)._replace(**link), "0"
+    priming.FIRST_BYTES, priming.MOST_BYTES = 8, 64
+    model, sizes, exchange = mlp(), [], Communicator.exchange
+    priming.time = mock.Mock(monotonic=lambda: rank * seconds * len(sizes))
+    Communicator.exchange = lambda *args: (sizes.append(sum(args[2])), exchange(*args))[1]
+    random_state = torch.get_rng_state()
+    for _ in range(2):
+        ours(model)
+    assert torch.equal(random_state, torch.get_rng_state())
+    return sizes
+
+
+PRIMED = {
+    ("bbr", 0.05, 0): [8, 16, 32, 64],
+    ("bbr", 0.05, 0.5): [8],  # The link is full.
+    ("bbr", 1, 5): [8],  # The time is over.
+    ("bbr", 1e-4, 0): [],
+    ("cubic", 0.05, 0): [],
+}
+
+
+@pytest.mark.gloo_only
+@pytest.mark.parametrize("link", PRIMED)
+def test_long_links_with_bbr_are_primed_once_and_within_bounds(ranks, link):
+    assert ranks(2, primed_sizes, *link) == [PRIMED[link]] * 2
+
+
+def lost_while_priming():
+    priming.FIRST_BYTES, priming._paced_round_trip = 8, lambda _: 0.05
+    comm = Communicator(dist.new_group(), machine.device())
+    comm.connect(pairwise=True)
+    dist.barrier()
+    if comm.rank:
+        comm._mailbox().disconnect()
+    else:
+        with pytest.raises(PeerError):
+            priming.prime(comm.group, machine.device(), 64)
+    dist.barrier()
+
+
+@pytest.mark.gloo_only
+def test_a_lost_peer_ends_the_priming(ranks):
+    ranks(2, lost_while_priming)
 
 
 def bad_switch():

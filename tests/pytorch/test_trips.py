@@ -114,10 +114,11 @@ def test_a_step_takes_4_one_way_trips_and_3_without_clipping(ranks, count):
 
 def constructors():
     counts = []
-    for depth in 2, 20:
+    for depth in 5, 20:  # Both are large enough to ask, once per group, whether to prime.
+        group = dist.new_group()
         model = nn.Sequential(layers(depth), *(nn.BatchNorm1d(128) for _ in range(depth)))
         with logged() as calls:
-            scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
+            scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model, process_group=group)
         counts.append(len(calls))
     assert counts[0] == counts[1] <= 6, counts
 

@@ -96,7 +96,7 @@ def _opened(found: Iterable[Connection]) -> Iterator[socket.socket]:
                 yield copy
 
 
-def _tune(found: Iterable[Connection], timeout: timedelta) -> None:
+def _tune(found: Iterable[Connection], timeout: timedelta, nccl: bool = True) -> None:
     global _has_warned
     refused = [tcp.state_of(s) for s in _opened(found) if not tcp.tune(s, timeout.total_seconds())]
     if refused and not _has_warned:
@@ -104,7 +104,7 @@ def _tune(found: Iterable[Connection], timeout: timedelta) -> None:
         warnings.warn(
             f"scape: a link with a round trip of {worst.round_trip * 1e3:.0f} ms uses TCP's "
             f"{worst.congestion}, because this host does not allow BBR. A little packet loss can "
-            f"then make steps ten times as long. On every host, run: {tcp.ADVICE}. "
+            f"then make steps ten times as long. {'. '.join(tcp.remedies(nccl))}. "
             f"{tcp.SWITCH}=0 accepts the host's choice",
             stacklevel=1,
         )
@@ -151,7 +151,7 @@ def tune_gloo(backend: Any) -> None:
         work.wait(timeout)
     greeted = [ends for ends in found if all(each.get(ends) for each in growth)]
     greeted.sort(key=growth[0].__getitem__)  # another group that is busy writes more
-    _tune((found[ends] for ends in greeted[: len(peers) * len(tags)]), timeout)
+    _tune((found[ends] for ends in greeted[: len(peers) * len(tags)]), timeout, nccl=False)
 
 
 def tune_on_host(group: dist.ProcessGroup | None, device: torch.device) -> None:

@@ -21,6 +21,7 @@ ADVICE = (
     "sysctl -w net.ipv4.tcp_congestion_control=bbr net.ipv4.tcp_slow_start_after_idle=0 "
     "net.ipv4.tcp_rmem='4096 131072 134217728' net.ipv4.tcp_wmem='4096 16384 134217728'"
 )
+NCCL_SOCKETS = {"NCCL_SOCKET_NTHREADS": 2, "NCCL_NSOCKS_PERTHREAD": 4}
 
 # Of struct tcp_info: notsent_bytes, min_rtt, bytes_sent and bytes_retrans.
 _INFO = struct.Struct("=144xII48xQQ")
@@ -61,6 +62,18 @@ class SocketState(NamedTuple):
     @property
     def has_bbr(self) -> bool:
         return (self.congestion or "").startswith("bbr")
+
+
+def remedies(nccl: bool) -> list[str]:
+    """Loading BBR needs CAP_NET_ADMIN, and a container's /proc/sys is usually read-only."""
+    found = [
+        f"As root on every host, run: {ADVICE}",
+        "An unprivileged container can neither do that nor load BBR, so ask its provider",
+    ]
+    if nccl:
+        variables = " ".join(f"{name}={count}" for name, count in NCCL_SOCKETS.items())
+        found.append(f"More sockets need no privileges. On all ranks, export {variables}")
+    return found
 
 
 def _sysctl(name: str) -> list[str]:

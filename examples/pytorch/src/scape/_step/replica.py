@@ -20,6 +20,7 @@ from .._comm.collectives import maximum_over, sum_over
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
 from .._comm.lifeline import link_of
+from .._comm.priming import prime
 from .._comm.private_groups import PrivateGroups, close_together
 from .._engine.engine import Engine
 from .._engine.parameter_set import ParameterSet, sort_into_sets
@@ -149,13 +150,18 @@ class Replica:
 
     def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
         """Makes the engines, and gives all ranks rank 0's weights."""
-        self.start_engines(options, settings)
+        self.start_engines(options, settings, primes=True)
         for parameter_set in self.parameter_sets:
             parameter_set.broadcast_weights(self.replicas)
 
-    def start_engines(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
-        """Collective."""
+    def start_engines(
+        self, options: dict[str, Any], settings: Sequence[Settings], primes: bool = False
+    ) -> None:
+        """Collective. A regroup primes no links, since it moves the state over them next."""
         self.comm.connect(pairwise=True, direct=True)
+        if primes:
+            length = sum(p.length for each in self.parameter_sets for p in each.parameters)
+            prime(self.comm.group, self.comm.memory.device, length // self.ranks_per_node)
         if self.within is not None:
             pairwise = {s.node.in_rank_order for s in self.parameter_sets if s.node}
             for kind in sorted(pairwise):

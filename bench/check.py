@@ -27,7 +27,10 @@ from .step import launcher
 from .step.layers import LAYER, Layers
 from .step.workload import Peer
 
-LINKS = "10mbit:10ms:0%", "1gbit:150ms:0%", "20mbit:80ms:0.5%"  # rate, latency, loss
+LINKS = (  # rate, round trip, loss
+    *("10mbit:10ms:0%", "200mbit:40ms:0%", "1gbit:150ms:0%"),
+    *("20mbit:80ms:0.5%", "50mbit:50ms:1%"),
+)
 OPTIONS = {  # in the order of the check's columns
     "plain": "",
     "overlap": "overlap_backward=True",

@@ -14,7 +14,7 @@ import pytest
 import scape
 import torch
 from forking import need_gpus
-from scape._check import addresses, echo, prediction, samples, transfers, watchdog
+from scape._check import addresses, echo, memory, prediction, samples, transfers, watchdog
 from scape._check.job import Job
 
 
@@ -36,6 +36,7 @@ def launch(tmp_path, closed_port):
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
         os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
         transfers.FIRST_BYTES, transfers.MOST_BYTES = 1 << 10, 1 << 12
+        transfers.MOST_BATCHES, transfers.MOST_SAMPLES = 2, 2
         samples.TIMED, samples.MOST_SENT = {"cpu": 2048, "cuda": 2048}, 2048
         prediction.DENSITIES, watchdog.GRACE_SECONDS = (1.0, 0.1), 300
         sys.argv = ["check", "--backend=gloo", "--timeout=300", *words.split()]
@@ -79,12 +80,15 @@ def expect_finding(results, pattern):
 @pytest.mark.parametrize("hosts", ["aa", pytest.param("aabb", marks=pytest.mark.slow)])
 def test_it_reports_and_predicts(launch, device_type, hosts):
     need_gpus(len(hosts) * (device_type == "cuda"))
-    words = f"--backend {machine.BACKENDS[device_type]} --parameters 7B --step-time 2"
+    words = f"--backend {machine.BACKENDS[device_type]} --parameters 7B --step-time 2s"
+    words += " --dtype bfloat16 --activations 9000GB"
     report = report_of(launch(len(hosts), words, on_hosts(hosts)))
     assert links_of(report) == [("0", str(len(hosts) // 2))]
     assert "TCP settings" in report and "7,000,000,000 parameters" in report
     assert min(map(float, re.search(r"\n  0.1 (.*)", report)[1].split())) >= 2
-    assert "DDP is as good" in report or ("ranks_per_node=2" in report) == (hosts == "aabb")
+    assert "does not fit the memory" in report and "timeout=timedelta(minutes=" in report
+    assert ("offload_residual" in report) == (device_type == "cuda")
+    assert ("ranks_per_node=2" in report) == (hosts == "aabb")
 
 
 def test_unequal_hosts_have_a_link_per_pair(launch):
@@ -145,6 +149,25 @@ def test_a_stall_ends_all_ranks(launch):
 
     results = launch(2, prepare=lambda rank: rank and setattr(transfers, "link_rates", stall))
     expect_finding(results, "rank 1 .*no progress")
+
+
+def compare_memory(ranks_per_node):
+    job = Job(machine.device(), ranks_per_node, lambda _: None, torch.bfloat16)
+    columns, lengths = memory.matrices(parameters := 50_000)
+    assert sum(lengths) == pytest.approx(parameters, rel=0.01)
+    for residual in memory.RESIDUALS:
+        like = {"dtype": job.dtype, "device": job.device, "requires_grad": True}
+        weights = [torch.zeros(length // columns, columns, **like) for length in lengths]
+        options = eval(f"dict({residual.arguments()})") | {"ranks_per_node": ranks_per_node}
+        parts = scape.SparseAdamW(weights, overlap_backward=True, delay=1, **options).memory()
+        used = sum(parts.values()) - residual.is_offloaded * parts["residual"]
+        assert memory.optimizer_bytes(job, parameters, prediction.RECIPE, residual) == used
+    assert memory.optimizer_bytes(job, 10**12, prediction.RECIPE, residual) == float("inf")
+
+
+@pytest.mark.parametrize("ranks_per_node", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_predicted_memory_is_that_of_an_optimizer(ranks, ranks_per_node):
+    ranks(2 * ranks_per_node, compare_memory, ranks_per_node)
 
 
 def compare_bytes(ranks_per_node):

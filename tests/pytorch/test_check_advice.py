@@ -6,7 +6,8 @@ import itertools
 import pytest
 import scape
 import torch
-from scape._check import addresses, advice, arguments, prediction, tcp_report, transfers
+from scape._check import addresses, advice, arguments, prediction, samples, tcp_report, transfers
+from scape._check.memory import RESIDUALS, Budget, Need
 from scape._check.prediction import RECIPE, SLOW_LINKS, Cost, Curve, Format, Passes
 from scape._comm import tcp
 
@@ -31,20 +32,38 @@ def test_only_the_last_backward_pass_hides_ddp():
     assert times == pytest.approx([3, 4.5], rel=0.01)
 
 
-def verdict(gigabits, trip):
+def test_a_gpu_pays_for_its_own_shard_and_for_each_micro_batch():
+    phases = samples.Phases(intake=1, pack=2, shard=16, select=32, apply=4)
+    for ranks_per_node, further_intakes in (1, 3), (8, 0):
+        cost = samples.charge(Cost(1, 1, 0, 0, 0), phases, 16, ranks_per_node, on_gpu=True)
+        times = prediction.sparse_step(Passes(100, 4), cost, link(1e15, 0), True)
+        assert times == pytest.approx((110, 110 + further_intakes, 110 + further_intakes))
+
+
+def test_a_retransmission_calls_for_more_samples():
+    assert transfers.is_settled([1, 1.01, 0.99, 1]) and not transfers.is_settled([1, 1, 2, 1])
+
+
+def test_the_timeout_covers_the_longest_wait_three_times():
+    dense = prediction.Times(100, 90, 80)
+    assert [prediction.timeout_minutes(dense, broadcast) for broadcast in (1, 600)] == [6, 31]
+
+
+def verdict(gigabits, trip, free=(99, 99)):
     """For a billion parameters on two nodes."""
     passes, curve = Passes(2, 1), link(gigabits * 1e9 / 8, trip)
     costs = {RECIPE: Cost(2.5e7, 2.5e7, 0, 0.01, 0), SLOW_LINKS: Cost(8e6, 2e6, 0, 0.01, 0)}
     times = {d: prediction.sparse_step(passes, costs[d], curve, False) for d in costs}
     ddp = prediction.dense_step(passes, 10**9, curve, 0.01)
-    return [*advice.verdict(passes, costs, times, ddp, 1)]
+    needs = dict(zip(RESIDUALS, [Need(2, 5), Need(2, 3), Need(2, 1, 2)]))
+    return [*advice.verdict(passes, costs, times, ddp, 1, Budget(*free, needs, Need(4, 4)))]
 
 
 VERDICTS = {
     (100, 0): "DDP is as good",
-    (4, 0): "The recipe fits",
-    (1, 0.05): "The recipe fits",
-    (0.1, 0.05): "The recipe for slow links fits",
+    (4, 0): "The recipe hides",
+    (1, 0.05): "The recipe hides",
+    (0.1, 0.05): "The recipe for slow links hides",
     (0.01, 0): "No recipe hides",
 }
 
@@ -54,12 +73,23 @@ def test_the_verdict_follows_the_link(network):
     assert verdict(*network)[0].startswith(VERDICTS[network])
 
 
+def test_the_verdict_follows_the_memory():
+    def found(*free):
+        text = " ".join(verdict(100, 0, free))
+        return [w for w in ("DDP is as good", "not fit", "residual_dtype", "offload") if w in text]
+
+    assert found(8, 0) == ["DDP is as good"] and found(7, 0) == []
+    assert found(5, 0) == ["residual_dtype"] and found(3, 2) == ["residual_dtype", "offload"]
+    assert found(2, 2) == found(3, 1) == ["not fit", "residual_dtype"]
+
+
 def construct():
-    for choice in RECIPE, SLOW_LINKS:
+    for choice, residual in (RECIPE, RESIDUALS[0]), (SLOW_LINKS, RESIDUALS[2]):
         names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
-        options = eval(advice._call(choice, 2), names)._training.options
+        options = eval(advice._call(choice, 2, residual), names)._training.options
         assert Format(*(getattr(options, name) for name in Format._fields)) == choice
         assert options.overlap_backward and options.delay == 1
+        assert (getattr(torch, options.residual_dtype), options.offload_residual) == residual
 
 
 @pytest.mark.gloo_only("it tests a text")
@@ -84,6 +114,19 @@ def test_only_settings_that_limit_a_link_are_named():
     assert "BBR" in bbr and "buffers" in buffers
 
 
+def test_only_nccl_has_a_remedy_without_privileges():
+    for nccl in False, True:
+        assert ("NCCL_NSOCKS_PERTHREAD=" in " ".join(tcp.remedies(nccl))) == nccl
+
+
+def test_units_are_read(monkeypatch):
+    monkeypatch.setattr(arguments, "_launch", lambda: None)
+    words = "--parameters 1T --step-time 500ms --timeout 1.5s --density 35% --activations 2GiB"
+    args, _ = arguments.parse(["--backend=gloo", *words.split()])
+    assert (args.parameters, args.step_time, args.timeout) == (10**12, 0.5, 1.5)
+    assert (args.density, args.activations) == (0.35, 2**31)
+
+
 def test_nccl_s_choice_of_an_interface(monkeypatch):
     known = {name: name for name in ("lo", "docker0", "eth10", "eth1", "ib0")}
     for pattern, name in {"": "ib0", "eth1": "eth10", "=eth1": "eth1", "^lo,do": "eth10"}.items():
@@ -100,6 +143,9 @@ def test_nccl_s_choice_of_an_interface(monkeypatch):
         ("--parameters inf", {}, "such as 124M"),
         ("--step-time nan", {}, "seconds above 0"),
         ("--density 10", {}, "up to 1"),
+        ("--density 101%", {}, "up to 1"),
+        ("--step-time 5m", {}, "or 500ms"),
+        ("--activations 20", {}, "such as 500MB"),
         ("--ranks-per-node 3", {}, "do not divide"),
         ("", {"RANK": "4"}, "RANK is '4'"),
         ("", {"MASTER_ADDR": ""}, "or set MASTER_ADDR"),

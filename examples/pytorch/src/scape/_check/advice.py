@@ -3,8 +3,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 
+import torch
+
+from .memory import Budget, Residual
 from .prediction import (
     AS_GOOD,
     RECIPE,
@@ -31,13 +35,35 @@ def table(
     yield f"  DDP with the bfloat16 hook and its best bucket size: {ddp:.3f}"
 
 
-def _call(choice: Format, ranks_per_node: int) -> str:
+def memory_table(budget: Budget, has_activations: bool) -> Iterator[str]:
+    counted = "with activations" if has_activations else "without --activations"
+    yield f"\nGB per rank, {counted}; {budget.device / 1e9:.2f} are free"
+    yield "  fits     model  optimizer       left"
+    rows = {each.arguments() or "scape": need for each, need in budget.sparse.items()}
+    for name, need in {**rows, "DDP and AdamW": budget.ddp}.items():
+        sizes = need.model, need.optimizer, budget.device - need.model - need.optimizer
+        columns = "".join(f"{size / 1e9:11.2f}" for size in sizes)
+        host = f" (and {need.offloaded / 1e9:.2f} of {budget.host / 1e9:.2f} on the host)"
+        fits = "yes" if budget.fits(need) else "no"
+        yield f"  {fits:3}{columns}  {name}{host if need.offloaded else ''}"
+    if any(math.isinf(need.optimizer) for need in budget.sparse.values()):
+        yield "  The model exceeds scape's limit on the length of a shard; split it."
+
+
+def timeout(minutes: int) -> Iterator[str]:
+    yield f"Give init_process_group at least timeout=timedelta(minutes={minutes}), and add the time"
+    yield "for which one rank may compile, evaluate or save while the others wait."
+
+
+def _call(choice: Format, ranks_per_node: int, residual: Residual) -> str:
     lr = "lr" if choice == RECIPE else "2 * lr"
     lines = [f"model.parameters(), lr={lr}, betas=betas, damping={choice.damping}, delay=1"]
     if choice != RECIPE:
         lines.append(
             f'density={choice.density:g}, wire="{choice.wire}", block_length={choice.block_length}'
         )
+    if saving := residual.arguments():
+        lines.append(saving)
     further = "model=model, max_grad_norm=1.0, overlap_backward=True"
     if ranks_per_node > 1:
         further += f", ranks_per_node={ranks_per_node}"
@@ -51,21 +77,30 @@ def verdict(
     times: Mapping[Format, Times],
     ddp: float,
     ranks_per_node: int,
+    budget: Budget,
 ) -> Iterator[str]:
     choice = choose(passes, costs, times)
     cost, seconds = costs[choice], times[choice].delay
-    if ddp <= AS_GOOD * seconds:
+    residual, ddp_fits = budget.choice(), budget.fits(budget.ddp)
+    if ddp <= AS_GOOD * seconds and ddp_fits:
         yield f"DDP is as good: {ddp:.3f} s per step, against scape's {seconds:.3f} s."
         return
+    if residual is None:
+        others = ", but it does with DDP" if ddp_fits else " or DDP"
+        yield f"The model does not fit the memory with scape{others}."
+        yield "bfloat16 weights, more nodes, or sharding it within a node (FSDP2) need less."
+        residual = Residual(torch.bfloat16)
     name = "recipe" if choice == RECIPE else "recipe for slow links"
     if hides_network(passes, cost, times[choice]):
-        yield f"The {name} fits:"
+        yield f"The {name} hides this network:"
     else:
         yield f"No recipe hides this network; longer steps would. The best is the {name}:"
-    yield _call(choice, ranks_per_node)
+    yield _call(choice, ranks_per_node, residual)
     yield "lr and betas are your AdamW's. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
+    if residual.is_offloaded:
+        yield "These times leave out the residual's transfers between the host and the GPU."
     if choice != RECIPE:
         yield f"It may end at a higher loss than density {RECIPE.density}, which more gradient"
         yield "accumulation would allow."

@@ -6,15 +6,18 @@ from __future__ import annotations
 import argparse
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import torch
 
 DESCRIPTION = """Launch this like a training, on all of its hosts. It names the ranks that cannot be
 reached, and reports each link's round trip, rate and TCP settings. With --parameters and
---step-time it predicts the time of a step, and recommends a recipe or DDP."""
-SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9}
+--step-time it predicts a step's time and memory, and recommends a recipe or DDP."""
+COUNTS = {"k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9, "t": 1e12}
+SECONDS = {"ms": 1e-3, "s": 1.0, "min": 60.0}
+BYTES = {"mb": 1e6, "gb": 1e9, "mib": 2.0**20, "gib": 2.0**30}
 
 
 class Arguments(NamedTuple):
@@ -24,6 +27,8 @@ class Arguments(NamedTuple):
     step_time: float | None
     micro_batches: int | None
     density: float | None
+    dtype: str | None
+    activations: int | None
     ranks_per_node: int | None
     backend: str
     timeout: float
@@ -36,9 +41,14 @@ class Launch(NamedTuple):
     master: tuple[str, int]
 
 
-def _count(text: str) -> int:
-    factor = SUFFIXES.get(text[-1:].lower())
-    return round(float(text[:-1]) * factor if factor else float(text))
+def _quantity(units: Mapping[str, float], text: str) -> float:
+    """Rounds, so that ranks with 7% and 0.07 agree."""
+    unit = next(filter(text.lower().endswith, units), "")
+    return float(f"{float(text.lower().removesuffix(unit)) * units.get(unit, 1):.15g}")
+
+
+def _whole(units: Mapping[str, float], text: str) -> int:
+    return round(_quantity(units, text))
 
 
 def _number(
@@ -77,20 +87,25 @@ def parse(words: Sequence[str] | None) -> tuple[Arguments, Launch]:
     """Exits with status 2 if either is invalid."""
     parser = argparse.ArgumentParser("python -m scape.check", description=DESCRIPTION)
     add = parser.add_argument
-    count = _number(_count, "a count from 1000 on, such as 124M or 7B", 999, 1e15)
-    seconds, whole = _number(float, "seconds above 0"), _number(int, "a whole number above 0")
-    density = _number(float, "a fraction above 0 and up to 1", most=1)
-    add("--parameters", type=count, help="that are trained, such as 124M or 7B")
-    add("--step-time", type=seconds, help="seconds of a step's forward and backward passes")
+    count = _number(partial(_whole, COUNTS), "a count from 1000 on, such as 124M or 7B", 999, 1e15)
+    size_in_bytes = _number(partial(_whole, BYTES), "a size such as 500MB or 20GiB", 999, 1e15)
+    seconds = _number(partial(_quantity, SECONDS), "seconds above 0, such as 2, 1.5s or 500ms")
+    whole, fraction = _number(int, "a whole number above 0"), partial(_quantity, {"%": 0.01})
+    density = _number(fraction, "a fraction above 0 and up to 1, such as 0.1 or 10%", most=1)
+    add("--parameters", type=count, help="that are trained, such as 124M, 7B or 1T")
+    add("--step-time", type=seconds, help="of all forward and backward passes: 1.5s or 500ms")
     add("--micro-batches", type=whole, help="backward passes in a step (default: 1)")
-    add("--density", type=density, help="one more density to predict")
+    add("--density", type=density, help="one more density to predict, such as 0.05 or 5%%")
+    add("--dtype", choices=["float32", "bfloat16"], help="of the weights (default: float32)")
+    add("--activations", type=size_in_bytes, help="and frozen weights on a rank, such as 20GB")
     add("--ranks-per-node", type=whole, help="as for the optimizer (default: a host's ranks)")
     add("--backend", choices=["gloo", "nccl"], help="(default: nccl if there is a GPU)")
     add("--timeout", type=seconds, default=60, help="seconds to wait for a rank (default: 60)")
     args = parser.parse_args(words)
     args.backend = args.backend or ("nccl" if torch.cuda.is_available() else "gloo")
     needed = args.parameters, args.step_time
-    if any((*needed, args.micro_batches, args.density)) and not all(needed):
+    optional = args.micro_batches, args.density, args.dtype, args.activations
+    if any((*needed, *optional)) and not all(needed):
         parser.error("a prediction needs both --parameters and --step-time")
     try:
         launch = _launch()

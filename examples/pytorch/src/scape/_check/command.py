@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from .._comm import tcp
 from .._version import __version__
-from . import advice, prediction, samples, tcp_report, transfers
+from . import advice, memory, prediction, samples, tcp_report, transfers
 from .arguments import Arguments, parse
 from .job import Job
 from .rendezvous import Peer, Rendezvous
@@ -53,24 +53,32 @@ def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> 
     yield from tcp_report.lines(rendezvous, dist.get_backend(), in_flight)
 
 
-def _prediction(
-    job: Job, parameters: int, passes: prediction.Passes, further_density: float | None
-) -> Iterator[str]:
-    yield f"\nSeconds per step, for {parameters:,} parameters and {passes.seconds:g} s of compute"
+def _prediction(job: Job, args: Arguments, ranks_on_host: int) -> Iterator[str]:
+    if not ((parameters := args.parameters) and args.step_time):
+        return
+    passes = prediction.Passes(args.step_time, args.micro_batches or 1)
+    model = f"{parameters:,} parameters in {args.dtype or 'float32'}"
+    yield f"\nSeconds per step, for {model} and {passes.seconds:g} s of compute"
     torch.manual_seed(job.world.rank)
-    densities = sorted({*prediction.DENSITIES, further_density or 1.0}, reverse=True)
+    densities = sorted({*prediction.DENSITIES, args.density or 1.0}, reverse=True)
     formats = [*map(prediction.Format, densities), prediction.SLOW_LINKS]
     costs = samples.sparse_costs(job, parameters, formats)
     longest = max(cost.value_bytes + cost.mask_bytes for cost in costs.values())
-    exchange = transfers.all_to_all_curve(job, longest)
+    exchange = transfers.all_to_all_curve(job, parameters, longest)
     all_reduce = transfers.all_reduce_curve(job, prediction.DDP_BYTES * parameters)
     times = {d: prediction.sparse_step(passes, costs[d], exchange, job.world.nccl) for d in costs}
     ddp = prediction.dense_step(
         passes, parameters, all_reduce, samples.dense_seconds(job, parameters)
     )
     yield from advice.table(costs, times, ddp, job.ranks_per_node)
+    job.progress("sizing the optimizer")
+    choice = prediction.choose(passes, costs, times)
+    budget = memory.budget(job, parameters, args.activations or 0, choice, ranks_on_host)
+    yield from advice.memory_table(budget, bool(args.activations))
     yield ""
-    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node)
+    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node, budget)
+    broadcast = all_reduce(parameters * job.dtype.itemsize)  # an upper bound
+    yield from advice.timeout(prediction.timeout_minutes(times[prediction.Format(1.0)], broadcast))
 
 
 def _report(args: Arguments, rendezvous: Rendezvous, watchdog: Watchdog) -> Iterator[str]:
@@ -93,11 +101,11 @@ def _report(args: Arguments, rendezvous: Rendezvous, watchdog: Watchdog) -> Iter
     dist.init_process_group(
         args.backend, None, rendezvous.torch_timeout, size, rank, rendezvous.store
     )
-    job = Job(device, ranks_per_node or 1, watchdog.progress)
+    dtype = getattr(torch, args.dtype or "float32")
+    job = Job(device, ranks_per_node or 1, watchdog.progress, dtype)
     yield from _links(job, rendezvous, round_trips)
-    if args.parameters and args.step_time:
-        passes = prediction.Passes(args.step_time, args.micro_batches or 1)
-        yield from _prediction(job, args.parameters, passes, args.density)
+    (own_host,) = (host for host in hosts if rendezvous.peers[rank] in host)
+    yield from _prediction(job, args, len(own_host))
     watchdog.progress("closing the connections")
     rendezvous.gather("done", None)
     dist.destroy_process_group()

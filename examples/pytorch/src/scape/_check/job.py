@@ -21,16 +21,30 @@ class Job:
         within: the ranks of this node.
         between: the ranks with this one's position in each node.
         progress: tells the watchdog what begins now.
+        dtype: of the weights.
     """
 
     def __init__(
-        self, device: torch.device, ranks_per_node: int, progress: Callable[[str], None]
+        self,
+        device: torch.device,
+        ranks_per_node: int,
+        progress: Callable[[str], None],
+        dtype: torch.dtype = torch.float32,
     ) -> None:
+        self.dtype = dtype
         self.device, self.ranks_per_node, self.progress = device, ranks_per_node, progress
         self.within, between = topology.new_subgroups(dist.group.WORLD, ranks_per_node, device)
         self.between, self.world = Communicator(between, device), Communicator(None, device)
         self.between.connect(pairwise=True, direct=True)
         self.world.connect(pairwise=False)
+
+    def new_between(self) -> Communicator:
+        """Returns a copy of `between`, whose connections have no history."""
+        size, stride = self.world.size, self.ranks_per_node
+        parts = [tuple(range(first, size, stride)) for first in range(stride)]
+        comm = Communicator(topology.new_part(dist.group.WORLD, parts, self.device), self.device)
+        comm.connect(pairwise=True, direct=True)
+        return comm
 
     def clock(self) -> float:
         if self.device.type == "cuda":

@@ -16,6 +16,7 @@ NCCL_SHARED_BYTES = 1 << 20  # up to which buckets share an all-to-all
 BACKWARD_FRACTION = 2 / 3
 DDP_BYTES = 2  # per parameter, with the bfloat16 hook
 AS_GOOD = 1.1  # times within this factor count as equal
+TIMEOUT_MARGIN, TIMEOUT_SLACK = 3, 60  # a factor, and seconds for a rank that starts late
 
 
 class Format(NamedTuple):
@@ -44,13 +45,22 @@ class Curve(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """A rank's bytes and seconds in a step. The changes are as long as the values."""
+    """A rank's bytes and seconds in a step. The changes are as long as the values.
+
+    Attributes:
+        pack, select: run beside the model, with an overlap.
+        update: holds the model up.
+        shard: the owner's update, which only a delay runs beside the model.
+        intake: of each further micro-batch's gradient, with an overlap.
+    """
 
     value_bytes: float
     mask_bytes: float
     pack: float
     update: float
     select: float
+    shard: float = 0.0
+    intake: float = 0.0
 
 
 class Passes(NamedTuple):
@@ -63,6 +73,9 @@ class Passes(NamedTuple):
         """The time at which this fraction of the last backward pass remains."""
         return self.seconds * (1 - fraction * BACKWARD_FRACTION / self.micro_batches)
 
+    def with_intake(self, seconds: float) -> Passes:
+        return self._replace(seconds=self.seconds + (self.micro_batches - 1) * seconds)
+
 
 class Times(NamedTuple):
     """Seconds of a steady step with clipping and damping. The delayed one overlaps too."""
@@ -73,13 +86,14 @@ class Times(NamedTuple):
 
 
 def sparse_step(passes: Passes, cost: Cost, exchange: Curve, nccl: bool) -> Times:
-    values, mask, pack, update, select = cost
+    values, mask, pack, update, select, shard, intake = cost
     trip = exchange(0)
     flags = trip * nccl  # which gloo sends beside other messages
     mask_trip = exchange(mask) if mask else 0
-    rest = trip + update + exchange(values)  # the norm, and the changes
+    rest = trip + shard + update + exchange(values)  # the norm, and the changes
     checked = max(passes.seconds, mask_trip) + flags + trip  # damped values wait for the skip flag
     plain = checked + pack + exchange(values) + rest + select
+    passes = passes.with_intake(intake)
 
     def send(buckets: int) -> float:
         size = values * buckets / BUCKETS
@@ -91,8 +105,8 @@ def sparse_step(passes: Passes, cost: Cost, exchange: Curve, nccl: bool) -> Time
         + max(pack / BUCKETS + send(left), pack * left / BUCKETS + trip)
         for left in range(1, BUCKETS + 1)
     )
-    tail = exchange(values) + trip + select + exchange(values + mask)
-    return Times(plain, arrived + rest, max(passes.seconds, tail, pack + select) + update)
+    tail = exchange(values) + trip + shard + select + exchange(values + mask)
+    return Times(plain, arrived + rest, max(passes.seconds, tail, pack + shard + select) + update)
 
 
 def dense_step(passes: Passes, parameters: int, all_reduce: Curve, update: float) -> float:
@@ -108,7 +122,13 @@ def dense_step(passes: Passes, parameters: int, all_reduce: Curve, update: float
 
 
 def hides_network(passes: Passes, cost: Cost, times: Times) -> bool:
-    return times.delay <= AS_GOOD * (passes.seconds + cost.pack + cost.update + cost.select)
+    own = cost.pack + cost.shard + cost.update + cost.select
+    return times.delay <= AS_GOOD * (passes.with_intake(cost.intake).seconds + own)
+
+
+def timeout_minutes(dense: Times, broadcast: float) -> int:
+    """Covers a step that sends everything, as a flush does, and the broadcast of the weights."""
+    return math.ceil((TIMEOUT_MARGIN * max(*dense, broadcast) + TIMEOUT_SLACK) / 60)
 
 
 def choose(passes: Passes, costs: Mapping[Format, Cost], times: Mapping[Format, Times]) -> Format:

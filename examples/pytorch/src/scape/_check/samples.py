@@ -5,8 +5,11 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 
@@ -22,21 +25,38 @@ SENT_PER_NODE, MOST_SENT = 1 << 18, 1 << 24  # so that the messages' headers har
 
 WIDTH = 1024
 STEPS = 4  # the last is the first that neither sends bases nor is audited
+UNDELAYED_STEPS, DELAYED_STEPS = 2, 3  # whose phases are timed
+
+
+class Phases(NamedTuple):
+    """Seconds of a step on a single node. More nodes divide only `shard` and `select`."""
+
+    intake: float
+    pack: float
+    shard: float
+    select: float
+    apply: float
 
 
 def _weights(job: Job, length: int) -> torch.Tensor:
     width = max(min(math.isqrt(length), WIDTH), LEAST_DAMPED_SIDE)
     rows = max(round(length / width), width)
-    weights = torch.zeros(rows, width, device=job.device, requires_grad=True)
+    weights = torch.zeros(rows, width, dtype=job.dtype, device=job.device, requires_grad=True)
     weights.grad = torch.randn_like(weights)
     return weights
+
+
+@contextmanager
+def _quiet() -> Iterator[None]:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "scape: ")  # of nodes and TCP, which the report covers
+        yield
 
 
 def _reports(job: Job, length: int, steps: int, **options: Any) -> Iterator[dict[str, float]]:
     """Each also has the step's "seconds"."""
     weights = _weights(job, length)
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "scape: ")  # of nodes and TCP, which the report covers
+    with _quiet():
         optimizer = SparseAdamW([weights], max_grad_norm=1.0, overlap_masks=False, **options)
         for _ in range(steps):
             job.progress("stepping the optimizer")
@@ -54,11 +74,59 @@ def _bytes(job: Job, parameters: int, sent: Format) -> float:
     return last["bytes"] * part / length
 
 
-def _within_node(job: Job, length: int, sent: Format) -> dict[str, float]:
-    """The report of a step that waits for no link."""
-    node = {"process_group": job.within, "ranks_per_node": job.ranks_per_node}
-    reports = [*_reports(job, length, STEPS + 2, **sent._asdict(), **node)]
-    return min(reports[STEPS - 1 :], key=lambda report: report["seconds"])
+def _within_node(job: Job, sent: Format) -> dict[str, Any]:
+    """Returns the options of an optimizer that waits for no link."""
+    return {**sent._asdict(), "process_group": job.within, "ranks_per_node": job.ranks_per_node}
+
+
+def _phases(job: Job, length: int, sent: Format) -> Phases:
+    """Calls the core's phases one by one, since on a GPU a report has only the launches' times.
+    An undelayed step has a call for the top-k alone, and a delayed one for applying the changes."""
+    weights = _weights(job, length)
+    gradient, weights.grad = weights.grad, None
+    options = _within_node(job, sent)
+    options.update(overlap_backward=True, delay=1, delay_start=1 + UNDELAYED_STEPS)
+    with _quiet():
+        optimizer = SparseAdamW([weights], max_grad_norm=1.0, **options)
+        weights.backward(gradient.clone())
+        optimizer.step()  # It gives the core its hyperparameters.
+        optimizer._replica.settle()  # Its worker may still be selecting.
+    engine = optimizer._replica.parameter_sets[0].engine
+    core, addresses = engine.core, [weights.data_ptr()]
+    times: dict[str, list[float]] = defaultdict(list)
+
+    def timed(phase: str, *calls: Callable[[int], object]) -> None:
+        start = job.clock()
+        for call in calls:
+            call(engine.stream())
+        times[phase].append(job.clock() - start)
+
+    end_backward = partial(core.complete_from, 0), lambda s: core.check(addresses, [0], s, False)
+    gradients = {0: gradient}
+    for _ in range(UNDELAYED_STEPS + DELAYED_STEPS):
+        job.progress("stepping the optimizer")
+        gradients[0] = gradients[0].roll(1, 0)
+        timed("intake", lambda _: engine.add_gradients(gradients))
+        if core.delays():
+            timed("pack", *end_backward, core.hand_over, core.send_delayed, core.reduce_delayed)
+            timed("owner", core.update_delayed)
+            timed("apply", partial(core.deliver, addresses), core.all_gather)
+        else:
+            timed("others", *end_backward, core.reduce, core.update, core.all_gather)
+            timed("select", core.wait_for_masks)
+    least = {phase: min(each) for phase, each in times.items()}
+    select = min(least["select"], least["owner"])
+    return Phases(least["intake"], least["pack"], least["owner"] - select, select, least["apply"])
+
+
+def charge(sent: Cost, phases: Phases, nodes: int, ranks_per_node: int, on_gpu: bool) -> Cost:
+    """Adds a rank's part of the phases. A node sums its micro-batches before it damps them."""
+    pack, update = phases.intake + phases.pack, sent.update + phases.apply
+    shard, select = phases.shard / nodes, phases.select / nodes
+    sent = sent._replace(intake=phases.intake * (ranks_per_node == 1))
+    if on_gpu:  # Kernels take their time from the model's, whichever stream they are on.
+        return sent._replace(update=pack + shard + select + update)
+    return sent._replace(pack=pack, update=update, select=select, shard=shard)
 
 
 def _scaled(seconds: float, fixed: float, factor: float) -> float:
@@ -70,17 +138,16 @@ def sparse_costs(job: Job, parameters: int, formats: Sequence[Format]) -> dict[F
     every = sorted({*formats, *(sent._replace(density=1.0) for sent in formats)})
     received = dict(zip(every, job.largest([_bytes(job, parameters, sent) for sent in every])))
     length, costs = min(parameters, TIMED[job.device.type]), {}
-    fixed = _within_node(job, TINY, RECIPE)["seconds"]
+    fixed = min(each["seconds"] for each in _reports(job, TINY, STEPS, **_within_node(job, RECIPE)))
+    tiny = _phases(job, TINY, RECIPE)
     for sent in formats:
-        report, total = _within_node(job, length, sent), received[sent]
-        seconds = _scaled(report["seconds"], fixed, parameters / length)
-        # Kernels take their time from the model's, whichever stream they are on.
-        per_ms = 0 if job.between.nccl else 1e-3 * seconds / report["seconds"]
-        pack = per_ms * (report["check_ms"] + report["reduce_scatter_ms"])
-        select = per_ms * (report["select_ms"] + report["mask_ms"])
-        times = job.largest([pack, max(seconds - pack - select, 0), select / job.between.size])
+        pairs, total = zip(_phases(job, length, sent), tiny), received[sent]
+        scaled = [max(seconds - least, 0) * parameters / length for seconds, least in pairs]
+        fixed, *phases = job.largest([fixed, *scaled])
         values = min(sent.density * received[sent._replace(density=1.0)], total) / 2
-        costs[sent] = Cost(values, total - 2 * values, *times)
+        cost = Cost(values, total - 2 * values, pack=0, update=fixed, select=0)
+        nodes = job.between.size, job.ranks_per_node
+        costs[sent] = charge(cost, Phases(*phases), *nodes, job.between.nccl)
     return costs
 
 

@@ -54,4 +54,4 @@ def lines(rendezvous: Rendezvous, backend: str, in_flight: float) -> Iterator[st
         settings, limited = every[peer.rank]
         yield "\n    ".join([f"  {peer}", *settings, *limited])
     if any(every[peer.rank][1] for peer in firsts):
-        yield f"  On every host, run: {tcp.ADVICE}"
+        yield from (f"  {line}" for line in tcp.remedies(backend == "nccl"))

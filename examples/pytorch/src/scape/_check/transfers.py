@@ -3,12 +3,15 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import torch
 
 from .._comm.all_reduces import sum_each_over
+from .._comm.communicator import Communicator
+from .._comm.priming import noise_exchange, prime, spread
 from .job import Job
 from .prediction import Curve
 
@@ -16,28 +19,45 @@ from .prediction import Curve
 ENOUGH_SECONDS, ENOUGH_LATENCIES = 0.6, 6
 SHORTEST_BYTES, FIRST_BYTES, MOST_BYTES = 64, 1 << 16, 1 << 27  # per rank
 GROWTH = 4
-# Even, since ranks take turns at being ahead. A lost packet can double a short message's time, so
-# such messages are repeated for longer.
-FEWEST_REPEATS, MOST_REPEATS, REPEATED_SECONDS = 2, 16, 3
+# A lost packet can double a message's time. So it is timed until the mean has this relative
+# standard error, or for so long. A sample is two exchanges, since ranks take turns at being ahead.
+STANDARD_ERROR, MOST_SECONDS = 0.03, 10
+BATCH_SECONDS, FEWEST_SAMPLES, MOST_SAMPLES, MOST_BATCHES = 2, 2, 8, 5
 
 
-def _seconds(job: Job, activity: str, call: Callable[[], object], repeats: int) -> float:
-    """The mean, which includes retransmissions. A first call opens TCP's window."""
+def _ends(job: Job, activity: str, call: Callable[[], object], repeats: int) -> list[float]:
+    """Returns when each call has ended. An additional first one opens TCP's window."""
     ends = []
     for _ in range(1 + repeats):
         job.progress(activity)
         call()
         ends.append(job.clock())
+    return ends
+
+
+def _seconds(job: Job, activity: str, call: Callable[[], object], repeats: int) -> float:
+    """The mean, which includes retransmissions."""
+    ends = _ends(job, activity, call, repeats)
     return (ends[-1] - ends[0]) / repeats
 
 
-def _exchange(job: Job, counts: Sequence[int], repeats: int) -> float:
-    """Seconds to send and receive so many bytes, by node."""
-    comm, total = job.between, sum(counts)
-    start = comm.allocate(2 * total)
-    comm.memory[:total].random_()  # a VPN may compress
-    begin = partial(comm.exchange, start, counts, start + total, counts)
-    return _seconds(job, "timing the links", lambda: begin()(True), repeats)
+def is_settled(samples: Sequence[float]) -> bool:
+    error = statistics.stdev(samples) / len(samples) ** 0.5
+    return bool(error <= STANDARD_ERROR * statistics.mean(samples))
+
+
+def _steady_seconds(job: Job, call: Callable[[], object], rough: float) -> float:
+    """Returns the mean time of a collective that takes about `rough` seconds."""
+    count = min(max(round(BATCH_SECONDS / rough / 2), FEWEST_SAMPLES), MOST_SAMPLES)
+    samples: list[float] = []
+    for _ in range(MOST_BATCHES):
+        ends = _ends(job, "timing the links", call, 2 * count)[::2]
+        samples += [(end - start) / 2 for start, end in zip(ends, ends[1:])]
+        goes_on = not is_settled(samples) and 2 * sum(samples) < MOST_SECONDS
+        mean, any_goes_on = job.largest([statistics.mean(samples), goes_on])
+        if not any_goes_on:
+            break
+    return mean
 
 
 def _next_size(size: int, seconds: float, latency: float, most: float = MOST_BYTES) -> int:
@@ -62,7 +82,7 @@ def link_rates(job: Job, round_trips: dict[tuple[int, int], float]) -> list[floa
     own, sizes, rates = job.between.rank, dict.fromkeys(round_trips, FIRST_BYTES), {}
     while sizes:
         counts = [sizes.get((min(own, i), max(own, i)), 0) for i in range(job.between.size)]
-        mine = _exchange(job, counts, 2)
+        mine = _seconds(job, "timing the links", noise_exchange(job.between, counts), 2)
         for pair, seconds in zip(sizes, job.largest([mine * (own in pair) for pair in sizes])):
             latency = round_trips[pair] / 2
             rates[pair] = job.ranks_per_node * sizes[pair] / max(seconds - latency, seconds / 2)
@@ -81,22 +101,26 @@ def _curve(job: Job, measure: Callable[[int], float], most: float) -> Curve:
     return curve
 
 
-def all_to_all_curve(job: Job, most: float) -> Curve:
+def all_to_all_curve(job: Job, parameters: int, most: float) -> Curve:
     """By the bytes that a rank receives from all other nodes, while every rank does.
 
-    A rough pass finds the sizes. They are then timed from the longest down, as in a sparsity
-    warm-up: on a link with loss, BBR is a third slower for messages that have just grown."""
-    comm = job.between
+    With packet loss, short messages lower BBR's estimate of the rate, which recovers slowly. So
+    after a rough pass has found the sizes, they are timed from the longest down, on new
+    connections that are primed like a training's and carry nothing else."""
 
-    def measure(size: int, repeats: int = 1) -> float:
-        each = -(-max(size, SHORTEST_BYTES) // (comm.size - 1))
-        return _exchange(job, [each * (i != comm.rank) for i in range(comm.size)], repeats)
+    def exchange(comm: Communicator, size: int) -> Callable[[], object]:
+        return noise_exchange(comm, spread(comm, max(size, SHORTEST_BYTES)))
 
-    rough, seconds = _curve(job, measure, most), []
-    for size in reversed(rough.sizes):
-        repeats = 2 * round(REPEATED_SECONDS / rough(size) / 2)
-        seconds.append(measure(size, min(max(repeats, FEWEST_REPEATS), MOST_REPEATS)))
-    return Curve(rough.sizes, job.largest(seconds[::-1]))
+    def roughly(size: int) -> float:
+        return _seconds(job, "timing the links", exchange(job.between, size), 2)
+
+    rough = _curve(job, roughly, most)
+    job.progress("connecting a new group")
+    comm = job.new_between()
+    job.progress("priming the links")
+    prime(comm.group, job.device, parameters // job.ranks_per_node)
+    seconds = [_steady_seconds(job, exchange(comm, n), rough(n)) for n in reversed(rough.sizes)]
+    return Curve(rough.sizes, seconds[::-1])
 
 
 def all_reduce_curve(job: Job, most: float) -> Curve:

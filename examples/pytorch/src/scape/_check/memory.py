@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Compares the bytes that a training needs on a rank with those that are free."""
+
+from __future__ import annotations
+
+import math
+import re
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import NamedTuple, NoReturn, cast
+
+import torch
+
+from .._core import ElementType, ProcessGroup, Tensor, make_optimizer
+from .._engine.node_part import NodePart
+from .._engine.parameter_set import DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH
+from .._model.tensor_table import TensorTable
+from .job import Job
+from .prediction import DDP_BYTES, Format
+
+WIDTH_PER_LAYER, SQUARES_PER_LAYER = 128, 12  # of a typical transformer
+LIVE_GRADIENTS = 2 / 32  # An overlapped backward pass holds this fraction.
+CGROUP_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
+
+
+class Residual(NamedTuple):
+    """The optimizer's options that save memory."""
+
+    dtype: torch.dtype = torch.float32
+    is_offloaded: bool = False
+
+    def arguments(self) -> str:
+        narrow = ['residual_dtype="bfloat16"'] * (self.dtype == torch.bfloat16)
+        return ", ".join(narrow + ["offload_residual=True"] * self.is_offloaded)
+
+
+RESIDUALS = Residual(), Residual(torch.bfloat16), Residual(torch.bfloat16, True)  # by preference
+
+
+class Need(NamedTuple):
+    """A rank's bytes. `model` counts weights, gradients and activations."""
+
+    model: float
+    optimizer: float
+    offloaded: float = 0
+
+
+class Budget(NamedTuple):
+    """`device` and `host` are the least bytes that any rank has free."""
+
+    device: float
+    host: float
+    sparse: dict[Residual, Need]
+    ddp: Need
+
+    def fits(self, need: Need) -> bool:
+        return need.model + need.optimizer <= self.device and need.offloaded <= self.host
+
+    def choice(self) -> Residual | None:
+        return next((each for each, need in self.sparse.items() if self.fits(need)), None)
+
+
+class _AllocationError(Exception):
+    """Ends the core's constructor with the bytes that it has asked for."""
+
+
+def _refuse(*request: object) -> NoReturn:
+    raise _AllocationError(*request)
+
+
+def matrices(parameters: int) -> tuple[int, list[int]]:
+    """Returns the width and the lengths of a transformer's matrices."""
+    width = (parameters * WIDTH_PER_LAYER / SQUARES_PER_LAYER) ** (1 / 3)
+    columns = 16 * round(width / 16)
+    count = max(parameters // columns**2, 1)
+    return columns, [columns * round(parameters / count / columns)] * count
+
+
+def optimizer_bytes(job: Job, parameters: int, sent: Format, residual: Residual) -> float:
+    """Asks the core what it would allocate on this rank's device, with overlap and delay.
+    The result is infinite if a shard would be longer than the core allows."""
+    (columns, lengths), node = matrices(parameters), None
+    buckets = min(max(sum(lengths) // LEAST_BUCKET_LENGTH, 1), DEFAULT_BUCKETS)
+    try:
+        if job.ranks_per_node > 1:
+            entries = [SimpleNamespace(length=length, gradient_name="grad") for length in lengths]
+            table = SimpleNamespace(parameters=entries, dtype=job.dtype, device=job.device)
+            node = NodePart(job.within, cast(TensorTable, table), buckets, has_copies=False)
+            lengths = [own.stop - own.start for own in node.slices]
+        make_optimizer(
+            rule="adamw",
+            tensors=[Tensor(str(i), n, True, None, columns) for i, n in enumerate(lengths)],
+            group=ProcessGroup(job.between.rank, job.between.size, _refuse, _refuse, _refuse),
+            ramp_steps=0,
+            beta1=0.9,
+            beta2=0.95,
+            epsilon=1e-8,
+            max_norm=1.0,
+            cuda=job.device.type == "cuda",
+            threads=1,
+            boundaries=[],
+            lag=1,
+            master_weights=True,
+            type=ElementType[str(job.dtype).removeprefix("torch.")],
+            residual=int(residual.is_offloaded),  # The constructor ends before it uses the address.
+            buckets=buckets,
+            bfloat16_residual=residual.dtype == torch.bfloat16,
+            node=node.core if node else None,
+            delay=1,
+            **sent._asdict(),
+        )
+    except _AllocationError as request:
+        return int(request.args[0]) + (node.scratch_bytes if node else 0)
+    except RuntimeError as error:
+        if "longest shard" in str(error):
+            return math.inf
+        raise
+    raise AssertionError("the optimizer has allocated nothing")
+
+
+def free_on_host() -> int:
+    (kibibytes,) = re.findall(r"MemAvailable: *(\d+)", Path("/proc/meminfo").read_text())
+    limits = [1024 * int(kibibytes)]
+    for path in CGROUP_LIMITS:
+        with suppress(OSError, ValueError):  # The container has no limit.
+            limits.append(int(Path(path).read_text()))
+    return min(limits)
+
+
+def budget(job: Job, parameters: int, activations: int, sent: Format, ranks_on_host: int) -> Budget:
+    """Collective."""
+    device = host = free_on_host() / ranks_on_host
+    if on_gpu := job.device.type == "cuda":
+        device = torch.cuda.mem_get_info(job.device)[0] + torch.cuda.memory_reserved(job.device)
+    residuals = [each for each in RESIDUALS if on_gpu or not each.is_offloaded]
+    own = [optimizer_bytes(job, parameters, sent, each) for each in residuals]
+    minus_device, minus_host, *sizes = job.largest([-device, -host, *own])
+    weights, part = parameters * job.dtype.itemsize, parameters / job.ranks_per_node
+    model = weights * (2 if job.ranks_per_node > 1 else 1 + LIVE_GRADIENTS) + activations
+    sparse = {
+        each: Need(model, size, each.is_offloaded * each.dtype.itemsize * part)
+        for each, size in zip(residuals, sizes)
+    }
+    hook = DDP_BYTES * parameters * (job.dtype != torch.bfloat16)
+    ddp = Need(2 * weights + activations, 2 * weights + hook)
+    return Budget(-minus_device, -minus_host, sparse, ddp)

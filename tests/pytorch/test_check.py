@@ -162,6 +162,7 @@ def compare_memory(ranks_per_node):
         parts = scape.SparseAdamW(weights, overlap_backward=True, delay=1, **options).memory()
         used = sum(parts.values()) - residual.is_offloaded * parts["residual"]
         assert memory.optimizer_bytes(job, parameters, prediction.RECIPE, residual) == used
+    assert memory.optimizer_bytes(job, 10**10, prediction.RECIPE, residual) < float("inf")
     assert memory.optimizer_bytes(job, 10**12, prediction.RECIPE, residual) == float("inf")
 
 

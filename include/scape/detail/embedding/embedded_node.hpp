@@ -58,7 +58,8 @@ class node_plan {
                        .length = p.length,
                        .policy = p.is_padding ? span_policy::frozen : span_policy::always});
     }
-    return {n, 1, std::move(spans)};
+    // Nothing uses these shards, but a layout limits their length.
+    return {n, static_cast<int>(n >> 32) + 1, std::move(spans)};
   }
   static std::vector<piece> pieces_of(node_cut const& cut) {
     std::vector<std::pair<std::int64_t, piece>> placed;

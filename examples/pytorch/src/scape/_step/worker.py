@@ -160,7 +160,8 @@ class _Backlog:
     def run(self) -> None:
         # On a shared core, a job would otherwise preempt the backward pass that submits it.
         with suppress(AttributeError, OSError):  # only Linux has this policy
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:  # a policy that the user chose stays
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         while (item := self.jobs.get()) is not None:
             size = item[1]
             try:

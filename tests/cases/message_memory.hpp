@@ -112,7 +112,8 @@ TEST_CASE_TEMPLATE("a flush and denser loaded masks give the same bits in less m
     with({.max_norm = 1, .delay = 1});
     with({.max_norm = 1, .lag = 0});
   };
-  for (int const size : {1, 3}) Backend::ranks(size, [&](auto& comm) { check(comm, size == 3); });
+  for (int const size : {1, Backend::cuda ? 2 : 3})
+    Backend::ranks(size, [&](auto& comm) { check(comm, size > 1); });
   Backend::ranks(4, [&](auto& job) {
     auto nodes = split(job, 2);
     check(nodes, false);

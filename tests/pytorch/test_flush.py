@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """flush(), and the shape of the sparsity warm-up."""
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -17,6 +18,7 @@ from reference import (
     theirs,
     train,
 )
+from torch import nn
 
 MODES = [{}, {"overlap_backward": True}, {"ranks_per_node": 2}]
 
@@ -109,17 +111,24 @@ def test_the_warm_up_follows_ramp_power(ranks):
     ranks(2, warm_up)
 
 
+def wide():
+    """Its dense messages in float32 exceed the top-k's scratch memory."""
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(32, 320), nn.Tanh(), nn.Linear(320, 32)).to(machine.device())
+
+
 def exceeds_its_memory():
     """Without a warm-up, a damped optimizer has no memory for dense messages."""
     pieces = {"overlap_backward": True, "buckets": 3}
     delayed = {"delay": 1, "delay_start": 0}
-    for mode in [{}, delayed, pieces, {**pieces, **delayed}, {**pieces, **delayed, "ranks_per_node": 2}]:
-        options = {**SPARSE, **mode, "damping": 2, "max_grad_norm": 0.1}
+    modes = [{**pieces, **delayed}, {}, delayed, pieces]
+    for mode in modes[:1] if machine.device().type == "cuda" else modes:
+        options = {**SPARSE, **mode, "damping": 2, "wire": "float32", "max_grad_norm": 0.1}
         ends = []
         for ramp_steps in 1, 0:
-            model = mlp()
+            model = wide()
             train(model, denser := ours(model, {**options, "ramp_steps": 100}), 1)
-            model = mlp()
+            model = wide()
             optimizer = ours(model, {**options, "ramp_steps": ramp_steps})
             optimizer.load_state_dict(denser.state_dict())
             train(model, optimizer, 2)

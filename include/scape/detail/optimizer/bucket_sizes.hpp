@@ -97,6 +97,7 @@ struct bucket_sizes {
   std::vector<std::int64_t> most;  //!< by bucket: values of one shard
   message_sizes<C> messages;
   std::size_t selection = 0;  //!< the top-k's part of the pool
+  std::size_t copies = 0;     //!< of a delayed step: see add_delay()
   std::size_t total = 0;      //!< the messages and the buckets' masks
   std::size_t piece = 0;      //!< of one bucket of a flush
   bool splits_flush = false;  //!< its messages do not fit all at once
@@ -134,24 +135,26 @@ struct bucket_sizes {
   static std::int64_t block_words(layout const& l) {
     return l.masks_are_blocks() ? block_count(l.words_per_shard(), l.block_length()) : 0;
   }
-  //! A delayed step's copies follow `selection` in the pool, until it decodes the next mask.
+  //! A delayed step's copies take what its messages leave of dense blocks. Without those they
+  //! follow `selection` in the pool, until the step decodes the next mask.
   void add_delay(optimizer_shape const& shape, step_config const& config) {
     auto const& all = shape.sharded();
-    workspace_size encoding, pool, blocks;
+    workspace_size encoding, copied, blocks;
     encoding.add<mask_word>(block_words(all)).add_bytes(index::bytes(all, 1));
     selection = std::max(selection, encoding.bytes());
-    pool.add_bytes(selection);
     std::int64_t block = 0;
     for (auto const& l : shape.bucket_layouts()) {
       auto const k = config.most_delayed(l);
       auto const residuals = config.residual_type().bytes(k);
-      pool.add<float>(k).add_bytes(residuals).add_bytes(residuals);
-      pool.add<mask_word>(l.words_per_shard()).add_bytes(index::bytes(l, 1));
+      copied.add<float>(k).add_bytes(residuals).add_bytes(residuals);
+      copied.add<mask_word>(l.words_per_shard()).add_bytes(index::bytes(l, 1));
       block += message_shape(config.options.format, l.max_shard_size(), k).bytes() + seal_bytes<C>;
     }
     blocks.add<std::byte>(all.shards() * block).add<std::byte>((all.shards() - 1) * block);
-    messages.blocks = std::max(messages.blocks, blocks.bytes());
-    messages.shared = std::max(messages.shared, pool.bytes());
+    copies = copied.bytes();
+    auto const in_pool = config.is_always_sparse() ? copies : 0;
+    messages.blocks = std::max(messages.blocks, blocks.bytes() + copies - in_pool);
+    messages.shared = std::max(messages.shared, selection + in_pool);
   }
 };
 

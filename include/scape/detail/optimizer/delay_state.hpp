@@ -16,6 +16,7 @@
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/memory.hpp>
 #include <scape/detail/optimizer/shape.hpp>
+#include <scape/detail/optimizer/tensor_intake.hpp>
 
 namespace scape::detail {
 
@@ -48,10 +49,10 @@ class delay_state {
     runtime::copy(op, hints.data(), none.data(), hints.size_bytes());
     for (auto const& l : shape.bucket_layouts()) most_.push_back(config.most_delayed(l));
   }
-  //! With buckets, the scratch memory and the copies lie in tensor_intake::pool.
-  void use_pool(std::span<std::byte> pool, std::size_t scratch_bytes) noexcept {
-    scratch = pool.first(scratch_bytes);
-    copies_ = pool.subspan(scratch_bytes);
+  //! With buckets, the scratch memory and the copies lie in their workspace.
+  void use_workspace(tensor_intake<C> const& in, step_config const& config) noexcept {
+    scratch = in.pool.first(in.sizes.selection);
+    copies_ = (config.is_always_sparse() ? in.pool : in.blocks).last(in.sizes.copies);
   }
 
   //! Frees the last step's copies, and decides, alike on all ranks, whether those of `call` fit.

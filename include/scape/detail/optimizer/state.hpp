@@ -140,7 +140,7 @@ struct optimizer_state : optimizer_shape {
         within.slice_begins.empty())
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
     if (intake) intake->take_workspace(who(), bucket_layouts(), config, spare, own_workspace);
-    if (intake && delay) delay->use_pool(intake->pool, intake->sizes.selection);
+    if (intake && delay) delay->use_workspace(*intake, config);
     if constexpr (seals_messages<C>) {  // its first use may page-lock memory
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
     }

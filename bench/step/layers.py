@@ -59,7 +59,9 @@ def sleeper(device: torch.device) -> Callable[[float], None]:
 
 
 class Model(torch.nn.Module):  # type: ignore[misc]
-    def __init__(self, layers: int, layer_ms: float, device: torch.device, dtype: torch.dtype = torch.float32) -> None:
+    def __init__(
+        self, layers: int, layer_ms: float, device: torch.device, dtype: torch.dtype = torch.float32
+    ) -> None:
         super().__init__()
         self.weights = torch.nn.ParameterList(
             torch.full((SIDE, SIDE), 0.1, device=device, dtype=dtype) for _ in range(layers)
@@ -90,6 +92,20 @@ class Layer(torch.autograd.Function):  # type: ignore[misc]
         return dy, noise.view(SIDE, SIDE).clone(), None
 
 
+def pass_early_steps(
+    model: Model, optimizer: torch.optim.Optimizer, step: Callable[[], None], saved: Path
+) -> None:
+    """A peer's first round takes them without sleeping, and its later rounds load that state."""
+    if saved.exists():
+        optimizer.load_state_dict(torch.load(saved, mmap=True))
+        return
+    sleep, model.sleep = model.sleep, lambda _: None
+    for _ in range(EARLY_STEPS):
+        step()
+    model.sleep = sleep
+    torch.save(optimizer.state_dict(), saved)
+
+
 class Layers(Workload):
     kinds = (ALONE, DDP, HOOK, MASTERS, ZERO, SCAPE)
     imports = ("torch.distributed.optim",)
@@ -103,7 +119,7 @@ class Layers(Workload):
         if not 0 <= self.layer_ms < math.inf:
             raise ValueError("--layer-ms must be finite and at least 0")
         self.dtype = getattr(torch, getattr(args, "dtype", "float32"))
-        self.early_steps = EARLY_STEPS if getattr(args, "steady", False) else 0
+        self.is_steady = getattr(args, "steady", False)
 
     @staticmethod
     def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -122,7 +138,7 @@ class Layers(Workload):
         return [*kinds, overlapped, *(f"{overlapped},{option}" for option in further)]
 
     def variants(self, folder: Path) -> Iterator[str]:
-        size = self.args.size
+        size, self.folder = self.args.size, folder
         yield f"{size * LAYER:,} parameters, {size * self.layer_ms:g} ms of sleep per step"
 
     def warmup(self, peer: Peer) -> int:
@@ -139,10 +155,9 @@ class Layers(Workload):
             training.update()
             (training.optimizer or model).zero_grad()
 
-        sleep, model.sleep = model.sleep, lambda _: None
-        for _ in range(self.early_steps - self.warmup(peer) if peer.options.get("damping") else 0):
-            step()
-        model.sleep = sleep
+        if self.is_steady and training.optimizer and peer.options.get("damping"):
+            saved = self.folder / f"{peer.name} {dist.get_rank()}"
+            pass_early_steps(model, training.optimizer, step, saved)
         noise_mib = model.noise.nbytes / memory.MIB
         return Run(step, self.args.size * LAYER, training.optimizer, input_mib=noise_mib)
 

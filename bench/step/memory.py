@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import platform
 from pathlib import Path
 
@@ -14,8 +15,9 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
 
 
 def keep_freed_memory() -> None:
-    """Makes malloc reuse freed tensors without page faults, as a GPU's caching allocator does."""
-    if platform.libc_ver()[0] == "glibc":
+    """Makes malloc reuse freed tensors without page faults, as a GPU's caching allocator does.
+    That fragments the heap. With MALLOC_MMAP_THRESHOLD_=65536, only live tensors count instead."""
+    if platform.libc_ver()[0] == "glibc" and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(M_TRIM_THRESHOLD, 1024 * MIB)
         mallopt(M_MMAP_THRESHOLD, 32 * MIB)  # the most that it takes

@@ -81,7 +81,9 @@ def time_back_to_back(run: Run, warmup: int, count: int, device: torch.device) -
 def typical(times: list[float]) -> float:
     """The median over the means of 4 consecutive steps. On a long link the ranks take turns at
     being ahead, so long and short steps alternate, and damping observes every fourth gradient."""
-    return statistics.median(statistics.fmean(times[i : i + 4]) for i in range(max(len(times) - 3, 1)))
+    return statistics.median(
+        statistics.fmean(times[i : i + 4]) for i in range(max(len(times) - 3, 1))
+    )
 
 
 def phases_ms(run: Run, device: torch.device) -> list[float]:

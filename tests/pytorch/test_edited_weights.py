@@ -154,7 +154,9 @@ def with_the_switch():
 
 
 @same_on_gpus
-@pytest.mark.parametrize("case", [constraints, after_a_calm_start, one_of_many_and_late, with_the_switch])
+@pytest.mark.parametrize(
+    "case", [constraints, after_a_calm_start, one_of_many_and_late, with_the_switch]
+)
 def test_one_warning_names_the_damped_constraints(ranks, case):
     ranks(2, case)
 

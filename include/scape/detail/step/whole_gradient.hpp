@@ -158,7 +158,8 @@ struct whole_gradient {
     auto& b = s.buckets[0];
     // add_damped() has taken the gradient in. Only ages without a bound would need it again.
     if (s.damping && s.config.bounds_staleness) {
-      b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, s.arrays.residual, overlap);
+      b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, s.arrays.residual,
+                                  overlap);
       return change_ages(op, ctx, s, b, 1, b.flight.shards.skip);
     }
     b.exchange().template start_exchange<codes>(b.beside_messages(ctx), b.flight.buffers,

@@ -22,7 +22,7 @@
 namespace scaling {
 
 //! Thread instructions per weight of damping's two kernels, for each `counted_directions`.
-inline constexpr double intake_instructions = 40, apply_instructions = 45;
+inline constexpr double intake_instructions = 33, apply_instructions = 44;
 inline constexpr double counted_directions = 8;
 //! Every basis travels once in `basis_period` steps, in one of `basis_gathers` all-gathers.
 inline constexpr double basis_period = 32, basis_gathers = 8;

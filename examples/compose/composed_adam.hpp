@@ -187,10 +187,11 @@ class composed_adam {
   //! With damping, a damped copy. A trainer that may overwrite its gradient needs no copy.
   [[nodiscard]] std::span<float const> damped(std::span<float const> gradient) {
     if (!damper_) return gradient;
+    auto& bases = *damper_;
     fill_copy(gradient);
-    if (damper::observes(step_)) damper_->observe(ctx_, gradient, schedule_.gradient_coefficient());
-    damper_->damp(ctx_, copy(), step_);
-    damper_->adopt(ctx_);  // the bases that the last step has refreshed, if any
+    if (damper::observes(step_)) bases.observe(ctx_, gradient, schedule_.gradient_coefficient());
+    bases.damp(ctx_, copy(), step_);
+    bases.adopt(ctx_);  // those that the last step has refreshed, if any
     return copy();
   }
   void select() {

@@ -218,9 +218,9 @@ TEST_CASE("no damped step is dense, and the bases count as the mask's bytes") {
 }
 
 TEST_CASE("large bases take turns, each once per interval") {
-  std::vector<detail::damped_matrix> matrices;  // those of Llama-3-8B's layers
+  std::vector<detail::damped_matrix> matrices(224);  // those of Llama-3-8B's layers
   for (std::int64_t i = 0; i < 224; ++i)
-    matrices.push_back({i << 26, 512, i % 7 == 6 ? 14336 : 4096, 8});
+    matrices[at(i)] = {i << 26, 512, i % 7 == 6 ? 14336 : 4096, 8};
   for (int const ranks : {2, 16, 64}) {
     detail::damping_plan const plan(matrices, ranks);
     for (std::int64_t const first : {0, 32, 64, 128, 256}) {

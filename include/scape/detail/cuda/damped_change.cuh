@@ -202,9 +202,10 @@ class segment_change {
         columns.load(room.columns[row_]);
         auto total = *to;
 #pragma unroll
-        for (int l = 0; l < row_lanes; ++l)
-          total = fmadd(gains[l], in_global_memory(u)[std::uint64_t{columns[l]} * direction_group],
-                        total);
+        for (int l = 0; l < row_lanes; ++l) {
+          auto const offset = std::uint64_t{columns[l]} * direction_group;
+          total = fmadd(gains[l], in_global_memory(u)[offset], total);
+        }
         *to = total;
         to += direction_group * block_rows;
         u += group_floats;

@@ -196,6 +196,7 @@ struct optimizer_state : optimizer_shape {
       return;
     }
     std::vector<std::int64_t> most;
+    most.reserve(buckets.size());
     for (auto const& b : buckets) most.push_back(largest_count(b.plan));
     message_sizes<C> const sizes(bucket_layouts(), config, most, true);
     in.place_messages(op, sizes, resize_extra(op, ctx, sizes.bytes()));

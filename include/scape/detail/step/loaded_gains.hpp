@@ -35,10 +35,8 @@ class loaded_gains {
     auto const& cuts = s_.where.boundaries;
     for (auto const& gain : to_host(piece)) {
       if (gain.index() < 0) continue;
-      auto const& b =
-          *(std::partition_point(s_.buckets.begin(), s_.buckets.end(),
-                                 [&](auto& x) { return x.model_begin <= gain.index(); }) -
-            1);
+      auto const has_begun = [&](bucket<C> const& b) { return b.model_begin <= gain.index(); };
+      auto const& b = *(std::partition_point(s_.buckets.begin(), s_.buckets.end(), has_begun) - 1);
       auto const e = gain.index() - b.model_begin + b.begin;
       auto const shard = at(std::upper_bound(cuts.begin(), cuts.end(), e) - cuts.begin() - 1);
       if (!project(e, gain.value, cuts[shard]))
@@ -53,9 +51,9 @@ class loaded_gains {
     for (auto sums = sums_.begin(); auto const& m : plan_.matrices) {
       std::vector<float> totals(at(m.rows * m.directions));
       for (std::size_t i = 0; auto const sum : *sums++) totals[i++ % totals.size()] += sum;
-      if (m.transposed == 0)
-        runtime::copy(op_, s_.damping->projections_of(m), totals.data(),
-                      std::span(totals).size_bytes());
+      if (m.transposed != 0) continue;
+      runtime::copy(op_, s_.damping->projections_of(m), totals.data(),
+                    std::span(totals).size_bytes());
     }
   }
 

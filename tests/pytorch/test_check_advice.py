@@ -76,11 +76,12 @@ def test_the_verdict_follows_the_link(network):
 def test_the_verdict_follows_the_memory():
     def found(*free):
         text = " ".join(verdict(100, 0, free))
-        return [w for w in ("DDP is as good", "not fit", "residual_dtype", "offload") if w in text]
+        words = "DDP is as good", "model does not fit", "residual_dtype", "offload"
+        return [w for w in words if w in text]
 
     assert found(8, 0) == ["DDP is as good"] and found(7, 0) == []
     assert found(5, 0) == ["residual_dtype"] and found(3, 2) == ["residual_dtype", "offload"]
-    assert found(2, 2) == found(3, 1) == ["not fit", "residual_dtype"]
+    assert found(2, 2) == found(3, 1) == ["model does not fit"]
 
 
 def construct():

@@ -407,7 +407,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         """For the end of a run: delivers what error feedback still holds. Every rank calls it,
         between steps. It clears the gradients, and sends every coordinate once; only the
         quantization error of that remains. Training may go on. Like `deliver`, it repeats the
-        post-step hooks that wrote to the weights.
+        post-step hooks that wrote to the weights. It counts as a step.
 
         It uses `lr_scale` times the groups' learning rates. At 1, all stale coordinates take their
         whole steps at once, and together they overshoot."""

@@ -37,8 +37,8 @@ def table(
 
 def memory_table(budget: Budget, has_activations: bool) -> Iterator[str]:
     counted = "with activations" if has_activations else "without --activations"
-    yield f"\nGB per rank, {counted}; {budget.device / 1e9:.2f} are free"
-    yield "  fits     model  optimizer       left"
+    yield f"\nA rank has {budget.device / 1e9:.2f} GB free. It needs these GB, {counted}:"
+    yield "  fits     model  optimizer       left  with"
     rows = {each.arguments() or "scape": need for each, need in budget.sparse.items()}
     for name, need in {**rows, "DDP and AdamW": budget.ddp}.items():
         sizes = need.model, need.optimizer, budget.device - need.model - need.optimizer
@@ -51,7 +51,8 @@ def memory_table(budget: Budget, has_activations: bool) -> Iterator[str]:
 
 
 def timeout(minutes: int) -> Iterator[str]:
-    yield f"Give init_process_group at least timeout=timedelta(minutes={minutes}), and add the time"
+    yield f"A flush or the first broadcast needs at least timeout=timedelta(minutes={minutes}) in"
+    yield "init_process_group; torch's default is 10 minutes on NCCL, and 30 on gloo. Add the time"
     yield "for which one rank may compile, evaluate or save while the others wait."
 
 
@@ -88,8 +89,12 @@ def verdict(
     if residual is None:
         others = ", but it does with DDP" if ddp_fits else " or DDP"
         yield f"The model does not fit the memory with scape{others}."
-        yield "bfloat16 weights, more nodes, or sharding it within a node (FSDP2) need less."
-        residual = Residual(torch.bfloat16)
+        if min(need.model for need in budget.sparse.values()) < budget.device:
+            yield "More nodes, or more ranks per node, make the optimizer smaller."
+        yield "16-bit weights, or sharding within a node (FSDP2), make the model smaller."
+        return
+    if ddp <= AS_GOOD * seconds:
+        yield "DDP would be at least as fast, but does not fit the memory."
     name = "recipe" if choice == RECIPE else "recipe for slow links"
     if hides_network(passes, cost, times[choice]):
         yield f"The {name} hides this network:"
@@ -99,6 +104,8 @@ def verdict(
     yield "lr and betas are your AdamW's. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
+    if (beside := cost.pack + cost.shard + cost.select) > passes.seconds:
+        yield f"Its work beside the model takes {beside:.3f} s, which outlasts the compute."
     if residual.is_offloaded:
         yield "These times leave out the residual's transfers between the host and the GPU."
     if choice != RECIPE:

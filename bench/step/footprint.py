@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Compares the optimizer's resident memory on CPUs with what its size functions say.
 
-    python -m bench.step.footprint [--layers 128] [--ranks 2]
+    python -m bench.step.footprint [--size 128] [--ranks 2]
 
 The model has layers of 2^20 bfloat16 weights, and trains with overlap, delay, damping and a
 bfloat16 residual. Fails if the steps' or the flush's peak is more than a tenth off.
@@ -62,7 +62,7 @@ def run(args: argparse.Namespace, store: str, rank: int) -> None:
     dist.init_process_group("gloo", store, world_size=args.ranks, rank=rank)
     torch.manual_seed(rank)
     measure(1)  # torch imports much of itself at the first step
-    computed, steps, flush = measure(args.layers)
+    computed, steps, flush = measure(args.size)
     print(
         f"rank {rank}, bytes per parameter: {computed:.2f} computed, "
         f"peaks of {steps:.2f} in the steps and {flush:.2f} in the flush",
@@ -78,11 +78,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--layers", type=int, default=128)
+    parser.add_argument("--size", type=int, default=128)
     parser.add_argument("--ranks", type=int, default=2)
     args = parser.parse_args()
-    if min(args.layers, args.ranks) < 1:
-        parser.error("--layers and --ranks must be 1 or more")
+    if min(args.size, args.ranks) < 1:
+        parser.error("--size and --ranks must be 1 or more")
     os.environ["MALLOC_MMAP_THRESHOLD_"] = str(memory.MIB)  # glibc then returns freed gradients
     with tempfile.TemporaryDirectory() as folder:
         launch(LOOPBACK, args.ranks, partial(run, args, f"file://{folder}/store"), ["scape"])

@@ -23,6 +23,7 @@ import argparse
 import math
 import random
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -103,6 +104,7 @@ def pass_early_steps(
     for _ in range(EARLY_STEPS):
         step()
     model.sleep = sleep
+    warnings.filterwarnings("ignore", "scape: this is one rank's part")  # every rank saves
     torch.save(optimizer.state_dict(), saved)
 
 

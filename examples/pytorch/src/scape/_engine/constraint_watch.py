@@ -78,12 +78,12 @@ class ConstraintWatch:
         self._current: list[Slot] = []
         self._random, self._shift, self._phase = random.Random(0), 0, _BEFORE
         self._evidence: dict[Slot, _Evidence] = defaultdict(_Evidence)
-        self._calm_steps = 0
+        self._step = self._last_edit = 0
 
-    def before_step(self) -> None:
+    def before_step(self, step: int) -> None:
         self.forget()
-        self._calm_steps += 1
-        if self._calm_steps > CALM_STEPS and self._random.random() >= CALM_SHARE:
+        self._step = step
+        if step - self._last_edit > CALM_STEPS and self._random.random() >= CALM_SHARE:
             return
         if not self._waiting:
             slots = self._sampler.slots
@@ -114,7 +114,7 @@ class ConstraintWatch:
         samples = self._samples[: len(complete)]
         differs = (samples[:, _STEPPED] != samples[:, _EDITED]).any(-1).tolist()
         if any(map(any, differs)):
-            samples, self._calm_steps = samples.cpu().float(), 0
+            samples, self._last_edit = samples.cpu().float(), self._step
         is_certain, found = False, self._evidence
         for step, slots in enumerate(complete):
             for row, slot in enumerate(slots):

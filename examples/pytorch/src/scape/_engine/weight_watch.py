@@ -84,7 +84,10 @@ class WeightWatch:
         if self._has_now:
             return
         if self._has_then and self._sampler.take(self._chosen, self._now):
-            self._judge(self._change(), skips, is_last)
+            if self._now.is_cpu and self._now.equal(self._then):  # spares _judge() its many calls
+                self._edits_each_step = self._edits_each_step > self._has_moved
+            else:
+                self._judge(self._change(), skips, is_last)
             self._has_now = True
         if self._choose(unequal) or not self._has_now:
             self._has_now = bool(self._chosen) and self._sampler.take(self._chosen, self._now)

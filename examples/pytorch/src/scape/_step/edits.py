@@ -35,9 +35,9 @@ class Edits:
         if self._constraints is not None:
             self._constraints.after_script()
 
-    def before_step(self) -> None:
+    def before_step(self, step: int) -> None:
         if self._constraints is not None:
-            self._constraints.before_step()
+            self._constraints.before_step(step)
 
     def after_step(self) -> None:
         if self.replacements is not None:

@@ -141,7 +141,7 @@ class _Step:
         replica.notice_edits()
         if may_wait:
             replica.edits.warn()
-        replica.edits.before_step()
+        replica.edits.before_step(replica.calls)
         replica.deliver()
         if not self.flush:
             self._health.examine(replica, gradients)

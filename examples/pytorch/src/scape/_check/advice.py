@@ -6,8 +6,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 
-import torch
-
 from .memory import Budget, Residual
 from .prediction import (
     AS_GOOD,

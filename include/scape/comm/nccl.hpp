@@ -146,7 +146,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   //! Without options.config, the result inherits the settings of a non-blocking parent from NCCL
   //! 2.27 on, and otherwise has NCCL's defaults. If `parent` was created with `splitShare`, NCCL
   //! aborts it together with the result. Beyond 8 ranks, the call runs an all-reduce on `parent` to
-  //! choose the channels: see docs/cpp/cuda.md#channels.
+  //! choose the channels: see docs/cpp/cuda.md.
   //!
   //! Throws argument_error or nccl_error, or peer_error if a rank does not come within the start-up
   //! timeout. NCCL cannot cancel a split, so `parent` is unusable after a timeout.

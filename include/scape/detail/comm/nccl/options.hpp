@@ -26,7 +26,7 @@ struct nccl_options {
   std::optional<bool> preconnect = std::nullopt;
   //! NCCL's settings for a communicator that scape creates or splits off, such as `maxCTAs`,
   //! `netName` and `trafficClass`. Start from NCCL_CONFIG_INITIALIZER and leave `blocking` unset.
-  //! Beyond 8 ranks scape chooses `minCTAs` unless it is set: see docs/cpp/cuda.md#channels.
+  //! Beyond 8 ranks scape chooses `minCTAs` unless it is set: see docs/cpp/cuda.md.
   //! Its strings must outlive the communicator. Constructors throw argument_error if the
   //! communicator is adopted, and nccl_error if a field is set that the loaded NCCL lacks.
   std::optional<ncclConfig_t> config = std::nullopt;

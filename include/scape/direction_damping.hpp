@@ -152,6 +152,8 @@ class direction_damping {
     auto const all = checked(ctx, detail::written_reals<C>(weights));
     bool const has_copy = !before.empty();
     if (has_copy) before = checked(ctx, before);
+    detail::expect(!has_copy || before.data() != all.data(), who_,
+                   "`before` is the weights themselves; pass a copy from before the change");
     detail::expect(changing_ || has_copy, who_, "no change has begun; call begin_change() first");
     set_decay(ctx, groups);
     detail::row_pass const pass{.step = step, .is_update = !groups.empty(), .has_gains = has_copy};

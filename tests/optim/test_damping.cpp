@@ -334,6 +334,7 @@ TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
     host_rig<> rig(comm, square(), 2);
     CHECK(rejects([&] { rig.damper.observe({}, std::vector<float>(3)); }, {"length", "1024"}));
     CHECK(rejects([&] { rig.damper.damp_change({}, rig.values, 0); }, {"begin_change()"}));
+    CHECK(rejects([&] { rig.damper.damp_change({}, rig.values, 0, {}, rig.values); }, {"a copy"}));
     rig.damper.refresh({}, comm);
     CHECK(rejects([&] { rig.damper.refresh({}, comm); }, {"adopt()"}));
     rig.damper.begin_change({}, rig.values);

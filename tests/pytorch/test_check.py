@@ -88,7 +88,9 @@ def test_it_reports_and_predicts(launch, device_type, hosts):
     assert min(map(float, re.search(r"\n  0.1 (.*)", report)[1].split())) >= 2
     assert "does not fit the memory" in report and "timeout=timedelta(minutes=" in report
     assert ("offload_residual" in report) == (device_type == "cuda")
-    assert ("ranks_per_node=2" in report) == (hosts == "aabb")
+    # A rank that shares its node keeps all gradients, which take 14 GB as the weights do.
+    model = float(re.search(r"\n  no +(\S+) .* scape\n", report)[1]) - 9000
+    assert model == pytest.approx(28 if hosts == "aabb" else 14 + 14 / 16, abs=0.01)
 
 
 def test_unequal_hosts_have_a_link_per_pair(launch):

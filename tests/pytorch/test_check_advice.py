@@ -49,14 +49,15 @@ def test_the_timeout_covers_the_longest_wait_three_times():
     assert [prediction.timeout_minutes(dense, broadcast) for broadcast in (1, 600)] == [6, 31]
 
 
-def verdict(gigabits, trip, free=(99, 99)):
+def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1):
     """For a billion parameters on two nodes."""
     passes, curve = Passes(2, 1), link(gigabits * 1e9 / 8, trip)
     costs = {RECIPE: Cost(2.5e7, 2.5e7, 0, 0.01, 0), SLOW_LINKS: Cost(8e6, 2e6, 0, 0.01, 0)}
     times = {d: prediction.sparse_step(passes, costs[d], curve, False) for d in costs}
     ddp = prediction.dense_step(passes, 10**9, curve, 0.01)
     needs = dict(zip(RESIDUALS, [Need(2, 5), Need(2, 3), Need(2, 1, 2)]))
-    return [*advice.verdict(passes, costs, times, ddp, 1, Budget(*free, needs, Need(4, 4)))]
+    budget = Budget(*free, needs, Need(4, 4))
+    return [*advice.verdict(passes, costs, times, ddp, ranks_per_node, budget)]
 
 
 VERDICTS = {
@@ -71,6 +72,11 @@ VERDICTS = {
 @pytest.mark.parametrize("network", VERDICTS)
 def test_the_verdict_follows_the_link(network):
     assert verdict(*network)[0].startswith(VERDICTS[network])
+
+
+def test_the_verdict_names_the_ranks_of_a_node():
+    assert "ranks_per_node=2" in " ".join(verdict(1, 0.05, ranks_per_node=2))
+    assert "ranks_per_node" not in " ".join(verdict(1, 0.05))
 
 
 def test_the_verdict_follows_the_memory():

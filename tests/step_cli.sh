@@ -54,6 +54,9 @@ says 'at 1gbit, from 20 to 100 ms$' '^scape +1\.50$' \
 step --peers scape fp32-tuned --help
 says '^The workload synthetic'
 
+step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --dtype bfloat16 \
+  --peers ddp-defaults ddp-masters || fail 'bfloat16 weights'
+
 # The ranks receive 4 bytes per parameter of a float32 all-reduce, and nothing of a hidden one.
 run bench/step_time.py --size 1 --steps 2 --warmup 3 --rounds 1 \
   --peers fp32-plain bf16-tuned hidden scape:density=0.1,wire=float8

@@ -7,6 +7,7 @@ backward pass; the other peers add synchronization, clipping and AdamW. DDP uses
 gradient_as_bucket_view, clip_grad_norm_ and fused AdamW; "ddp-bf16" adds the bfloat16 hook, and
 "ddp-zero" shards AdamW's state (ZeRO-1). With bfloat16 weights, "ddp" has bfloat16 moments, and
 "ddp-masters" keeps float32 moments and master weights, as scape does. scape runs at 10 % density.
+"ddp-defaults" has no bucket views, like the README's script.
 
 Steps run back to back, so work that one leaves running delays the next. Memory includes weights and
 gradients. On CPUs, ranks pinned to one core each communicate over gloo. On GPUs, ranks communicate
@@ -32,7 +33,7 @@ import torch
 import torch.distributed as dist
 
 from . import memory, peers
-from .peers import DDP, HOOK, MASTERS, SCAPE, ZERO
+from .peers import DDP, DEFAULTS, HOOK, MASTERS, SCAPE, ZERO
 from .table import ALONE
 from .workload import Peer, Run, Workload
 
@@ -109,7 +110,7 @@ def pass_early_steps(
 
 
 class Layers(Workload):
-    kinds = (ALONE, DDP, HOOK, MASTERS, ZERO, SCAPE)
+    kinds = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, SCAPE)
     imports = ("torch.distributed.optim",)
     back_to_back = True
 
@@ -136,7 +137,7 @@ class Layers(Workload):
         overlapped = f"{SCAPE}:overlap_backward=True"
         further = ("residual_dtype=bfloat16", "delay=1", "delay=1,damping=8")
         needless = MASTERS if self.dtype == torch.float32 else HOOK
-        kinds = (kind for kind in self.kinds if kind != needless)
+        kinds = (kind for kind in self.kinds if kind not in (needless, DEFAULTS))
         return [*kinds, overlapped, *(f"{overlapped},{option}" for option in further)]
 
     def variants(self, folder: Path) -> Iterator[str]:
@@ -155,7 +156,7 @@ class Layers(Workload):
         def step() -> None:
             training.module(torch.ones(1, device=device, requires_grad=True)).sum().backward()
             training.update()
-            (training.optimizer or model).zero_grad()
+            (training.optimizer if training.optimizer and peer.is_scape else model).zero_grad()
 
         if self.is_steady and training.optimizer and peer.options.get("damping"):
             saved = self.folder / f"{peer.name} {dist.get_rank()}"

@@ -36,7 +36,14 @@ def train(folder, *flags):
     args = train_llama.parse([*SHORT, *(flag.format(folder) for flag in flags)])
     with contextlib.redirect_stdout(io.StringIO()) as log:
         training = train_llama.train(args, machine.device())
-    return training.module.state_dict(), losses_in(log.getvalue()), training.optimizer.report()
+    if args.optimizer == "adamw":
+        report = training.optimizer.report()
+        assert report["density"] < 0.2 and report["skipped_steps"] == 0
+    return training.module.state_dict(), losses_in(log.getvalue()), options_of(training.optimizer)
+
+
+def options_of(optimizer):
+    return {key: value for key, value in optimizer.param_groups[0].items() if key != "params"}
 
 
 def losses_in(log):
@@ -54,16 +61,25 @@ def expect_learning_and_resuming(launch, *flags):
     losses = whole[1][1]
     assert losses[-1] < losses[0] - 0.5
     assert resumed[1][1] == losses[-2:]
-    for rank, (weights, _, report) in enumerate(whole):
-        assert report["density"] < 0.2 and report["skipped_steps"] == 0
+    for rank, (weights, *_) in enumerate(whole):
         assert same(weights, whole[rank % 2][0])
         assert same(weights, resumed[rank][0])
     return {**whole[0][0], **whole[1][0]}
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-def test_two_stages_of_two_sparse_replicas_learn_and_resume_bitwise(launch, tmp_path):
-    weights = expect_learning_and_resuming(launch)
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--damping=8 --lr=2e-2",
+        pytest.param("--optimizer=2nd-bilateral --window=1 --interval=4", marks=pytest.mark.nvidia),
+        "--optimizer=1st-unilateral --budget=stage-aware",
+        pytest.param("--optimizer=muon --lr=2e-2", marks=pytest.mark.slow),
+        "--damping=0",
+    ],
+)
+def test_two_stages_of_two_replicas_learn_and_resume_bitwise(launch, tmp_path, flags):
+    weights = expect_learning_and_resuming(launch, *flags.split())
     llama = train_llama.make_llama(train_llama.parse([]))
     dcp.load({"model": llama}, checkpoint_id=tmp_path / "whole" / "step-16")
     assert same(llama.state_dict(), weights)
@@ -83,6 +99,37 @@ def test_a_pretrained_model_with_tied_embeddings_dropout_autocast_and_recomputin
     (tmp_path / "fox").write_text(" ".join(words * 20))
     flags = ["--model={}/model", "--text={}/fox", "--lr=1e-2", "--autocast", "--recompute"]
     expect_learning_and_resuming(launch, *flags, "--untie")
+
+
+def train_as_release_0_5(folder, *flags):
+    """It had no pipeline group, and stored neither that nor the method."""
+    sparse_adamw = train_llama.sparse_adamw
+    train_llama.sparse_adamw = lambda *args: sparse_adamw(*args[:-1], False)
+    train_llama.Training.save = lambda self, path: dcp.save(
+        {**self.state(), "step": self.step, "stages": 2}, checkpoint_id=path
+    )
+    return train(folder, *flags)
+
+
+@pytest.mark.gloo_only("it tests a format")
+def test_a_checkpoint_of_release_0_5_resumes_and_so_do_its_successors(launch):
+    whole = launch(train_as_release_0_5, "--save-every=6", "--out={}/a")
+    launch(train, "--save-every=6", "--out={}/b", "--resume={}/a/step-6")
+    resumed = launch(train, "--resume={}/b/step-12")
+    assert all(same(a[0], b[0]) for a, b in zip(whole, resumed))
+
+
+@pytest.mark.gloo_only("it tests flags")
+def test_rotation_takes_its_flags_and_restarts_on_fewer_replicas(launch):
+    flags = ["--optimizer=2nd-unilateral", "--budget=stage-aware", "--interval=8"]
+    before = launch(train, *flags, "--out={}", count=4)
+    after = launch(train, *flags, "--resume={}/step-16", "--steps=32")
+    assert after[1][1][-1] < before[1][1][-1]
+    assert [options["refresh_interval"] for *_, options in after] == [4, 0]
+    launch(refused, "needs --optimizer 2nd-unilateral", "--resume={}/step-16")
+    for ignored in ["--interval=3"], ["--optimizer=muon", "--damping=8"]:
+        with pytest.raises(SystemExit):
+            train_llama.parse(ignored)
 
 
 def refused(folder, message, *flags):

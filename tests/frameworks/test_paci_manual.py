@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs the commands and the program of docs/examples/paci.md as a user would."""
+"""Runs the commands and programs of docs/examples/paci.md and rotation.md as a user would."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from manual_blocks import ROOT, manual_blocks
 
 pytestmark = pytest.mark.slow
-PAGE = "examples/paci.md"
+PAGE, ROTATION = "examples/paci.md", "examples/rotation.md"
 
 
 def shell(commands, folder):
@@ -28,8 +28,8 @@ def shell(commands, folder):
     return done.stdout
 
 
-def commands_with(text):
-    (block,) = (b for b in manual_blocks(PAGE, "sh") if text in b.code)
+def commands_with(text, page=PAGE):
+    (block,) = (b for b in manual_blocks(page, "sh") if text in b.code)
     return block
 
 
@@ -37,8 +37,9 @@ def losses_in(log):
     return [float(loss) for loss in re.findall(r"loss (\S+)", log)]
 
 
-def test_training_and_resuming(tmp_path):
-    training = commands_with("train_llama.py")
+@pytest.mark.parametrize("page", [PAGE, ROTATION])
+def test_training_and_resuming(tmp_path, page):
+    training = commands_with("train_llama.py", page)
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     log = shell(training.code, tmp_path)
     print(log)
@@ -48,10 +49,23 @@ def test_training_and_resuming(tmp_path):
     assert log.count("stage 0: drift 1, bound 1") == log.count("stage 1: drift 0, bound 0") == 2
 
 
-def test_the_program(tmp_path):
+def test_rotation_without_a_pipeline(tmp_path):
+    (tmp_path / "alone.py").write_text(manual_blocks(ROTATION, "python")[0].code)
+    shutil.copy(ROOT / "examples" / "pytorch" / "paci" / "rotated_adam.py", tmp_path)
+    losses = losses_in(shell("python alone.py", tmp_path))
+    assert losses[-1] < losses[0] / 10
+
+
+@pytest.mark.parametrize("rotates", [False, True])
+def test_the_program(tmp_path, rotates):
     (program,) = manual_blocks(PAGE, "python")
-    (tmp_path / "pipeline.py").write_text(program.code)
-    for name in ("paci_schedule.py", "llama_stage.py"):
+    code, files = program.code, ["paci_schedule.py", "llama_stage.py"]
+    if rotates:
+        code, count = re.subn(r"opt = .*\n.*", manual_blocks(ROTATION, "python")[1].code, code)
+        assert count == 1
+        files += ["rotated_adam.py", "sharded_optimizer.py"]
+    (tmp_path / "pipeline.py").write_text(code)
+    for name in files:
         shutil.copy(ROOT / "examples" / "pytorch" / "paci" / name, tmp_path)
     (command,) = re.findall(r"`(torchrun .* pipeline\.py)`", program.page.read_text("utf-8"))
     losses = losses_in(shell(command, tmp_path))

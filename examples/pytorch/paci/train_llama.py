@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Trains a Llama in a PACI pipeline, with scape's optimizer among the replicas of each stage:
+"""Trains a Llama in an asynchronous pipeline: with PACI and scape's sparse AdamW among the replicas
+of each stage, or with a step per micro-batch and basis rotation.
 
-torchrun --nproc_per_node=4 train_llama.py --stages 2
+torchrun --nproc_per_node=4 train_llama.py --stages 2 --damping 8
+torchrun --nproc_per_node=4 train_llama.py --stages 2 --window 1 --optimizer 2nd-bilateral
 """
 
 from __future__ import annotations
@@ -10,18 +12,17 @@ import argparse
 import math
 import os
 import random
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from llama_stage import LlamaStage, next_token_loss, untie
 from paci_schedule import SchedulePACI
+from stage_optimizer import OPTIMIZERS, matrix_optimizer, sparse_adamw
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
@@ -43,13 +44,17 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--model", help="a pretrained Llama's folder or name; default: a small new one, on bytes")
     add("--untie", action="store_true", help="trains tied embeddings as two matrices")
     add("--stages", type=positive, default=2, help="each has ranks / stages replicas")
-    add("--window", type=positive, default=4, help="micro-batches per optimizer step")
+    add("--window", type=positive, default=4, help="micro-batches per step; 1: fully asynchronous")
     add("--batch", type=positive, default=2, help="sequences per micro-batch")
     add("--context", type=positive, default=64, help="tokens per sequence")
     add("--steps", type=positive, default=100)
     add("--lr", type=float, default=3e-3, help="the peak; a pretrained model needs far less")
-    add("--density", type=float, default=0.1, help="share of the parameters that scape sends")
-    add("--damping", type=int, default=0, help="such as 8: beta1 0.97, and no sparsity warm-up")
+    add("--beta1", type=float, default=0.9)
+    add("--optimizer", choices=OPTIMIZERS, default="adamw", help="only adamw's sync is sparse")
+    add("--density", type=float, help="share of the parameters that adamw sends; default: 0.1")
+    add("--damping", type=int, help="8 is recommended for adamw; default: a sparsity warm-up")
+    add("--interval", type=positive, help="steps between refreshes of the bases; default: 10")
+    add("--budget", choices=["uniform", "stage-aware"], help="the latter refreshes by drift")
     add("--autocast", action="store_true", help="computes in bfloat16")
     add("--recompute", action="store_true", help="activation checkpointing of each layer")
     add("--out", type=Path, help="a folder for checkpoints, which all ranks share")
@@ -58,6 +63,12 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--log-every", type=positive, default=10, metavar="STEPS")
     add("--seed", type=int, default=1)
     args = parser.parse_args(argv)
+    sparse = {"density": 0.1, "damping": 0}
+    for name, default in {**sparse, "interval": 10, "budget": "uniform"}.items():
+        if getattr(args, name) is None:
+            setattr(args, name, default)
+        elif not args.optimizer.endswith("adamw" if name in sparse else "lateral"):
+            parser.error(f"--{name} does not apply to --optimizer {args.optimizer}")
     if args.save_every and not args.out:
         parser.error("--save-every needs --out")
     if not args.text.exists():
@@ -95,6 +106,13 @@ def read_tokens(args: argparse.Namespace) -> torch.Tensor:
     return tokens
 
 
+def read_run(folder: Path) -> dict[str, Any]:
+    """A checkpoint's step and settings. Those of release 0.5.0 lack the last two entries."""
+    run = {"step": 0, "stages": 0, "method": "adamw", "own_pipeline_group": False}
+    dcp.load(run, checkpoint_id=folder, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
+    return run
+
+
 class Training:
     """One rank's stage, optimizer and data."""
 
@@ -117,18 +135,12 @@ class Training:
         )
         self.schedule = SchedulePACI(stage, args.window, next_token_loss)
 
-        # Stages step at different times, so each clips and skips by itself, as scape warns.
-        warnings.filterwarnings("ignore", "scape: max_grad_norm and skipped steps do not cover")
-        self.optimizer = scape.SparseAdamW(
-            self.module.parameters(),
-            betas=(0.97 if args.damping else 0.9, 0.95),
-            density=args.density,
-            damping=args.damping,
-            ramp_steps=0 if args.damping else args.steps // 4,
-            max_grad_norm=1.0,
-            process_group=mesh.get_group("replica"),
-            model=self.module,
-            overlap_masks=False,  # no collective may outlast the step and meet a transfer
+        self.own_pipeline_group = not args.resume or read_run(args.resume)["own_pipeline_group"]
+        group = mesh.get_group("replica")
+        self.optimizer = (
+            sparse_adamw(args, self.module, group, self.own_pipeline_group)
+            if args.optimizer == "adamw"
+            else matrix_optimizer(args, self.module, group, self.index)
         )
 
     def batches(self, steps: range) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -149,7 +161,8 @@ class Training:
         for loss in self.schedule.windows(self.batches(steps), len(steps)):
             warm_up = (self.step + 1) / max(1, args.steps // 10)
             decay = 0.55 + 0.45 * math.cos(math.pi * self.step / args.steps)
-            self.optimizer.param_groups[0]["lr"] = args.lr * min(warm_up, decay)
+            for group in self.optimizer.param_groups:
+                group["lr"] = args.lr * min(warm_up, decay)
             self.optimizer.step()
             self.optimizer.zero_grad()
             self.step += 1
@@ -163,12 +176,14 @@ class Training:
         return {"model": self.module, f"optimizer-{self.index}": self.optimizer}
 
     def save(self, folder: Path) -> None:
-        run = {"step": self.step, "stages": self.args.stages}
+        run = {"step": self.step, "stages": self.args.stages, "method": self.args.optimizer}
+        run["own_pipeline_group"] = self.own_pipeline_group
         dcp.save({**self.state(), **run}, checkpoint_id=folder)
 
     def load(self, folder: Path) -> None:
-        run = {"step": 0, "stages": 0}
-        dcp.load(run, checkpoint_id=folder)
+        run = read_run(folder)
+        if run["method"] != self.args.optimizer:
+            raise ValueError(f"{folder} needs --optimizer {run['method']}")
         if run["stages"] != self.args.stages:
             raise ValueError(f"{folder} needs --stages {run['stages']}")
         if run["step"] >= self.args.steps:

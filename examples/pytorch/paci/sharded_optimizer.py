@@ -1,0 +1,113 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Data parallelism for optimizers that update whole matrices. This file needs only torch.
+
+Each tensor has one owner among the replicas, as in ZeRO-1. The owner receives the mean gradient,
+runs the optimizer and broadcasts the weights. The replicas thus share the state and the algebra,
+and stay bitwise equal even where their devices round a QR differently. The sync is dense: a step
+sends about the bytes of an all-reduce of the gradients.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+Group = dict[str, Any]
+
+
+class ShardedOptimizer:
+    """Collective over `replicas`, whose modules must have equal shapes. Replaces DDP and clipping.
+
+    `groups` are parameter groups of `module`, on one device. `make(group)` returns the optimizer
+    for this rank's part of one of them. All replicas start from the owners' weights.
+
+    Attributes:
+        optimizers: this rank's optimizers, for learning-rate schedulers.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        groups: list[Group],
+        make: Callable[[Group], torch.optim.Optimizer],
+        replicas: dist.ProcessGroup | None = None,
+        max_grad_norm: float = math.inf,
+    ) -> None:
+        if not max_grad_norm > 0:
+            raise ValueError(f"max_grad_norm is {max_grad_norm}, expected a positive number")
+        self._module, self._replicas, self._max_norm = module, replicas, max_grad_norm
+        groups = [{**group, "params": [*group["params"]]} for group in groups]
+        params = [p for group in groups for p in group["params"]]
+        self._names = {p: name for name, p in module.named_parameters()}
+        if not params or not all(p in self._names for p in params):
+            raise ValueError("groups must have parameters, and only those of module")
+        self._device = params[0].device
+        self._shards: list[list[Tensor]] = [[] for _ in range(dist.get_world_size(replicas))]
+        for p in sorted(params, key=lambda p: (not p.requires_grad, -p.numel())):
+            min(self._shards, key=lambda shard: sum(each.numel() for each in shard)).append(p)
+        own = set(self._shards[dist.get_rank(replicas)])
+        parts = ({**group, "params": [p for p in group["params"] if p in own]} for group in groups)
+        self.optimizers = [make(part) for part in parts if part["params"]]
+        self._broadcast(self._shards)
+
+    @property
+    def param_groups(self) -> list[Group]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def zero_grad(self) -> None:
+        self._module.zero_grad()
+
+    def step(self) -> None:
+        """Collective. A missing gradient counts as 0. If one is not finite, all optimizers get NaN.
+        On a GPU the current stream waits for the collectives, and the host does not."""
+        shards = [[p for p in shard if p.requires_grad] for shard in self._shards]
+        rank = dist.get_rank(self._replicas)
+        sums = [
+            self._flat([torch.zeros_like(p) if p.grad is None else p.grad for p in shard])
+            for shard in shards
+        ]
+        for owner, flat in enumerate(sums):
+            dist.reduce(flat, group=self._replicas, group_dst=owner)
+        mean = sums[rank].float().div_(len(shards))
+        square = mean.square().sum()
+        dist.all_reduce(square, group=self._replicas)
+        factor = (self._max_norm / square.sqrt()).clamp(max=1)
+        mean.mul_(factor.where(square.isfinite(), math.nan))
+        for p, gradient in zip(shards[rank], _views(mean, shards[rank])):
+            p.grad = gradient.to(p.dtype)
+        for optimizer in self.optimizers:
+            optimizer.step()
+        self._broadcast(shards)
+
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's states by parameter name, without the options. Through
+        torch.distributed.checkpoint, they load on any number of replicas."""
+        return {self._names[p]: s for each in self.optimizers for p, s in each.state.items()}
+
+    def load_state_dict(self, states: dict[str, Any]) -> None:
+        if missing := self.state_dict().keys() - states.keys():
+            raise ValueError(f"the state lacks {min(missing)}; each rank saves only its own part")
+        for optimizer in self.optimizers:
+            names = [self._names[p] for group in optimizer.param_groups for p in group["params"]]
+            own = {i: states[name] for i, name in enumerate(names) if name in states}
+            optimizer.load_state_dict({**optimizer.state_dict(), "state": own})
+
+    def _broadcast(self, shards: list[list[Tensor]]) -> None:
+        for owner, shard in enumerate(shards):
+            flat = self._flat(shard)
+            dist.broadcast(flat, group=self._replicas, group_src=owner)
+            for p, weights in zip(shard, _views(flat, shard)):
+                p.detach().copy_(weights)
+
+    def _flat(self, tensors: list[Tensor]) -> Tensor:
+        parts = [each.detach().to_dense().flatten() for each in tensors]
+        return torch.cat(parts) if parts else torch.zeros(0, device=self._device)
+
+
+def _views(flat: Tensor, like: list[Tensor]) -> list[Tensor]:
+    return [part.view_as(p) for part, p in zip(flat.split([p.numel() for p in like]), like)]

@@ -33,10 +33,10 @@ pytorch              0/1    400  tests/pytorch/
 pytorch_gpu          0/1    150
 pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
-frameworks           0/2    110  tests/frameworks/!(test_*)$ \
+frameworks           0/2    150  tests/frameworks/!(test_*)$ \
                                  $integrations/@(_shared|accelerate|lightning|trainer) \
                                  examples/pytorch/@(paci|finetune) README.md docs/pytorch/ docs/delay \
-                                 docs/combinations
+                                 docs/combinations include/scape/optim/rotated
 megatron             1/2     35  tests/megatron_core/!(test_*)$ $integrations/megatron bench/paper/ \
                                  docs/combinations
 torchft              1/2    140  tests/torchft/!(test_*)$ $integrations/torchft docs/pytorch/member
@@ -54,7 +54,7 @@ torchft_extras       1/24   130
 torchtitan_extras    9/24   900
 oldest_torch         2/24   290
 wheel_extras         18/24  180
-convergence          4/24   170  tests/convergence/
+convergence          4/24   180  tests/convergence/ bench/rotation/
 convergence_extras   18/24  220  tests/convergence/test_@(convergence_command|time_to_loss)
 step_timer           5/24    80  tests/step_cli.sh
 bench                1/4     35  bench/collectives/ bench/primitives/@(bench_step|support)

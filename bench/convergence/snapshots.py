@@ -8,10 +8,15 @@ import shutil
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
-
-from .method import Method
+from typing import Protocol
 
 PERIOD_SECONDS = 300.0
+
+
+class Resumable(Protocol):
+    def save(self, folder: Path) -> None: ...
+
+    def load(self, folder: Path) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -34,15 +39,17 @@ class Snapshots:
     def complete(self) -> list[Path]:
         return sorted(self.folder.glob("[0-9]*"), key=lambda path: int(path.name))
 
-    def restore(self, method: Method) -> Done:
+    def restore(self, method: Resumable) -> Done:
         if not (found := self.complete()):
             return Done()
         method.load(found[-1])
         return Done(**json.loads((found[-1] / "done.json").read_text()))
 
-    def save_if_due(self, method: Method, done: Done) -> None:
-        if time.monotonic() - self.last_saved < self.period:
-            return
+    def save_if_due(self, method: Resumable, done: Done) -> None:
+        if time.monotonic() - self.last_saved >= self.period:
+            self.save(method, done)
+
+    def save(self, method: Resumable, done: Done) -> None:
         partial = self.folder / "partial"
         shutil.rmtree(partial, ignore_errors=True)
         partial.mkdir(parents=True)

@@ -102,7 +102,7 @@ def test_a_pretrained_model_with_tied_embeddings_dropout_autocast_and_recomputin
 
 
 def train_as_release_0_5(folder, *flags):
-    """It had no pipeline group, and stored neither that nor the method."""
+    """It had no pipeline group, and stored neither that nor the optimizer's flags."""
     sparse_adamw = train_llama.sparse_adamw
     train_llama.sparse_adamw = lambda *args: sparse_adamw(*args[:-1], False)
     train_llama.Training.save = lambda self, path: dcp.save(

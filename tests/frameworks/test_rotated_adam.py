@@ -13,6 +13,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 
 sys.path.append(str(Path(__file__).parents[2] / "examples" / "pytorch" / "paci"))
@@ -85,6 +86,9 @@ def test_embeddings_vectors_and_named_tensors_get_adamw():
     optimizer = RotatedAdam(parameter_groups(model, plain=model[2].parameters()))
     assert len(optimizer.state) == 5
     assert [n for n, p in model.named_parameters() if "left" in optimizer.state[p]] == ["1.weight"]
+    for wrong in model[2].weight, [model[2]], ["2.weight"]:
+        with pytest.raises(ValueError, match="plain must list parameters"):
+            parameter_groups(model, plain=wrong)
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -195,12 +199,16 @@ def test_stages_share_the_refreshes_by_delay():
     assert refresh_intervals([0, 0], 7) == [7, 7]
 
 
+def sharded_over_all(module, kind=RotatedAdam, **options):
+    groups = parameter_groups(module)
+    return ShardedOptimizer(module, groups, lambda g: kind([g], **options), dist.group.WORLD, 1.0)
+
+
 def shard(_, tensors):
     """Rank r has r + 1 times the gradient, so the mean of three is twice that."""
     rank, options = dist.get_rank(), {"eps": 1e-2, "variant": "2nd-unilateral", "lr": 0.01}
     module, alone = nn.ParameterList(weights()[:tensors]), weights()[:tensors]
-    groups = parameter_groups(module)
-    sharded = ShardedOptimizer(module, groups, lambda g: RotatedAdam([g], **options), None, 1.0)
+    sharded = sharded_over_all(module, **options)
     reference = RotatedAdam(alone, **options)
     for step in range(12):
         for p, q, gradient in zip(module, alone, randoms(step)):
@@ -211,7 +219,7 @@ def shard(_, tensors):
         sharded.step()
         reference.step()
     torch.testing.assert_close([*module], alone)
-    return [p.detach().cpu() for p in module], [*sharded.state_dict()]
+    return [p.detach().cpu() for p in module], [*sharded.state_dict()["state"]]
 
 
 @pytest.mark.parametrize("tensors", [2, 6])
@@ -219,3 +227,32 @@ def test_replicas_share_the_state_and_step_on_the_clipped_mean(launch, tensors):
     results = launch(shard, tensors, count=3)
     assert all(same(params, results[0][0]) for params, _ in results)
     assert sorted(name for _, names in results for name in names) == [*map(str, range(tensors))]
+
+
+def save_and_misuse(folder):
+    module = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6)).to(machine.device())
+    first, second = sharded_over_all(module, lr=0.25), sharded_over_all(module)
+    module(torch.randn(8, 4, device=machine.device()) + dist.get_rank()).sum().backward()
+    first.step()
+    dcp.save({"optimizer": first}, checkpoint_id=folder / "state")
+    dcp.load({"optimizer": second}, checkpoint_id=folder / "state")
+    assert [group["lr"] for group in second.param_groups] == [0.25, 0.25]
+
+    def layers(width=4):
+        return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, width)).to(machine.device())
+
+    dcp.save({"optimizer": sharded_over_all(layers())}, checkpoint_id=folder / "rotated")
+    with pytest.raises(ValueError, match="cannot change"):
+        plain = sharded_over_all(layers(), dimension_limit=0)
+        dcp.load({"optimizer": plain}, checkpoint_id=folder / "rotated")
+    with pytest.raises(TypeError, match="dimension_limit=0"):
+        sharded_over_all(module, torch.optim.AdamW)
+    with pytest.raises(ValueError, match="that one group"):
+        sharded_over_all(module, lambda _: RotatedAdam(module.parameters()))
+    with pytest.raises(ValueError, match="different parameters"):
+        sharded_over_all(layers(4 + dist.get_rank()))
+    return [buffer.cpu() for buffer in module.buffers()]
+
+
+def test_replicas_keep_options_and_buffers_and_refuse_misuse(launch):
+    assert same(*launch(save_and_misuse))

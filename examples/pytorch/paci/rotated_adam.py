@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from numbers import Integral, Real
 from typing import Any
 
 import torch
@@ -131,7 +132,10 @@ def parameter_groups(model: nn.Module, plain: Iterable[Tensor] = ()) -> list[_Gr
     """Two groups: the matrices to rotate, and the rest under AdamW. The rest are vectors,
     embeddings, and the tensors in `plain`, such as those of the output layer."""
     tables = (m for m in model.modules() if isinstance(m, (nn.Embedding, nn.EmbeddingBag)))
-    rest = {*plain, *(m.weight for m in tables), *(p for p in model.parameters() if p.dim() < 2)}
+    vectors = (p for p in model.parameters() if p.dim() < 2)
+    rest = {*plain, *vectors, *(p for table in tables for p in table.parameters())}
+    if not rest <= {*model.parameters()}:
+        raise ValueError("plain must list parameters of the model, such as head.parameters()")
     return [
         {"params": [p for p in model.parameters() if p not in rest]},
         {"params": [p for p in model.parameters() if p in rest], "dimension_limit": 0},
@@ -295,10 +299,11 @@ def _check_options(group: _Group) -> None:
     if len(group["betas"]) != 2 or not all(0 <= beta < 1 for beta in group["betas"]):
         raise ValueError(f"betas is {group['betas']}, expected two numbers in [0, 1)")
     for name, least in ("lr", 0), ("weight_decay", 0), ("eps", 1e-30):
-        if not torch.is_tensor(group[name]) and not least <= group[name] < math.inf:
-            raise ValueError(f"{name} is {group[name]}, expected a number of at least {least}")
+        is_valid = isinstance(group[name], Real) and least <= float(group[name]) < math.inf
+        if not (is_valid or torch.is_tensor(group[name])):  # reading a tensor would wait for it
+            raise ValueError(f"{name} is {group[name]!r}, expected a number of at least {least}")
     for name in "refresh_interval", "dimension_limit":
-        if group[name] < 0 or group[name] % 1:
+        if not isinstance(group[name], Integral) or group[name] < 0:
             raise ValueError(f"{name} is {group[name]}, expected a whole number of at least 0")
     for name in "amsgrad", "maximize", "capturable":
         if group.get(name):

@@ -21,13 +21,15 @@ Group = dict[str, Any]
 
 
 class ShardedOptimizer:
-    """Collective over `replicas`, whose modules must have equal shapes. Replaces DDP and clipping.
+    """Collective over `replicas`, which hold the same module. Replaces DDP and clipping.
 
     `groups` are parameter groups of `module`, on one device. `make(group)` returns the optimizer
-    for this rank's part of one of them. All replicas start from the owners' weights.
+    for this rank's part of a group, which may be empty. Like RotatedAdam, that optimizer must make
+    its state at once and skip NaN gradients. All replicas start from the owners' weights, and
+    follow the first replica's persistent buffers.
 
     Attributes:
-        optimizers: this rank's optimizers, for learning-rate schedulers.
+        optimizers: one for each of `groups`, for learning-rate schedulers.
     """
 
     def __init__(
@@ -35,32 +37,40 @@ class ShardedOptimizer:
         module: nn.Module,
         groups: list[Group],
         make: Callable[[Group], torch.optim.Optimizer],
-        replicas: dist.ProcessGroup | None = None,
+        replicas: dist.ProcessGroup,
         max_grad_norm: float = math.inf,
     ) -> None:
         if not max_grad_norm > 0:
             raise ValueError(f"max_grad_norm is {max_grad_norm}, expected a positive number")
         self._module, self._replicas, self._max_norm = module, replicas, max_grad_norm
+        if not isinstance(groups, list) or not all(isinstance(group, dict) for group in groups):
+            raise TypeError("groups must be a list of parameter groups, as from parameter_groups")
         groups = [{**group, "params": [*group["params"]]} for group in groups]
         params = [p for group in groups for p in group["params"]]
         self._names = {p: name for name, p in module.named_parameters()}
         if not params or not all(p in self._names for p in params):
             raise ValueError("groups must have parameters, and only those of module")
+        layouts: list[object] = [None] * dist.get_world_size(replicas)
+        layout = [(self._names[p], p.shape, p.dtype, p.requires_grad) for p in params]
+        dist.all_gather_object(layouts, layout, replicas)
+        if any(other != layout for other in layouts):
+            raise ValueError("the ranks of replicas have different parameters; are they one stage?")
+        self._buffers = sorted(dict(module.named_buffers()).keys() & module.state_dict().keys())
         self._device = params[0].device
-        self._shards: list[list[Tensor]] = [[] for _ in range(dist.get_world_size(replicas))]
+        self._shards: list[list[Tensor]] = [[] for _ in layouts]
         for p in sorted(params, key=lambda p: (not p.requires_grad, -p.numel())):
             min(self._shards, key=lambda shard: sum(each.numel() for each in shard)).append(p)
         own = set(self._shards[dist.get_rank(replicas)])
         parts = ({**group, "params": [p for p in group["params"] if p in own]} for group in groups)
-        self.optimizers = [make(part) for part in parts if part["params"]]
+        self.optimizers = [_checked(make(part), part["params"]) for part in parts]
         self._broadcast(self._shards)
 
     @property
     def param_groups(self) -> list[Group]:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
-    def zero_grad(self) -> None:
-        self._module.zero_grad()
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self._module.zero_grad(set_to_none)
 
     def step(self) -> None:
         """Collective. A missing gradient counts as 0. If one is not finite, all optimizers get NaN.
@@ -85,17 +95,23 @@ class ShardedOptimizer:
         self._broadcast(shards)
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's states by parameter name, without the options. Through
+        """The groups' options, and this rank's states by parameter name. Through
         torch.distributed.checkpoint, they load on any number of replicas."""
-        return {self._names[p]: s for each in self.optimizers for p, s in each.state.items()}
+        states = {self._names[p]: s for each in self.optimizers for p, s in each.state.items()}
+        options = tuple({k: v for k, v in g.items() if k != "params"} for g in self.param_groups)
+        return {"state": states, "options": options}
 
-    def load_state_dict(self, states: dict[str, Any]) -> None:
-        if missing := self.state_dict().keys() - states.keys():
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        states = state_dict["state"]
+        if missing := self.state_dict()["state"].keys() - states.keys():
             raise ValueError(f"the state lacks {min(missing)}; each rank saves only its own part")
-        for optimizer in self.optimizers:
-            names = [self._names[p] for group in optimizer.param_groups for p in group["params"]]
-            own = {i: states[name] for i, name in enumerate(names) if name in states}
-            optimizer.load_state_dict({**optimizer.state_dict(), "state": own})
+        if len(state_dict["options"]) != len(self.optimizers):
+            raise ValueError("the state has another number of parameter groups")
+        for optimizer, options in zip(self.optimizers, state_dict["options"]):
+            names = [self._names[p] for p in optimizer.param_groups[0]["params"]]
+            own = {name: states[name] for name in names if name in states}
+            group = {**options, "params": names}
+            optimizer.load_state_dict({"state": own, "param_groups": [group]})
 
     def _broadcast(self, shards: list[list[Tensor]]) -> None:
         for owner, shard in enumerate(shards):
@@ -103,10 +119,23 @@ class ShardedOptimizer:
             dist.broadcast(flat, group=self._replicas, group_src=owner)
             for p, weights in zip(shard, _views(flat, shard)):
                 p.detach().copy_(weights)
+        for name in self._buffers:  # .data hides the write from the passes in flight
+            dist.broadcast(self._module.get_buffer(name).data, group=self._replicas, group_src=0)
 
     def _flat(self, tensors: list[Tensor]) -> Tensor:
         parts = [each.detach().to_dense().flatten() for each in tensors]
         return torch.cat(parts) if parts else torch.zeros(0, device=self._device)
+
+
+def _checked(optimizer: torch.optim.Optimizer, params: list[Tensor]) -> torch.optim.Optimizer:
+    if [set(group["params"]) for group in optimizer.param_groups] != [set(params)]:
+        raise ValueError("make(group) must return an optimizer of that one group")
+    if any(p.requires_grad and p.numel() and p not in optimizer.state for p in params):
+        raise TypeError(
+            f"a new {type(optimizer).__name__} has no state that a checkpoint could load into; "
+            "for AdamW, use RotatedAdam([group], dimension_limit=0)"
+        )
+    return optimizer
 
 
 def _views(flat: Tensor, like: list[Tensor]) -> list[Tensor]:

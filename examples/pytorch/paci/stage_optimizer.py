@@ -48,12 +48,12 @@ class Muon(torch.optim.Muon):  # type: ignore[misc]
 
     def __init__(self, params: list[torch.Tensor], beta1: float) -> None:
         options = {"weight_decay": WEIGHT_DECAY, "adjust_lr_fn": "match_rms_adamw"}
-        super().__init__(params, momentum=beta1, **options)
+        super().__init__([{"params": params}], momentum=beta1, **options)
         self.state.update({p: {"momentum_buffer": torch.zeros_like(p)} for p in params})
 
     def step(self) -> None:
         # ShardedOptimizer makes all gradients NaN or none. This test waits for the device.
-        if self.param_groups[0]["params"][0].grad.isfinite().all():
+        if all(p.grad.isfinite().all() for p in self.param_groups[0]["params"][:1]):
             super().step()
 
 

@@ -106,9 +106,14 @@ def read_tokens(args: argparse.Namespace) -> torch.Tensor:
     return tokens
 
 
-def read_run(folder: Path) -> dict[str, Any]:
-    """A checkpoint's step and settings. Those of release 0.5.0 lack the last two entries."""
-    run = {"step": 0, "stages": 0, "method": "adamw", "own_pipeline_group": False}
+def fixed_flags(args: argparse.Namespace) -> dict[str, Any]:
+    """The flags that a resumed run cannot change."""
+    return {f: getattr(args, f) for f in ("stages", "optimizer", "beta1", "interval", "budget")}
+
+
+def read_run(folder: Path, args: argparse.Namespace) -> dict[str, Any]:
+    """A checkpoint's step and settings. Release 0.5.0 stored only the step and the stages."""
+    run = {**fixed_flags(args), "step": 0, "optimizer": "adamw", "own_pipeline_group": False}
     dcp.load(run, checkpoint_id=folder, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
     return run
 
@@ -135,7 +140,8 @@ class Training:
         )
         self.schedule = SchedulePACI(stage, args.window, next_token_loss)
 
-        self.own_pipeline_group = not args.resume or read_run(args.resume)["own_pipeline_group"]
+        resumed = read_run(args.resume, args) if args.resume else {}
+        self.own_pipeline_group = resumed.get("own_pipeline_group", True)
         group = mesh.get_group("replica")
         self.optimizer = (
             sparse_adamw(args, self.module, group, self.own_pipeline_group)
@@ -176,16 +182,14 @@ class Training:
         return {"model": self.module, f"optimizer-{self.index}": self.optimizer}
 
     def save(self, folder: Path) -> None:
-        run = {"step": self.step, "stages": self.args.stages, "method": self.args.optimizer}
-        run["own_pipeline_group"] = self.own_pipeline_group
-        dcp.save({**self.state(), **run}, checkpoint_id=folder)
+        run = {"step": self.step, "own_pipeline_group": self.own_pipeline_group}
+        dcp.save({**self.state(), **run, **fixed_flags(self.args)}, checkpoint_id=folder)
 
     def load(self, folder: Path) -> None:
-        run = read_run(folder)
-        if run["method"] != self.args.optimizer:
-            raise ValueError(f"{folder} needs --optimizer {run['method']}")
-        if run["stages"] != self.args.stages:
-            raise ValueError(f"{folder} needs --stages {run['stages']}")
+        run = read_run(folder, self.args)
+        for flag, value in fixed_flags(self.args).items():
+            if run[flag] != value:
+                raise ValueError(f"{folder} needs --{flag} {run[flag]}")
         if run["step"] >= self.args.steps:
             raise ValueError(f"{folder} is at step {run['step']}; raise --steps to go on")
         dcp.load(self.state(), checkpoint_id=folder)

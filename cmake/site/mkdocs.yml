@@ -109,6 +109,7 @@ nav:
   - Examples:
       - The programs: docs/examples/README.md
       - PACI: docs/examples/paci.md
+      - docs/examples/rotation.md
       - docs/examples/matrix_optimizers.md
   - Contributors:
       - CONTRIBUTING.md

@@ -2,7 +2,7 @@
 """Trains a Llama in an asynchronous pipeline: with PACI and scape's sparse AdamW among the replicas
 of each stage, or with a step per micro-batch and basis rotation.
 
-torchrun --nproc_per_node=4 train_llama.py --stages 2 --damping 8
+torchrun --nproc_per_node=4 train_llama.py --stages 2 --damping 8 --lr 2e-2
 torchrun --nproc_per_node=4 train_llama.py --stages 2 --window 1 --optimizer 2nd-bilateral
 """
 

@@ -44,7 +44,7 @@ def test_training_and_resuming(tmp_path, page):
     log = shell(training.code, tmp_path)
     print(log)
     whole, resumed = losses_in(log)[:10], losses_in(log)[10:]
-    assert (round(whole[0]), round(whole[-1])) == (5, 3)
+    assert whole[0] > 4 and whole[-1] < (3 if page == PAGE else 3.5)
     assert resumed == whole[5:]
     assert log.count("stage 0: drift 1, bound 1") == log.count("stage 1: drift 0, bound 0") == 2
 

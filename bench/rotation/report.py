@@ -45,6 +45,8 @@ def plot(curves: dict[Run, Curve], target: float, path: Path) -> None:
         axes.set(title=f"{count} stage" + "s" * (count > 1), xlabel="steps", xscale="log")
         axes.axhline(target, color="gray", linestyle=":")
         label_log_axis(axes, (1, 3))
+    untrained = max(curve[0] for curve in curves.values())
+    panels[0].set_ylim(top=untrained)  # a spike would flatten the curves
     panels[0].set_ylabel("validation loss")
     panels[0].legend(frameon=False)
     save(figure, path)

@@ -256,3 +256,18 @@ def save_and_misuse(folder):
 
 def test_replicas_keep_options_and_buffers_and_refuse_misuse(launch):
     assert same(*launch(save_and_misuse))
+
+
+def freeze_with_a_gradient(_):
+    module = nn.ParameterList(weights())
+    optimizer = sharded_over_all(module)
+    sum(p.sum() for p in module).backward()
+    optimizer.step()
+    optimizer.zero_grad(set_to_none=False)
+    frozen = module[0].requires_grad_(False).clone()
+    optimizer.step()
+    assert torch.equal(module[0], frozen)
+
+
+def test_a_frozen_tensor_stops_on_its_owner_too(launch):
+    launch(freeze_with_a_gradient)

@@ -88,6 +88,8 @@ class ShardedOptimizer:
         dist.all_reduce(square, group=self._replicas)
         factor = (self._max_norm / square.sqrt()).clamp(max=1)
         mean.mul_(factor.where(square.isfinite(), math.nan))
+        for optimizer in self.optimizers:
+            optimizer.zero_grad()  # a frozen tensor's old gradient would move it on its owner alone
         for p, gradient in zip(shards[rank], _views(mean, shards[rank])):
             p.grad = gradient.to(p.dtype)
         for optimizer in self.optimizers:

@@ -135,7 +135,7 @@ declare -A targets_of=(
   [cuda_compose]='compose_nccl cuda_bench_collectives'
   [cuda_schedules]=$(sources_in nccl -not -name 'test_compat_*' -not -name test_processes.cu)
   [cuda_compat]='nccl_compat nccl_restored client_c2d1980_nccl'
-  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt c_interface_nccl'
+  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt sparse_adamw_c_nccl'
   [cuda_recovery]='paci_nccl paci_reference regroup_nccl'
   [cuda_benchmarks]=cuda_benchmarks
 )

@@ -110,6 +110,8 @@ class ClangTidy:
             system += [*map(str, WORK.glob("env/lib/*/site-packages/nanobind/include"))]
             system.append(sysconfig.get_path("include"))
             macros.append("SCAPE_NO_DEPRECATED")
+        if file.startswith(("include/scape/scape.cpp", "include/scape/detail/c/", "tests/c/")):
+            macros.append("SCAPE_C_MPI")
         if file.endswith((".cu", ".cuh")):
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
         if backend := re.match(r"tests/(?:compat/)?(mpi|nccl)/(?!examples/)", file):

@@ -75,7 +75,7 @@ cuda_nvidia          22/24  350
 cuda_schedules       5/24   400
 cuda_compat          6/24   270  tests/nccl/test_compat_ tests/compat/*.cu
 cuda_compat_extras   14/24  400
-cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/c_interface
+cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/sparse_adamw_c
 cuda_recovery        12/24  270  tests/nccl/examples/paci examples/regroup/
 cuda_benchmarks      20/24  170
 cuda_headers         1/4     40

@@ -15,13 +15,14 @@ install(TARGETS scape scape_core EXPORT scapeTargets)
 install(EXPORT scapeTargets NAMESPACE scape:: DESTINATION ${package_dir})
 install(FILES ${PROJECT_BINARY_DIR}/scapeConfig.cmake
               ${PROJECT_BINARY_DIR}/scapeConfigVersion.cmake
+              ${CMAKE_CURRENT_LIST_DIR}/ScapeC.cmake
               ${CMAKE_CURRENT_LIST_DIR}/ScapeCuda.cmake
               ${CMAKE_CURRENT_LIST_DIR}/FindNCCL.cmake
               ${CMAKE_CURRENT_LIST_DIR}/ScapeMpi.cmake
         DESTINATION ${package_dir})
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}
-        FILES_MATCHING PATTERN "*.hpp" PATTERN "*.cuh")
+        FILES_MATCHING PATTERN "*.hpp" PATTERN "*.cuh" PATTERN "scape.h" PATTERN "scape.cpp")
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR})
 
 # The pkg-config file finds the headers relative to itself, so the installation can be moved.
@@ -38,7 +39,7 @@ block()
 endblock()
 install(FILES ${PROJECT_BINARY_DIR}/scape.pc DESTINATION ${CMAKE_INSTALL_DATADIR}/pkgconfig)
 
-foreach(module ScapeCuda FindNCCL ScapeMpi)
+foreach(module ScapeC ScapeCuda FindNCCL ScapeMpi)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/${module}.cmake ${PROJECT_BINARY_DIR} COPYONLY)
 endforeach()
 export(EXPORT scapeTargets NAMESPACE scape:: FILE ${PROJECT_BINARY_DIR}/scapeTargets.cmake)

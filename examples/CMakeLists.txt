@@ -2,6 +2,7 @@
 add_executable(quickstart quickstart/quickstart.cpp)
 target_link_libraries(quickstart PRIVATE scape_development scape::core)
 
+add_subdirectory(c_interface)
 add_subdirectory(compose)
 add_subdirectory(cpp17_trainer)
 add_subdirectory(support)

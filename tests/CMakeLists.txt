@@ -46,6 +46,7 @@ if(doctest_FOUND)
   endif()
 endif()
 
+add_subdirectory(c)
 add_subdirectory(compat)
 add_subdirectory(examples)
 add_test(NAME docs COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/docs.sh ${PROJECT_SOURCE_DIR})

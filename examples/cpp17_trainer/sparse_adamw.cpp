@@ -1,34 +1,35 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! The one C++20 unit. Its ranks are threads, or with TRAINER_MPI processes; with TRAINER_NCCL they
-//! are GPUs, and nvcc compiles it as CUDA. These two forms also define the C interface.
+//! Forwards this example's released class and C functions to the optimizer behind <scape/scape.h>.
+//! New trainers use that header. This file needs the headers of its own release, so do not copy it.
+//!
+//! Its ranks are threads, or with TRAINER_MPI processes. With TRAINER_NCCL they are GPUs, and nvcc
+//! compiles it as CUDA. Only the last two forms define the C functions.
 
 #include "sparse_adamw.hpp"
 
-#include <array>
-#include <cstdio>
-#include <exception>
 #include <span>
-#include <stdexcept>
 #include <utility>
-#include <variant>
 
-#include <scape/checkpoint.hpp>
-#include <scape/optim/adamw.hpp>
 #if defined(TRAINER_NCCL)
+#define SCAPE_C_NCCL 1
 #include <scape/comm/nccl.hpp>
 #include <scape/optim/make_optimizer.cuh>
 #elif defined(TRAINER_MPI)
+#define SCAPE_C_MPI 1
 #include <scape/comm/mpi.hpp>
-#include <scape/optim/make_optimizer.hpp>
 #else
 #include <scape/comm/threads.hpp>
-#include <scape/optim/make_optimizer.hpp>
 #endif
+#include <scape/detail/c/rank_optimizer.hpp>
 
 #if defined(TRAINER_NCCL) || defined(TRAINER_MPI)
+#include <scape/detail/c/status.hpp>
+
 #include "sparse_adamw.h"
 #endif
+
+namespace c = scape::detail::c;
 
 namespace trainer {
 
@@ -58,23 +59,6 @@ static communicator connect(rank_link const& link) { return link.team->communica
 static scape::host_pool* runs_on(rank_link const&) { return nullptr; }  // the calling thread
 #endif
 
-//! The offsets only number the elements: they need not be those of the trainer's arrays.
-template <class Tensor>
-static scape::layout layout_of(std::vector<Tensor> const& tensors, int ranks) {
-  std::vector<scape::parameter_span> spans;
-  std::int64_t n = 0;
-  for (auto const& t : tensors) {
-    spans.push_back({.name = t.name,
-                     .offset = n,
-                     .length = static_cast<std::int64_t>(t.length),
-                     .policy = t.matrix ? scape::span_policy::sparse : scape::span_policy::always,
-                     .group = t.matrix ? 0 : 1,
-                     .columns = static_cast<std::int64_t>(t.columns)});
-    n += spans.back().length;
-  }
-  return {n, ranks, spans};
-}
-
 template <class Real>
 static scape::sparse_optimizer_options options_of(adamw_settings const& settings) {
   return {.density = settings.density,
@@ -91,131 +75,84 @@ static scape::sparse_optimizer_options options_of(adamw_settings const& settings
           .damping = settings.damping};
 }
 
-//! What the C++17 class and the C interface both do, for weights and gradients of type Real.
-template <class Real>
-class rank_optimizer {
- public:
-  template <class Tensor>
-  rank_optimizer(rank_link link, std::vector<Tensor> const& tensors, adamw_settings const& settings)
-      : link_(std::move(link)),
-        comm_(connect(link_)),
-        optimizer_(scape::make_optimizer<scape::adamw>(comm_, layout_of(tensors, comm_.size()),
-                                                       options_of<Real>(settings), runs_on(link_))),
-        weight_decay_(settings.weight_decay),
-        delays_(settings.delay != 0) {
-    for (auto const& t : tensors) weights_.emplace_back(t.weights, t.length);
+template <class Real, class Tensor>
+static std::unique_ptr<c::rank_optimizer> optimizer_for(rank_link const& link,
+                                                        std::vector<Tensor> const& tensors,
+                                                        adamw_settings const& settings) {
+  c::description model{options_of<Real>(settings), settings.weight_decay};
+  for (auto const& t : tensors) {
+    // Source written for 0.4b leaves `columns` unset, so only a damped run may read it.
+    model.append({.name = t.name,
+                  .length = static_cast<std::int64_t>(t.length),
+                  .policy = t.matrix ? scape::span_policy::sparse : scape::span_policy::always,
+                  .group = t.matrix ? model.decayed_group : model.undecayed_group,
+                  .columns = settings.damping > 0 ? static_cast<std::int64_t>(t.columns) : 0},
+                 t.weights);
   }
+  return std::make_unique<c::typed_optimizer<Real, communicator>>(connect(link), model,
+                                                                  runs_on(link));
+}
 
-  void add_gradient(std::size_t tensor, void const* gradient, bool last) {
-    bool const known = tensor < weights_.size();  // scape refuses the others
-    auto const length = known && gradient != nullptr ? weights_[tensor].size() : 0;
-    optimizer_.add_gradient(static_cast<std::int64_t>(tensor),
-                            std::span(static_cast<Real const*>(gradient), length), last);
+//! Adds the waits after which the trainer may use its communicator again.
+struct waiting_optimizer {
+  rank_link link;  //!< Keeps a team of threads alive.
+  std::unique_ptr<c::rank_optimizer> inner;
+  bool delays;
+
+  void finish_step(float learning_rate) const {
+    inner->finish_step(learning_rate);
+    if (!delays) inner->wait_for_masks();  // With a delay, it would wait for the whole step.
   }
-
-  void finish_step(float learning_rate) {
-    std::array<scape::group_arguments, 2> const groups = {
-        {{learning_rate, weight_decay_}, {learning_rate, 0}}};
-    auto const used = static_cast<std::size_t>(optimizer_.parameters().parameter_groups());
-    optimizer_.set_arguments({.groups = std::span(groups).first(used)});
-    optimizer_.finish_step(weights_);
-    // Lets the trainer use its communicator again. With a delay, it would wait for the whole step.
-    if (!delays_) optimizer_.wait_for_masks();
+  void deliver() const {
+    inner->deliver();
+    inner->wait_for_masks();
   }
-
-  void deliver() {
-    optimizer_.deliver(weights_);
-    optimizer_.wait_for_masks();
+  template <class Report>
+  [[nodiscard]] Report report() const {
+    auto const last = inner->report();
+    return {last.skipped_steps, last.bytes.total(), last.gradient_norm};
   }
-
-  step_result result() {
-    auto const report = optimizer_.report();
-    return {report.skipped_steps, report.bytes.total(), report.gradient_norm};
-  }
-
-  void save(std::string const& folder) {
-    scape::checkpoint_directory(folder).save(optimizer_.context(), optimizer_, weights_);
-  }
-
-  std::int64_t load(std::string const& folder) {
-    (void)scape::checkpoint_directory(folder).load(optimizer_.context(), optimizer_, weights_);
-    return optimizer_.calls();
-  }
-
- private:
-  // Each member outlives those below it, which refer to it.
-  rank_link link_;
-  communicator comm_;
-  scape::owning_optimizer<scape::adamw, communicator> optimizer_;
-  std::vector<std::span<Real>> weights_;
-  float weight_decay_;
-  bool delays_;
 };
 
-struct sparse_adamw::state : rank_optimizer<float> {
-  using rank_optimizer::rank_optimizer;
-};
+struct sparse_adamw::state : waiting_optimizer {};
 
 sparse_adamw::sparse_adamw(rank_link const& link, std::vector<tensor> const& tensors,
                            adamw_settings const& settings)
-    : state_(std::make_unique<state>(link, tensors, settings)) {}
+    : state_(std::make_unique<state>(
+          state{{link, optimizer_for<float>(link, tensors, settings), settings.delay != 0}})) {}
 sparse_adamw::~sparse_adamw() = default;
 
 void sparse_adamw::add_gradient(std::size_t tensor, float const* gradient) {
-  state_->add_gradient(tensor, gradient, true);
+  state_->inner->add_gradient(tensor, gradient, /*last=*/true);
 }
 void sparse_adamw::finish_step(float learning_rate) { state_->finish_step(learning_rate); }
 void sparse_adamw::deliver() { state_->deliver(); }
-step_result sparse_adamw::result() { return state_->result(); }
-void sparse_adamw::save(std::string const& folder) { state_->save(folder); }
-std::int64_t sparse_adamw::load(std::string const& folder) { return state_->load(folder); }
+step_result sparse_adamw::result() { return state_->report<step_result>(); }
+void sparse_adamw::save(std::string const& folder) { state_->inner->save(folder); }
+std::int64_t sparse_adamw::load(std::string const& folder) { return state_->inner->load(folder); }
 
 }  // namespace trainer
 
 #if defined(TRAINER_NCCL) || defined(TRAINER_MPI)
 
-struct sparse_adamw_t {
-  std::variant<trainer::rank_optimizer<float>, trainer::rank_optimizer<scape::bfloat16>> typed;
-};
+struct sparse_adamw_t : trainer::waiting_optimizer {};
 
 namespace {
 
-thread_local std::array<char, 2048> last_error;
-
 template <class T>
 T* required(T* pointer, char const* name) {
-  if (pointer == nullptr) throw std::invalid_argument(std::string(name) + " is NULL");
-  return pointer;
+  return c::required("sparse_adamw", pointer, name);
 }
 
 template <class F>
 sparse_adamw_status guarded(F const& f) noexcept {
-  auto const failed = [](sparse_adamw_status status, char const* message) {
-    std::snprintf(last_error.data(), last_error.size(), "%s", message);
-    return status;
-  };
-  try {
-    f();
-    return SPARSE_ADAMW_OK;
-  } catch (std::invalid_argument const& error) {
-    return failed(SPARSE_ADAMW_BAD_ARGUMENT, error.what());
-  } catch (scape::argument_error const& error) {
-    return failed(SPARSE_ADAMW_BAD_ARGUMENT, error.what());
-  } catch (scape::checkpoint_error const& error) {
-    return failed(SPARSE_ADAMW_BAD_CHECKPOINT, error.what());
-  } catch (scape::peer_error const& error) {
-    return failed(SPARSE_ADAMW_LOST_PEER, error.what());
-  } catch (std::exception const& error) {
-    return failed(SPARSE_ADAMW_FAILED, error.what());
-  } catch (...) {
-    return failed(SPARSE_ADAMW_FAILED, "an unknown exception");
-  }
+  return static_cast<sparse_adamw_status>(c::status_of(f));  // The two enums have equal values.
 }
 
-//! Calls f(rank_optimizer&).
+//! Calls f(*optimizer).
 template <class F>
 sparse_adamw_status call(sparse_adamw_t* optimizer, F const& f) noexcept {
-  return guarded([&] { std::visit(f, required(optimizer, "optimizer")->typed); });
+  return guarded([&] { f(*required(optimizer, "optimizer")); });
 }
 
 template <class Real>
@@ -237,8 +174,8 @@ sparse_adamw_t* make(trainer::rank_link const& link, std::span<sparse_adamw_tens
   trainer::adamw_settings const settings{s.density, s.ramp_steps,   s.beta1,    s.beta2,
                                          s.epsilon, s.weight_decay, s.max_norm, s.ramp_power,
                                          s.damping, s.delay};
-  return new sparse_adamw_t{decltype(sparse_adamw_t::typed)(
-      std::in_place_type<trainer::rank_optimizer<Real>>, link, typed, settings)};
+  return new sparse_adamw_t{
+      {link, trainer::optimizer_for<Real>(link, typed, settings), s.delay != 0}};
 }
 
 sparse_adamw_status create(sparse_adamw_t** optimizer, trainer::rank_link const& link,
@@ -260,7 +197,7 @@ sparse_adamw_settings sparse_adamw_defaults(void) {
           s.max_norm, false, s.ramp_power, s.damping, s.delay};
 }
 
-char const* sparse_adamw_error(void) { return last_error.data(); }
+char const* sparse_adamw_error(void) { return c::last_error.data(); }
 
 #ifdef TRAINER_NCCL
 sparse_adamw_status sparse_adamw_create_nccl(sparse_adamw_t** optimizer, ncclComm_t comm,
@@ -281,7 +218,7 @@ void sparse_adamw_destroy(sparse_adamw_t* optimizer) { delete optimizer; }
 
 sparse_adamw_status sparse_adamw_add_gradient(sparse_adamw_t* optimizer, size_t tensor,
                                               void const* gradient, bool last) {
-  return call(optimizer, [&](auto& own) { own.add_gradient(tensor, gradient, last); });
+  return call(optimizer, [&](auto& own) { own.inner->add_gradient(tensor, gradient, last); });
 }
 
 sparse_adamw_status sparse_adamw_finish_step(sparse_adamw_t* optimizer, float learning_rate) {
@@ -296,20 +233,19 @@ sparse_adamw_status sparse_adamw_get_report(sparse_adamw_t* optimizer,
                                             sparse_adamw_report* report) {
   return call(optimizer, [&](auto& own) {
     required(report, "report");
-    auto const result = own.result();
-    *report = {result.skipped_steps, result.bytes_received, result.gradient_norm};
+    *report = own.template report<sparse_adamw_report>();
   });
 }
 
 sparse_adamw_status sparse_adamw_save(sparse_adamw_t* optimizer, char const* folder) {
-  return call(optimizer, [&](auto& own) { own.save(required(folder, "folder")); });
+  return call(optimizer, [&](auto& own) { own.inner->save(required(folder, "folder")); });
 }
 
 sparse_adamw_status sparse_adamw_load(sparse_adamw_t* optimizer, char const* folder,
                                       int64_t* step) {
   return call(optimizer, [&](auto& own) {
     required(step, "step");
-    *step = own.load(required(folder, "folder"));
+    *step = own.inner->load(required(folder, "folder"));
   });
 }
 

@@ -2,7 +2,9 @@
 #pragma once
 
 //! @file
-//! All that a C trainer sees of scape; C99 or C++. sparse_adamw.cpp defines it when it is compiled
+//! Deprecated: new trainers use <scape/scape.h>.
+//!
+//! The C interface of 0.4b and 0.5.0. sparse_adamw.cpp defines it when it is compiled
 //! with TRAINER_MPI or TRAINER_NCCL. Every rank has one optimizer and makes the same calls. With
 //! NCCL, weights and gradients are in device memory, and the work is enqueued on the stream.
 

@@ -39,16 +39,16 @@ if(TARGET cpp17_trainer)
   endif()
 endif()
 
-# The C interface against the C++ optimizer. mpi/ and nccl/examples/ register the programs.
+# The example's released C functions against the C++ optimizer. mpi/ and nccl/examples/ run them.
 foreach(backend mpi nccl)
   if(TARGET sparse_adamw_${backend})
-    add_executable(c_interface_${backend} c_interface.c c_interface_main.cpp)
-    target_link_libraries(c_interface_${backend} PRIVATE
+    add_executable(sparse_adamw_c_${backend} sparse_adamw_c.c sparse_adamw_c_main.cpp)
+    target_link_libraries(sparse_adamw_c_${backend} PRIVATE
       sparse_adamw_${backend} scape_development scape::core scape_test_flags)
-    target_include_directories(c_interface_${backend} PRIVATE .. ${PROJECT_SOURCE_DIR}/examples)
-    set_target_properties(c_interface_${backend} PROPERTIES C_STANDARD 99 C_EXTENSIONS OFF)
+    target_include_directories(sparse_adamw_c_${backend} PRIVATE .. ${PROJECT_SOURCE_DIR}/examples)
+    set_target_properties(sparse_adamw_c_${backend} PROPERTIES C_STANDARD 99 C_EXTENSIONS OFF)
     if(backend STREQUAL mpi AND NOT SCAPE_TEST_ALL)
-      set_target_properties(c_interface_mpi PROPERTIES EXCLUDE_FROM_ALL ON)
+      set_target_properties(sparse_adamw_c_mpi PROPERTIES EXCLUDE_FROM_ALL ON)
     endif()
   endif()
 endforeach()

@@ -37,7 +37,7 @@ LAYERS = {
     "optimizers": "optim/*",
     "embedding": "detail/embedding detail/embedding/*",
     "checkpoint directory": "checkpoint",
-    "umbrella": "scape",
+    "umbrella and C interface": "scape detail/c/*",
     "compat": "compat/*",
 }
 # Released paths whose whole content is in compat/.

@@ -114,13 +114,17 @@ if(NOT SCAPE_TEST_ALL)
 endif()
 
 if(TARGET c_trainer)
-  add_dependencies(mpi_tests c_trainer c_interface_mpi)
-  scape_add_mpi_test(mpi_c_interface 2 $<TARGET_FILE:c_interface_mpi> c_interface_checkpoints)
-  add_test(NAME mpi_c_trainer
-           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/c_trainer.sh $<TARGET_FILE:c_trainer>
-                   ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${mpi_flags})
-  set_tests_properties(mpi_c_trainer PROPERTIES
-    LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
+  add_dependencies(mpi_tests c_trainer sparse_adamw_c_mpi)
+  scape_add_mpi_test(mpi_sparse_adamw_c 2 $<TARGET_FILE:sparse_adamw_c_mpi> sparse_adamw_checkpoints)
+  add_dependencies(mpi_tests c_train_mpi c_interface_mpi)
+  scape_add_mpi_test(mpi_c_interface 4 $<TARGET_FILE:c_interface_mpi> c_interface_checkpoints)
+  foreach(example c_train_mpi c_trainer)
+    add_test(NAME mpi_${example}
+             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/c_trainer.sh $<TARGET_FILE:${example}>
+                     ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${mpi_flags})
+    set_tests_properties(mpi_${example} PROPERTIES
+      LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
+  endforeach()
 endif()
 
 # The header alone, twice in one program.

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Between the trainer in c_interface.c and the program that compares it with the C++ optimizer.
+//! Between the trainer in sparse_adamw_c.c and the program that compares it with the C++ optimizer.
 
 #include "cpp17_trainer/sparse_adamw.h"
 

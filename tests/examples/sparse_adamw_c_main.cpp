@@ -20,7 +20,7 @@
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/make_optimizer.hpp>
 
-#include "c_interface.h"
+#include "sparse_adamw_c.h"
 #include "support/rank_data.hpp"
 
 namespace scape::testing {

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! A C99 trainer over MPI or NCCL.
+//! A C99 trainer over MPI or NCCL that calls the released functions of sparse_adamw.h.
 
-#include "c_interface.h"
+#include "sparse_adamw_c.h"
 
 #include <math.h>
 #include <stdio.h>
@@ -26,8 +26,10 @@ static void* element(void* array, bool bfloat16, size_t index) {
 
 static sparse_adamw_status create(sparse_adamw_t** optimizer, c_rank const* self,
                                   sparse_adamw_settings settings, size_t count) {
+  // Source written for 0.4b leaves `columns` unset, so without damping it may hold anything.
+  size_t const columns = settings.damping > 0 ? matrix_columns : SIZE_MAX - (size_t)self->rank;
   sparse_adamw_tensor const tensors[] = {{element(self->weights, settings.bfloat16, bias_length),
-                                          matrix_length, true, "matrix", matrix_columns},
+                                          matrix_length, true, "matrix", columns},
                                          {self->weights, bias_length, false, NULL, 0},
                                          {NULL, 1, false, "missing", 0}};
 #ifdef TRAINER_NCCL

@@ -1,0 +1,31 @@
+# SPDX-License-Identifier: Apache-2.0
+# scape::c_mpi and scape::c_nccl: static libraries that compile the C interface's one source file in
+# the user's build. A library is built only if a target links it.
+
+function(_scape_add_c_library backend extension)
+  set(library scape_c_${backend})
+  set(source ${CMAKE_CURRENT_BINARY_DIR}/${library}.${extension})
+  file(CONFIGURE OUTPUT ${source} CONTENT "#include <scape/scape.cpp>\n")
+  add_library(${library} STATIC EXCLUDE_FROM_ALL ${source})
+  add_library(scape::c_${backend} ALIAS ${library})
+
+  string(TOUPPER ${library} macro)
+  target_compile_definitions(${library} PUBLIC ${macro})
+  # The trainer gets scape's include folder, but not its C++20 requirement.
+  target_link_libraries(${library} PUBLIC ${ARGN} PRIVATE scape::${backend})
+  target_include_directories(${library} INTERFACE
+    $<TARGET_PROPERTY:scape::scape,INTERFACE_INCLUDE_DIRECTORIES>)
+
+  # The trainer's project may choose an older standard, no exceptions or no optimization.
+  set_target_properties(${library} PROPERTIES CXX_STANDARD 20 POSITION_INDEPENDENT_CODE ON)
+  set_property(TARGET ${library} PROPERTY CUDA_STANDARD)  # scape::cuda passes the flag.
+  target_compile_options(${library} PRIVATE $<$<CONFIG:>:-O2>
+    $<IF:$<COMPILE_LANG_AND_ID:CUDA,NVIDIA>,-Xcompiler=-fexceptions,-fexceptions>)
+endfunction()
+
+if(TARGET scape::mpi AND NOT TARGET scape::c_mpi)
+  _scape_add_c_library(mpi cpp MPI::MPI_CXX)
+endif()
+if(TARGET scape::nccl AND CMAKE_CUDA_COMPILER_LOADED AND NOT TARGET scape::c_nccl)
+  _scape_add_c_library(nccl cu CUDA::toolkit NCCL::NCCL)
+endif()

@@ -1,0 +1,73 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Checks scape_settings and translates them.
+
+#include <scape/scape.h>
+
+#include <array>
+#include <chrono>
+#include <cstddef>
+#include <string>
+#include <string_view>
+
+#include <scape/detail/c/rank_optimizer.hpp>
+#include <scape/detail/c/status.hpp>
+
+namespace scape::detail::c {
+
+[[nodiscard]] inline wire wire_of(caller op, std::string_view name, scape_format format) {
+  constexpr std::array wires = {wire::float32, wire::bfloat16, wire::float8, wire::float4,
+                                wire::ternary};
+  auto const index = static_cast<std::size_t>(format);
+  expect(index < wires.size(), op, concat({name, " is not a scape_format"}));
+  return wires[index];
+}
+
+[[nodiscard]] inline std::chrono::milliseconds timeout_of(caller op, std::string_view name,
+                                                          double seconds) {
+  expect(is_finite(seconds) && seconds > 0 && seconds <= 1e9, op,
+         concat({name, " is ", std::to_string(seconds), ", expected more than 0, up to 1e9"}));
+  return std::chrono::ceil<std::chrono::milliseconds>(std::chrono::duration<double>(seconds));
+}
+
+//! Returns a description that has no spans yet.
+[[nodiscard]] inline description describe(caller op, scape_settings const* settings) {
+  expect_initialized(op, settings, "settings", "SCAPE_SETTINGS_INITIALIZER");
+  auto const& s = *settings;
+  expect(s.dtype == SCAPE_FLOAT32 || s.dtype == SCAPE_BFLOAT16, op,
+         "dtype is neither SCAPE_FLOAT32 nor SCAPE_BFLOAT16");
+  expect(s.buckets >= 1, op, concat({"buckets is ", s.buckets, ", expected at least 1"}));
+  expect(s.adamw_steps >= 0, op, "adamw_steps is negative");
+  return {.options = {.density = s.density,
+                      .ramp_steps = s.ramp_steps,
+                      .beta1 = s.beta1,
+                      .beta2 = s.beta2,
+                      .epsilon = s.epsilon,
+                      .max_norm = s.max_norm,
+                      .format = wire_of(op, "format", s.format),
+                      .master_weights = s.dtype == SCAPE_BFLOAT16,
+                      .offload_residual = s.offload_residual,
+                      .buckets = s.buckets,
+                      .residual_format = wire_of(op, "residual_format", s.residual_format),
+                      .ramp_power = s.ramp_power,
+                      .delay = s.delay,
+                      .damping = s.damping},
+          .weight_decay = s.weight_decay,
+          .gradient_divisor = s.gradient_divisor,
+          .block_length = s.block_length,
+          .adamw_steps = s.adamw_steps};
+}
+
+//! Makes the optimizer's checks before the ranks connect. A later refusal would abort the new
+//! communicators, and slower ranks would report a lost peer instead of the cause.
+inline void expect_valid_options(caller op, description const& model) {
+  auto const shards = static_cast<int>(model.size() >> 32) + 1;  // A shard's length is limited.
+  layout const whole(model.size(), shards, model.spans, {.block_length = model.block_length});
+  expect_valid(op, whole, model.options);
+  expect_valid(op, whole, step_arguments{.gradient_divisor = model.gradient_divisor});
+  expect(is_finite(model.weight_decay), op, "weight_decay is not finite");
+}
+
+}  // namespace scape::detail::c

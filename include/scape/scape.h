@@ -1,0 +1,220 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! The C interface: a sparse AdamW for trainers in C99, or in any version of C++.
+//!
+//! Link the CMake target scape::c_mpi or scape::c_nccl. Without CMake, compile scape.cpp, which is
+//! beside this header, and define SCAPE_C_MPI or SCAPE_C_NCCL for it and for your trainer.
+//!
+//! Every rank has one optimizer, uses it from one thread at a time, and makes the same calls. With
+//! NCCL, weights and gradients are in device memory, and the communicator's device must be current.
+//! No exception leaves these functions.
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#if defined(SCAPE_C_MPI) == defined(SCAPE_C_NCCL)
+#error \
+    "scape.h needs one backend: link scape::c_mpi or scape::c_nccl, or define SCAPE_C_MPI or SCAPE_C_NCCL"
+#elif defined(SCAPE_C_NCCL)
+#include <cuda_runtime_api.h>
+#include <nccl.h>
+#else
+#include <mpi.h>
+#endif
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+//! The result of a call. After any status but SCAPE_OK, scape_last_error() names the cause.
+typedef enum {
+  SCAPE_OK,
+  SCAPE_BAD_ARGUMENT,    //!< An argument or the order of calls is wrong. The call had no effect.
+  SCAPE_BAD_CHECKPOINT,  //!< A checkpoint cannot be written or used. The call had no effect.
+  SCAPE_LOST_PEER,       //!< Another rank failed or timed out. Restart the job from a checkpoint.
+  SCAPE_FAILED           //!< MPI, NCCL or CUDA failed, or memory ran out. Restart the job.
+} scape_status;
+
+//! Number formats. The last three are block-scaled, and exist only on the wire.
+typedef enum {
+  SCAPE_FLOAT32,
+  SCAPE_BFLOAT16,
+  SCAPE_FLOAT8,
+  SCAPE_FLOAT4,
+  SCAPE_TERNARY
+} scape_format;
+
+//! One rank's optimizer.
+typedef struct scape_optimizer scape_optimizer;
+
+//! A row-major tensor of shape (layers, rows, columns). Start from SCAPE_TENSOR().
+typedef struct {
+  size_t size;       //!< sizeof(scape_tensor), which lets later releases append fields.
+  char const* name;  //!< Identifies the tensor in errors and checkpoints. NULL uses its index.
+  void* weights;     //!< Equal on all ranks at the first step. They must outlive the optimizer.
+  size_t layers;     //!< The number of stacked layers. Each layer is damped on its own.
+  size_t rows;       //!< The layer's outputs. 1 marks a bias or norm, which is sent in every step.
+  size_t columns;    //!< The layer's inputs, or the length of a bias or norm.
+  float lr_scale;    //!< Multiplies the learning rate. The default is 1.
+  //! Multiplies the weight decay. The default is 1 for a matrix, and 0 for a bias or norm.
+  float decay_scale;
+  bool transposed;  //!< The layer computes x W, so its rows are inputs and its columns outputs.
+  bool undamped;    //!< Switches damping off, as for a matrix that you prune or clamp.
+
+  //! To continue an AdamW run, with scape_settings::adamw_steps: the whole tensor's first moment,
+  //! without bias correction, in host or device memory. It is copied when the optimizer is created.
+  float const* first_moment;
+  float const* second_moment;  //!< That run's second moment, in the same form.
+  //! That run's FP32 copy of bfloat16 weights, or NULL. `weights` must already be loaded.
+  float const* master_weights;
+} scape_tensor;
+
+// clang-format off
+//! Initializes a scape_tensor.
+#define SCAPE_TENSOR(name, weights, layers, rows, columns)                                       \
+  {sizeof(scape_tensor), (name), (weights), (size_t)(layers), (size_t)(rows), (size_t)(columns), \
+   1.0F, (rows) > 1 ? 1.0F : 0.0F, false, false, NULL, NULL, NULL}
+// clang-format on
+
+//! The settings, which are equal on all ranks. Start from SCAPE_SETTINGS_INITIALIZER.
+//! scape::sparse_optimizer_options has more on the fields that it shares.
+typedef struct {
+  size_t size;  //!< sizeof(scape_settings), which lets later releases append fields.
+
+  float beta1;         //!< The decay of AdamW's first moment.
+  float beta2;         //!< The decay of AdamW's second moment.
+  float epsilon;       //!< Added to the root of the second moment.
+  float weight_decay;  //!< Decoupled, as in AdamW.
+  float max_norm;      //!< Clips the norm of the ranks' mean gradient. 0 switches clipping off.
+  //! Divides the gradients: the number of summed micro-batches, unless your loss divides by it.
+  float gradient_divisor;
+  //! The type of weights and gradients: SCAPE_FLOAT32, or SCAPE_BFLOAT16 with FP32 master weights.
+  scape_format dtype;
+  //! The number of steps behind the tensors' moments, from which counting continues. 0 starts anew.
+  int64_t adamw_steps;
+
+  double density;       //!< The fraction of the matrices' elements that a step sends.
+  scape_format format;  //!< The wire format of gradients and weight updates.
+  int block_length;     //!< 1, or 8 or 16 to select blocks of consecutive elements.
+  int damping;          //!< The number of damped directions per matrix.
+  int delay;            //!< 1 overlaps a step's communication with the next step; 0 waits for it.
+  //! The step at which the sparsity warm-up ends. Sparse runs without damping must set it.
+  int64_t ramp_steps;
+  double ramp_power;  //!< The shape of the warm-up. 1 is geometric.
+
+  int buckets;  //!< The largest number of parts in which a gradient is sent; at least 1.
+  //! The type of the error-feedback residual: SCAPE_FLOAT32, or SCAPE_BFLOAT16 for half the memory.
+  scape_format residual_format;
+  bool offload_residual;  //!< Keeps that residual in pinned host memory instead of on the GPU.
+  //! Above 1, so many consecutive ranks form a node, which syncs densely. Only the sync between
+  //! nodes is then sparse. With SCAPE_DETECT_NODES, the ranks of each machine form a node.
+  int ranks_per_node;
+  int threads;  //!< MPI only: the number of threads that add gradients and update the weights.
+
+  //! How long a rank waits for its peers. It must exceed one forward and backward pass.
+  double timeout_seconds;
+  //! NCCL only: the timeout for connecting and for the first step. 0 derives it from the timeout
+  //! above, as scape::nccl_options does.
+  double startup_timeout_seconds;
+} scape_settings;
+
+// clang-format off
+//! Initializes scape_settings with the recommended settings.
+#define SCAPE_SETTINGS_INITIALIZER                                                               \
+  {sizeof(scape_settings),                                                                       \
+   /*beta1=*/0.9F, /*beta2=*/0.95F, /*epsilon=*/1e-8F, /*weight_decay=*/0.1F, /*max_norm=*/1.0F, \
+   /*gradient_divisor=*/1.0F, /*dtype=*/SCAPE_FLOAT32, /*adamw_steps=*/0,                        \
+   /*density=*/0.1, /*format=*/SCAPE_FLOAT4, /*block_length=*/1, /*damping=*/8, /*delay=*/1,     \
+   /*ramp_steps=*/-1, /*ramp_power=*/1.0,                                                        \
+   /*buckets=*/8, /*residual_format=*/SCAPE_FLOAT32, /*offload_residual=*/false,                 \
+   /*ranks_per_node=*/1, /*threads=*/1,                                                          \
+   /*timeout_seconds=*/60.0, /*startup_timeout_seconds=*/0.0}
+// clang-format on
+
+//! A value of scape_settings::ranks_per_node.
+#define SCAPE_DETECT_NODES 0
+//! A value of scape_add_gradient()'s `layer`.
+#define SCAPE_ALL_LAYERS (-1)
+
+//! Describes the last step that has reached the weights. Start from SCAPE_REPORT_INITIALIZER.
+typedef struct {
+  size_t size;             //!< sizeof(scape_report), which lets later releases append fields.
+  int64_t step;            //!< The step's number. With the delay, it is -1 until there is one.
+  int64_t skipped_steps;   //!< How many steps of the run were skipped for an Inf or a NaN.
+  int64_t bytes_received;  //!< By this rank; with nodes, from other nodes.
+  double gradient_norm;    //!< The norm of the values sent, before clipping. It needs max_norm.
+} scape_report;
+
+// clang-format off
+//! Initializes a scape_report.
+#define SCAPE_REPORT_INITIALIZER {sizeof(scape_report), 0, 0, 0, 0.0}
+// clang-format on
+
+//! Returns the message of the calling thread's last failed call, which lasts until the next one.
+char const* scape_last_error(void);
+
+#if defined(SCAPE_C_MPI) || defined(SCAPE_DOXYGEN)
+//! Creates an optimizer on a duplicate of `comm`. The call is collective, and sets *optimizer to
+//! NULL if it fails. The delay needs MPI_THREAD_MULTIPLE.
+//!
+//! List the `count` tensors in the order of the forward pass, wherever they are in memory.
+//! Consecutive tensors with equal `layers` are taken to run layer by layer. The list, the names and
+//! `settings` are copied.
+scape_status scape_create_mpi(scape_optimizer** optimizer, MPI_Comm comm,
+                              scape_tensor const* tensors, size_t count,
+                              scape_settings const* settings);
+#endif
+#if defined(SCAPE_C_NCCL) || defined(SCAPE_DOXYGEN)
+//! Like scape_create_mpi(), but the optimizer borrows `comm` and enqueues its work on `stream`.
+//! Both must outlive it. Every rank calls it from its own thread, while `comm` is idle. It blocks.
+scape_status scape_create_nccl(scape_optimizer** optimizer, ncclComm_t comm, cudaStream_t stream,
+                               scape_tensor const* tensors, size_t count,
+                               scape_settings const* settings);
+#endif
+
+//! Waits for the optimizer's work and frees it. Does nothing for NULL. Call it on all ranks, before
+//! MPI_Finalize or ncclCommDestroy. After SCAPE_LOST_PEER or SCAPE_FAILED with NCCL, call
+//! ncclCommAbort first, because freeing device memory waits for unfinished collectives.
+void scape_destroy(scape_optimizer* optimizer);
+
+//! Adds this rank's gradient of tensor number `tensor`, for one `layer` or for SCAPE_ALL_LAYERS.
+//! `length` is the number of elements at `gradient`; a length of 0 stands for zeros.
+//!
+//! Micro-batches are summed: pass `last = false` for all but a layer's last gradient of the step.
+//! The gradient's memory may be reused at once; with NCCL, by later work on the stream.
+scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int layer,
+                                void const* gradient, size_t length, bool last);
+
+//! Averages the gradients over the ranks, clips them and updates the weights. Every layer of every
+//! tensor needs a gradient first. With the delay, it applies the previous step's update and starts
+//! this one in the background. With NCCL, only the first step waits for the stream.
+scape_status scape_finish_step(scape_optimizer* optimizer, float learning_rate);
+
+//! Applies the delayed update, if there is one. Call it after the last step.
+scape_status scape_deliver(scape_optimizer* optimizer);
+
+//! Blocks until the optimizer's collectives and the stream's work are done, within the timeout. It
+//! changes no result. With NCCL, call it before a collective of your own.
+//!
+//! Call it between a step's last gradient and scape_finish_step(), which would wait for the same
+//! collectives. Right after scape_finish_step() it is valid too, but then the delay hides nothing.
+scape_status scape_wait(scape_optimizer* optimizer);
+
+//! Fills *report. With NCCL it blocks until the stream's work is done, within the timeout. It does
+//! not wait for the delayed step, so use it in place of cudaDeviceSynchronize, which does.
+scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report);
+
+//! Writes weights and optimizer state to a folder that all ranks can access, and deletes all but
+//! one older checkpoint there. Call it between steps. It is collective, and blocks.
+scape_status scape_save(scape_optimizer* optimizer, char const* folder);
+
+//! Restores weights and optimizer state if the folder has a checkpoint, and sets *step to the next
+//! step's number. Call it between steps. It is collective, and blocks.
+scape_status scape_load(scape_optimizer* optimizer, char const* folder, int64_t* step);
+
+#ifdef __cplusplus
+}
+#endif

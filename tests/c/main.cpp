@@ -1,0 +1,118 @@
+// SPDX-License-Identifier: Apache-2.0
+//! @file
+//! Runs the tests of the C interface on four MPI processes or four devices. The argument is a
+//! folder for checkpoints, which is emptied.
+
+#include <array>
+#include <barrier>
+#include <cstdio>
+#include <filesystem>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "trainer.h"
+
+namespace scape::testing::c_interface {
+
+constexpr scape_settings recommended = SCAPE_SETTINGS_INITIALIZER;
+static_assert(recommended.damping == 8 && recommended.delay == 1 && recommended.density == 0.1);
+
+void run_tests(c_rank const* self, std::string const& root) {
+  // Prints a case's name, and returns its folder.
+  auto const begin = [&](char const* name) {
+    if (self->rank == 0) std::fprintf(stderr, "%s\n", name);
+    return root + "/" + name;
+  };
+  test_bits_of_cpp(self, recommended, begin("recommended").c_str());
+  auto settings = recommended;
+  settings.ranks_per_node = 2;
+  test_bits_of_cpp(self, settings, begin("hierarchy").c_str());
+
+  settings.density = 0.055;
+  settings.format = SCAPE_TERNARY;
+  settings.block_length = settings.damping = 16;
+  settings.dtype = settings.residual_format = SCAPE_BFLOAT16;
+  settings.buckets = 2;
+  settings.offload_residual = true;
+  test_bits_of_cpp(self, settings, begin("slowest links").c_str());
+
+  settings = recommended;
+  settings.damping = settings.delay = 0;
+  settings.ramp_steps = settings.buckets = 3;
+  settings.ramp_power = 0.5;
+  test_bits_of_cpp(self, settings, begin("undamped").c_str());
+#ifdef SCAPE_C_MPI
+  settings.ranks_per_node = SCAPE_DETECT_NODES;
+  settings.threads = 2;
+  test_bits_of_cpp(self, settings, begin("detected nodes").c_str());
+#endif
+
+  begin("the delay is kept");
+  for (int const ranks_per_node : {1, 2}) test_delay_is_kept(self, ranks_per_node);
+
+  test_recipe_from_adamw(self, begin("from AdamW").c_str());
+  test_dense_run_continues(self, SCAPE_FLOAT32, /*ranks_per_node=*/2);
+  test_dense_run_continues(self, SCAPE_BFLOAT16, /*ranks_per_node=*/1);
+
+  test_refused_calls(self, begin("errors").c_str());
+  test_refused_creation(self);
+  begin("timeout");
+  test_timeout(self);
+}
+
+#ifdef SCAPE_C_NCCL
+std::barrier all_ranks(rank_count);
+
+int run_ranks(std::string const& folder) {
+  int devices = 0;
+  if (cudaGetDeviceCount(&devices) != cudaSuccess || devices < rank_count) {
+    std::puts("skipped: four CUDA devices are needed");
+    return 77;
+  }
+  auto const succeed = [](int status) { expect_true(status == 0, "no error of CUDA or NCCL"); };
+  std::filesystem::remove_all(folder);
+  std::array<ncclComm_t, rank_count> comms{};
+  succeed(ncclCommInitAll(comms.data(), rank_count, nullptr));
+  auto const on_device = [&](c_rank self) {
+    succeed(cudaSetDevice(self.rank));
+    succeed(cudaStreamCreate(&self.stream));
+    for (void** memory : {&self.weights, &self.gradient})
+      succeed(cudaMallocManaged(memory, sizeof(float) * model_length, cudaMemAttachGlobal));
+    run_tests(&self, folder);
+    for (void* memory : {self.weights, self.gradient}) succeed(cudaFree(memory));
+    succeed(cudaStreamDestroy(self.stream));
+  };
+  std::vector<std::jthread> threads;
+  for (int rank = 0; auto* const comm : comms)
+    threads.emplace_back(on_device, c_rank{comm, nullptr, rank++, nullptr, nullptr});
+  return 0;
+}
+#else
+int run_ranks(std::string const& folder) {
+  std::vector<float> weights(model_length), gradient(model_length);
+  c_rank self{0, weights.data(), gradient.data()};
+  int provided = 0;
+  MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &provided);
+  MPI_Comm_rank(MPI_COMM_WORLD, &self.rank);
+  if (self.rank == 0) std::filesystem::remove_all(folder);
+  wait_for_all_ranks();
+  run_tests(&self, folder);
+  return MPI_Finalize();
+}
+#endif
+
+}  // namespace scape::testing::c_interface
+
+void wait_for_all_ranks() {
+#ifdef SCAPE_C_NCCL
+  scape::testing::c_interface::all_ranks.arrive_and_wait();
+#else
+  MPI_Barrier(MPI_COMM_WORLD);
+#endif
+}
+
+int main(int argc, char** argv) {
+  expect_true(argc == 2, "a folder as the argument");
+  return scape::testing::c_interface::run_ranks(argv[1]);
+}

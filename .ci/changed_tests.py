@@ -4,7 +4,7 @@
 
 Reads the changed paths from standard input.
   paths   prints them with the C++ tests that include a changed header of cases. It leaves out
-          deleted files, and pages whose code blocks are unchanged.
+          deleted files, and pages and sources in which only prose has changed.
   pytest  prints the node IDs of the package's new and changed tests.
 """
 
@@ -20,7 +20,9 @@ from pathlib import Path
 from lint_units import with_headers
 
 SUITE_FILE = re.compile(r"tests/(pytorch|frameworks|megatron_core|torchft|torchtitan)/test_\w+\.py")
-CODE_BLOCK = re.compile(r"^```(?:cpp|cmake|python|diff)\n.*?^```", re.MULTILINE | re.DOTALL)
+CODE_BLOCK = re.compile(r"^```(?:c|cpp|cmake|python|diff)\n.*?^```", re.MULTILINE | re.DOTALL)
+# The first group is code that may contain "//": a raw string, a character or a string.
+CPP_COMMENT = re.compile(r"""((?s:R"(\w*)\(.*?\)\2")|'\\?.'|"(?:\\.|[^"\\\n])*")|\s*//.*""")
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 WHOLE_FILE = "pytestmark"  # like this variable, a statement without a name applies to every test
 
@@ -28,7 +30,8 @@ WHOLE_FILE = "pytestmark"  # like this variable, a statement without a name appl
 def old_text(base: str, path: Path) -> str:
     """Empty for a new file."""
     command = ["git", "show", f"{base}:{path}"]
-    return subprocess.run(command, capture_output=True, encoding="utf-8", check=False).stdout
+    old = subprocess.run(command, capture_output=True, check=False).stdout
+    return old.decode("utf-8", "surrogateescape")
 
 
 def names_used(node: ast.AST) -> set[str]:
@@ -77,12 +80,29 @@ def node_ids(base: str, changed: list[Path]) -> Iterator[str]:
             yield from (f"{path}::{name}" for name in names)
 
 
+def code_of(suffix: str, text: str) -> str:
+    """Removes comments and docstrings, or all of a page but its code blocks."""
+    if suffix == ".md":
+        return "".join(CODE_BLOCK.findall(text))
+    if suffix in (".c", ".h", ".cpp", ".hpp", ".cu", ".cuh"):
+        return re.sub(r"\n+", "\n", CPP_COMMENT.sub(lambda match: match[1] or "", text))
+    if suffix != ".py":
+        return text
+    tree = ast.parse(text)
+    for node in ast.walk(tree):
+        if isinstance(node, (ast.Module, *DEFINITIONS)) and ast.get_docstring(node) is not None:
+            del node.body[0]
+    return ast.dump(tree)
+
+
+def has_new_code(base: str, path: Path) -> bool:
+    old, new = old_text(base, path), path.read_bytes().decode("utf-8", "surrogateescape")
+    return code_of(path.suffix, old) != code_of(path.suffix, new)
+
+
 def affected_paths(base: str, changed: list[Path]) -> Iterator[str]:
-    for path in changed:
-        if path.suffix != ".md" or (
-            CODE_BLOCK.findall(old_text(base, path)) != CODE_BLOCK.findall(path.read_text("utf-8"))
-        ):
-            yield str(path)
+    changed = [path for path in changed if has_new_code(base, path)]
+    yield from map(str, changed)
     headers = (path for path in changed if path.suffix in (".hpp", ".cuh"))
     cases = {path.resolve() for path in headers if b"TEST_CASE" in path.read_bytes()}
     for source in Path("tests").rglob("test_*.c*"):
@@ -108,11 +128,21 @@ PLANTED = (
     ("N = 1", "N = 1\npytestmark = slow", "test_one test_two"),
     ("N = 1", "N = 1\n@fixture(autouse=True)\ndef f(): pass", "test_one test_two"),
 )
+# Pairs of sources, and whether their code is equal.
+REWRITTEN = (
+    (".hpp", "a;  // one\nb;", "a;\n  // two\nb;", True),
+    (".hpp", 'f("//a");', 'f("//b");', False),
+    (".hpp", """f('"', "//a");""", """f('"', "//b");""", False),
+    (".py", 'def f():\n "One."\n g()', "def f():\n g()  # Two.", True),
+    (".py", 'f("a")', 'f("b")', False),
+)
 
 
 def main() -> None:
     for old, new, tests in PLANTED:
         assert changed_functions(SAMPLE, SAMPLE.replace(old, new)) == tests.split(), new
+    for suffix, old, new, equal in REWRITTEN:
+        assert (code_of(suffix, old) == code_of(suffix, new)) == equal, new
     mode, base = sys.argv[1:]
     changed = [path for path in map(Path, sys.stdin.read().splitlines()) if path.is_file()]
     for line in sorted(set({"paths": affected_paths, "pytest": node_ids}[mode](base, changed))):

@@ -43,7 +43,7 @@ cuda_headers_extras() {
   compile_cuda_headers -USCAPE_NO_DEPRECATED "${headers[@]}"
 }
 
-# Optional: compiles and links against the oldest supported CUDA and NCCL. Nothing is run.
+# Compiles and links against the oldest supported CUDA and NCCL. Nothing is run.
 cuda_oldest() {
   local tools=${SCAPE_OLDEST_TOOLS:-$PWD/build/cuda_oldest_tools}
   if ! command -v micromamba >/dev/null; then
@@ -136,6 +136,7 @@ declare -A targets_of=(
   [cuda_schedules]=$(sources_in nccl -not -name 'test_compat_*' -not -name test_processes.cu)
   [cuda_compat]='nccl_compat nccl_restored client_c2d1980_nccl'
   [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt sparse_adamw_c_nccl'
+  [cuda_c_interface]='c_interface_nccl c_train_nccl'
   [cuda_recovery]='paci_nccl paci_reference regroup_nccl'
   [cuda_benchmarks]=cuda_benchmarks
 )
@@ -262,7 +263,12 @@ cuda_compose() {
 cuda_examples() {
   find_devices || return 0
   on_nvidia 4 example_tests "${targets_of[cuda_examples]}" --tests-regex . \
-    --exclude-regex '^(compose|paci|regroup)_nccl'
+    --exclude-regex '^(compose|paci|regroup|c_interface|c_train)_nccl'
+}
+
+cuda_c_interface() {
+  find_devices || return 0
+  on_nvidia 4 device_tests "${targets_of[cuda_c_interface]}"
 }
 
 # The examples in which a rank fails.

@@ -18,8 +18,19 @@ tools() {
   sh cmake/bootstrap.sh install g++ cmake ninja-build clang clang-format clang-tidy doxygen lld \
     pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev libfmt-dev libopenmpi-dev \
     openmpi-bin libmpich-dev mpich python3-venv shellcheck
-  sh cmake/bootstrap.sh install clang-tidy-22 ||
-    echo 'no clang-tidy-22: the lint stage will list the CUDA files as not parsed'
+  if sh cmake/bootstrap.sh install clang-tidy-22; then return; fi
+  [ -z "$(apt-cache pkgnames clang-tidy-22)" ] || return 1
+  skip 'needs clang-tidy-22 to lint CUDA files, and apt does not offer it'
+}
+
+quick_tools() { sh cmake/bootstrap.sh install g++ cmake ninja-build clang-format doctest-dev python3; }
+
+# The primitives, and the optimizer with the recommended settings.
+quick_tests() {
+  cmake -S . -B build/quick -G Ninja -DSCAPE_BUILD_{EXAMPLES,BENCH}=OFF -DSCAPE_TEST_{ALL,PACKAGE}=OFF \
+    -DSCAPE_{NATIVE,WERROR}=ON -DSCAPE_MERGE_TESTS=OFF
+  cmake --build build/quick --parallel "$jobs" --target test_damping test_primitives
+  sampled 4 run_tests quick --tests-regex '^test_(damping|primitives)$'
 }
 
 # bootstrap test|test-all
@@ -31,6 +42,14 @@ tests_build() { SCAPE_BUILD_ONLY=1 bootstrap test; }
 tests_extras_build() { SCAPE_BUILD_ONLY=1 bootstrap test-all; }
 tests() { bootstrap test; }
 tests_extras() { bootstrap test-all; }
+
+# The C interface over MPI. The stage tests_extras has these tests too.
+c_interface() {
+  cmake -S . -B build/c_interface -G Ninja -DSCAPE_{MPI,NATIVE,WERROR}=ON -DSCAPE_BUILD_BENCH=OFF \
+    "-DCMAKE_CXX_FLAGS_RELEASE=-O0 $(less_gc)"
+  cmake --build build/c_interface --parallel "$jobs" --target c_interface_mpi c_train_mpi
+  run_tests c_interface --tests-regex '^(mpi_c_interface|mpi_c_train_mpi|manual.c$)'
+}
 
 # The manual's links, names and commands. The tests stage has them too.
 docs() {

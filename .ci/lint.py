@@ -40,6 +40,13 @@ NOT_PARSED = {
 }
 # Exempt sources that instantiate the library's templates for the host and for CUDA.
 INSTANTIATING = ("examples/quickstart/quickstart.cpp", "bench/primitives/cuda/kernels.cu")
+# These files need the macro that chooses the C interface's backend.
+C_INTERFACE = (
+    "include/scape/scape.cpp",
+    "include/scape/detail/c/",
+    "examples/c_interface/",
+    "tests/c/",
+)
 # A fraction of the static analyzer's default budget per function keeps CI short. It must follow
 # small functions at any depth, or it misses that detail::expect throws.
 ANALYZER = ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=15000,ipa-always-inline-size=8")
@@ -103,17 +110,18 @@ class ClangTidy:
         system = [*self.mpi, "/usr/include/eigen3"]
         macros = ["DOCTEST_CONFIG_SUPER_FAST_ASSERTS", "OMPI_SKIP_MPICXX", "MPICH_SKIP_MPICXX"]
         macros.append("EIGEN_STACK_ALLOCATION_LIMIT=1048576")  # as in examples/CMakeLists.txt
-        language = ["-xc++"]
+        language = ["-xc", "-std=gnu99"] if file.endswith(".c") else ["-xc++", "-std=c++20"]
         if self.cuda:
             system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]
         if file.startswith("examples/pytorch/cpp/"):
             system += [*map(str, WORK.glob("env/lib/*/site-packages/nanobind/include"))]
             system.append(sysconfig.get_path("include"))
             macros.append("SCAPE_NO_DEPRECATED")
-        if file.startswith(("include/scape/scape.cpp", "include/scape/detail/c/", "tests/c/")):
-            macros.append("SCAPE_C_MPI")
+        if file.startswith(C_INTERFACE):
+            macros.append("SCAPE_C_NCCL" if "nccl" in file else "SCAPE_C_MPI")
         if file.endswith((".cu", ".cuh")):
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
+            language.append("-std=c++20")
         if backend := re.match(r"tests/(?:compat/)?(mpi|nccl)/(?!examples/)", file):
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
         elif file.startswith("tests/oldest_cuda/"):  # so that it joins a unit
@@ -123,7 +131,6 @@ class ClangTidy:
         return [
             *language,
             *ANALYZER,
-            "-std=c++20",
             *(f"-I{ROOT / folder}" for folder in folders),
             *(f"-isystem{folder}" for folder in system),
             *(f"-D{macro}" for macro in macros),
@@ -173,7 +180,7 @@ class ClangTidy:
 def lint_cpp(
     files: list[str], more_sources: tuple[str, ...], jobs: int, if_included: tuple[str, ...] = ()
 ) -> bool:
-    sources = [file for file in files if file.endswith((".cpp", ".cu"))]
+    sources = [file for file in files if file.endswith((".c", ".cpp", ".cu"))]
     headers = [file for file in files if file.endswith((".hpp", ".cuh"))]
     if not sources and not headers:
         return True
@@ -182,7 +189,8 @@ def lint_cpp(
     subprocess.run(["awk", "-f", f"{ROOT}/tests/docs/blocks.awk", *pages], cwd=WORK, check=True)
     if any(file.startswith("examples/pytorch/cpp/") for file in files):
         install_python_tools()
-    tidy = ClangTidy([*sources, *headers, *if_included])
+    c_headers = [file for file in files if file.endswith(".h")]  # checked where they are included
+    tidy = ClangTidy([*sources, *headers, *c_headers, *if_included])
     print(f"clang-tidy {tidy.version}: {len(sources)} sources, {len(headers)} headers")
     print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
     with ThreadPoolExecutor(jobs) as pool:

@@ -133,6 +133,8 @@ def may_clash(a: Path, b: Path) -> bool:
 
 
 def must_be_alone(file: Path) -> bool:
+    if file.suffix == ".c":  # C has no namespaces that could keep two files apart.
+        return True
     return any(pattern.search(text_of(file)) for pattern in (MACRO_FOR_HEADER, GLOBAL_NEW))
 
 

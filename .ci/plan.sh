@@ -8,11 +8,14 @@ budget=${SCAPE_CI_BUDGET:-$default_budget}
 [[ $budget =~ ^[1-9][0-9]*$ ]] || refuse "SCAPE_CI_BUDGET must be a positive number, not $budget"
 setup_cost=220 # the tools, torch and the emulator
 
+# shellcheck source=sources.sh
+. .ci/sources.sh
+
 # A stage with the turn i/n runs when turn % n is i, and whenever a changed path starts with one of
-# its patterns. Stages run in this order. A cost is a rough number of CPU-seconds on an AMD EPYC,
-# with the builds that no stage of every turn makes; a run prints the real ones.
+# its patterns, here or in sources.sh. Stages run in this order. A cost is a rough number of
+# CPU-seconds on an AMD EPYC, with the builds that no stage of every turn makes; a run prints the
+# real ones.
 table() {
-  local integrations=examples/pytorch/src/scape/integrations
   cat <<END | sed '/^#/d'
 # stage              turn  cost  patterns
 tests                0/1    580  tests/@(primitives|optim|comm|checkpoint|mpi|compat|headers)/ \
@@ -28,20 +31,17 @@ tests_extras         17/24  500  tests/@(consumer|compat/mpi)/ tests/optim/test_
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
+c_interface          5/12    90  tests/c/ tests/mpi/c_trainer docs/cpp/c.md
 wheel                0/1    180
 pytorch              0/1    400  tests/pytorch/
 pytorch_gpu          0/1    150
 pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
-frameworks           0/2    150  tests/frameworks/!(test_*)$ \
-                                 $integrations/@(_shared|accelerate|lightning|trainer) \
-                                 examples/pytorch/@(paci|finetune) README.md docs/pytorch/ docs/delay \
-                                 docs/combinations include/scape/optim/rotated
-megatron             1/2     35  tests/megatron_core/!(test_*)$ $integrations/megatron bench/paper/ \
+frameworks           0/2    150  tests/frameworks/!(test_*)$ README.md docs/pytorch/ docs/delay \
                                  docs/combinations
-torchft              1/2    140  tests/torchft/!(test_*)$ $integrations/torchft docs/pytorch/member
-torchtitan           1/2     80  tests/torchtitan/!(test_*)$ $integrations/torchtitan \
-                                 docs/combinations
+megatron             1/2     35  tests/megatron_core/!(test_*)$ docs/combinations
+torchft              1/2    140  tests/torchft/!(test_*)$ docs/pytorch/member
+torchtitan           1/2     80  tests/torchtitan/!(test_*)$ docs/combinations
 frameworks_gpu       0/4     80
 megatron_gpu         1/4     60
 torchft_gpu          3/4     20
@@ -54,11 +54,11 @@ torchft_extras       1/24   130
 torchtitan_extras    9/24   900
 oldest_torch         2/24   290
 wheel_extras         18/24  180
-convergence          4/24   180  tests/convergence/ bench/rotation/
+convergence          4/24   180  tests/convergence/
 convergence_extras   18/24  220  tests/convergence/test_@(convergence_command|time_to_loss)
 step_timer           5/24    80  tests/step_cli.sh
-bench                1/4     35  bench/collectives/ bench/primitives/@(bench_step|support)
-cost_model           14/24   35  tests/scaling_cli.sh bench/scaling/
+bench                1/4     35
+cost_model           14/24   35  tests/scaling_cli.sh
 bench_extras         16/24  150  tests/network_cli.sh
 asan                 0/4    330
 asan_extras          8/24   390
@@ -70,16 +70,18 @@ cuda_processes       0/1    220  tests/nccl/test_processes
 cuda_steps           3/4    200  tests/nccl/test_sparse_!(optimizer).cu
 cuda_communicator    3/4    130  tests/nccl/test_!(sparse_*|compat_*|processes).cu tests/nccl/*.hpp
 cuda_kernels         3/4    130  tests/cuda/test_
-cuda_compose         0/8    140  examples/compose/ bench/collectives/nccl
+cuda_compose         0/8    140
 cuda_nvidia          22/24  350
 cuda_schedules       5/24   400
 cuda_compat          6/24   270  tests/nccl/test_compat_ tests/compat/*.cu
 cuda_compat_extras   14/24  400
 cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/sparse_adamw_c
-cuda_recovery        12/24  270  tests/nccl/examples/paci examples/regroup/
+cuda_c_interface     7/24   400  tests/c/
+cuda_recovery        12/24  270  tests/nccl/examples/paci
 cuda_benchmarks      20/24  170
 cuda_headers         1/4     40
 cuda_headers_extras  13/24  300
+cuda_oldest          never  300  tests/oldest_cuda/
 lint_changed         0/1     20
 lint_slice           0/2    110
 lint                 never 1000  .clang-tidy
@@ -87,21 +89,29 @@ END
 }
 
 # The first stage is left out where the second runs, which does all of it.
-declare -A contained_in=([asan]=asan_extras [tsan]=tsan_extras [lint_changed]=lint [lint_slice]=lint)
+declare -A contained_in=([asan]=asan_extras [tsan]=tsan_extras [lint_changed]=lint [lint_slice]=lint
+  [c_interface]=tests_extras)
 
 postponed=()
 declare -A turn_of=() cost_of=() pattern_of=() chosen=()
 
-# A pattern that ends in $ must match the whole path.
+# add_patterns <stage> <pattern>...: a pattern that ends in $ must match the whole path.
+add_patterns() {
+  local patterns=("${@:2}")
+  [ -n "${turn_of[$1]:-}" ] || refuse "sources.sh names $1, which is not in the table of plan.sh"
+  patterns=("${patterns[@]/%/*}")
+  pattern_of[$1]+=$(printf '%s|' "${patterns[@]%'$*'}")
+}
+
 read_table() {
-  local -a row patterns
-  stages=()
+  local -a row
+  stages=() pattern_of=()
   while read -ra row; do
-    stages+=("${row[0]}") patterns=("${row[@]:3}")
-    patterns=("${patterns[@]/%/*}")
+    stages+=("${row[0]}")
     turn_of[${row[0]}]=${row[1]} cost_of[${row[0]}]=${row[2]}
-    printf -v "pattern_of[${row[0]}]" '%s|' "${patterns[@]%'$*'}"
+    add_patterns "${row[0]}" "${row[@]:3}"
   done < <(table)
+  while read -ra row; do add_patterns "${row[@]}"; done < <(source_table)
 }
 read_table
 
@@ -194,7 +204,7 @@ print_postponed() {
   echo "POSTPONED, since the changes use up the budget. To catch up: bash .ci/run ${postponed[*]}"
 }
 
-# Checks the table: without changes every turn fits the budget, and every test selects a stage.
+# Checks the tables: every turn fits the budget, and every test and source file selects a stage.
 schedule() {
   local stage path total turn
   read_table
@@ -210,8 +220,10 @@ schedule() {
   done
   while read -r path; do
     for stage in "${stages[@]}"; do
-      if selects "$stage" "$path"; then continue 2; fi
+      # The stage tidy runs no code.
+      if [ "$stage" != tidy ] && selects "$stage" "$path"; then continue 2; fi
     done
-    refuse "no stage in .ci/plan.sh runs when $path changes"
-  done < <(git ls-files -co --exclude-standard 'tests/*test_*' 'tests/*.sh' ':!tests/fixtures')
+    refuse "no stage in .ci/plan.sh or .ci/sources.sh runs when $path changes"
+  done < <(git ls-files -co --exclude-standard 'tests/*test_*' 'tests/*.sh' ':!tests/fixtures' &&
+    source_files)
 }

@@ -21,7 +21,7 @@ python_tools() {
   pip_install numpy pytest build
 }
 
-torch() { pip_install torch || skip 'torch could not be installed; it takes 6 GB'; }
+torch() { pip_install torch; }
 
 # Prepares the stage for torch, or marks it as skipped and fails.
 needs_torch() {
@@ -36,7 +36,7 @@ needs_torch() {
 needs_suite() {
   needs_torch || return
   if [ "$1" = megatron_core ] && ! has_python_3_12 "$env/bin/python"; then
-    skip 'Megatron needs Python 3.12 as python3, or micromamba, when build/pytorch_env is made'
+    skip 'needs Python 3.12 as python3, or micromamba, when build/pytorch_env is made'
     return 1
   fi
   # Each list of requirements builds on those before it.
@@ -74,7 +74,7 @@ wheel_extras() {
   pip_install --no-deps --target "$folder/installed" "$folder"/*.whl
   PYTHONPATH=$folder/installed "$env/bin/python" -c 'import scape._core'
   if readelf --dynamic "$folder"/installed/scape/_core*.so | grep libcudart; then return 1; fi
-  grep -qw avx2 /proc/cpuinfo || { skip 'the check of the CPU needs a build with AVX2' && return; }
+  grep -qw avx2 /proc/cpuinfo || { skip 'needs AVX2 to check the import on an old CPU' && return; }
   sh cmake/bootstrap.sh install qemu-user
   (PYTHONPATH=$folder/installed qemu-x86_64 -cpu Nehalem "$env/bin/python" -c 'import scape' || :) \
     2>&1 | grep 'ImportError: scape was built for a CPU with avx2'
@@ -103,10 +103,7 @@ oldest_torch() {
   local version left_out python=$env/bin/python env=$PWD/build/oldest_torch_env
   version=$(sed -n 's/^dependencies = .*"torch >=\([0-9.]*\)".*/\1/p' examples/pytorch/pyproject.toml)
   [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
-  if ! pip_install "torch==${version:?}.*" numpy pytest; then
-    skip "torch $version could not be installed; it takes 5 GB, and Python 3.12 at most"
-    return
-  fi
+  pip_install "torch==${version:?}.*" numpy pytest # It takes 5 GB, and Python 3.12 at most.
   pip_install --no-deps --force-reinstall build/pytorch_wheel/*.whl
   cat .ci/oldest_torch_exclusions.txt
   mapfile -t left_out < <(sed -n 's|^test_.*::|--deselect=tests/pytorch/&|p
@@ -119,7 +116,7 @@ needs_torch_devices() {
   needs_torch && find_devices || return
   ${emulated:?} || return 0
   if ! grep -qs "^cuda.* = '13\." "$env"/lib/*/site-packages/torch/version.py; then
-    skip 'the emulator needs a torch for CUDA 13'
+    skip 'needs a torch for CUDA 13 under the emulator'
     return 1
   fi
   build_emulator "-DGPULESS_TORCH=$env/bin/python" || exit
@@ -220,10 +217,7 @@ changed_cases() {
 convergence_smoke() {
   local out=build/convergence_smoke
   needs_suite frameworks || return 0
-  if ! pip_install -r bench/convergence/requirements.txt; then
-    skip 'bench/convergence/requirements.txt could not be installed'
-    return
-  fi
+  pip_install -r bench/convergence/requirements.txt
   rm -rf "$out"
   mkdir -p "$out/corpus"
   cp -r docs cmake include/scape/optim examples/pytorch/src "$out/corpus"

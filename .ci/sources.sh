@@ -1,0 +1,63 @@
+# SPDX-License-Identifier: Apache-2.0
+# shellcheck shell=bash
+# Read by plan.sh. A stage runs whenever a changed source file starts with one of its patterns here.
+# The stage `schedule` fails for a source file that selects no stage.
+
+source_table() {
+  local h=include/scape d=include/scape/detail p=examples/pytorch/src/scape
+  local i=$p/integrations c="$h/scape.@(h|cpp)$ $d/c/ $d/step/adamw_start cmake/ScapeC.cmake"
+  cat <<END | sed '/^#/d'
+# The C++ library
+tests               $h/!(*nccl*|*cuda*).hpp$
+tests_extras        $h/optim/rotated_adam
+asan                $d/@(checkpoint|host|mask|message)/ $h/@(checkpoint|workspace)
+tsan                $h/@(comm/threads|context/host) $d/@(comm/threads/|host/background|base/comm_lock)
+mpich_extras        $h/@(comm|hierarchy)/mpi $d/comm/mpi/
+c_interface         $c
+cuda_c_interface    $c
+cuda_headers        $h/scape.cuh
+cuda_kernels        $h/@(packed_bitmask|partitioned_topk_mask|bitmask/) $d/mask/topk_key \
+                    $d/cuda/@(topk|tuning/|bitmask_ops|block_scores|range_table|launch|vector)
+cuda_steps          $d/cuda/!(topk*|tuning/*|bitmask_ops*)$ $h/@(context/cuda|hierarchy|regroup) \
+                    $d/@(collective|geometry|message|optimizer|primitives|regroup|step|update)/ \
+                    $h/@(direction_damping|global_mask|lagged_mask|single_buffer|sparse_|synchronize) \
+                    $h/optim/@(sparse|hierarchical|make)_optimizer $d/comm/sealed $d/base/seal
+cuda_communicator   $h/@(comm/nccl|hierarchy/nccl|context/cuda) $d/comm/!(mpi/*|threads/*)$
+cuda_compat         $h/compat/ $h/optim/dense_optimizer $h/comm/typed_operations
+# The PyTorch package
+pytorch             $p/!(integrations/*)$ $d/embedding examples/pytorch/@(cpp/|compare|traffic|train)
+frameworks          $i/!(megatron*|torchft*|torchtitan*)$ examples/pytorch/@(paci|finetune) \
+                    $p/@(_state/|_torch/|_compat/|amp|checkpoint|optimizer) $h/optim/rotated_adam \
+                    $p/_optimizer/@(checkpointer|step_hooks|training)
+megatron            $i/@(megatron|_shared) $p/@(_state|_model)/ examples/pytorch/megatron bench/paper/
+torchtitan          $i/@(torchtitan|torchft|_shared) $p/@(_state|_model)/
+torchft             $i/torchft $p/@(_regroup|_comm)/ $p/_optimizer/@(regrouper|candidacy|joint_failure) \
+                    $p/_state/failed $d/regroup/ examples/pytorch/elastic bench/recovery/
+# Examples
+tests               examples/@(quickstart|compose|cpp17_trainer|paci|basis_rotation|support|train_gpt)/*pp$
+tests_extras        examples/@(cpp17_trainer|paci|basis_rotation|train_gpt)/*.@(c|h|?pp)$ bench/studies/
+c_interface         examples/c_interface/!(*nccl*)$
+cuda_c_interface    examples/c_interface/!(*mpi*)$
+cuda_compose        examples/compose/
+cuda_recovery       examples/paci/*.cu examples/regroup/
+cuda_examples       examples/@(nccl_multi_gpu|overlap|basis_rotation|cpp17_trainer|support|train_gpt)/*.cu \
+                    examples/cpp17_trainer/sparse_adamw
+# Benchmarks
+bench               bench/collectives/!(nccl*|mpi*)$ bench/primitives/@(bench_step|support)
+bench_extras        bench/@(collectives/mpi|step/mpi/|checkpoint/restart|primitives/bench_)
+cuda_compose        bench/collectives/nccl
+cuda_benchmarks     bench/@(primitives/cuda|step/nccl)/
+cost_model          bench/scaling/
+convergence         bench/@(convergence|ladder|rotation)/
+convergence_extras  bench/time_to_loss/ bench/convergence/train_gpt
+step_timer          bench/@(__init__|hooks/|pretrained_step|step_time|step/*.py)
+frameworks_extras   bench/paci/
+# No test runs these benchmarks, so they are only linted.
+lint_changed        bench/check.py bench/checkpoint/*.py
+END
+}
+
+# Prints the files that must select a stage.
+source_files() {
+  git ls-files -co --exclude-standard include examples bench | grep -E '\.([ch]|[ch]pp|cuh?|py)$'
+}

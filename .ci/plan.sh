@@ -31,7 +31,7 @@ tests_extras         17/24  500  tests/@(consumer|compat/mpi)/ tests/optim/test_
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
-c_interface          5/12    90  tests/c/ tests/mpi/c_trainer docs/cpp/c.md
+c_interface          5/12    90  tests/c/ tests/mpi/c_trainer tests/docs/c_interface docs/cpp/c.md
 wheel                0/1    180
 pytorch              0/1    400  tests/pytorch/
 pytorch_gpu          0/1    150

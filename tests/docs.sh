@@ -39,7 +39,7 @@ for page in CHANGELOG.md CONTRIBUTING.md $manual; do
   done
   block=$(grep -c '^```cmake' "$page")
   while [ "$block" -gt 0 ]; do
-    grep -qw "$(basename "$page" .md)_$block.cmake" tests/consumer/manual.sh ||
+    grep -qw "$(basename "$page" .md)_$block.cmake" tests/consumer/manual.sh tests/docs/*.sh ||
       complain "$page: block $block of CMake is not built"
     block=$((block - 1))
   done
@@ -91,4 +91,9 @@ done)
 
 sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/cpp/optimizer.md | sed '1,2d' | sed '$d' | sed '$d' |
   cmp - examples/quickstart/quickstart.cpp || complain 'docs/cpp/optimizer.md shows another quickstart'
+
+# The manual's C is quoted from the examples.
+foreign=$(sed -n '/^```c$/,/^```$/s/^ *//p' $manual | grep -v '^```\|^//' |
+  grep -vFx "$(sed 's/^ *//' examples/c_interface/*.c)")
+[ -z "$foreign" ] || complain "examples/c_interface lacks these lines of the manual: $foreign"
 exit $wrong

@@ -68,6 +68,7 @@ nav:
       - docs/cpp/primitives.md
       - The optimizer: docs/cpp/optimizer.md
       - In a trainer: docs/cpp/trainer.md
+      - The C interface: docs/cpp/c.md
       - Overlap: docs/cpp/overlap.md
       - docs/cpp/hierarchical.md
       - docs/cpp/checkpoints.md

@@ -125,6 +125,13 @@ if(TARGET c_trainer)
     set_tests_properties(mpi_${example} PROPERTIES
       LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
   endforeach()
+  if(SCAPE_TEST_PACKAGE)
+    add_test(NAME manual.c
+             COMMAND sh ${PROJECT_SOURCE_DIR}/tests/docs/c_interface.sh ${PROJECT_SOURCE_DIR}
+                     ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${mpi_flags})
+    set_tests_properties(manual.c PROPERTIES
+      LABELS consumer TIMEOUT 600 ENVIRONMENT "${mpi_environment};MPICXX=${MPI_CXX_COMPILER}")
+  endif()
 endif()
 
 # The header alone, twice in one program.

@@ -118,7 +118,7 @@ def check_built_program(word: str, arguments: list[str]) -> Iterator[str]:
 
 def check_source(word: str, arguments: list[str]) -> Iterator[str]:
     name, _, extras = word.rstrip("]").partition("[")
-    path = ROOT / name
+    path = ROOT / name.removeprefix("scape/")  # Some commands run beside a clone of that name.
     if not path.exists():
         yield f"there is no {name}"
     elif extras:

@@ -9,6 +9,7 @@
 #include <exception>
 #include <filesystem>
 #include <string>
+#include <string_view>
 #ifdef SCAPE_EXAMPLES_MPI
 #include <scape/comm/mpi.hpp>
 #endif
@@ -140,6 +141,22 @@ void adapt_runs(settings const& s, std::vector<run>& runs) {
       if (quality) runs.push_back(literal_run);
     }
   }
+}
+
+bool resumes_undamped_demo(settings const& s) {
+  if (!s.resume) return false;
+  // A checkpoint stores each section's name after its length; see docs/formats.md.
+  constexpr std::string_view section("\7\0\0\0\0\0\0\0damping", 15);
+  auto const r = old_run(s, "scape-adamw", 0.1, s.seed);
+  auto const folder = s.out / fmt::format("{}-seed{}", r.name, r.seed);
+  bool has_checkpoint = std::filesystem::exists(old_checkpoint_path(s, r));
+  if (!std::filesystem::is_directory(folder)) return has_checkpoint;
+  for (auto const& file : std::filesystem::directory_iterator(folder)) {
+    if (!file.is_regular_file() || file.path().extension() != ".scape") continue;
+    if (support::read_file(file.path()).find(section) != std::string::npos) return false;
+    has_checkpoint = true;
+  }
+  return has_checkpoint;
 }
 
 template <class Comm>

@@ -28,6 +28,8 @@ void add_options(support::command_line& options, settings& s);
 void apply(support::command_line const& options, settings& s);
 //! Changes the runs as the old flags ask, and adds those that only an old checkpoint calls for.
 void adapt_runs(settings const& s, std::vector<run>& runs);
+//! Whether --resume continues a demo whose sparse AdamW has no damping, as before release 0.5.0.
+[[nodiscard]] bool resumes_undamped_demo(settings const& s);
 
 //! False with the headers of 0.3, with which bench/convergence can build this program.
 template <class Options>

@@ -161,7 +161,8 @@ recipe recipe_of_flags(settings const& s) { return {s.damping, s.delay, s.beta1}
 
 // That of release 0.5.0, where no flag says otherwise. --damping 0 turns all of it off.
 recipe demo_recipe(support::command_line const& options, settings const& s) {
-  if (options.given("--damping") && s.damping == 0) return recipe_of_flags(s);
+  if (options.given("--damping") ? s.damping == 0 : compat::resumes_undamped_demo(s))
+    return recipe_of_flags(s);
   return {.damping = options.given("--damping") ? s.damping : 8,
           .delay = options.given("--delay") || s.sync.lag != 1 ? s.delay : 1,
           .beta1 = options.given("--beta1") ? s.beta1 : 0.97,

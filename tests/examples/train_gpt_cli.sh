@@ -58,6 +58,19 @@ for flags in '--damping 0 --lr 0.01' '--damping 2 --delay 0 --beta1 0.9 --lr 0.0
   "$program" $small --steps 4 --suite demo $flags --out demo > /dev/null || fail "demo $flags"
   in_demo scape-adamw $flags
 done
+# A resumed demo keeps its recipe. Before release 0.5.0, that was the one of --damping 0.
+for flags in '' '--damping 0'; do
+  "$program" $small --steps 4 --suite demo $flags --checkpoint-every 2 --out demo > whole_demo ||
+    fail "demo $flags"
+  cp demo/summary.csv whole_demo.csv
+  rm demo/*-seed1/*.step-4.*
+  "$program" $small --steps 4 --suite demo --resume --out demo > stdout || fail "resumed demo $flags"
+  [ "$(cut -d, -f8 demo/summary.csv)" = "$(cut -d, -f8 whole_demo.csv)" ] ||
+    fail "resumed demo $flags: other weights"
+  grep -qxF "$(grep ' parameters\. ' whole_demo)" stdout || fail "resumed demo $flags: other recipe"
+done
+# No release has taken a preset for a suite.
+refuse '--preset requires --optimizer' $small --suite demo --preset literal --out out
 
 # Full density is the dense optimizer, bit for bit; so are two equal runs.
 "$program" $small --steps 12 --optimizer scape-adams --density 1 --wire float32 --out full > /dev/null ||

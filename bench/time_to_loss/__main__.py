@@ -10,6 +10,7 @@ import argparse
 import multiprocessing
 import os
 import sys
+from importlib.util import find_spec
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
@@ -84,8 +85,10 @@ def main() -> int:
     print(f"{markdown(records, options.targets)}{len(records)} of {len(paths)} runs are finished.")
     for failure in failures:
         print(failure, file=sys.stderr)
-    if records:
-        from .plot import plot  # --help works without matplotlib
+    if records and not find_spec("matplotlib"):
+        print("time_to_loss: install matplotlib to get plot.svg", file=sys.stderr)
+    elif records:
+        from .plot import plot
 
         plot(records, options.out / "plot.svg")
     return 1 if failures else 0

@@ -34,6 +34,25 @@ def test_times_are_interpolated_and_those_of_a_sampled_run_are_marked():
     assert line.get_label() == "DiLoCo, extrapolated"
 
 
+WITHOUT_MATPLOTLIB = """
+import sys
+sys.modules["matplotlib"] = None
+from bench.time_to_loss.__main__ import Record, main, parse_arguments, trials_on
+options = parse_arguments()
+(trial,) = trials_on("loopback", options)
+Record(list(range(11)), [], [(2, 5.0), (10, 4.0)], 0).save(trial, options.out)
+sys.exit(main())
+"""
+
+
+def test_the_table_needs_no_matplotlib(tmp_path):
+    options = ["method=dense steps=10", "--links=loopback", f"--out={tmp_path}"]
+    command = [sys.executable, "-c", WITHOUT_MATPLOTLIB, *options]
+    done = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "1 of 1 runs are finished" in done.stdout and "install matplotlib" in done.stderr
+
+
 @pytest.mark.slow
 def test_processes_reach_the_loss_of_the_simulated_ranks(tmp_path):
     pytest.importorskip("scape")

@@ -12,23 +12,24 @@ import scape
 NEEDS = {
     "frameworks": ("accelerate", "lightning", "transformers"),
     "megatron_core": ("megatron",),
-    "torchtitan": ("torchtitan",),
+    "torchtitan": ("torchft", "torchtitan"),
 }
 _FRAMEWORKS = ("accelerate", "lightning", "lightning_checkpoints", "prepared_optimizer", "trainer")
 _SUITES = {
     **dict.fromkeys(_FRAMEWORKS, "frameworks"),
     "megatron": "megatron_core",
+    "torchft": "torchtitan",
     "torchtitan": "torchtitan",
 }
 
 
 def check(suite):
     """The modules that need this suite's frameworks, or with None those that need none."""
-    lines = Path(__file__).with_suffix(".txt").read_text().splitlines()[1:]
+    lines = Path(__file__).with_suffix(".txt").read_text().splitlines()
     own = [
         (path, names)
         for path, *names in map(str.split, lines)
-        if _SUITES.get([*path.split("."), "", ""][2]) == suite
+        if path != "#" and _SUITES.get([*path.split("."), "", ""][2]) == suite
     ]
     assert own
     missing = []

@@ -42,7 +42,7 @@ def signature_of(module: str, name: str) -> inspect.Signature:
     """Without `self`."""
     owner: Any = importlib.import_module(module)
     kind, _, name = name.rpartition(".")
-    owner = getattr(owner, kind) if kind else owner
+    owner = attrgetter(kind)(owner) if kind else owner
     function = getattr(owner, name)
     if inspect.isclass(function) and inspect.isfunction(function.__init__):
         owner, name, function = function, "__init__", function.__init__

@@ -28,12 +28,20 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.bucket": ("_engine.parameter_set", _from("bucket", "Bucket", "sort_into_buckets")),
     "scape.communicator": (
         "_comm.communicator",
-        {"expect_agreement": "_comm.consistency:expect_agreement"},
+        {"expect_agreement": "_comm.consistency:expect_agreement"} | _from("sync", "complete"),
     ),
-    "scape.control": ("_step.agreement", {"Control": "StepAgreement"}),
+    "scape.control": (
+        "_step.agreement",
+        dict.fromkeys(("Control", "StepAgreement"), "_compat.members:StepAgreement"),
+    ),
     "scape.declared": ("_model.plain_sharding", {"Declared": "PlainSharding"}),
     "scape.engine": ("_engine.engine", _from("bucket", "Engine")),
-    "scape.engine_state": ("_compat.engine_state", {}),
+    "scape.engine_state": (
+        "_compat.engine_state",
+        {name: f"_state.record:{name}" for name in ("BLOCK_BYTES", "checksums_of")}
+        | _from("record", "IN_FLIGHT", "MEAN", "Record", "SUMS_IN_FLIGHT", "Section")
+        | _from("record", "joined", "mask_blocks", "scaled_words", "write_record"),
+    ),
     "scape.feed": ("_step.gradient_queue", _from("feed", "Feed")),
     "scape.flat_gradient": ("_compat.flat_gradient", {}),
     "scape.gradient_watch": ("_step.gradient_watch", {}),
@@ -72,10 +80,9 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     ),
     "scape.parameters": (
         "_model.parameters",
-        {
-            "check_options": "_compat.parameters:check_options",
-            "FlatParameters": "_compat.parameters:FlatParameters",
-        },
+        {name: f"_model.matrices:{name}" for name in ("LEAST_DAMPED_SIDE", "LONGEST_KERNEL")}
+        | _from("parameters", "FlatParameters", "check_options", "stored_transposed")
+        | _from("members", "Parameter"),
     ),
     "scape.planner": ("_state.dcp", {}),
     "scape.private_groups": ("_comm.private_groups", _from("groups", "PrivateGroups")),
@@ -99,12 +106,18 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
         "_state.reshard",
         {"Conversion": "_compat.state_conversion:Conversion"},
     ),
-    "scape.state_layout": ("_state.geometry", _from("state_layout", "Layout", "Run", "layout_of")),
+    "scape.state_layout": (
+        "_state.geometry",
+        _from("state_layout", "Layout", "Run", "Runs", "holding", "layout_of"),
+    ),
     "scape.state_names": ("_state.names", _from("state", "Match", "match_buckets")),
     "scape.state_transfer": ("_compat.state_transfer", {}),
     "scape.step": ("_step.step", _from("sync", "Request")),
     "scape.survey": ("_model.inventory", {"Survey": "ModelInventory"}),
-    "scape.sync": ("_step.replica", {"Squares": "_step.step:Squares"} | _from("sync", "Sync")),
+    "scape.sync": (
+        "_step.replica",
+        {"Squares": "_step.step:Squares"} | _from("sync", "Sync") | _from("members", "Replica"),
+    ),
     "scape.tensor_table": ("_model.tensor_table", {}),
     "scape.topology": ("_comm.topology", _from("groups", "check_request")),
     "scape.worker": (

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -140,3 +141,11 @@ class FlatParameters:
             elif local(gradient).data_ptr() != view.data_ptr():
                 view.copy_(local(gradient))
         return [gradient is not None for gradient in gradients]
+
+
+def stored_transposed(model: torch.nn.Module | None, parameters: Iterable[Parameter]) -> list[str]:
+    """Names the contiguous weights of Hugging Face's Conv1D, of which 0.5.0 warned."""
+    modules = () if model is None else model.modules()
+    weights = {getattr(m, "weight", None) for m in modules if type(m).__name__ == "Conv1D"}
+    matrices = (p for p in parameters if p.tensor in weights and p.tensor.dim() == 2)
+    return [p.name for p in matrices if p.packed().is_contiguous()]

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from functools import cached_property
 from itertools import accumulate
@@ -11,6 +12,8 @@ from typing import NamedTuple
 
 from .._engine.parameter_set import ParameterSet
 from .._state import geometry
+
+Runs = list[tuple[int, int, int]]  # Each has a tensor's index, and a start and a stop within it.
 
 
 class Run(NamedTuple):
@@ -75,3 +78,10 @@ def current(old: Layout) -> geometry.Layout:
 
 def layout_of(bucket: ParameterSet) -> Layout:
     return Layout(*astuple(geometry.layout_of(bucket)))
+
+
+def holding(runs: Runs, offsets: Sequence[int]) -> list[tuple[int, int, int]]:
+    """Returns each run's begin and end in a model whose tensors begin at `offsets`, and its offset
+    in the array of all runs."""
+    places = accumulate((stop - start for _, start, stop in runs), initial=0)
+    return sorted((offsets[i] + a, offsets[i] + b, at) for (i, a, b), at in zip(runs, places))

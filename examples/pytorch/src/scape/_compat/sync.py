@@ -3,9 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -15,17 +14,35 @@ from .._comm.communicator import Communicator
 from .._comm.private_groups import PrivateGroups
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
-from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter
 from .._step import second_optimizer
 from .._step.audit import Audit
 from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
-from .._step.replica import OwnGroups, Replica
+from .._step.replica import Replica
 from ..optimizer import SparseOptimizer, _followers_of
 from .bucket import Bucket
 from .feed import Feed
+from .members import _init_replica
+
+Optimizer = TypeVar("Optimizer")
+
+
+class Member(NamedTuple):
+    """What has to fit between optimizers that share a step."""
+
+    parts: ModelParts
+    overlap_backward: bool
+    max_grad_norm: float | None
+    first_delayed_step: int | None
+
+
+def complete(
+    collective: Callable[..., Any], *args: Any, group: dist.ProcessGroup | None, on: torch.device
+) -> None:
+    """Calls one of torch's collectives and waits for it. It was in `scape.communicator`."""
+    Communicator(group, on).run(collective, *args)
 
 
 class Sync(Replica):
@@ -42,17 +59,9 @@ class Sync(Replica):
         private: PrivateGroups | None,
         divisor: float,
     ) -> None:
-        # start() brings the engines' options.
-        defaults = {**(SparseOptimizer.__init__.__kwdefaults__ or {}), "betas": (0, 0), "eps": 0}
-        options = replace(
-            Options.of(defaults, rule="", gradient_name="grad"),
-            overlap_masks=overlap_masks,
-            buckets=engine_buckets,
-            overlap_backward=private is not None,
-            gradient_divide_factor=divisor * replicas.size,
-        )
-        groups = OwnGroups(private)
-        super().__init__(parameters, local, replicas, parts, audit, options, groups, ranks_per_node)
+        common = parameters, local, replicas, parts, audit, ranks_per_node, overlap_masks
+        overlap = {"overlap_backward": private is not None, "tail_groups": None}
+        _init_replica(self, *common, engine_buckets, private, divisor, **overlap)
         for each in self.parameter_sets:
             each.__class__ = Bucket
         if self.queue is not None:

@@ -216,6 +216,7 @@ def test_every_other_pair_trains(ranks, count):
 def test_every_option_is_in_the_sweep():
     swept = {*FEATURES, *SYNONYMS, "ramp_steps", "process_group", "model"}
     swept.update(*ARGUMENTS.values())
+    swept.update(scape._model.options.TORCH_FLAGS)  # test_options.py checks them
     arguments = inspect.signature(scape.SparseAdamW).parameters.values()
     options = {each.name for each in arguments if each.kind is each.KEYWORD_ONLY}
     assert options - swept == {"node_pg_options"}  # which gloo ignores

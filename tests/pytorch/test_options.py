@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Options of groups and of the optimizer are followed, or a warning names them."""
 
+import inspect
 import math
 
 import machine
@@ -70,9 +71,37 @@ def test_a_scheduler_may_change_the_betas(ranks):
     ranks(2, cycled_momentum)
 
 
+def torch_keywords():
+    def trained(**keywords):
+        model = mlp()
+        optimizer = ours(model, {"damping": 8, "delay": 1}, **keywords)
+        train(model, optimizer, 2)
+        optimizer.deliver()
+        return model
+
+    arguments = [*inspect.signature(torch.optim.AdamW).parameters.values()][1:]
+    defaults, plain = {a.name: a.default for a in arguments if a.name not in ADAM}, trained()
+    for keywords in defaults, {"fused": True}, {"foreach": True, "capturable": True}:
+        with no_warning():
+            assert gap(trained(**keywords), plain) == 0
+    with one_warning("amsgrad=True"):
+        trained(amsgrad=True)
+    model, twin = mlp(), mlp()
+    train(model, ours(model, maximize=True), 2)
+    train(twin, theirs(twin, maximize=True), 2)
+    assert gap(model, twin) < CLOSE
+    with pytest.raises(TypeError, match="maximize comes from the optimizer's groups"):
+        scape.SparseAdamW.from_optimizer(theirs(twin), maximize=True)
+
+
+@pytest.mark.gloo_only("the keywords do not depend on the device")
+def test_every_keyword_of_adamw_is_accepted(ranks):
+    ranks(2, torch_keywords)
+
+
 def ignored_options():
     arguments = {*scape.SparseAdamW.__init__.__kwdefaults__} - {"damping", "density", "model"}
-    assert arguments == {*scape._model.options.OPTIMIZER_ONLY}
+    assert arguments == {*scape._model.options.OPTIMIZER_ONLY, *scape._model.options.TORCH_FLAGS}
     for option, value in ("amsgrad", True), ("decoupled_weight_decay", False), ("delay", 1):
         model = mlp()
         with one_warning("group 0 ('0.weight', '0.bias')", option):

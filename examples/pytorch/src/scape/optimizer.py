@@ -12,6 +12,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ._comm.consistency import expect_agreement
 from ._model.options import DAMPING_NOT_GIVEN, Options
+from ._model.options import TORCH_FLAGS as TORCH_FLAGS
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
@@ -166,6 +167,9 @@ class SparseOptimizer(torch.optim.Optimizer):
             sent. With damping, sparsity and the delay can begin in step 0, but the
             run no longer follows the dense optimizer's trajectory, and the gradient norm is that of
             the damped mean. Vectors, rank-local parameters and a second optimizer's are not damped.
+        maximize: as in torch.optim.
+        amsgrad, differentiable: are not implemented, so True causes a warning.
+        foreach, fused, capturable: choose among torch's kernels, and have no effect here.
     """
 
     _rule: str  # names the C++ update rule
@@ -206,6 +210,12 @@ class SparseOptimizer(torch.optim.Optimizer):
         delay_start: int | None = None,
         node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
         damping: int = DAMPING_NOT_GIVEN,
+        maximize: bool = False,
+        amsgrad: bool = False,
+        differentiable: bool = False,
+        foreach: bool | None = None,
+        fused: bool | None = None,
+        capturable: bool = False,
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
@@ -216,6 +226,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             self._followers = _followers_of(also_steps, SparseOptimizer)
             own = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
+            flags = {"maximize": maximize, "amsgrad": amsgrad, "differentiable": differentiable}
+            defaults.update({name: True for name, is_set in flags.items() if is_set})
             super().__init__(params, defaults)
             if damping is DAMPING_NOT_GIVEN and ramp_steps is None:
                 options = options.with_default_damping(self.param_groups)
@@ -251,7 +263,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         if not isinstance(optimizer, torch.optim.AdamW):
             raise TypeError(f"scape: expected a torch.optim.AdamW, got {type(optimizer).__name__}")
         names = ("lr", "betas", "eps", "weight_decay")
-        if given := [name for name in names if name in options]:
+        if given := [name for name in (*names, *TORCH_FLAGS) if name in options]:
             raise TypeError(f"scape: {given[0]} comes from the optimizer's groups; set it there")
         lr, betas, eps, weight_decay = (optimizer.defaults[name] for name in names)
         self = cls(optimizer.param_groups, lr, (*map(float, betas),), eps, weight_decay, **options)

@@ -113,6 +113,8 @@ class Options(EngineOptions):
 
 
 _DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name"  # fields that are no arguments
+# The optimizers accept these keywords of torch.optim.AdamW, so that a script can keep its call.
+TORCH_FLAGS = "maximize", "amsgrad", "differentiable", "foreach", "fused", "capturable"
 # Arguments of the optimizer that a parameter group cannot have for itself.
 OPTIMIZER_ONLY = (
     *("also_steps", "broadcast_buffers", "max_grad_norm", "process_group", "rank_local", "split"),

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from ...optimizer import SparseAdamW, SparseOptimizer
+from ...optimizer import TORCH_FLAGS, SparseAdamW, SparseOptimizer
 
 
 def as_dict(options: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -26,6 +26,6 @@ def pop_optimizer_class(options: dict[str, Any]) -> type[SparseOptimizer]:
 
 
 def keyword_arguments() -> list[str]:
-    """The keyword-only ones of the optimizers."""
+    """The keyword-only ones of the optimizers, except those of torch.optim.AdamW."""
     arguments = inspect.signature(SparseOptimizer.__init__).parameters.values()
-    return [a.name for a in arguments if a.kind is a.KEYWORD_ONLY]
+    return [a.name for a in arguments if a.kind is a.KEYWORD_ONLY and a.name not in TORCH_FLAGS]

@@ -35,7 +35,8 @@ class Net(nn.Module):
 
     def forward(self, x):
         for layer in self.layers:
-            x = layer(x).tanh()
+            # With layer(x).tanh(), torch 2.4 cuts each graph one layer later, also under DDP.
+            x = torch.tanh(layer(x))
         return x
 
 

@@ -427,7 +427,8 @@ class Communicator:
         whole = tensor.detach().contiguous()
         if self.seals and self.rank != 0 and tensor.is_contiguous():
             whole = whole.clone()
-        self.run(dist.broadcast, whole, self.global_rank(0))
+        real = torch.view_as_real(whole) if whole.is_complex() else whole  # for gloo in torch 2.4
+        self.run(dist.broadcast, real, self.global_rank(0))
         self.confirm(on_host=True)
         tensor.detach().copy_(whole)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import statistics
 import time
+import warnings
 from contextlib import nullcontext
 
 import scape
@@ -106,6 +107,14 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
     before = memory.used_mib(device)
     run = workload.start(peer, device)
     memory.reset_peak(device)
+
+    pauses = workload.interval == 1 and not workload.back_to_back
+    if pauses and peer.options.get("delay") and dist.get_rank() == 0:
+        warnings.warn(
+            "this workload synchronizes the ranks and their GPUs after every step, so its times "
+            "do not show what the delay hides; use the workload layers",
+            stacklevel=1,
+        )
 
     warmup, traffic = workload.warmup(peer), Traffic()
     evaluate = run.loss if workload.has_curve else None

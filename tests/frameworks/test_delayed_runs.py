@@ -4,15 +4,18 @@
 import warnings
 from unittest.mock import patch
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
 import workload as w
+from lightning.pytorch.callbacks import ThroughputMonitor
+from reference import no_warning, one_warning
 from safetensors.torch import load_file
 from scape._step.sketch import Sketch
 from scape.integrations.accelerate import Accelerator
 from scripts import SCRIPTS
-from small_runs import RUNS, STEPS, Regression, own_row
+from small_runs import RUNS, STEPS, Module, Regression, fit, own_row, with_trainer
 from test_against_ddp import same_on_all_ranks
 
 DELAY = {"delay": 1}
@@ -100,3 +103,39 @@ def unknown_length(_):
 
 def test_accelerate_warns_of_a_step_that_only_end_training_delivers(launch):
     launch(unknown_length)
+
+
+def device_waits(folder):
+    def warns_of(setting):
+        return one_warning(setting, "delay=1") if machine.on_gpu() else no_warning()
+
+    recipe = {"damping": 8, **DELAY}
+    with warns_of("torch_empty_cache_steps=1"):
+        with_trainer(folder / "often", recipe, torch_empty_cache_steps=1)
+    with no_warning():
+        with_trainer(folder / "undelayed", {"damping": 8}, torch_empty_cache_steps=1)
+    with warns_of("ThroughputMonitor"):
+        fit(folder / "monitored", recipe, Module(), callbacks=ThroughputMonitor(len))
+
+
+def test_settings_that_synchronize_a_gpu_get_one_warning(launch):
+    launch(device_waits)
+
+
+def default_waits(folder, framework):
+    with patch.object(torch.cuda, "synchronize", wraps=torch.cuda.synchronize) as synchronize:
+        counts, forward = [], Regression.forward
+
+        def counting(self, x):
+            counts.append(synchronize.call_count)
+            return forward(self, x)
+
+        with patch.object(Regression, "forward", counting), no_warning():
+            RUNS[framework][0](folder, {"damping": 8, **DELAY})
+    assert len(counts) == STEPS and counts[-1] == counts[-2] > 0
+
+
+@pytest.mark.gpu_only
+@pytest.mark.parametrize("framework", RUNS)
+def test_by_default_a_step_does_not_synchronize_the_gpu(launch, framework):
+    launch(default_waits, framework)

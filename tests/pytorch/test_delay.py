@@ -322,6 +322,48 @@ def test_a_steady_step_does_not_wait_for_the_device(ranks):
     ranks(2, without_waiting)
 
 
+def calls_of_a_script(folder):
+    """Rank 1 holds back its step, so rank 0's stays in flight and a call that waits would hang."""
+
+    def log_and_time():
+        total = torch.ones((), device=machine.device())
+        dist.all_reduce(total)
+        dist.barrier()
+        assert total.item() == total.cpu() == 2
+        if machine.on_gpu():
+            torch.cuda.current_stream().record_event().synchronize()
+            torch.cuda.current_stream().synchronize()
+        assert optimizer.report()["gradient_norm"] > 0 and optimizer.gradient_norm() > 0
+
+    def empty_cache():
+        torch.empty(1 << 23, device=machine.device())  # leaves a block for cudaFree
+        torch.cuda.empty_cache()
+
+    model = mlp()
+    optimizer = ours(model, {"damping": 8, "delay": 1}, max_grad_norm=1.0, **OVERLAP)
+    train(model, optimizer, 5)  # the next audit is in step 8
+    log_and_time()  # CUDA may wait when it first loads a kernel
+    for step, waits in enumerate((torch.cuda.synchronize, empty_cache), 5):
+        if dist.get_rank() == 1:
+            log_and_time()
+            wait_for(folder / str(step))
+            train(model, optimizer, [step])
+            continue
+        train(model, optimizer, [step])
+        log_and_time()
+        stream = optimizer._replica.delay.worker.stream if machine.on_gpu() else None
+        assert stream is None or not stream.query()
+        (folder / str(step)).touch()
+        if stream is not None:
+            waits()
+            assert stream.query(), waits
+    optimizer.deliver()
+
+
+def test_only_device_wide_calls_wait_for_the_step_in_flight(ranks, tmp_path):
+    ranks(2, calls_of_a_script, tmp_path)
+
+
 def lose_a_rank(mode):
     model = mlp()
     optimizer = ours(model, DELAYED, **mode)

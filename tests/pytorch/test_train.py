@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 from __future__ import annotations
 
+import contextlib
 import csv
+import io
 import os
 import runpy
 import subprocess
@@ -10,6 +12,7 @@ from pathlib import Path
 
 import machine
 import pytest
+import torch
 import torch.distributed as dist
 from forking import need_gpus
 
@@ -64,3 +67,21 @@ def test_it_does_with_the_recipe(ranks, tmp_path):
     log, recipe = tmp_path / "log.csv", "--damping 8 --delay 1 --lr 1e-2 --steps 120"
     ranks(2, run_script, "--out", str(log), *recipe.split())
     expect_learned(log)
+
+
+def time_steps() -> list[str]:
+    dist.init_process_group = dist.destroy_process_group = lambda *_: None  # there is one
+    os.environ.update(LOCAL_RANK=str(dist.get_rank()), LOCAL_WORLD_SIZE="2")
+    sizes = "--steps 7 --log-every 4 --layers 1 --width 16 --synchronize-device"
+    sys.argv = [str(Path(script).with_name("time_steps.py")), *sizes.split()]
+    torch.manual_seed(0)
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    return out.getvalue().splitlines()
+
+
+def test_the_timed_loop_logs_the_mean_loss(ranks):
+    (*lines, last), others = ranks(2, time_steps)
+    steps, losses = ([float(line.split()[i]) for line in lines] for i in (1, 3))
+    assert steps == [4, 7] and 5 < losses[1] < losses[0] < 6  # ln 256 is 5.5
+    assert "in flight" in last and not others

@@ -10,7 +10,7 @@ from typing import Any, Callable
 
 import torch
 from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import StochasticWeightAveraging
+from lightning.pytorch.callbacks import StochasticWeightAveraging, ThroughputMonitor
 from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
@@ -21,6 +21,7 @@ from .._torch.internals import DDP_LIST
 from ..optimizer import SparseOptimizer
 from ._shared.clipping import DeferredClipping
 from ._shared.conversion import Conversion, follow_run_length, repoint, share_loss_scale
+from ._shared.device_waits import warn_of_device_wait
 from ._shared.freed_gradients import allowing_gradients, refusing_gradients
 from ._shared.lightning_checkpoints import CheckpointingStrategy, unwrapped
 
@@ -115,9 +116,12 @@ class ScapeStrategy(CheckpointingStrategy):
     def on_train_start(self) -> None:
         """A callback such as LearningRateFinder may have changed the length of the run."""
         super().on_train_start()
+        callbacks = self.lightning_module.trainer.callbacks
         for optimizer in self._clippings:
             follow_run_length(optimizer, self._run_length)
             _host.deliver_after_load(optimizer)
+            if any(isinstance(callback, ThroughputMonitor) for callback in callbacks):
+                warn_of_device_wait(optimizer, "ThroughputMonitor", "remove that callback")
         self.lightning_module.trainer.fit_loop.on_run_end = self._end_run
 
     def _end_run(self) -> None:

@@ -19,6 +19,7 @@ from transformers.utils import check_torch_load_is_safe
 from .. import _host
 from .._host import rank_files, restore_rank_local, warn_of_rank_0
 from ._shared.conversion import Conversion, repoint
+from ._shared.device_waits import is_frequent, warn_of_device_wait
 from ._shared.freed_gradients import allowing_gradients, refusing_gradients
 from ._shared.prepared_optimizer import PreparedOptimizer
 from .accelerate import Accelerator, refuse_parallelism
@@ -110,6 +111,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """A run that stops early may be resumed, so its checkpoint keeps the step in flight."""
+        interval = self.args.torch_empty_cache_steps
+        if is_frequent(interval) and isinstance(self.optimizer, PreparedOptimizer):
+            setting = f"torch_empty_cache_steps={interval}"
+            warn_of_device_wait(self.optimizer.optimizer, setting, "raise it, or leave it unset")
         if self.state.global_step >= self.state.max_steps:
             self.accelerator._deliver()
         return super()._maybe_log_save_evaluate(*args, **kwargs)

@@ -17,7 +17,9 @@ from ... import _host
 from ..._host import expect_agreement
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
+from .._shared.device_waits import warn_of_device_wait
 from .._shared.pretraining import Options
+from ._device_waits import device_waits
 from .checkpoint import Checkpoints, Section
 from .gradients import Handover, changes_after_backward, is_tied, reading_main_grad
 from .settings import NO_MEAN, expect_supported
@@ -90,11 +92,14 @@ def _max_grad_norm(config: megatron.OptimizerConfig) -> float:
     return float(config.clip_grad) if config.clip_grad > 0 else math.inf
 
 
+def _pretrain_global(name: str) -> Any:
+    """A global variable of Megatron-LM's `pretrain`, or None in any other loop."""
+    return getattr(sys.modules.get("megatron.training.global_vars"), name, None)
+
+
 def _ends_pretrain() -> bool:
     """Whether Megatron-LM's `pretrain` is in its last iteration. False in any other loop."""
-    variables = sys.modules.get("megatron.training.global_vars")
-    config = getattr(variables, "_GLOBAL_RUN_CONFIG", None)
-    state = getattr(variables, "_GLOBAL_TRAIN_STATE", None)
+    config, state = _pretrain_global("_GLOBAL_RUN_CONFIG"), _pretrain_global("_GLOBAL_TRAIN_STATE")
     return bool(config and state and state.iteration + 1 == config.train.train_iters)
 
 
@@ -159,6 +164,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._loss_scale = torch.ones(1, device=dense.parameters()[0].device)
         self._all_ranks = first.dp_cp_group, first.tp_group, first.pp_group
         self._clip_grad, self._just_loaded = config.clip_grad, True
+        self._model_config = first.config
         self._has_reported_skip = False  # of the step in flight
         if (model_parallel := getattr(groups, "mp", None)) is not None:
             self.grad_stats_parallel_group = model_parallel
@@ -228,6 +234,11 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
             return False
         self._follow_clip_grad()
         self.optimizer.step()
+        # Megatron-LM sets the timers after it has made the optimizer, so the first step checks.
+        if self._just_loaded and _host.has_delay(self.optimizer):
+            run = _pretrain_global("_GLOBAL_RUN_CONFIG")
+            for setting, remedy in device_waits(self._model_config, run):
+                warn_of_device_wait(self.optimizer, setting, remedy)
         self._just_loaded = False
         if _host.in_flight(self.optimizer) and _ends_pretrain():
             self.deliver()

@@ -25,7 +25,8 @@ cuda_steps          $d/cuda/!(topk*|tuning/*|bitmask_ops*)$ $h/@(context/cuda|hi
 cuda_communicator   $h/@(comm/nccl|hierarchy/nccl|context/cuda) $d/comm/!(mpi/*|threads/*)$
 cuda_compat         $h/compat/ $h/optim/dense_optimizer $h/comm/typed_operations
 # The PyTorch package
-pytorch             $p/!(integrations/*)$ $d/embedding examples/pytorch/@(cpp/|compare|traffic|train)
+pytorch             $p/!(integrations/*)$ $d/embedding \
+                    examples/pytorch/@(cpp/|compare|time_steps|traffic|train)
 frameworks          $i/!(megatron*|torchft*|torchtitan*)$ examples/pytorch/@(paci|finetune) \
                     $p/@(_state/|_torch/|_compat/|amp|checkpoint|optimizer) $h/optim/rotated_adam \
                     $p/_optimizer/@(checkpointer|step_hooks|training)

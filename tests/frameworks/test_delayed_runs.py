@@ -115,7 +115,8 @@ def device_waits(folder):
     with no_warning():
         with_trainer(folder / "undelayed", {"damping": 8}, torch_empty_cache_steps=1)
     with warns_of("ThroughputMonitor"):
-        fit(folder / "monitored", recipe, Module(), callbacks=ThroughputMonitor(len))
+        monitor = ThroughputMonitor(len)
+        fit(folder / "monitored", recipe, Module(), callbacks=monitor, enable_checkpointing=False)
 
 
 def test_settings_that_synchronize_a_gpu_get_one_warning(launch):

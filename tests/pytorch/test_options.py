@@ -84,7 +84,7 @@ def torch_keywords():
     for keywords in defaults, {"fused": True}, {"foreach": True, "capturable": True}:
         with no_warning():
             assert gap(trained(**keywords), plain) == 0
-    with one_warning("amsgrad=True"):
+    with pytest.raises(ValueError, match="amsgrad"):
         trained(amsgrad=True)
     model, twin = mlp(), mlp()
     train(model, ours(model, maximize=True), 2)

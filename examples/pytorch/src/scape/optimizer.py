@@ -168,7 +168,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             run no longer follows the dense optimizer's trajectory, and the gradient norm is that of
             the damped mean. Vectors, rank-local parameters and a second optimizer's are not damped.
         maximize: as in torch.optim.
-        amsgrad, differentiable: are not implemented, so True causes a warning.
+        amsgrad, differentiable: are not implemented, so True raises ValueError.
         foreach, fused, capturable: choose among torch's kernels, and have no effect here.
     """
 
@@ -226,8 +226,10 @@ class SparseOptimizer(torch.optim.Optimizer):
             self._followers = _followers_of(also_steps, SparseOptimizer)
             own = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
             defaults = {"lr": lr, "weight_decay": weight_decay, "betas": betas, "eps": eps}
-            flags = {"maximize": maximize, "amsgrad": amsgrad, "differentiable": differentiable}
-            defaults.update({name: True for name, is_set in flags.items() if is_set})
+            if amsgrad or differentiable:
+                raise ValueError("scape: amsgrad and differentiable are not implemented")
+            if maximize:
+                defaults["maximize"] = True
             super().__init__(params, defaults)
             if damping is DAMPING_NOT_GIVEN and ramp_steps is None:
                 options = options.with_default_damping(self.param_groups)

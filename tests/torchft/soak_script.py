@@ -17,8 +17,8 @@ from scape.integrations.torchft import Membership
 from torch.optim import lr_scheduler, swa_utils
 
 BATCH, EVALUATE_EVERY, SAVE_EVERY = 120, 7, 11
-SLOW_STEP_SECONDS = 0.4
-DAMPING = int(os.environ.get("SCAPE_SOAK_DAMPING", "0"))
+SLOW_STEPS_PER_TIMEOUT = 20
+DAMPING = int(os.environ.get("SCAPE_SOAK_DAMPING", "8"))
 _TEACHER = torch.randn(2, WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)) / 2
 
 
@@ -71,9 +71,9 @@ def train(replica, log, *, checkpoint, fast_until, **membership):
     torch.manual_seed(0)
     device = machine.device()
     model = network(48).to(device)
-    sparse = {"density": 0.25, "ramp_steps": 10, "overlap_backward": True, "delay": 1}
-    if DAMPING:
-        sparse.update(damping=DAMPING, ramp_steps=None)
+    sparse = {"damping": DAMPING, "delay": 1, "density": 0.25, "overlap_backward": True}
+    if not DAMPING:
+        sparse["ramp_steps"] = 10
     optimizer = scape.SparseAdamW(model.parameters(), model=model, max_grad_norm=1.0, **sparse)
     schedule = schedule_of(optimizer, replica.steps)
     scaler = scape.GradScaler(device.type, growth_interval=25)
@@ -116,7 +116,7 @@ def train(replica, log, *, checkpoint, fast_until, **membership):
     log(event="started")
     group = None
     for step in member.steps(replica.steps):
-        time.sleep(SLOW_STEP_SECONDS * (step >= fast_until.value))
+        time.sleep(membership["timeout"] / SLOW_STEPS_PER_TIMEOUT * (step >= fast_until.value))
         with member.attempt():
             if group != (group := member.group.group_name):
                 formed = torch.tensor([time.monotonic_ns()], device=device)

@@ -1,5 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""An ordinary script on four emulated hosts, through random events."""
+"""An ordinary script on four emulated hosts, through random events.
+
+SCAPE_SOAK_SEED chooses the events, and SCAPE_SOAK_EVENTS their number. The script trains with
+damping=8 and delay=1; SCAPE_SOAK_DAMPING=0 replaces damping by a sparsity warm-up.
+"""
 
 import gc
 import math
@@ -7,17 +11,19 @@ import os
 from collections import defaultdict
 
 import lost_peers
+import machine
 import namespaces
 import pytest
 import torch
 from fleet import Fleet
 from forking import need_gpus
 from soak_events import HOSTS, STEPS_PER_EVENT, Events, Run
-from soak_script import WIDTH, schedule_of
+from soak_script import DAMPING, WIDTH, schedule_of
 
 SEED = int(os.environ.get("SCAPE_SOAK_SEED", "0"))
 EVENTS = os.environ.get("SCAPE_SOAK_EVENTS")
-SPARE_STEPS = 200
+# The run must outlast its events. On GPUs, it takes fewer steps while an event is under way.
+SPARE_STEPS, SPARE_STEPS_ON_GPUS = 200, 60
 MOST_REPEATED = 2  # steps, after a failure
 
 
@@ -62,9 +68,19 @@ def final_losses(folder, steps, events, on_gpus):
     return ends[0].losses
 
 
-def soak(folder, events, on_gpus):
+def command_for(events: int, on_gpus: bool) -> str:
+    """The command repeats the events, but timing decides in which step each one happens."""
+    settings = f"SCAPE_SOAK_SEED={SEED} SCAPE_SOAK_DAMPING={DAMPING} SCAPE_SOAK_EVENTS={events}"
+    if on_gpus and machine.emulated():
+        return f"{settings} SCAPE_SOAK_BACKEND=nccl .ci/run soak"
+    marks = "gpu" if on_gpus else "'not gpu'"
+    return f"{settings} python -m pytest -m {marks} tests/torchft/test_soak.py"
+
+
+def soak(folder, record_property, events, on_gpus):
+    record_property("to repeat this soak test", command_for(events, on_gpus))
     gc.freeze()
-    steps = events * STEPS_PER_EVENT + SPARE_STEPS
+    steps = events * STEPS_PER_EVENT + (SPARE_STEPS_ON_GPUS if on_gpus else SPARE_STEPS)
     losses = final_losses(folder / "disturbed", steps, events, on_gpus)
     calm = final_losses(folder / "calm", steps, 0, on_gpus=False)
     assert losses == pytest.approx(calm, abs=0.03) and max(calm) < math.log(WIDTH) - 0.5
@@ -72,7 +88,7 @@ def soak(folder, events, on_gpus):
 
 
 def test_a_run_outlives_random_events(tmp_path, record_property):
-    record_property("loss", soak(tmp_path, int(EVENTS or 14), on_gpus=False))
+    record_property("loss", soak(tmp_path, record_property, int(EVENTS or 14), on_gpus=False))
 
 
 @pytest.mark.gpu_only
@@ -81,4 +97,4 @@ def test_a_run_outlives_random_events(tmp_path, record_property):
 def test_a_run_on_gpus_outlives_random_events(tmp_path, record_property, device_type, capfd):
     need_gpus(HOSTS)
     with lost_peers.expected(capfd):
-        record_property("loss", soak(tmp_path, int(EVENTS), on_gpus=True))
+        record_property("loss", soak(tmp_path, record_property, int(EVENTS), on_gpus=True))

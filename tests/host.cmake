@@ -53,6 +53,9 @@ endmacro()
 scape_add_host_tests(core primitives optim checkpoint comm)
 scape_add_host_tests(compat compat compat/restored)
 
+add_test(NAME fixtures COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/checkpoint/fixtures.sh)
+set_tests_properties(fixtures PROPERTIES LABELS unit)
+
 target_compile_options(test_fast_math PRIVATE -ffast-math)
 if(TARGET test_rotated_adam)
   target_link_libraries(test_rotated_adam PRIVATE scape_eigen)

@@ -329,9 +329,10 @@ TEST_CASE("a saved state goes on as if it had not been interrupted") {
   }
 }
 
-TEST_CASE("a state of release c2d1980 loads whole, and training continues as it did") {
-  auto const folder =
-      std::filesystem::path(__FILE__).parent_path() / "../fixtures/c2d1980/rotated-adam";
+TEST_CASE("a state that a release wrote loads whole, and training continues as it did") {
+  auto folder = std::filesystem::path(__FILE__).parent_path() / "../fixtures";
+  SUBCASE("version 1") { folder /= "c2d1980/rotated-adam"; }
+  SUBCASE("version 2") { folder /= "90aeb4c/rotated-adam"; }
   std::ifstream file(folder / "state", std::ios::binary), reported(folder / "reported");
   std::string const old(std::istreambuf_iterator<char>(file), {});
   rotated_adam adam(3, 4, {.refresh_interval = 3});

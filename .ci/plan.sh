@@ -27,7 +27,7 @@ tidy                 3/4     60  include/
 package              3/4     15  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
 site                 0/2     40  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
 tests_extras         17/24  500  tests/@(consumer|compat/mpi)/ tests/optim/test_rotated \
-                                 tests/examples/!(cpp17_trainer.cpp)$ \
+                                 tests/examples/!(cpp17_trainer.cpp)$ tests/fixtures/*/rotated \
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
@@ -39,9 +39,12 @@ pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
 frameworks           0/2    150  tests/frameworks/!(test_*)$ README.md docs/pytorch/ docs/delay \
                                  docs/combinations
-megatron             1/2     35  tests/megatron_core/!(test_*)$ docs/combinations
-torchft              1/2    140  tests/torchft/!(test_*)$ docs/pytorch/member
-torchtitan           1/2     80  tests/torchtitan/!(test_*)$ docs/combinations
+megatron             1/2     35  tests/megatron_core/!(test_*)$ docs/combinations \
+                                 tests/fixtures/*/megatron/ tests/pytorch/released_runs
+torchft              1/2     80  tests/torchft/!(test_*)$ docs/pytorch/member
+soak                 1/2    110  tests/torchft/@(soak_|test_soak|namespaces)
+torchtitan           1/2     80  tests/torchtitan/!(test_*)$ docs/combinations \
+                                 tests/fixtures/*/torchtitan/ tests/pytorch/released_runs
 frameworks_gpu       0/4     80
 megatron_gpu         1/4     60
 torchft_gpu          3/4     20

@@ -89,7 +89,7 @@ on_cpus() {
 pytorch() { on_cpus pytorch 'not slow'; }
 frameworks() { on_cpus frameworks 'not slow'; }
 megatron() { on_cpus megatron_core 'not slow'; }
-torchft() { on_cpus torchft 'not slow'; }
+torchft() { on_cpus torchft 'not slow' --ignore=tests/torchft/test_soak.py; }
 torchtitan() { on_cpus torchtitan 'not slow'; }
 pytorch_extras() { on_cpus pytorch slow; }
 frameworks_extras() { on_cpus frameworks slow; }
@@ -172,6 +172,36 @@ pytorch_nvidia() {
   needs_torch_devices || return 0
   has_nvidia_cases pytorch || refuse 'tests/pytorch has no case with the mark nvidia'
   nvidia_cases 'gpu and nvidia' 0/1 tests/pytorch
+}
+
+# soak_run gloo|nccl <damping>: one run of the soak test, whose seed is the stage's round.
+soak_run() {
+  local test=tests/torchft/test_soak.py report=build/ci_logs/soak.xml
+  local -x SCAPE_SOAK_SEED=${SCAPE_SOAK_SEED:-${round:?}} SCAPE_SOAK_DAMPING=$2
+  case $1 in
+    gloo)
+      CUDA_VISIBLE_DEVICES='' "$env/bin/python" -m pytest -rfEs -m 'not gpu' "$test" \
+        "--junitxml=$report"
+      ;;
+    nccl)
+      needs_torch_devices || return 0
+      SCAPE_SOAK_EVENTS=${SCAPE_SOAK_EVENTS:-6} nvidia_cases gpu 0/1 "$test" "--junitxml=$report"
+      ;;
+    *) refuse "SCAPE_SOAK_BACKEND must be gloo or nccl, not $1" ;;
+  esac
+  grep -q 'skipped="0" tests="1"' "$report" ||
+    skip 'needs root, network namespaces and, for NCCL, four GPUs'
+}
+
+# Successive rounds take turns with the backends and with damping. SCAPE_SOAK_BACKEND,
+# SCAPE_SOAK_DAMPING, SCAPE_SOAK_SEED and SCAPE_SOAK_EVENTS choose a run instead.
+soak() {
+  local kind kinds=(gloo:8 nccl:8 gloo:0 nccl:0)
+  needs_suite torchft || return 0
+  $whole || kinds=("${kinds[round % 4]}")
+  for kind in "${kinds[@]}"; do
+    soak_run "${SCAPE_SOAK_BACKEND:-${kind%:*}}" "${SCAPE_SOAK_DAMPING:-${kind#*:}}"
+  done
 }
 
 # for_suites <command>...: appends each suite's folder.

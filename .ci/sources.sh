@@ -34,6 +34,7 @@ megatron            $i/@(megatron|_shared) $p/@(_state|_model)/ examples/pytorch
 torchtitan          $i/@(torchtitan|torchft|_shared) $p/@(_state|_model)/
 torchft             $i/torchft $p/@(_regroup|_comm)/ $p/_optimizer/@(regrouper|candidacy|joint_failure) \
                     $p/_state/failed $d/regroup/ examples/pytorch/elastic bench/recovery/
+soak                $i/torchft $p/_regroup/ $p/_optimizer/regrouper
 # Examples
 tests               examples/@(quickstart|compose|cpp17_trainer|paci|basis_rotation|support|train_gpt)/*pp$
 tests_extras        examples/@(cpp17_trainer|paci|basis_rotation|train_gpt)/*.@(c|h|?pp)$ bench/studies/

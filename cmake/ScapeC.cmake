@@ -2,7 +2,7 @@
 # scape::c_mpi and scape::c_nccl: static libraries that compile the C interface's one source file in
 # the user's build. A library is built only if a target links it.
 
-function(_scape_add_c_library backend extension)
+function(_scape_add_c_library backend language extension)
   set(library scape_c_${backend})
   set(source ${CMAKE_CURRENT_BINARY_DIR}/${library}.${extension})
   file(CONFIGURE OUTPUT ${source} CONTENT "#include <scape/scape.cpp>\n")
@@ -19,13 +19,20 @@ function(_scape_add_c_library backend extension)
   # The trainer's project may choose an older standard, no exceptions or no optimization.
   set_target_properties(${library} PROPERTIES CXX_STANDARD 20 POSITION_INDEPENDENT_CODE ON)
   set_property(TARGET ${library} PROPERTY CUDA_STANDARD)  # scape::cuda passes the flag.
-  target_compile_options(${library} PRIVATE $<$<CONFIG:>:-O2>
+  target_compile_options(${library} PRIVATE
     $<IF:$<COMPILE_LANG_AND_ID:CUDA,NVIDIA>,-Xcompiler=-fexceptions,-fexceptions>)
+  if(NOT CMAKE_${language}_FLAGS MATCHES "(^| )-O")
+    target_compile_options(${library} PRIVATE $<$<CONFIG:>:-O2>)
+  endif()
+  # A project that enables only C links with the C compiler, which leaves out the C++ runtime.
+  foreach(runtime IN LISTS CMAKE_CXX_IMPLICIT_LINK_LIBRARIES)
+    target_link_libraries(${library} INTERFACE $<$<LINK_LANGUAGE:C>:${runtime}>)
+  endforeach()
 endfunction()
 
 if(TARGET scape::mpi AND NOT TARGET scape::c_mpi)
-  _scape_add_c_library(mpi cpp MPI::MPI_CXX)
+  _scape_add_c_library(mpi CXX cpp MPI::MPI_CXX)
 endif()
 if(TARGET scape::nccl AND CMAKE_CUDA_COMPILER_LOADED AND NOT TARGET scape::c_nccl)
-  _scape_add_c_library(nccl cu CUDA::toolkit NCCL::NCCL)
+  _scape_add_c_library(nccl CUDA cu CUDA::toolkit NCCL::NCCL)
 endif()

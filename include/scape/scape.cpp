@@ -51,6 +51,11 @@ struct backend {
   }
   //! Returns the base class, so that flat and hierarchical optimizers share their compiled code.
   [[nodiscard]] nccl_communicator connect() const { return nccl_communicator_ref(comm, options); }
+  //! Collective. Unlike connect(), it does not make NCCL connect all pairs of ranks.
+  [[nodiscard]] std::vector<node_claim> gather(caller op, node_claim own) const {
+    nccl_communicator_ref all(comm, {options.deadline, options.startup_deadline});
+    return gather_claims({op.operation, all.rank(), all.size()}, all, own);
+  }
   [[nodiscard]] cudaStream_t where() const noexcept { return ctx.stream; }
 
   ncclComm_t comm;
@@ -72,6 +77,11 @@ struct backend {
            "startup_timeout_seconds applies only to NCCL; raise timeout_seconds instead");
   }
   [[nodiscard]] mpi_communicator connect() const { return mpi_communicator(comm, options); }
+  //! Collective.
+  [[nodiscard]] std::vector<node_claim> gather(caller, node_claim own) const {
+    auto all = connect();
+    return scape::gather(ctx, all, own);
+  }
   [[nodiscard]] host_pool* where() const noexcept { return pool.get(); }
 
   MPI_Comm comm;
@@ -80,10 +90,39 @@ struct backend {
   host_context ctx;
 };
 
+//! Makes MPI_Finalize wait for the delayed step of an optimizer that was not destroyed, whose
+//! thread would otherwise crash. MPI deletes the attributes of MPI_COMM_SELF before anything else.
+class finalize_guard {
+ public:
+  finalize_guard(caller op, rank_optimizer& optimizer) {
+    check_mpi(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, wait, &key_, nullptr), op,
+              "MPI_Comm_create_keyval");
+    check_mpi(MPI_Comm_set_attr(MPI_COMM_SELF, key_, &optimizer), op, "MPI_Comm_set_attr");
+  }
+  finalize_guard(finalize_guard const&) = delete;
+  finalize_guard& operator=(finalize_guard const&) = delete;
+  ~finalize_guard() {
+    if (mpi_finalized()) return;
+    MPI_Comm_delete_attr(MPI_COMM_SELF, key_);
+    MPI_Comm_free_keyval(&key_);
+  }
+
+ private:
+  static int wait(MPI_Comm, int, void* optimizer, void*) noexcept {
+    try {
+      static_cast<rank_optimizer*>(optimizer)->wait_for_masks();
+    } catch (...) {  // NOLINT(bugprone-empty-catch): a failed step has ended too
+    }
+    return MPI_SUCCESS;
+  }
+
+  int key_ = MPI_KEYVAL_INVALID;
+};
+
 #endif
 
 //! Collective. Connects the ranks, as nodes if the settings ask for that.
-static std::unique_ptr<rank_optimizer> make_rank_optimizer(backend const& job,
+static std::unique_ptr<rank_optimizer> make_rank_optimizer(caller op, backend const& job,
                                                            description const& model,
                                                            scape_settings const& settings) {
   auto const over = [&]<class Ranks>(Ranks ranks) -> std::unique_ptr<rank_optimizer> {
@@ -91,6 +130,11 @@ static std::unique_ptr<rank_optimizer> make_rank_optimizer(backend const& job,
       return std::make_unique<typed_optimizer<float, Ranks>>(std::move(ranks), model, job.where());
     return std::make_unique<typed_optimizer<bfloat16, Ranks>>(std::move(ranks), model, job.where());
   };
+  // Ranks that disagree would enter different collectives below, some of which have no timeout.
+  for (int rank = 0; auto const& theirs : job.gather(op, {0, settings.ranks_per_node})) {
+    expect_equal(op, concat({"ranks_per_node of rank ", rank++}), theirs.ranks_per_node,
+                 settings.ranks_per_node, "give all ranks the same value");
+  }
   if (settings.ranks_per_node != 1) {
     auto nodes = make_hierarchy(job.comm, settings.ranks_per_node, job.options);
     // With one rank per machine, the flat optimizer saves a copy of the gradient.
@@ -108,7 +152,7 @@ class layered_optimizer {
     append_spans(model, tensors, stacks_);
     expect_valid_options(op, model);
     received_.resize(model.spans.size());
-    optimizer_ = make_rank_optimizer(job_, model, settings);
+    optimizer_ = make_rank_optimizer(op, job_, model, settings);
   }
 
   [[nodiscard]] rank_optimizer& optimizer() const noexcept { return *optimizer_; }
@@ -140,6 +184,7 @@ class layered_optimizer {
   }
 
   void finish_step(caller op, float learning_rate) {
+    expect(!(learning_rate < 0), op, "the learning rate is negative");
     for (auto const& stack : stacks_) {
       for (std::size_t layer = 0; layer < stack.spans.size(); ++layer) {
         expect(received_[stack.spans[layer]] != gradients::none, op, [&] {
@@ -189,6 +234,9 @@ class layered_optimizer {
 
 struct scape_optimizer : scape::detail::c::layered_optimizer {
   using layered_optimizer::layered_optimizer;
+#ifdef SCAPE_C_MPI
+  scape::detail::c::finalize_guard guard{"create", optimizer()};
+#endif
 };
 
 namespace {

@@ -54,7 +54,7 @@ typedef struct scape_optimizer scape_optimizer;
 typedef struct {
   size_t size;       //!< sizeof(scape_tensor), which lets later releases append fields.
   char const* name;  //!< Identifies the tensor in errors and checkpoints. NULL uses its index.
-  void* weights;     //!< Equal on all ranks at the first step. They must outlive the optimizer.
+  void* weights;     //!< Keep them equal on all ranks. They must outlive the optimizer.
   size_t layers;     //!< The number of stacked layers. Each layer is damped on its own.
   size_t rows;       //!< The layer's outputs. 1 marks a bias or norm, which is sent in every step.
   size_t columns;    //!< The layer's inputs, or the length of a bias or norm.
@@ -76,7 +76,7 @@ typedef struct {
 //! Initializes a scape_tensor.
 #define SCAPE_TENSOR(name, weights, layers, rows, columns)                                       \
   {sizeof(scape_tensor), (name), (weights), (size_t)(layers), (size_t)(rows), (size_t)(columns), \
-   1.0F, (rows) > 1 ? 1.0F : 0.0F, false, false, NULL, NULL, NULL}
+   1.0F, (rows) > 1 && (columns) > 1 ? 1.0F : 0.0F, false, false, NULL, NULL, NULL}
 // clang-format on
 
 //! The settings, which are equal on all ranks. Start from SCAPE_SETTINGS_INITIALIZER.
@@ -145,7 +145,7 @@ typedef struct {
   int64_t step;            //!< The step's number. With the delay, it is -1 until there is one.
   int64_t skipped_steps;   //!< How many steps of the run were skipped for an Inf or a NaN.
   int64_t bytes_received;  //!< By this rank; with nodes, from other nodes.
-  double gradient_norm;    //!< The norm of the values sent, before clipping. It needs max_norm.
+  double gradient_norm;    //!< With max_norm: the norm of the damped values sent, unclipped.
 } scape_report;
 
 // clang-format off
@@ -158,7 +158,8 @@ char const* scape_last_error(void);
 
 #if defined(SCAPE_C_MPI) || defined(SCAPE_DOXYGEN)
 //! Creates an optimizer on a duplicate of `comm`. The call is collective, and sets *optimizer to
-//! NULL if it fails. The delay needs MPI_THREAD_MULTIPLE.
+//! NULL if it fails. If it is refused on only some ranks, the others time out, and the job must
+//! end. The delay needs MPI_THREAD_MULTIPLE.
 //!
 //! List the `count` tensors in the order of the forward pass, wherever they are in memory.
 //! Consecutive tensors with equal `layers` are taken to run layer by layer. The list, the names and
@@ -184,6 +185,7 @@ void scape_destroy(scape_optimizer* optimizer);
 //! `length` is the number of elements at `gradient`; a length of 0 stands for zeros.
 //!
 //! Micro-batches are summed: pass `last = false` for all but a layer's last gradient of the step.
+//! `last` only lets a step without the delay begin to send before scape_finish_step().
 //! The gradient's memory may be reused at once; with NCCL, by later work on the stream.
 scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int layer,
                                 void const* gradient, size_t length, bool last);
@@ -191,6 +193,8 @@ scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int l
 //! Averages the gradients over the ranks, clips them and updates the weights. Every layer of every
 //! tensor needs a gradient first. With the delay, it applies the previous step's update and starts
 //! this one in the background. With NCCL, only the first step waits for the stream.
+//!
+//! The learning rate and the weights must be equal on all ranks. Only the first step checks that.
 scape_status scape_finish_step(scape_optimizer* optimizer, float learning_rate);
 
 //! Applies the delayed update, if there is one. Call it after the last step.
@@ -212,7 +216,8 @@ scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report);
 scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 
 //! Restores weights and optimizer state if the folder has a checkpoint, and sets *step to the next
-//! step's number. Call it between steps. It is collective, and blocks.
+//! step's number. A missing folder is no error, so that one command both starts and resumes a run.
+//! Call it between steps. It is collective, and blocks.
 scape_status scape_load(scape_optimizer* optimizer, char const* folder, int64_t* step);
 
 #ifdef __cplusplus

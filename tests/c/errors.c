@@ -3,6 +3,7 @@
 //! Null pointers, wrong sizes, calls out of order and a late peer give a status and a message.
 
 #include <math.h>
+#include <stdlib.h>
 
 #include "trainer.h"
 
@@ -59,6 +60,7 @@ void test_refused_creation(c_rank const* self) {
   SCAPE_REFUSED_WITH(s.timeout_seconds = NAN, "timeout_seconds");
   SCAPE_REFUSED_WITH(s.ranks_per_node = 3, "node");
   SCAPE_REFUSED_WITH(s.ranks_per_node = -1, "node");
+  SCAPE_REFUSED_WITH(s.ranks_per_node = self->rank == 1 ? 2 : 1, "ranks_per_node of rank");
   SCAPE_REFUSED_WITH(t[2].size = 0, "`size` of tensor 2");
   SCAPE_REFUSED_WITH(t[2].weights = NULL, "`weights` of tensor 'up' is NULL");
   SCAPE_REFUSED_WITH(t[1].layers = 0, "tensor '1' has the shape (0, 1, 12)");
@@ -100,6 +102,7 @@ static void misuse_within_step(scape_optimizer* optimizer, void const* gradient,
   refused(scape_add_gradient(optimizer, 1, SCAPE_ALL_LAYERS, gradient, up_at - norm_at, true),
           "has had its last gradient");
   refused(scape_finish_step(optimizer, NAN), "learning rate");
+  refused(scape_finish_step(optimizer, -1), "learning rate is negative");
   refused(scape_deliver(optimizer), "finish the step first");
   refused(scape_save(optimizer, folder), "finish the step first");
   refused(scape_load(optimizer, folder, &step), "finish the step first");
@@ -137,8 +140,7 @@ void test_refused_calls(c_rank const* self, char const* folder) {
   destroy(optimizer);
 }
 
-// Rank 1 never takes its second step. This test aborts the NCCL communicator, so it comes last.
-void test_timeout(c_rank const* self) {
+scape_optimizer* leave_step_in_flight(c_rank const* self) {
   scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
   scape_tensor tensors[tensor_count];
   scape_optimizer* optimizer = NULL;
@@ -147,6 +149,12 @@ void test_timeout(c_rank const* self) {
   check(create(&optimizer, self, tensors, tensor_count, &settings));
   add_stacks(optimizer, self, SCAPE_FLOAT32, /*last=*/true);
   check(scape_finish_step(optimizer, 0.01F));
+  return optimizer;
+}
+
+// Rank 1 never takes its second step. This test aborts the NCCL communicator.
+void test_timeout(c_rank const* self) {
+  scape_optimizer* const optimizer = leave_step_in_flight(self);
   check(scape_wait(optimizer));
   if (self->rank != 1) {
     add_stacks(optimizer, self, SCAPE_FLOAT32, /*last=*/true);
@@ -155,6 +163,9 @@ void test_timeout(c_rank const* self) {
   }
   wait_for_all_ranks();
 #ifdef SCAPE_C_NCCL
+  // An error handler may call exit(), which must not wait for the stuck collective.
+  if (getenv("SCAPE_TEST_EXIT") != NULL && self->rank == 0) exit(0);
+  wait_for_all_ranks();
   // Only a rank that has seen the failure aborts the communicator before it destroys its optimizer.
   if (self->rank != 1) ncclCommAbort(self->comm);
   scape_destroy(optimizer);

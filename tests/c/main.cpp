@@ -6,6 +6,7 @@
 #include <array>
 #include <barrier>
 #include <cstdio>
+#include <cstdlib>
 #include <filesystem>
 #include <string>
 #include <thread>
@@ -79,7 +80,7 @@ int run_ranks(std::string const& folder) {
     succeed(cudaStreamCreate(&self.stream));
     for (void** memory : {&self.weights, &self.gradient})
       succeed(cudaMallocManaged(memory, sizeof(float) * model_length, cudaMemAttachGlobal));
-    run_tests(&self, folder);
+    std::getenv("SCAPE_TEST_EXIT") != nullptr ? test_timeout(&self) : run_tests(&self, folder);
     for (void* memory : {self.weights, self.gradient}) succeed(cudaFree(memory));
     succeed(cudaStreamDestroy(self.stream));
   };
@@ -98,7 +99,11 @@ int run_ranks(std::string const& folder) {
   if (self.rank == 0) std::filesystem::remove_all(folder);
   wait_for_all_ranks();
   run_tests(&self, folder);
-  return MPI_Finalize();
+  // MPI_Finalize waits for the step of an optimizer that is destroyed too late.
+  auto* const forgotten = leave_step_in_flight(&self);
+  int const status = MPI_Finalize();
+  scape_destroy(forgotten);
+  return status;
 }
 #endif
 

@@ -56,6 +56,9 @@ void add_stacks(scape_optimizer* optimizer, c_rank const* self, scape_format dty
 //! Waits for the stream, after which the host may access weights and gradient.
 scape_report report_of(scape_optimizer* optimizer);
 
+// Defined in errors.c. It returns a new optimizer whose first step has not been delivered.
+scape_optimizer* leave_step_in_flight(c_rank const* self);
+
 // The tests. `folder` is for checkpoints, and does not exist yet.
 void test_bits_of_cpp(c_rank const* self, scape_settings settings, char const* folder);
 void test_delay_is_kept(c_rank const* self, int ranks_per_node);

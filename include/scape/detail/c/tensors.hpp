@@ -117,8 +117,8 @@ inline void append_next_layer(description& model, scape_tensor const& t, stacked
   auto const of_layer = [&](float const* all) {
     return all == nullptr ? nullptr : all + layer * stack.layer_length;
   };
-  // A group without weight decay is cheaper than a scale of 0.
-  bool const matrix = t.rows > 1, damped = matrix && !t.undamped, decays = t.decay_scale != 0;
+  bool const matrix = t.rows > 1 && t.columns > 1, damped = matrix && !t.undamped;
+  bool const decays = t.decay_scale != 0;  // A group without decay is cheaper than a scale of 0.
   stack.spans.push_back(model.spans.size());
   model.append({.name = t.layers == 1 ? stack.name : stack.name + "." + std::to_string(layer),
                 .length = static_cast<std::int64_t>(stack.layer_length),

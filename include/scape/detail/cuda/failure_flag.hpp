@@ -73,12 +73,14 @@ class device_failure_flag {
   explicit device_failure_flag(caller who) : flag_(who) {
     std::lock_guard const lock(counts().mutex);
     counts().by_flag[get()] = 0;
+    ++live_failure_flags;
   }
   device_failure_flag(device_failure_flag const&) = delete;
   device_failure_flag& operator=(device_failure_flag const&) = delete;
   ~device_failure_flag() {
     std::lock_guard const lock(counts().mutex);
     counts().by_flag.erase(get());
+    --live_failure_flags;
   }
 
   [[nodiscard]] int const* get() const noexcept { return flag_.on_device(); }

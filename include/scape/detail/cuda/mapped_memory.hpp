@@ -6,9 +6,14 @@
 
 #include <cuda_runtime_api.h>
 
+#include <atomic>
 #include <mutex>
 
 namespace scape::detail {
+
+//! The number of communicators that have a failure flag. If one is left when the process exits, as
+//! after exit(1) in an error handler, a device may be in a collective that never ends.
+inline std::atomic<int> live_failure_flags = 0;
 
 //! Unlike the memory of cudaHostAlloc, `value` stays readable after cudaDeviceReset.
 template <class T>
@@ -26,9 +31,10 @@ class mapped_memory {
     return code;
   }
 
-  //! For the end of the process, since it can wait for all devices.
+  //! Call it only at the end of the process, since it can wait for all devices. It does nothing if
+  //! that wait might never end.
   void unmap() noexcept {
-    if (registered_) cudaHostUnregister(&value);
+    if (registered_ && live_failure_flags == 0) cudaHostUnregister(&value);
     registered_ = false;
   }
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 3.22...3.25)
 
 file(STRINGS include/scape/version.hpp version_lines REGEX "^#define SCAPE_VERSION_[A-Z]+ [0-9]+$")
 list(TRANSFORM version_lines REPLACE "^.* " "")

@@ -7,7 +7,14 @@ brings the toolkit's headers along, but no runtime.
 find_package(CUDAToolkit QUIET)
 
 find_path(NCCL_INCLUDE_DIR nccl.h HINTS ${CUDAToolkit_INCLUDE_DIRS})
-find_library(NCCL_LIBRARY NAMES nccl libnccl.so.2 HINTS ${CUDAToolkit_LIBRARY_DIR})
+# The library beside the header comes first. CUDAToolkit_LIBRARY_DIR alone is not enough, because
+# CMake 4 may set it to a folder outside the toolkit that has a symbolic link to libcudart.
+set(_nccl_hints ${CUDAToolkit_LIBRARY_DIR})
+if(NCCL_INCLUDE_DIR)
+  list(PREPEND _nccl_hints ${NCCL_INCLUDE_DIR}/../lib ${NCCL_INCLUDE_DIR}/../lib64)
+endif()
+find_library(NCCL_LIBRARY NAMES nccl libnccl.so.2 HINTS ${_nccl_hints})
+unset(_nccl_hints)
 mark_as_advanced(NCCL_INCLUDE_DIR NCCL_LIBRARY)
 
 if(NCCL_INCLUDE_DIR)

@@ -9,7 +9,7 @@ if(NOT DOXYGEN_FOUND)
   return()
 endif()
 
-block()
+function(scape_write_doxyfile)
   set(root ${PROJECT_SOURCE_DIR}/include/scape)
   file(GLOB_RECURSE api_headers RELATIVE ${root} CONFIGURE_DEPENDS ${root}/*.hpp ${root}/*.cuh)
   list(FILTER api_headers EXCLUDE REGEX "^(detail|compat)/")
@@ -26,7 +26,8 @@ block()
   list(TRANSFORM api_headers REPLACE "(.+)" "\"${root}/\\1\"")
   list(JOIN api_headers " \\\n  " api_headers)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/Doxyfile.in ${PROJECT_BINARY_DIR}/Doxyfile @ONLY)
-endblock()
+endfunction()
+scape_write_doxyfile()
 add_custom_target(api_docs
   COMMAND ${CMAKE_COMMAND} -E rm -rf ${PROJECT_BINARY_DIR}/api
   COMMAND Doxygen::doxygen ${PROJECT_BINARY_DIR}/Doxyfile

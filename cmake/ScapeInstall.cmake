@@ -25,7 +25,7 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR})
 
 # The pkg-config file finds the headers relative to itself, so the installation can be moved.
-block()
+function(scape_write_pkg_config)
   if(IS_ABSOLUTE ${CMAKE_INSTALL_DATADIR})
     set(prefix ${CMAKE_INSTALL_PREFIX})
   else()
@@ -35,7 +35,8 @@ block()
   set(includedir "\${prefix}")
   cmake_path(APPEND includedir ${CMAKE_INSTALL_INCLUDEDIR})  # an absolute one replaces the prefix
   configure_file(${CMAKE_CURRENT_LIST_DIR}/scape.pc.in ${PROJECT_BINARY_DIR}/scape.pc @ONLY)
-endblock()
+endfunction()
+scape_write_pkg_config()
 install(FILES ${PROJECT_BINARY_DIR}/scape.pc DESTINATION ${CMAKE_INSTALL_DATADIR}/pkgconfig)
 
 foreach(module ScapeCuda FindNCCL ScapeMpi)

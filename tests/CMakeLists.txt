@@ -50,12 +50,13 @@ add_subdirectory(compat)
 add_subdirectory(examples)
 add_test(NAME docs COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/docs.sh ${PROJECT_SOURCE_DIR})
 set_tests_properties(docs PROPERTIES LABELS headers)
-block()
+function(scape_add_manual_tests)
   if(NOT SCAPE_TEST_ALL)
     set(SCAPE_TEST_PACKAGE OFF)  # following the manual's installation is a test of packaging
   endif()
   add_subdirectory(docs)
-endblock()
+endfunction()
+scape_add_manual_tests()
 add_test(NAME docs_commands COMMAND env python3 ${CMAKE_CURRENT_SOURCE_DIR}/docs/commands.py)
 set_tests_properties(docs_commands PROPERTIES LABELS headers SKIP_RETURN_CODE 127)  # no python3
 

@@ -158,7 +158,8 @@ struct group_arguments {
   //! A weight after tau steps of weight decay, which never crosses 0.
   [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float decayed(float w, float tau) const {
     auto const share = lr * weight_decay * tau;
-    return detail::fmadd(select(share < 1, -share, -1.0F), w, w);
+    // GCC 12 crashes on Arm with SVE if the negation is inside the select.
+    return detail::fmadd(-select(share < 1, share, 1.0F), w, w);
   }
 };
 

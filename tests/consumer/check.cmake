@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # Uses scape in the given WAY from a project in the empty folder WORK.
-cmake_minimum_required(VERSION 3.25)
+# OPTIONS may list more arguments for that project's configuration.
+cmake_minimum_required(VERSION 3.22)
 file(REMOVE_RECURSE ${WORK})
 file(MAKE_DIRECTORY ${WORK})
 
@@ -17,7 +18,7 @@ endfunction()
 # run_with_cmake(<cmake argument>...)
 function(run_with_cmake)
   run(${CMAKE_COMMAND} -S ${SOURCE}/tests/consumer/project -B ${WORK}/build -G ${GENERATOR}
-      -DCMAKE_CXX_COMPILER=${CXX} -DVERSION=${VERSION} ${ARGN})
+      -DCMAKE_CXX_COMPILER=${CXX} -DVERSION=${VERSION} ${OPTIONS} ${ARGN})
   run(${CMAKE_COMMAND} --build ${WORK}/build --target run)
 endfunction()
 
@@ -33,8 +34,8 @@ function(pack_and_unpack configuration name)
   if(NOT zip STREQUAL tar.gz)
     message(FATAL_ERROR "${name}.zip and ${name}.tar.gz differ")
   endif()
-  set(files ${zip})
-  return(PROPAGATE files unpacked)
+  set(files ${zip} PARENT_SCOPE)
+  set(unpacked ${unpacked} PARENT_SCOPE)
 endfunction()
 
 function(expect_no_file pattern)

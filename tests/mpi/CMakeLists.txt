@@ -47,7 +47,7 @@ function(scape_add_mpi_folder program folder mode)
       endif()
     endforeach()
   endforeach()
-  return(PROPAGATE mpi_hierarchical_program)
+  set(mpi_hierarchical_program ${mpi_hierarchical_program} PARENT_SCOPE)
 endfunction()
 scape_add_mpi_folder(tests_mpi mpi scape_core_test)
 if(SCAPE_TEST_ALL)  # mostly the cases of compat/ once more

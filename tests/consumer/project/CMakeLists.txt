@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 3.22)
 project(consumer LANGUAGES CXX)
+
+option(WITH_NVCC "Also build a CUDA program, and fail if NCCL is not found" OFF)
 
 if(SCAPE_SOURCE)  # FetchContent does add_subdirectory
   include(FetchContent)
@@ -39,6 +41,16 @@ if(TARGET scape::nccl)
   add_executable(consumer_nccl nccl.cpp)
   target_link_libraries(consumer_nccl PRIVATE scape::nccl)
   add_dependencies(run consumer_nccl)
+endif()
+
+# CUDA is enabled only now, so that scape has to find NCCL without the compiler's help.
+if(WITH_NVCC)
+  set(CMAKE_CUDA_ARCHITECTURES 80)
+  enable_language(CUDA)
+  add_executable(consumer_nvcc ../manual_app.cpp)
+  set_source_files_properties(../manual_app.cpp PROPERTIES LANGUAGE CUDA)
+  target_link_libraries(consumer_nvcc PRIVATE scape::core scape::nccl)
+  add_dependencies(run consumer_nvcc)
 endif()
 
 if(TARGET scape::mpi)

@@ -98,7 +98,11 @@ template <class Reader>
 std::vector<std::string_view> read_section_names(Reader& from, bool dense, bool second_moment) {
   std::vector<std::string_view> names = {"first moment"};
   if (second_moment) names.emplace_back("second moment");
-  if (!dense) names.insert(names.end(), {residual_section, "age", masks_section});
+  if (!dense) {  // With insert(), GCC 12 for Arm gives a false -Warray-bounds warning.
+    names.emplace_back(residual_section);
+    names.emplace_back("age");
+    names.emplace_back(masks_section);
+  }
   auto const count = from.number();
   // Only the CUDA backend wrote these, and not for an empty shard.
   if (!dense && count == std::ssize(names) + 1) names.push_back(master_section);

@@ -1,0 +1,120 @@
+# SPDX-License-Identifier: Apache-2.0
+# shellcheck shell=bash
+# Read by .ci/run. These stages use other compilers, other versions of CMake, and Arm under qemu.
+: "${jobs:?}"
+toolchains=$PWD/build/toolchains
+
+# configure_toolchain <name> <compiler> <compiler flags> <cmake argument>...
+configure_toolchain() {
+  sh cmake/bootstrap.sh install g++ cmake ninja-build doctest-dev
+  "$2" --version | sed -n 1p
+  cmake -S tests/toolchains -B "$toolchains/$1" -G Ninja --log-level=WARNING \
+    "-DCMAKE_CXX_COMPILER=$2" "-DCMAKE_CXX_FLAGS=$3" "${@:4}"
+}
+
+# build_toolchain <name> <target>...
+build_toolchain() { cmake --build "$toolchains/$1" --parallel "$jobs" --target "${@:2}"; }
+
+# expect_same_bits <name> [<emulator>...]
+# The build must reach the weights of this machine's g++, both from the start and from that
+# compiler's checkpoints. Its own checkpoints must resume with that compiler too.
+expect_same_bits() {
+  local reference=$toolchains/reference/same_bits work=$toolchains/$1/runs
+  local program=("${@:2}" "$toolchains/$1/same_bits")
+  configure_toolchain reference g++ '-Og -march=native'
+  build_toolchain reference same_bits
+  build_toolchain "$1" update_rules same_bits
+  rm -rf "$work"
+  mkdir "$work"
+  "$reference" save "$work/reference" | tee "$work/hashes"
+  [ -s "$work/hashes" ]
+  "${program[@]}" save "$work/own" | diff "$work/hashes" -
+  "${program[@]}" resume "$work/reference" | diff "$work/hashes" -
+  "$reference" resume "$work/own" | diff "$work/hashes" -
+}
+
+# test_primitives <name> [<emulator>...]
+test_primitives() {
+  build_toolchain "$1" primitives
+  sampled 10 "${@:2}" "$toolchains/$1/primitives"
+}
+
+gcc_oldest() {
+  sh cmake/bootstrap.sh install g++-11
+  configure_toolchain gcc_oldest g++-11 '-O3 -march=native'
+  expect_same_bits gcc_oldest
+  test_primitives gcc_oldest
+}
+
+# test_conda_compiler <name> <compiler> <compiler flags> <package>...
+# It installs the packages' newest versions, unless an earlier run has left an installation.
+test_conda_compiler() {
+  local prefix=$toolchains/$1/env
+  if ! command -v micromamba >/dev/null; then
+    skip 'micromamba is not installed'
+    return
+  fi
+  [ -x "$prefix/bin/$2" ] ||
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "${@:4}"
+  configure_toolchain "$1" "$prefix/bin/$2" "$3 -march=native" -DCMAKE_CXX_STANDARD=23 \
+    "-DCMAKE_BUILD_RPATH=$prefix/lib"
+  expect_same_bits "$1"
+}
+
+gcc_newest() { test_conda_compiler gcc_newest g++ -O3 gxx; }
+clang_newest() { test_conda_compiler clang_newest clang++ '-O2 -stdlib=libc++' clangxx libcxx-devel; }
+
+# configure_arm <name> <compiler flags> <cmake argument>...
+configure_arm() {
+  sh cmake/bootstrap.sh install g++-aarch64-linux-gnu qemu-user
+  configure_toolchain "$1" aarch64-linux-gnu-g++ "${@:2}" -DCMAKE_EXE_LINKER_FLAGS=-static \
+    -DCMAKE_SYSTEM_NAME=Linux -DCMAKE_SYSTEM_PROCESSOR=aarch64
+}
+
+# Neoverse N1 has no SVE.
+arm() {
+  configure_arm arm '-O3 -march=armv8-a'
+  expect_same_bits arm qemu-aarch64 -cpu neoverse-n1
+  test_primitives arm qemu-aarch64 -cpu neoverse-n1
+}
+
+# Grace has SVE2 with 128 bits, and Graviton 3 has SVE with 256. The compiler uses SVE only where it
+# optimizes fully. Pointer authentication is off because qemu emulates it slowly.
+arm_sve() {
+  local bits
+  configure_arm arm_sve '-O3 -march=armv9-a' -DSCAPE_PRIMITIVES_OPTIMIZATION=-O3
+  for bits in 128 256; do
+    expect_same_bits arm_sve qemu-aarch64 -cpu "max,sve$bits=on,pauth=off"
+  done
+  test_primitives arm_sve qemu-aarch64 -cpu max,sve128=on,pauth=off
+}
+
+# test_cmake <name> <pip requirement> <consumer's cmake argument>
+# It configures the README's builds, and builds a consumer of an installation and of the sources.
+test_cmake() {
+  local way work=$toolchains/$1
+  local cmake=$work/wheel/cmake/data/bin/cmake
+  rm -rf "$work"
+  python3 -m pip install --quiet --disable-pip-version-check --only-binary :all: \
+    --target "$work/wheel" "$2"
+  "$cmake" --version | sed -n 1p
+  "$cmake" -S . -B "$work/scape" -G Ninja --log-level=WARNING -DSCAPE_BUILD_BENCH=OFF \
+    -DSCAPE_{MPI,REQUIRE_DEPENDENCIES}=ON
+  for way in installed_package fetch_content; do
+    CXXFLAGS='-Wall -Wextra -Werror' "$cmake" "-DWAY=$way" "-DSOURCE=$PWD" "-DBUILD=$work/scape" \
+      "-DWORK=$work/$way" -DGENERATOR=Ninja "-DCXX=${CXX:-c++}" "-DOPTIONS=$3" \
+      "-DVERSION=$(sed -n 's/^Version: //p' "$work/scape/scape.pc")" \
+      -P tests/consumer/check.cmake | sed '/^-- /d'
+  done
+}
+
+cmake_versions() {
+  local nvcc=ON
+  command -v nvcc >/dev/null || nvcc=OFF
+  sh cmake/bootstrap.sh install g++ ninja-build doctest-dev libcli11-dev libeigen3-dev libfmt-dev \
+    libopenmpi-dev
+  python3 -m pip --version >/dev/null 2>&1 || sh cmake/bootstrap.sh install python3-pip
+  test_cmake cmake_oldest cmake==3.22.1 "-DWITH_NVCC=$nvcc"
+  test_cmake cmake_newest 'cmake>=4' "-DWITH_NVCC=$nvcc"
+  [ $nvcc = ON ] || skip 'no nvcc, so only the targets for the host were checked'
+}

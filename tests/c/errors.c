@@ -145,6 +145,8 @@ scape_optimizer* leave_step_in_flight(c_rank const* self) {
   scape_tensor tensors[tensor_count];
   scape_optimizer* optimizer = NULL;
   settings.timeout_seconds = 10;
+  initialize(self->weights, SCAPE_FLOAT32);
+  backward(self->weights, self->gradient, SCAPE_FLOAT32, self->rank, 0);
   list_tensors(self, SCAPE_FLOAT32, tensors);
   check(create(&optimizer, self, tensors, tensor_count, &settings));
   add_stacks(optimizer, self, SCAPE_FLOAT32, /*last=*/true);

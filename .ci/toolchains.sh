@@ -78,14 +78,19 @@ arm() {
   test_primitives arm qemu-aarch64 -cpu neoverse-n1
 }
 
-# Grace has SVE2 with 128 bits, and Graviton 3 has SVE with 256. The compiler uses SVE only where it
-# optimizes fully. Pointer authentication is off because qemu emulates it slowly.
+# Grace has SVE2 with 128 bits, and Graviton 3 has SVE with 256. Pointer authentication is off
+# because qemu emulates it slowly.
 arm_sve() {
   local bits
-  configure_arm arm_sve '-O3 -march=armv9-a' -DSCAPE_PRIMITIVES_OPTIMIZATION=-O3
+  configure_arm arm_sve '-O3 -march=armv9-a'
   for bits in 128 256; do
     expect_same_bits arm_sve qemu-aarch64 -cpu "max,sve$bits=on,pauth=off"
   done
+}
+
+# The compiler uses SVE only where it optimizes, which makes these tests slow to build.
+arm_sve_extras() {
+  configure_arm arm_sve '-O3 -march=armv9-a' '-DSCAPE_PRIMITIVES_OPTIMIZATION=-O2;-ftree-vectorize'
   test_primitives arm_sve qemu-aarch64 -cpu max,sve128=on,pauth=off
 }
 

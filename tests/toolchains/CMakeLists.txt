@@ -3,7 +3,7 @@
 cmake_minimum_required(VERSION 3.22)
 project(scape_toolchains LANGUAGES CXX)
 
-set(SCAPE_PRIMITIVES_OPTIMIZATION -Og CACHE STRING "Optimization flag of the primitives' tests")
+set(SCAPE_PRIMITIVES_OPTIMIZATION -Og CACHE STRING "Optimization flags of the primitives' tests")
 file(REAL_PATH ../.. root)
 set(CMAKE_DISABLE_FIND_PACKAGE_CUDAToolkit ON)
 add_subdirectory(${root} scape)

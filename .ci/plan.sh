@@ -31,7 +31,7 @@ tests_extras         17/24  500  tests/@(consumer|compat/mpi)/ tests/optim/test_
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
-c_interface          5/12    90  tests/c/ tests/mpi/c_trainer tests/docs/c_interface docs/cpp/c.md
+c_interface          5/12   100  tests/c/ tests/mpi/c_trainer tests/docs/c_interface docs/cpp/c.md
 wheel                0/1    180
 pytorch              0/1    400  tests/pytorch/
 pytorch_gpu          0/1    150
@@ -42,7 +42,7 @@ frameworks           0/2    150  tests/frameworks/!(test_*)$ README.md docs/pyto
 megatron             1/2     35  tests/megatron_core/!(test_*)$ docs/combinations \
                                  tests/fixtures/*/megatron/ tests/pytorch/released_runs
 torchft              1/2     80  tests/torchft/!(test_*)$ docs/pytorch/member
-soak                 1/2    110  tests/torchft/@(soak_|test_soak|namespaces)
+soak                 3/4    110  tests/torchft/@(soak_|test_soak|namespaces)
 torchtitan           1/2     80  tests/torchtitan/!(test_*)$ docs/combinations \
                                  tests/fixtures/*/torchtitan/ tests/pytorch/released_runs
 frameworks_gpu       0/4     80
@@ -68,6 +68,14 @@ asan_extras          8/24   390
 tsan                 2/4    280
 tsan_extras          14/24  330
 mpich_extras         14/24   55
+gcc_oldest           3/12   130  tests/toolchains/ .ci/toolchains
+gcc_newest           2/24   100
+clang_newest         4/24    90
+arm                  11/24  190
+arm_sve              0/12   125
+arm_sve_extras       19/24  130
+cmake_versions       6/24    90  CMakeLists.txt cmake/@(FindNCCL|scapeConfig|Scape@(C|Install|Mpi)) \
+                                 tests/consumer/@(check|project)
 cuda_optimizer       0/1    430  tests/nccl/test_sparse_optimizer
 cuda_processes       0/1    220  tests/nccl/test_processes
 cuda_steps           3/4    200  tests/nccl/test_sparse_!(optimizer).cu
@@ -79,7 +87,7 @@ cuda_schedules       5/24   400
 cuda_compat          6/24   270  tests/nccl/test_compat_ tests/compat/*.cu
 cuda_compat_extras   14/24  400
 cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/sparse_adamw_c
-cuda_c_interface     7/24   400  tests/c/
+cuda_c_interface     7/24   220  tests/c/
 cuda_recovery        12/24  270  tests/nccl/examples/paci
 cuda_benchmarks      20/24  170
 cuda_headers         1/4     40

@@ -13,6 +13,8 @@ tests_extras        $h/optim/rotated_adam
 asan                $d/@(checkpoint|host|mask|message)/ $h/@(checkpoint|workspace)
 tsan                $h/@(comm/threads|context/host) $d/@(comm/threads/|host/background|base/comm_lock)
 mpich_extras        $h/@(comm|hierarchy)/mpi $d/comm/mpi/
+arm                 $d/host/@(simd|damping_tiles|stochastic_rounding)
+arm_sve             $h/@(config|update_rule|optim/adam) $d/host/update
 c_interface         $c
 cuda_c_interface    $c
 cuda_headers        $h/scape.cuh

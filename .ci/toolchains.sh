@@ -51,7 +51,7 @@ gcc_oldest() {
 test_conda_compiler() {
   local prefix=$toolchains/$1/env
   if ! command -v micromamba >/dev/null; then
-    skip 'micromamba is not installed'
+    skip 'needs micromamba'
     return
   fi
   [ -x "$prefix/bin/$2" ] ||
@@ -78,14 +78,19 @@ arm() {
   test_primitives arm qemu-aarch64 -cpu neoverse-n1
 }
 
-# Grace has SVE2 with 128 bits, and Graviton 3 has SVE with 256. The compiler uses SVE only where it
-# optimizes fully. Pointer authentication is off because qemu emulates it slowly.
+# Grace has SVE2 with 128 bits, and Graviton 3 has SVE with 256. Pointer authentication is off
+# because qemu emulates it slowly.
 arm_sve() {
   local bits
-  configure_arm arm_sve '-O3 -march=armv9-a' -DSCAPE_PRIMITIVES_OPTIMIZATION=-O3
+  configure_arm arm_sve '-O3 -march=armv9-a'
   for bits in 128 256; do
     expect_same_bits arm_sve qemu-aarch64 -cpu "max,sve$bits=on,pauth=off"
   done
+}
+
+# The compiler uses SVE only where it optimizes, which makes these tests slow to build.
+arm_sve_extras() {
+  configure_arm arm_sve '-O3 -march=armv9-a' '-DSCAPE_PRIMITIVES_OPTIMIZATION=-O2;-ftree-vectorize'
   test_primitives arm_sve qemu-aarch64 -cpu max,sve128=on,pauth=off
 }
 
@@ -116,5 +121,5 @@ cmake_versions() {
   python3 -m pip --version >/dev/null 2>&1 || sh cmake/bootstrap.sh install python3-pip
   test_cmake cmake_oldest cmake==3.22.1 "-DWITH_NVCC=$nvcc"
   test_cmake cmake_newest 'cmake>=4' "-DWITH_NVCC=$nvcc"
-  [ $nvcc = ON ] || skip 'no nvcc, so only the targets for the host were checked'
+  [ $nvcc = ON ] || skip 'needs nvcc to check the CUDA targets'
 }

@@ -63,7 +63,8 @@ void run_tests(c_rank const* self, std::string const& root) {
 }
 
 #ifdef SCAPE_C_NCCL
-std::barrier all_ranks(rank_count);
+// The barrier is never destroyed, because one test exits while ranks wait in it.
+auto& all_ranks = *new std::barrier<>(rank_count);
 
 int run_ranks(std::string const& folder) {
   int devices = 0;

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! A check, for debugging, that all ranks are about to do the same.
+//! A debugging check that all ranks are about to run the same operation with the same arguments.
 
 #include <algorithm>
 #include <array>
@@ -20,21 +20,22 @@
 
 namespace scape {
 
-//! What one rank is about to do. The texts count with their first 32 and 16 characters. What all
-//! ranks leave as it is, such as a hash of 0, is equal.
+//! Describes the operation that one rank is about to run, for comparison with the other ranks. Only
+//! the first 32 characters of `operation` and the first 16 of `element` are compared. To leave a
+//! field unchecked, keep its default on all ranks.
 struct agreement {
   std::string_view operation = {};
   std::string_view element = {};  //!< type of the values on the wire
-  std::int64_t n = 0;             //!< parameters
+  std::int64_t n = 0;             //!< number of parameters
   std::int64_t shards = 0;
-  std::int64_t k = 0;  //!< values of all shards
+  std::int64_t k = 0;  //!< number of selected values in all shards together
   std::int64_t step = 0;
   std::uint64_t layout = 0;   //!< layout::fingerprint()
   std::uint64_t mask = 0;     //!< hash_of() the global mask
   std::uint64_t weights = 0;  //!< hash_of() the weights, before the first step
 };
 
-//! A hash of the bits of some values, for an agreement.
+//! Hashes the bytes of `values`, for use as agreement::mask or agreement::weights.
 template <class T>
 [[nodiscard]] std::uint64_t hash_of(std::span<T const> values) noexcept {
   detail::fnv1a hash;
@@ -44,7 +45,7 @@ template <class T>
 
 namespace detail {
 
-//! An agreement as it travels: 64-bit words, equally many whatever it says.
+//! An agreement encoded in a fixed number of 64-bit words, so that it can be all-gathered.
 struct agreement_record {
   std::array<char, 32> operation = {};
   std::array<char, 16> element = {};
@@ -75,7 +76,7 @@ struct agreement_record {
 
   bool operator==(agreement_record const&) const = default;
 
-  //! The value of names[f] as text.
+  //! Returns the value of the field called names[f], as text.
   [[nodiscard]] std::string field(std::size_t f) const {
     if (f >= 2) return concat({numbers[f - 2]});
     auto const text = f == 0 ? std::string_view(operation.data(), operation.size())
@@ -85,7 +86,8 @@ struct agreement_record {
 };
 static_assert(sizeof(agreement_record) == agreement_record::words * sizeof(std::uint64_t));
 
-//! Throws peer_error for the first field that differs, and blames a rank with its rarest value.
+//! Throws peer_error for the first field that differs between the ranks. The error blames a rank
+//! that has the least common value of that field.
 SCAPE_COLD inline void expect_same_fields(caller who, std::span<agreement_record const> all) {
   std::vector<std::string> values(all.size());
   auto const votes = [&](std::size_t r) {
@@ -112,9 +114,10 @@ SCAPE_COLD inline void expect_same_fields(caller who, std::span<agreement_record
 
 }  // namespace detail
 
-//! Collective. Throws on every rank, before anything else is started, a peer_error that names the
-//! first thing in which the ranks differ, both values, and a rank that is not with the most. Costs
-//! one all-gather of 104 bytes per rank, allocates, and waits: a debug level, not for production.
+//! Collective. Checks that all ranks passed the same agreement. If they did not, every rank throws
+//! a peer_error that names the first differing field, two of its values, and a rank in the
+//! minority. The check all-gathers 104 bytes per rank, allocates and blocks, so use it only for
+//! debugging.
 template <communicator C>
 void expect_agreement(host_context const& ctx, C& comm, agreement const& own) {
   using record = detail::agreement_record;

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! How checkpoint_directory identifies a checkpoint, and what one holds.
+//! The types with which checkpoint_directory identifies checkpoints and describes their contents.
 
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
@@ -17,15 +17,16 @@
 
 namespace scape {
 
-//! The files of all ranks of one step. A set that release 0.2a wrote has run 0 and id 0, and its
-//! `step` does not count skipped steps.
+//! Identifies one checkpoint: the set of files that all ranks wrote at one step. A set written by
+//! release 0.2a has run 0 and id 0, and its `step` does not count skipped steps.
 struct checkpoint_set {
-  std::int64_t run = 0;   //!< 1 for the first training in the folder, one more at every load()
-  std::int64_t step = 0;  //!< calls of the optimizer's step(), skipped ones too
-  std::uint32_t id = 0;   //!< of the run, by chance
-  int ranks = 0;          //!< 0: no set
-  //! Compares all members. A set written `{step, ranks}`, as in release 0.2a, also equals any set
-  //! of that step and number of ranks.
+  //! The run's number: 1 for the first run in the directory, and one higher after each load().
+  std::int64_t run = 0;
+  std::int64_t step = 0;  //!< number of calls of the optimizer's step(), including skipped steps
+  std::uint32_t id = 0;   //!< random identifier of the run
+  int ranks = 0;          //!< number of ranks in the job; 0 means that there is no checkpoint
+  //! Compares all members. For source compatibility with release 0.2a, a set initialized as `{step,
+  //! ranks}` also equals any set with that step and number of ranks.
   friend constexpr bool operator==(checkpoint_set const& a, checkpoint_set const& b) noexcept {
     auto const stands_for = [](checkpoint_set const& pair, checkpoint_set const& set) {
       return pair.id == 0 && pair.ranks == 0 && set.ranks > 0 && pair.run == set.step &&
@@ -34,21 +35,24 @@ struct checkpoint_set {
     return std::tie(a.run, a.step, a.id, a.ranks) == std::tie(b.run, b.step, b.id, b.ranks) ||
            stands_for(a, b) || stands_for(b, a);
   }
-  //! Older first.
+  //! Orders checkpoints from oldest to newest.
   // NOLINTNEXTLINE(modernize-use-nullptr): clang-tidy 14 misreads the defaulted comparison
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
 };
 
 //! What checkpoint_directory::save() keeps of the error-feedback residuals.
 enum class saved_residuals : std::uint8_t {
-  per_rank,  //!< each rank's own, so that a restart on the same ranks is bitwise
-  mean       //!< their mean, sharded, so that a checkpoint does not grow with the ranks
+  per_rank,  //!< each rank saves its residual, so a restart on the same ranks is bitwise exact
+  mean       //!< the mean residual is saved in shards, so more ranks do not enlarge a checkpoint
 };
 
-//! What a training continues from. It binds as `auto [set, passed_over]`.
+//! The result of checkpoint_directory::load(), which says from which checkpoint training resumes.
+//! It supports the structured binding `auto [set, passed_over]`.
 struct loaded_checkpoint {
   checkpoint_set set;
-  std::string passed_over;  //!< newer sets and what is wrong with them, for the log; or empty
+  //! A log message that lists the newer checkpoints that could not be loaded, and why. It is empty
+  //! if there were none.
+  std::string passed_over;
 
   // Deprecated: in release 0.2a, load() returned the set itself.
   std::int64_t step = set.step;
@@ -61,7 +65,8 @@ struct loaded_checkpoint {
     return a.set <=> b.set;
   }
 
-  //! Of a set that was saved after a failure: the ranks without a file, whose shards restart.
+  //! If the checkpoint was saved after a failure, this lists the ranks that wrote no file. The
+  //! optimizer state of their shards starts afresh.
   std::vector<int> lost = {};
 
   template <std::size_t I>

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! What the `_start` form of a sparse collective returns.
+//! The handle that the asynchronous (`_start`) form of a sparse collective returns.
 
 #include <utility>
 
@@ -11,11 +11,14 @@
 
 namespace scape {
 
-//! A sparse collective in flight. Until wait() returns, the communicator, layout, plan, mask,
-//! residual, outputs and the scratch memory of the start must stay alive and untouched, so each
-//! collective in flight needs scratch memory of its own. Movable. A handle that is destroyed
-//! without wait() writes no output, and puts what it sent back into the residual. Drop it on all
-//! ranks or on none: a peer that waits still receives those values.
+//! A movable handle to a sparse collective in flight. The communicator, layout, plan, mask,
+//! residual, outputs and scratch memory that were passed to the `_start` call must stay alive and
+//! untouched until wait() returns. Each collective in flight therefore needs its own scratch
+//! memory.
+//!
+//! Destroying the handle without wait() cancels the collective: no output is written, and the sent
+//! values are added back to the error-feedback residual. Cancel on all ranks or on none, because a
+//! peer that waits still receives those values.
 //!
 //! Name the type as reduce_scatter_handle, all_gather_handle or all_reduce_handle.
 template <communicator C, class Finish>
@@ -33,15 +36,17 @@ class collective_handle {
   }
   ~collective_handle() { transfer_.cancel(); }
 
-  //! Completes the collective and writes its outputs; a second call does nothing. On CUDA it orders
-  //! ctx.stream after the stream of the start, and enqueues the remaining kernels there. The
-  //! scratch memory of `ctx` is not used. Throws peer_error, or what the communicator throws.
+  //! Completes the collective and writes its outputs; a second call does nothing. On CUDA it makes
+  //! ctx.stream wait for the stream on which the collective started, and enqueues the remaining
+  //! kernels on ctx.stream. The scratch memory of `ctx` is not used. Throws peer_error, or any
+  //! exception of the communicator.
   void wait(context_type const& ctx) {
     transfer_.complete(ctx, [&] { finish_(ctx, transfer_); });
   }
 
-  //! On the host: advances the communication, which MPI without a progress thread needs, and tells
-  //! whether the peers' messages have arrived. wait() is still required. Throws as wait() does.
+  //! Host only. Returns whether the peers' messages have arrived. The call also advances the
+  //! communication, which MPI needs if it has no progress thread. You must still call wait().
+  //! Throws the same exceptions as wait().
   bool ready(context_type const& ctx) { return transfer_.ready(ctx); }
 
  private:

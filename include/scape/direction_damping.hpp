@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Shrinks the few directions in which a matrix's gradients are largest, and in which stale updates
-//! do harm. Include the .cuh beside it for streams.
+//! Damping shrinks a matrix's gradients and weight updates along the few directions in which its
+//! gradients are largest, because stale updates harm training along those directions. For CUDA,
+//! include direction_damping.cuh.
 
 #include <algorithm>
 #include <cstddef>
@@ -21,16 +22,18 @@
 
 namespace scape {
 
-//! Keeps a basis U for each matrix that the spans describe: the leading eigenvectors of G^T G,
-//! for the gradients G of one rank. With their eigenvalues lambda, a damped matrix is
+//! Keeps a basis U for each weight matrix that the layout's spans describe. U holds the leading
+//! eigenvectors of G^T G, where G is the matrix's gradient on one rank. With their eigenvalues
+//! lambda, damping replaces a gradient or weight update X by
 //!
 //!     X - (X U) diag(1 - k) U^T
 //!     k = sqrt(mean of the other eigenvalues / lambda), within [1/32, 1]
 //!
-//! A matrix gets at most min(rows, columns) / 4 directions, counting the rows and columns that
-//! have a gradient. It gets none while at most a quarter of its rows have one. All ranks have the
-//! same bases, and get the same bits from the same input if all or none are compiled with a fused
-//! multiply-add. options.damping does this in step t:
+//! A matrix gets at most min(rows, columns) / 4 directions, where only the rows and columns with a
+//! nonzero gradient count. It is not damped while at most a quarter of its rows have a nonzero
+//! gradient. All ranks hold the same bases. They compute bitwise identical results from the same
+//! input, provided that all or none of them are compiled with fused multiply-add. With
+//! options.damping, the optimizer does the equivalent of the following in step t:
 //!
 //!     if (d.observes(t)) d.observe(ctx, gradient);
 //!     d.damp(ctx, gradient, t);
@@ -41,13 +44,15 @@ namespace scape {
 //!
 //! Vectors are real_ranges of layout.size() elements. Calls block on the host, and on CUDA enqueue
 //! on ctx.stream. They take no scratch memory, and throw argument_error before anything is changed.
-//! Unlike the optimizer, it cannot save its bases: after a restart, count t from 0 to learn them.
+//! Unlike the optimizer, this class cannot save its bases. After a restart, count t from 0 again,
+//! so that the frequent early refreshes relearn them.
 template <communicator C>
 class direction_damping {
  public:
   using context_type = typename C::context_type;
 
-  //! Throws argument_error for more than max_damping directions, or a layout without shapes.
+  //! Returns the size of the `storage` that the constructor needs. Throws argument_error if
+  //! `directions` exceeds max_damping, or if the layout's spans have no shapes.
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout, int directions) {
     workspace_size size;
     size.add<bool>(1).add<group_arguments>(layout.parameter_groups());
@@ -55,8 +60,9 @@ class direction_damping {
     return size.bytes();
   }
 
-  //! The layout has one shard per rank. `storage` must outlive it and its all-gather. Blocks, and
-  //! does not communicate. Nothing is damped until the first adopt().
+  //! The layout must have one shard per rank. `storage` must outlive this object and any all-gather
+  //! that refresh() has started. The constructor blocks, but does not communicate. Nothing is
+  //! damped until the first adopt().
   direction_damping(layout const& layout, int rank, int directions,
                     context_span<C, std::byte> storage)
       : who_(checked(layout, rank)),
@@ -70,9 +76,10 @@ class direction_damping {
     runtime::copy(who_, broken_, &is_broken, sizeof(is_broken));
   }
 
-  //! The optimizer's schedule. Both hold in every second step at first; from step 256 on, one in 4
-  //! is observed and one in 32 refreshes. The optimizer departs from it with bases of 512 KiB or
-  //! more, which it refreshes in turns.
+  //! These two functions say whether the optimizer would call observe() or refresh() in `step`. At
+  //! first both return true every second step. From step 256 on, observes() is true every 4th step
+  //! and refreshes() every 32nd. If the bases take 512 KiB or more, the optimizer instead spreads
+  //! each refresh over several steps.
   [[nodiscard]] static bool observes(std::int64_t step) noexcept {
     return detail::observes_at(step);
   }
@@ -80,7 +87,8 @@ class direction_damping {
     return detail::refreshes_at(step);
   }
 
-  //! Notes scale * gradient for the next refresh. Each rank reads only its share of the matrices.
+  //! Adds scale * gradient to the statistics from which the next refresh() estimates the bases. The
+  //! matrices are divided among the ranks, and each rank reads only those assigned to it.
   template <class Gradient>
   void observe(context_type const& ctx, Gradient const& gradient, float scale = 1) {
     auto const all = checked(ctx, detail::read_reals<C>(gradient));
@@ -92,9 +100,10 @@ class direction_damping {
     jobs.observe(who_, ctx, {.scale = scale});
   }
 
-  //! Collective. Improves the bases by one step of subspace iteration, and starts their all-gather,
-  //! of about directions * columns bytes each. A matrix keeps its basis if what was observed since
-  //! the last refresh is zero or not finite. The last refresh must have been adopted.
+  //! Collective. Improves the bases by one step of subspace iteration, and starts to all-gather
+  //! them, at about directions * columns bytes per matrix. A matrix keeps its basis if the
+  //! gradients observed since the last refresh are zero or not finite. You must call adopt()
+  //! between two refreshes.
   void refresh(context_type const& ctx, C& comm) {
     detail::expect_equal(who_, "the communicator's size", comm.size(), who_.size,
                          "a layout has one shard per rank");
@@ -104,9 +113,9 @@ class direction_damping {
     damper_.refresh(who_, ctx, comm, {broken_});
     refreshed_ = true;
   }
-  //! Waits for that all-gather, if there is one, and puts its bases in use. All ranks call it at
-  //! the same point, outside a change. After a peer_error (on CUDA, see scape::synchronize) the old
-  //! bases stay.
+  //! Waits for the all-gather that refresh() started, if any, and switches to the new bases. All
+  //! ranks must call this at the same point, and not between begin_change() and damp_change().
+  //! After a peer_error (on CUDA, see scape::synchronize), the old bases stay in use.
   void adopt(context_type const& ctx) {
     detail::expect(!changing_, who_, "a change has begun; call damp_change() before adopt()");
     if (!std::exchange(refreshed_, false)) return;
@@ -114,8 +123,9 @@ class direction_damping {
     damper_.adopt(who_, ctx, broken_);
   }
 
-  //! Damps the matrices in place. 16-bit results are rounded stochastically, by a hash of `step`
-  //! and the element. A row with an Inf or a NaN stays as it is.
+  //! Damps the matrices of `values` in place. 16-bit results are rounded stochastically, with a
+  //! hash of `step` and the element's index as the noise. A row with an Inf or a NaN is left
+  //! unchanged.
   template <class Values>
   void damp(context_type const& ctx, Values&& values, std::int64_t step) const {
     auto const all = checked(ctx, detail::written_reals<C>(values));
@@ -131,20 +141,23 @@ class direction_damping {
     jobs.damp(who_, ctx, pass);
   }
 
-  //! Damps whatever is added to the weights between these two calls. It keeps their projections,
-  //! and no copy of them.
+  //! Call this before updating the weights; damp_change() then damps whatever was added to them in
+  //! between. It stores only the weights' projections onto the bases, not a copy of the weights.
   template <class Weights>
   void begin_change(context_type const& ctx, Weights const& weights) {
     auto const all = checked(ctx, detail::read_reals<C>(weights));
     change_of(ctx, all.data(), {}).begin();
     changing_ = true;
   }
-  //! With `groups`, one per parameter group and on the host, the change is the update of a rule
-  //! with rebuild_options::damped. In a matrix of at least 32 x 32 a direction then keeps k^(3/4),
-  //! and spans of 4 or more columns are multiplied by 1 - lr * weight_decay.
+  //! Damps, in place, the weight update that was made since begin_change().
   //!
-  //! A copy of the weights from `before` the change replaces begin_change(). The result then has
-  //! the bits of the optimizer's fused pass, but takes longer.
+  //! Pass `groups` (in host memory, one per parameter group) if the update came from a rule with
+  //! rebuild_options::damped. Spans of 4 or more columns then get their weight decay, a factor of 1
+  //! - lr * weight_decay. Matrices of at least 32 x 32 are then also damped less: a direction is
+  //! scaled by k^(3/4) instead of the class comment's k.
+  //!
+  //! Instead of calling begin_change(), you may pass a copy of the old weights as `before`. That is
+  //! slower, but the result is bitwise identical to that of the optimizer's fused pass.
   template <class Weights>
   void damp_change(context_type const& ctx, Weights&& weights, std::int64_t step,
                    std::span<group_arguments const> groups = {},
@@ -221,8 +234,10 @@ class direction_damping {
   detail::caller who_;
   std::int64_t size_;
   arena memory_;
-  bool* broken_;                       // in the context's memory: see seal_alarm
-  std::span<group_arguments> groups_;  // in the context's memory too
+  // Points to a flag in the context's memory that a failed message checksum sets; see seal_alarm.
+  bool* broken_;
+  // Each parameter group's learning rate and weight decay, in the context's memory.
+  std::span<group_arguments> groups_;
   std::vector<group_arguments> staged_;
   detail::damper<C> damper_;
   bool refreshed_ = false, changing_ = false;

@@ -15,7 +15,8 @@
 
 namespace scape {
 
-//! Enqueues one kernel per shard. `predicate` is copied, and has a __device__ call operator.
+//! Sets the mask bit of flat index i to predicate(i), by enqueuing one kernel per shard.
+//! `predicate` is copied, and must have a __device__ call operator.
 template <class Predicate>
 void pack_global_mask(cuda_context const& ctx, layout const& layout, Predicate const& predicate,
                       device_span<mask_word> mask) {
@@ -24,9 +25,9 @@ void pack_global_mask(cuda_context const& ctx, layout const& layout, Predicate c
   });
 }
 
-//! Message sizes are the host's to know, so this synchronizes ctx.stream, without a timeout, and
-//! copies the mask. It cannot be captured. In a training loop, prefer layout::plan and
-//! partitioned_topk_mask.
+//! Returns the send_plan for a mask in device memory. The host must know the message sizes, so this
+//! copies the mask to the host and synchronizes ctx.stream, without a timeout. It cannot be
+//! captured in a graph. In a training loop, prefer layout::plan and partitioned_topk_mask.
 [[nodiscard]] inline send_plan plan_from_mask(cuda_context const& ctx, layout const& layout,
                                               device_span<mask_word const> mask) {
   constexpr auto who = "plan_from_mask";

@@ -2,9 +2,10 @@
 #pragma once
 
 //! @file
-//! Masks of your own for the sparse collectives. A global mask has layout.words_per_shard() words
-//! for each shard, so its bits are not the flat indices unless all shards fill their words.
-//! All functions throw argument_error before they change anything. On CUDA, include the .cuh.
+//! Helpers for using a custom mask with the sparse collectives. A global mask covers all shards,
+//! and pads each to layout.words_per_shard() words. A bit's position therefore equals its element's
+//! flat index only if no shard needs padding. On invalid arguments, all functions throw
+//! argument_error before they change anything. For CUDA, include global_mask.cuh.
 
 #include <concepts>
 #include <cstddef>
@@ -63,8 +64,8 @@ void pack_global_mask(host_context const& ctx, layout const& layout, Predicate c
                       });
 }
 
-//! The plan that fits a global mask. Allocates the plan and needs no scratch memory. Throws
-//! argument_error if a bit belongs to no element.
+//! Counts the set bits of a global mask and returns the matching send_plan. Allocates the plan and
+//! needs no scratch memory. Throws argument_error if a padding bit is set.
 [[nodiscard]] inline send_plan plan_from_mask(host_context const& ctx, layout const& layout,
                                               std::span<mask_word const> mask) {
   constexpr auto who = "plan_from_mask";

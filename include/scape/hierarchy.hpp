@@ -23,20 +23,22 @@
 
 namespace scape {
 
-//! As `ranks_per_node`: the ranks of one machine form a node.
+//! Pass this as `ranks_per_node` to make the ranks of each machine form one node.
 inline constexpr int detect_nodes = 0;
 
-//! One rank's two communicators. For one thread at a time; do not move it while an optimizer uses
-//! it. All ranks destroy theirs together.
+//! Holds one rank's two communicators: one within its node and one between the nodes. Use a
+//! hierarchy from one thread at a time, and do not move it while an optimizer uses it. All ranks
+//! must destroy their hierarchies together.
 template <communicator C>
 class hierarchy {
  public:
   using context_type = typename C::context_type;
 
-  //! From communicators of your own: `within` connects the L ranks of this node, and `between` the
-  //! N ranks with this within.rank(), ordered alike for all of them. `ranks` lists the job's
-  //! ranks node by node (argument_error unless there are N L); by default they are consecutive.
-  //! `resources` is released after the communicators.
+  //! Builds a hierarchy from existing communicators. `within` connects the L ranks of this node.
+  //! `between` connects the N ranks that have the same within.rank(), and must order the nodes in
+  //! the same way on all ranks. `ranks` lists the job's ranks node by node, and defaults to 0, 1,
+  //! 2, ...; a length other than N * L throws argument_error. `resources` is kept alive until the
+  //! communicators have been destroyed.
   hierarchy(C within, C between, std::vector<int> ranks = {}, std::shared_ptr<void> resources = {})
       : resources_(std::move(resources)),
         within_(std::move(within)),
@@ -53,14 +55,15 @@ class hierarchy {
   hierarchy& operator=(hierarchy&&) = delete;
   ~hierarchy() = default;
 
-  //! Rank and size of the communicator that it was made from.
+  //! This rank's number in the whole job, and the job's number of ranks.
   [[nodiscard]] int rank() const noexcept { return rank_of(node(), local_rank()); }
   [[nodiscard]] int size() const noexcept { return nodes() * ranks_per_node(); }
   [[nodiscard]] int node() const noexcept { return between_.rank(); }
   [[nodiscard]] int nodes() const noexcept { return between_.size(); }
   [[nodiscard]] int local_rank() const noexcept { return within_.rank(); }
   [[nodiscard]] int ranks_per_node() const noexcept { return within_.size(); }
-  //! Requires node < nodes() and local_rank < ranks_per_node().
+  //! Returns the job-wide rank of a node's local rank. Requires node < nodes() and local_rank <
+  //! ranks_per_node().
   [[nodiscard]] int rank_of(int node, int local_rank) const noexcept {
     int const index = node * ranks_per_node() + local_rank;
     return ranks_[static_cast<std::size_t>(index)];
@@ -69,7 +72,7 @@ class hierarchy {
   [[nodiscard]] C& within_node() noexcept { return within_; }
   [[nodiscard]] C& between_nodes() noexcept { return between_; }
 
-  //! Ends both communicators, if they have abort(): the peers get an error.
+  //! Aborts both communicators, so that the peers get an error. Does nothing if C has no abort().
   void abort(std::string const& why) {
     if constexpr (requires { within_.abort(why); }) {
       within_.abort(why);
@@ -85,7 +88,7 @@ class hierarchy {
 
 namespace detail {
 
-//! Returns `whole` if it has a shard for each rank.
+//! Returns `whole` after checking that it has one shard per rank of the job.
 template <class C>
 [[nodiscard]] layout for_job(hierarchy<C> const& ranks, layout whole) {
   expect_equal({"hierarchical_optimizer", ranks.rank(), ranks.size()}, "the number of shards",
@@ -95,7 +98,8 @@ template <class C>
 
 enum class level : bool { within_node, between_nodes };
 
-//! Ends both levels, and throws the error of one of them with the job's rank numbers.
+//! Aborts both communicators after the one at level `where` has failed with `e`. Throws a
+//! peer_error whose rank numbers refer to the whole job.
 template <class C>
 [[noreturn]] void fail_level(hierarchy<C>& ranks, level where, peer_error const& e) {
   bool const within = where == level::within_node;
@@ -111,13 +115,14 @@ template <class C>
   throw peer_error("hierarchy", text, peer, ranks.rank(), ranks.size());
 }
 
-//! Returns f(), which communicates on one level. A failure ends both, so that it reaches all ranks
-//! without further timeouts, and a peer_error gets the job's rank numbers. Calls may be nested.
+//! Returns f(), which must communicate only on level `where`. A failure aborts both levels'
+//! communicators, so that all ranks learn of it without waiting for further timeouts. A peer_error
+//! is rethrown with job-wide rank numbers. Calls may be nested.
 template <class C, class F>
 decltype(auto) on_level(hierarchy<C>& ranks, level where, F const& f) {
   try {
     return f();
-  } catch (argument_error const&) {  // nothing has started
+  } catch (argument_error const&) {  // no communication has started, so there is no need to abort
     throw;
   } catch (checkpoint_error const&) {
     throw;
@@ -134,9 +139,9 @@ decltype(auto) on_level(hierarchy<C>& ranks, level where, F const& f) {
 
 }  // namespace detail
 
-//! Collective: every rank's host value, in rank order, such as a loss for the log. Allocates and
-//! blocks. On CUDA it uses the scratch memory, and the optimizer's wait_for_masks() comes first.
-//! Throws peer_error if a rank is lost.
+//! Collective. All-gathers one host value per rank, such as a loss to log, and returns the values
+//! in rank order. Allocates and blocks. On CUDA it uses the scratch memory, and you must call the
+//! optimizer's wait_for_masks() first. Throws peer_error if a rank is lost.
 template <transportable T, communicator C>
 [[nodiscard]] std::vector<T> gather(typename C::context_type const& ctx, hierarchy<C>& ranks,
                                     T const& own) {

@@ -14,14 +14,14 @@
 
 namespace scape {
 
-inline constexpr int max_lag = 1024;  //!< steps between selecting a mask and using it
+inline constexpr int max_lag = 1024;  //!< the most steps between selecting a mask and using it
 //! The limit of sparse_optimizer_options::buckets.
 inline constexpr int max_buckets = 1024;
-inline constexpr int max_damping = 32;         //!< damped directions per matrix
-inline constexpr int max_shards = 1 << 20;     //!< shards of a layout
-inline constexpr int max_thread_ranks = 1024;  //!< ranks of a thread_group
-inline constexpr int max_pool_threads = 4096;  //!< threads of a host_pool
-inline constexpr int max_in_flight = 4096;     //!< thread_options::in_flight
+inline constexpr int max_damping = 32;         //!< the most damped directions per matrix
+inline constexpr int max_shards = 1 << 20;     //!< the most shards of a layout
+inline constexpr int max_thread_ranks = 1024;  //!< the most ranks of a thread_group
+inline constexpr int max_pool_threads = 4096;  //!< the most threads of a host_pool
+inline constexpr int max_in_flight = 4096;     //!< the limit of thread_options::in_flight
 
 namespace detail {
 

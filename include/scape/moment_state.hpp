@@ -15,19 +15,22 @@
 
 namespace scape {
 
-//! layout.shard_size(shard) elements each, all zeros before the first step.
+//! The per-element optimizer state of one shard. Each array has layout.shard_size(shard) elements,
+//! which must be zero before the first step.
 struct moment_state {
   std::span<float> m;            //!< first moment
   std::span<float> v;            //!< second moment; empty for a rule that keeps none
   std::span<std::uint16_t> age;  //!< staleness: steps since the coordinate was last sent
-  //! What the weights lack of the owner's float values, because they have 16 bits or travel
-  //! quantized: the residual of sparse_all_gather. Empty if that error is dropped.
+  //! The shard owner's exact FP32 weights minus the model's weights. They differ if the model has
+  //! 16-bit weights or the updates are quantized. This is the `residual` argument of
+  //! sparse_all_gather. Leave it empty to discard that error.
   std::span<float> weight_residual = {};
 };
 
 namespace detail {
 
-//! Checks the buffers of a rebuild, without reading them.
+//! Checks the lengths, overlap and location of the buffers of single_buffer_moment_rebuild, without
+//! reading them.
 template <class Rule, class Context, class Weight>
 void expect_rebuild(caller who, layout const& layout, int shard, Context const& ctx,
                     std::span<mask_word const> mask, named_buffer sums, named_buffer gradient,

@@ -31,15 +31,17 @@ struct link_cost {
   double inverse_bandwidth = 0;  //!< beta, in seconds per byte
 };
 
-//! How the blocks of a reduce-scatter or an all-gather travel; the bytes are the same.
+//! The communication pattern of a reduce-scatter or an all-gather among P ranks. The patterns move
+//! the same number of bytes, but differ in the number of rounds.
 enum class exchange_algorithm : std::uint8_t {
   ring,    //!< P - 1 rounds of one block
   direct,  //!< one round: all blocks at once
   tree,    //!< ceil(log2 P) rounds (Bruck, recursive halving, NCCL's PAT)
-  grid     //!< two hops over about sqrt(P) x sqrt(P) ranks, which sum in between
+  grid     //!< two hops on a grid of about sqrt(P) x sqrt(P) ranks, with partial sums in between
 };
 
-//! Messages that follow each other in an exchange among `ranks`.
+//! Returns the number of sequential rounds, each costing one latency, that `algorithm` needs for
+//! `ranks` ranks.
 [[nodiscard]] constexpr int exchange_rounds(exchange_algorithm algorithm, int ranks) noexcept {
   if (algorithm == exchange_algorithm::ring || ranks == 1) return ranks - 1;
   if (algorithm == exchange_algorithm::direct) return 1;
@@ -62,18 +64,20 @@ inline void expect_valid(caller op, link_cost const& link) {
 
 }  // namespace detail
 
-//! Equal ranks on equal nodes. Links carry both directions at once, and nobody else's messages.
+//! A cost model for a network of identical nodes and ranks. It assumes full-duplex links without
+//! other traffic.
 struct network_cost {
-  link_cost link = {};  //!< of one rank to other nodes
+  link_cost link = {};  //!< one rank's link to other nodes
   exchange_algorithm algorithm = exchange_algorithm::ring;
-  //! Above 1, collectives have two levels, one after the other: among the ranks of a node, and, in
-  //! blocks smaller by their number, among those of equal place on all nodes.
+  //! If this is above 1, a collective runs in two consecutive stages: within each node, and between
+  //! the ranks with the same local rank. The second stage moves 1 / ranks_per_node of the vector.
   int ranks_per_node = 1;
-  link_cost inside = {};  //!< of one rank to others of its node
+  link_cost inside = {};  //!< one rank's link to the other ranks of its node
 
-  //! Seconds of a reduce-scatter or an all-gather that brings `bytes` to each rank; on one level,
-  //! exchange_rounds() * latency + bytes * inverse_bandwidth. Throws argument_error if `ranks` or
-  //! ranks_per_node is below 1, or `ranks` more than one node and not a multiple of it.
+  //! Predicts the seconds of a reduce-scatter or an all-gather in which each rank receives `bytes`.
+  //! With one rank per node, that is exchange_rounds() * latency + bytes * inverse_bandwidth.
+  //! Throws argument_error if `ranks` or ranks_per_node is below 1, or if `ranks` exceeds
+  //! ranks_per_node and is not a multiple of it.
   [[nodiscard]] double exchange(int ranks, double bytes) const {
     auto const [nodes, within] = split("network_cost::exchange", ranks);
     if (ranks == 1) return 0;
@@ -84,8 +88,8 @@ struct network_cost {
     return seconds(inside, within, nodes * (within - 1)) + seconds(link, nodes, nodes - 1);
   }
 
-  //! Seconds of an all-reduce of a few bytes by recursive doubling: ceil(log2) rounds per level,
-  //! each of all the bytes. Throws like exchange().
+  //! Predicts the seconds of a small all-reduce by recursive doubling. A level with n members takes
+  //! ceil(log2 n) rounds, each of which sends all `bytes`. Throws like exchange().
   [[nodiscard]] double all_reduce(int ranks, double bytes) const {
     auto const [nodes, within] = split("network_cost::all_reduce", ranks);
     auto const seconds = [&](link_cost const& level, int members) {
@@ -117,18 +121,18 @@ struct network_cost {
 struct exchange_sample {
   exchange_algorithm algorithm = exchange_algorithm::ring;
   int ranks = 2;
-  double bytes = 0;    //!< received by each rank
-  double seconds = 0;  //!< until the last rank was done
+  double bytes = 0;    //!< bytes that each rank received
+  double seconds = 0;  //!< time until the slowest rank finished
 };
 
-//! The latency and inverse bandwidth, 0 or more, that minimise the sum of squared *relative* errors
-//! of the predicted times, so that small messages count as much as large ones. Throws
-//! argument_error unless there are samples of at least two sizes per round, all of two ranks or
-//! more and of a positive time.
+//! Fits a non-negative latency and inverse bandwidth to the samples. The fit minimises the squared
+//! *relative* errors of the predicted times, so that small messages count as much as large ones.
+//! Throws argument_error unless every sample has at least two ranks and a positive time, and at
+//! least two samples differ in their bytes per round.
 [[nodiscard]] inline link_cost fit_link(std::span<exchange_sample const> samples) {
   detail::caller const op = "fit_link";
-  // Rows (a, b) with a * latency + b * inverse_bandwidth = 1; b is split into a part along a and a
-  // rest across it, which loses fewer digits than the normal equations.
+  // Each sample gives one least-squares equation, a * latency + b * inverse_bandwidth = 1. Column b
+  // is orthogonalized against column a, which loses less precision than the normal equations.
   double aa = 0, ab = 0, bb = 0, a1 = 0, b1 = 0;
   auto const for_each_row = [&](auto const& f) {
     for (auto const& s : samples) {
@@ -169,14 +173,15 @@ struct calibration_options {
   //! Bytes of the vectors that are scattered and gathered, rounded up to whole floats per rank.
   std::vector<std::int64_t> sizes = {std::int64_t{1} << 10, std::int64_t{1} << 14,
                                      std::int64_t{1} << 18, std::int64_t{1} << 22};
-  int repetitions = 9;  //!< of every measurement; the median counts
-  //! How the communicator's exchanges work, as far as is known: what the latency is charged to.
+  int repetitions = 9;  //!< how often each measurement is repeated; the median time is used
+  //! The pattern that the communicator is assumed to use. It determines the number of rounds by
+  //! which the measured latency is divided.
   exchange_algorithm algorithm = exchange_algorithm::ring;
 };
 
 namespace detail {
 
-//! Floats of one rank's block of a vector of `size` bytes.
+//! Returns the floats per rank, rounded up, when a vector of `size` bytes is split over `ranks`.
 constexpr std::int64_t calibration_block(std::int64_t size, int ranks) noexcept {
   auto const bytes = std::int64_t{sizeof(float)} * ranks;
   return size / bytes + (size % bytes != 0 ? 1 : 0);
@@ -192,7 +197,8 @@ inline void expect_valid(caller op, calibration_options const& o) {
 
 }  // namespace detail
 
-//! Scratch of calibrate(). Throws argument_error if an option or `ranks` is below 1.
+//! Returns the scratch bytes that calibrate() needs. Throws argument_error if an option or `ranks`
+//! is below 1.
 [[nodiscard]] inline std::size_t calibration_bytes(calibration_options const& options, int ranks) {
   detail::expect_valid("calibration_bytes", options);
   detail::expect(ranks >= 1, "calibration_bytes", [&] {
@@ -208,10 +214,10 @@ inline void expect_valid(caller op, calibration_options const& o) {
       .bytes();
 }
 
-//! Times all-to-all-v and all-gather calls and fits a link to them. Each starts after a barrier,
-//! and its time is that of the slowest rank, so the result is the same on all ranks.
-//! A lone rank has no link: both numbers are 0. Collective; takes a fraction of a second on most
-//! networks. Every rank passes the same options.
+//! Collective. Measures the network's latency and bandwidth by timing all-to-all-v and all-gather
+//! calls. Each call starts after a barrier and counts with the slowest rank's time, so all ranks
+//! get the same result. With a single rank, both numbers are 0. It takes a fraction of a second on
+//! most networks. Every rank must pass the same options.
 //!
 //! @param ctx  scratch: calibration_bytes(options, ranks)
 //! Throws argument_error, before anything is started, for options that fit_link() cannot use.
@@ -249,7 +255,8 @@ requires std::same_as<typename C::context_type, host_context>
                        static_cast<double>(block(size)) * sizeof(float) * (ranks - 1),
                        std::max(*median, 1e-9)});
   };
-  auto sizes = options.sizes;  // largest first: it spends the bursts that a shaped link allows
+  // Measure the largest size first, to use up the burst allowance of a rate-limited link.
+  auto sizes = options.sizes;
   std::ranges::sort(sizes, std::greater<>());
   for (auto const size : sizes) {
     auto const bytes = static_cast<std::size_t>(block(size)) * sizeof(float);

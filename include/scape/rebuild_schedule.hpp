@@ -27,12 +27,13 @@ namespace scape {
 struct rebuild_options {
   float beta1 = 0.9F;
   float beta2 = 0.95F;
-  float epsilon = 1e-8F;  //!< added outside the root
-  //! How many ranks the sums are taken over; by default one per shard.
+  float epsilon = 1e-8F;  //!< added to the square root of the second moment
+  //! The number of ranks whose gradients were summed. It defaults to the number of shards.
   std::optional<int> ranks = std::nullopt;
-  std::int64_t steps_taken = 0;  //!< to resume a run
-  //! Selects the rule of options.damping. It leaves the weight decay of matrices to
-  //! direction_damping::damp_change(), which then needs the groups' arguments.
+  std::int64_t steps_taken = 0;  //!< the initial step count; set it when resuming a run
+  //! Selects the variant of the update rule that the optimizer uses with options.damping. That
+  //! variant applies no weight decay to matrices. direction_damping::damp_change() applies it
+  //! instead, so pass that function its `groups` argument.
   bool damped = false;
 };
 
@@ -40,12 +41,13 @@ namespace detail {
 struct standalone_rebuild;
 }  // namespace detail
 
-//! Owns a few kilobytes, and a bit per element of the shard if the layout has frozen spans.
+//! Holds one shard's hyperparameters and step count for single_buffer_moment_rebuild. It allocates
+//! a few kilobytes, plus one bit per element of the shard if the layout has frozen spans.
 template <execution_context Context>
 class rebuild_schedule {
  public:
-  //! Refers to `layout`. On CUDA it allocates on the current device and synchronizes. Throws
-  //! argument_error for an invalid shard or option.
+  //! Keeps a reference to `layout`, which must outlive this object. On CUDA it allocates on the
+  //! current device and synchronizes. Throws argument_error for an invalid shard or option.
   rebuild_schedule(std::reference_wrapper<layout const> layout, int shard,
                    rebuild_options const& options = {})
       : layout_(&layout.get()),
@@ -80,9 +82,9 @@ class rebuild_schedule {
     trained_ = upload(memory, trained.data(), std::ssize(trained));
   }
 
-  //! Sets learning rate and weight decay, one pair per parameter group, for the rebuilds that
-  //! follow on the context. Until then they are group_arguments{}. Not during a capture: call it
-  //! before each launch of the graph. Throws argument_error.
+  //! Sets each parameter group's learning rate and weight decay for later rebuilds on this context.
+  //! The initial values are group_arguments{}. With a CUDA graph, call this before each launch.
+  //! Throws argument_error during a capture, or for a wrong count or a non-finite value.
   void set_groups(Context const& ctx, std::span<group_arguments const> groups) {
     detail::expect(!runtime::is_capturing(who, ctx), who,
                    "a graph does not keep arguments; set them before every launch");
@@ -97,19 +99,20 @@ class rebuild_schedule {
     runtime::enqueue_copy(who, ctx, groups_, staged_.data(),
                           staged_.size() * sizeof(group_arguments));
   }
-  //! The same for a layout with one parameter group.
+  //! Shorthand for set_groups() if the layout has a single parameter group.
   void set(Context const& ctx, group_arguments const& arguments) {
     set_groups(ctx, {&arguments, 1});
   }
 
-  //! 1 - beta1: the coefficient that the gradients need in sparse_reduce_scatter.
+  //! Returns 1 - beta1, which you must pass as the `coefficient` of sparse_reduce_scatter.
   [[nodiscard]] float gradient_coefficient() const noexcept {
     return static_cast<float>(1 - static_cast<double>(beta1_));
   }
 
-  //! The rule's score of each coordinate, as a statistic for partitioned_topk_mask. `residual` is
-  //! the shard's part of the error-feedback residual. Throws argument_error for a wrong length.
-  //! Bounded staleness comes from the result's for_group(), so a wrapper must forward that.
+  //! Returns a functor that gives the rule's top-k score of each coordinate, to pass to
+  //! partitioned_topk_mask. `residual` is the shard's part of the error-feedback residual. Throws
+  //! argument_error for a wrong length. If you wrap the functor, forward its for_group() method,
+  //! which enforces bounded staleness.
   template <update_rule Rule>
   [[nodiscard]] auto score(moment_state const& state,
                            context_span<Context, float const> residual) const {

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Continues a training from memory on other ranks: after a loss, a planned exit or with newcomers.
-//! For streams, include the optimizer's .cuh before it.
+//! Continues training on a different set of ranks without a checkpoint, after ranks have failed,
+//! left or joined. For CUDA, include the optimizer's .cuh header before this one.
 
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
@@ -20,17 +20,20 @@
 
 namespace scape {
 
-//! The same on all members, but for `received_bytes`.
+//! The result of regroup(). All fields except `received_bytes` are equal on all ranks.
 struct regroup_result {
-  std::int64_t step = 0;  //!< to continue from: the next optimizer's calls()
-  //! Ranks of the old job, numbered node by node, whose moments and residuals nobody had.
+  std::int64_t step = 0;  //!< the step to continue from, which is the new optimizer's calls()
+  //! The ranks of the old job, numbered node by node, whose moments and residuals were lost because
+  //! no participant held them.
   std::vector<int> lost;
-  std::int64_t received_bytes = 0;  //!< of weights and state, by this member
+  //! Bytes of weights and optimizer state that this rank received.
+  std::int64_t received_bytes = 0;
 };
 
 namespace detail {
 
-//! The communicator type of the optimizer behind a pointer. The members' may derive from it.
+//! The communicator type of the optimizer that Pointer points to. The communicator passed to
+//! regroup() may be of a derived type.
 template <class Pointer>
 using communicator_of =
     std::remove_pointer_t<decltype(internals::part_state(*std::declval<Pointer>()).comm)>;
@@ -45,23 +48,30 @@ void if_present([[maybe_unused]] Pointer optimizer, [[maybe_unused]] F const& f)
 
 }  // namespace detail
 
-//! Collective over `comm`, which connects all who have a state or get one, in any order; it may be
-//! the next optimizer's communicator. It blocks, also on CUDA, and cannot be captured.
+//! Moves the weights and optimizer state from the old optimizers to new ones on another set of
+//! ranks. The call is collective over `comm`, which must connect, in any order, all ranks that give
+//! or receive state; it may be the new optimizer's communicator. The call blocks, also on CUDA, and
+//! cannot be captured in a graph.
 //!
-//! @param next     a new optimizer on the ranks that go on, or nullptr for a rank that leaves
-//! @param last     this rank's optimizer so far, failed or not, or nullptr for a newcomer. Both are
-//!                 flat or hierarchical, and may differ as a checkpoint's two ends may.
-//! @param weights  as step() takes them. Afterwards they are bitwise equal on all that go on.
-//! @param ctx      on CUDA, with the stream of the steps. If its scratch memory is too small for
-//!                 either optimizer, or on CUDA below 17 MiB, the call allocates.
+//! @param next     this rank's new optimizer, or nullptr if this rank leaves
+//! @param last     this rank's old optimizer, failed or not, or nullptr if this rank joins. Each
+//!                 may be flat or hierarchical, and `last` and `next` may differ in the same ways
+//!                 as the optimizers that save and load a checkpoint.
+//! @param weights  in the form that step() takes. Afterwards they are bitwise identical on all
+//!                 ranks that continue.
+//! @param ctx      on CUDA, must have the stream on which the steps ran. The call allocates if the
+//!                 scratch memory is too small for either optimizer, or on CUDA below 17 MiB.
 //!
-//! Moments, ages and masks keep their bits, the residuals their mean. A failed step is dropped or
-//! counted, as the furthest rank has it; a healthy one in flight is delivered. A `last` that the
-//! others have left behind counts as none. Afterwards destroy `last`, and then its communicator.
+//! Moments, staleness counters and masks are preserved bitwise, and the error-feedback residuals
+//! keep their mean over the ranks. The rank that got furthest decides whether a failed step counts
+//! or is dropped. A delayed step that is in flight and has not failed is applied. A `last` is
+//! ignored if the other ranks have continued without it. Afterwards, destroy `last` and then its
+//! communicator.
 //!
-//! Throws argument_error on all members, naming the rank, if a model, an option or a run differs,
-//! and checkpoint_error if the states do not fit `next`. A healthy `last` can then go on. After a
-//! peer_error, call it again with the same `last`, a new communicator and a new `next`.
+//! Throws argument_error on all ranks, naming the culprit, if their models, options or runs differ,
+//! and checkpoint_error if the states do not fit `next`. In both cases, a `last` that has not
+//! failed can continue training. After a peer_error, call regroup() again with the same `last`, a
+//! new communicator and a new `next`.
 template <communicator Members, class Next, class Last, class Weights>
 regroup_result regroup(typename Members::context_type const& ctx, Members& comm, Next next,
                        Last last, Weights&& weights) {

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! How functions take memory.
+//! The span types through which scape's functions accept host and device memory.
 
 #include <concepts>
 #include <cstddef>
@@ -49,7 +49,7 @@ device_span(Memory&&) -> device_span<detail::element_of<Memory>>;
 
 namespace detail {
 
-//! context/cuda.hpp specializes it.
+//! Whether a context's buffers are in device memory. context/cuda.hpp sets it for cuda_context.
 template <class Context>
 inline constexpr bool uses_device_memory = false;
 template <class C>
@@ -58,7 +58,7 @@ inline constexpr bool uses_device_memory<C> = uses_device_memory<typename C::con
 
 }  // namespace detail
 
-//! Elements in the memory of a context, or of a communicator's: std::span<T> on the host,
+//! The span type for the buffers of a context or communicator type: std::span<T> on the host, and
 //! device_span<T> on CUDA.
 template <class Context, class T>
 using context_span =
@@ -66,8 +66,8 @@ using context_span =
 
 namespace detail {
 
-// An argument of a wrong type gives one static_assert and then stands for an empty span of floats,
-// so that no further errors follow.
+// An argument of an unsupported type triggers one static_assert and is then treated as an empty
+// span of floats, so that the compiler prints no follow-up errors.
 
 template <class R>
 struct real_type {

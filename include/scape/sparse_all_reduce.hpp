@@ -13,8 +13,8 @@
 
 namespace scape {
 
-//! Scratch bytes on every rank, for this plan and any with smaller counts: about three times the
-//! encoded values, and one shard's sums.
+//! Returns the scratch bytes that each rank needs for this plan, or for any plan with smaller
+//! counts. That is about three times the size of the encoded values, plus one shard's sums.
 template <execution_context Context = host_context>
 [[nodiscard]] std::size_t sparse_all_reduce_bytes(layout const& layout, send_plan const& plan,
                                                   wire format) {
@@ -49,8 +49,9 @@ template <communicator C, class Gradient>
       call, detail::read_reals<C>(gradient), residual, coefficient, sums, format);
 }
 
-//! A sparse reduce-scatter, then an all-gather of the sums, which are quantized to `format` again.
-//! All ranks get the same bits. scatter_selected() turns them into a dense vector.
+//! Sums the selected elements of `dense` over all ranks. It runs a sparse reduce-scatter and then
+//! all-gathers the sums, which are quantized to `format` again. All ranks get bitwise identical
+//! sums, which scatter_selected() can write into a dense vector.
 //!
 //! @param dense  layout.size() elements
 //! @param sums   plan.total() elements, packed
@@ -62,8 +63,8 @@ void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout cons
   sparse_all_reduce_start(ctx, comm, layout, plan, mask, dense, sums, format).wait(ctx);
 }
 
-//! The same with the error feedback of sparse_reduce_scatter. The owner of a sum also adds the
-//! error of the second quantization to its residual.
+//! A sparse all-reduce with error feedback, which works as in sparse_reduce_scatter. The sums are
+//! quantized again for the all-gather, and each shard's owner adds that error to its residual too.
 template <communicator C, class Gradient>
 void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout const& layout,
                        send_plan const& plan, context_span<C, mask_word const> mask,

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Shards that cut no tensor, for optimizers that need whole matrices, such as SOAP or Muon.
+//! Shard boundaries that split no tensor, for optimizers that need whole matrices, such as SOAP or
+//! Muon.
 
 #include <algorithm>
 #include <cstddef>
@@ -29,7 +30,8 @@ inline std::size_t end_within(std::span<std::int64_t const> sums, std::size_t fi
   return static_cast<std::size_t>(end - sums.begin()) - 1;
 }
 
-//! The lowest cost of the costliest of `shards` consecutive runs that hold all tensors.
+//! Splits the tensors into `shards` consecutive groups so that the costliest group is as cheap as
+//! possible, and returns that group's cost. `sums` holds the prefix sums of the tensors' costs.
 inline std::int64_t least_budget(std::span<std::int64_t const> sums, int shards) {
   std::int64_t low = 0, high = sums.back();
   while (low < high) {
@@ -47,9 +49,9 @@ inline std::int64_t least_budget(std::span<std::int64_t const> sums, int shards)
 
 }  // namespace detail
 
-//! Returns `shards` + 1 offsets for layout_options::boundaries, each at the edge of a tensor, so
-//! that the costliest shard is as cheap as the order of the tensors allows. Shards at the end are
-//! empty if a large tensor leaves them nothing to improve. Every machine gets the same result.
+//! Returns `shards` + 1 offsets for layout_options::boundaries that fall between tensors. They
+//! minimize the cost of the costliest shard without reordering the tensors. The last shards may be
+//! empty if one large tensor determines that cost. Every machine gets the same result.
 //!
 //! @param spans  as for layout: ascending from offset 0, without gaps or overlaps
 //! @param costs  one per span, such as the FLOPs of its update; empty: the spans' lengths

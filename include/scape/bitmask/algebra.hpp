@@ -37,7 +37,8 @@ struct constant_word {
   SCAPE_HOST_DEVICE mask_word operator()(mask_word, mask_word) const { return word; }
 };
 
-//! The host's loop. Argument-dependent lookup finds the CUDA overload of packed_bitmask.cuh.
+//! The host implementation of combine(). Argument-dependent lookup finds the CUDA overload in
+//! packed_bitmask.cuh.
 template <class Op>
 void combine_masks(caller, host_context const& ctx, mask_word const* a, mask_word const* b,
                    bitmask_view out, Op const& op) {
@@ -67,19 +68,19 @@ void combine(Context const& ctx, const_bitmask_view a, const_bitmask_view b, bit
   combine_masks(who, ctx, a.words.data(), b.words.data(), out, op);
 }
 
-//! Intersection.
+//! Writes the intersection of `a` and `b` to `out`.
 template <execution_context Context = host_context>
 void bit_and(Context const& ctx, const_bitmask_view a, const_bitmask_view b, bitmask_view out) {
   combine(ctx, a, b, out, detail::bit_and_words{});
 }
 
-//! Union.
+//! Writes the union of `a` and `b` to `out`.
 template <execution_context Context = host_context>
 void bit_or(Context const& ctx, const_bitmask_view a, const_bitmask_view b, bitmask_view out) {
   combine(ctx, a, b, out, detail::bit_or_words{});
 }
 
-//! Symmetric difference.
+//! Writes the symmetric difference of `a` and `b` to `out`.
 template <execution_context Context = host_context>
 void bit_xor(Context const& ctx, const_bitmask_view a, const_bitmask_view b, bitmask_view out) {
   combine(ctx, a, b, out, detail::bit_xor_words{});

@@ -16,10 +16,11 @@
 
 namespace scape {
 
-//! `size` bits in the caller's words: host memory for a host_context, device memory for CUDA.
+//! A non-owning view of a mask of `size` bits. The words are in host memory for a host_context, and
+//! in device memory for a cuda_context.
 template <class Word>
 struct basic_bitmask_view {
-  std::span<Word> words;  //!< exactly mask_words(size) of them
+  std::span<Word> words;  //!< has exactly mask_words(size) words
   std::int64_t size;      //!< number of elements
 
   //! `memory` may be longer than needed. Throws argument_error if it is too short.

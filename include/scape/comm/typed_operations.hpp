@@ -27,11 +27,12 @@ concept receivable = transportable<T> && !std::is_const_v<T>;
 
 //! Base class of scape's communicators.
 //!
-//! Each operation checks its arguments (argument_error, nothing started), starts, and returns a
-//! handle. On CUDA it is enqueued on ctx.stream, takes device memory and may be captured. The
-//! caller leaves the buffers alone until `wait`; `counts`, one element count per rank, may change
-//! at once. All ranks start the same collectives, typed or not, in the same order and with equal
-//! counts, types, operators and roots. A lost or disagreeing peer raises peer_error.
+//! Each operation checks its arguments, starts, and returns a handle. Invalid arguments throw
+//! argument_error before anything starts. On CUDA the operation is enqueued on ctx.stream, takes
+//! device memory and may be captured in a graph. Do not touch the buffers until `wait`; `counts`,
+//! which has one element count per rank, may be reused immediately. All ranks must start the same
+//! collectives, typed or not, in the same order and with equal counts, types, operators and roots.
+//! A lost or disagreeing peer raises peer_error.
 //!
 //! Host reductions take any stateless operator that does not throw. They combine in rank order and
 //! accumulate 16-bit floats in float, so threads and MPI give bitwise identical results. NCCL takes

@@ -21,7 +21,7 @@ namespace scape {
 
 namespace detail {
 
-//! The lowest rank that shares memory with this one.
+//! Identifies this rank's machine by the lowest rank that shares memory with this rank.
 inline std::uint64_t mpi_machine(caller who, MPI_Comm job) {
   MPI_Comm machine = MPI_COMM_NULL;
   check_mpi(MPI_Comm_split_type(job, MPI_COMM_TYPE_SHARED, who.rank, MPI_INFO_NULL, &machine), who,
@@ -43,15 +43,18 @@ inline mpi_communicator mpi_split(caller who, MPI_Comm job, int color, int key,
 
 }  // namespace detail
 
-//! Collective: splits `job`, which stays the caller's, into nodes of `ranks_per_node` consecutive
-//! ranks, or by default of the ranks that share memory. Throws argument_error on all ranks if the
-//! nodes are unequal, and peer_error if a rank does not call it within the timeout.
+//! Collective. Splits `job` into nodes of `ranks_per_node` consecutive ranks. By default, the ranks
+//! that share memory form a node. The caller keeps ownership of `job`. Throws argument_error on all
+//! ranks if the nodes differ in size, and peer_error if a rank does not make the call within the
+//! timeout.
 [[nodiscard]] inline hierarchy<mpi_communicator> make_hierarchy(MPI_Comm job,
                                                                 int ranks_per_node = detect_nodes,
                                                                 mpi_options const& options = {}) {
   detail::caller who = "make_hierarchy";
   std::vector<detail::node_claim> claims;
-  {  // Closed before a refusal, which would otherwise count as a failure of MPI.
+  // This scope destroys `all` before place_ranks() can throw. If an exception destroyed the
+  // communicator, that would count as an MPI failure.
+  {
     mpi_communicator all(job, options);
     who = {who.operation, all.rank(), all.size()};
     detail::node_claim const own{detail::mpi_machine(who, all.native_handle()), ranks_per_node};

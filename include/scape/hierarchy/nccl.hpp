@@ -39,13 +39,14 @@ inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job,
   };
   copy(all.data(), claims.data());
   try {
-    // A sum with zeros, since an all-gather would make NCCL connect all pairs of the job's ranks.
+    // Gather by summing buffers that are zero except for each rank's own entry. A real all-gather
+    // would make NCCL connect all pairs of the job's ranks.
     std::span const words(reinterpret_cast<std::int64_t*>(all.data()),
                           all.size() / sizeof(std::int64_t));
     job.all_reduce(ctx, std::span<std::int64_t const>(words), words).wait(ctx);
     job.synchronize(ctx);
   } catch (...) {
-    // Leaked, because cudaFree would wait until the owner aborts `job`.
+    // Leak the buffer, because cudaFree would block until the caller aborts `job`.
     [[maybe_unused]] auto const* const leaked = memory.release();
     throw;
   }
@@ -55,12 +56,14 @@ inline std::vector<node_claim> gather_claims(caller who, nccl_communicator& job,
 
 }  // namespace detail
 
-//! Collective, from one thread per rank with its device current: splits `job` into nodes of
-//! `ranks_per_node` consecutive ranks, or by default of the ranks of one machine. `job` stays the
-//! caller's and must be idle. `options` apply to both new communicators, unless `between_nodes` has
-//! others for the sparse level, such as another network. The two are connected one after the other.
-//! Throws argument_error on all ranks if the nodes are unequal, and otherwise what
-//! nccl_communicator::split throws.
+//! Collective. Splits `job` into nodes of `ranks_per_node` consecutive ranks. By default, the ranks
+//! of one machine form a node. Call it from one thread per rank, with that rank's device current.
+//! `job` must be idle, and the caller keeps ownership of it.
+//!
+//! `options` apply to both new communicators, unless `between_nodes` overrides them for the
+//! inter-node one, for example to select another network. The communicators connect one after the
+//! other. Throws argument_error on all ranks if the nodes differ in size, and passes on the
+//! exceptions of nccl_communicator::split.
 [[nodiscard]] inline hierarchy<nccl_communicator> make_hierarchy(
     ncclComm_t job, int ranks_per_node = detect_nodes, nccl_options const& options = {},
     std::optional<nccl_options> const& between_nodes = std::nullopt) {

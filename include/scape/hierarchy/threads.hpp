@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! A hierarchy of rank threads.
+//! A hierarchy whose ranks are threads of one process.
 
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
@@ -35,7 +35,8 @@ namespace scape {
     for (int i = 0; i < job.size() / width; ++i) groups->within.emplace_back(width, options);
     for (int i = 0; i < width; ++i) groups->between.emplace_back(job.size() / width, options);
   }
-  // Leaked if the job fails here, because a peer may still be copying it.
+  // The pointer is leaked on purpose if a collective below fails, because a peer may still be
+  // copying from it.
   auto const* const offered = new std::shared_ptr<thread_groups>(groups);
   auto const* const first = gather<void const*>(ctx, job, offered).front();
   groups = *static_cast<std::shared_ptr<thread_groups> const*>(first);

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! dense_optimizer over communicators of streams.
+//! dense_optimizer for CUDA communicators.
 
 #include <scape/compat/dense_optimizer.hpp>
 #include <scape/optim/sparse_optimizer.cuh>

@@ -10,10 +10,10 @@
 namespace scape {
 SCAPE_BEGIN_MODE
 
-//! A hierarchical optimizer that allocates on the current device and enqueues its steps on
-//! `stream`. `ranks` and `stream` must outlive it. Throws argument_error for invalid options or if
-//! they belong to another device, cuda_error if memory runs out, and nccl_error if
-//! options.register_memory fails. Does not communicate.
+//! Returns a hierarchical optimizer that allocates on the current device and enqueues its steps on
+//! `stream`. `ranks` and `stream` must outlive it. Throws argument_error if the options are invalid
+//! or if `ranks` or `stream` belongs to another device, cuda_error if memory runs out, and
+//! nccl_error if options.register_memory fails. Does not communicate.
 template <update_rule Rule, cuda_communicator C>
 [[nodiscard]] owning_hierarchical_optimizer<Rule, C> make_optimizer(
     hierarchy<C>& ranks, layout const& layout, sparse_optimizer_options const& options,

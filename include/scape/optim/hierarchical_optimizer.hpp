@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Hierarchical data parallelism: dense within a node, sparse between nodes. Include the .cuh
-//! beside it for streams.
+//! Hierarchical data parallelism: dense within a node, sparse between nodes. For CUDA, include
+//! hierarchical_optimizer.cuh.
 
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
@@ -32,7 +32,7 @@ SCAPE_BEGIN_MODE
 //! within the node, a sparse_optimizer step on the part between the nodes, and a dense all-gather
 //! within the node. All ranks use one gradient norm and skip the same steps.
 //!
-//! With options.buckets each bucket is cut into parts and takes these steps on its own.
+//! With options.buckets, each bucket is split into parts and goes through these stages separately.
 //!
 //! Members without a comment behave as those of sparse_optimizer. The layout describes the whole
 //! vector and has one shard per rank of the job. Its spans, scope and block length apply; the
@@ -48,8 +48,9 @@ class hierarchical_optimizer {
  public:
   using context_type = typename C::context_type;
 
-  //! The sizes suffice for every rank. They throw argument_error for invalid options, or if the
-  //! layout's shards do not fill nodes of `ranks_per_node`.
+  //! The next three functions return buffer sizes that are large enough for every rank. They throw
+  //! argument_error if the options are invalid, or if the layout's number of shards is not a
+  //! multiple of `ranks_per_node`.
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options,
                                                  int ranks_per_node) {
@@ -108,19 +109,20 @@ class hierarchical_optimizer {
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient) {
     return run(ctx, weights, gradient, nullptr);
   }
-  //! A rank's gradients add up in gradient_buffer(), from which a complete bucket is
-  //! reduce-scattered; on CUDA, on a stream of the optimizer's own. What is checked and clipped is
-  //! the node's mean of each bucket's part.
+  //! Accumulates one tensor's gradient in gradient_buffer(). Once a bucket is complete, it is
+  //! reduce-scattered within the node; on CUDA this runs on a stream that the optimizer owns.
+  //! Clipping and the check for Inf and NaN apply to the node's mean gradient, separately for each
+  //! part of each bucket.
   template <class Gradient>
   void add_gradient(context_type const& ctx, std::int64_t tensor, Gradient const& gradient,
                     bool last = true) {
     auto const tensors = on(who("hierarchical_optimizer::add_gradient"), ctx).tensors();
     between_nodes([&] { tensors.add(tensor, detail::read_reals<C>(gradient), last); });
   }
-  //! With buckets, in the context's memory. A backward pass may write or accumulate a tensor's
-  //! gradient here and hand this span to add_gradient(), which then copies nothing; it must stay as
-  //! it is until finish_step(). Empty for a frozen span. Throws argument_error unless T is the type
-  //! of options.residual_format.
+  //! Returns the optimizer's own buffer for a tensor's gradient, in the context's memory. Requires
+  //! options.buckets. To avoid a copy, let the backward pass write or accumulate the gradient here,
+  //! pass the span to add_gradient(), and leave it unchanged until finish_step(). The span is empty
+  //! for a frozen tensor. Throws argument_error unless T is the type of options.residual_format.
   template <class T = float>
   [[nodiscard]] std::span<T> gradient_buffer(std::int64_t tensor) {
     auto const op = who("hierarchical_optimizer::gradient_buffer");
@@ -153,8 +155,8 @@ class hierarchical_optimizer {
     between_nodes([&] { part_.set_arguments(ctx, arguments); });
   }
 
-  //! A step leaves the all-gather of the next mask running. With NCCL, call this before a
-  //! collective on any other communicator; it orders ctx.stream after it and does not block.
+  //! Makes ctx.stream wait for the all-gather of the next mask, which a step leaves running. With
+  //! NCCL, call this before a collective on any other communicator; it does not block the host.
   void wait_for_masks(context_type const& ctx) {
     between_nodes([&] { part_.wait_for_masks(ctx); });
   }
@@ -172,8 +174,9 @@ class hierarchical_optimizer {
   [[nodiscard]] int rank() const noexcept { return ranks_->rank(); }
   [[nodiscard]] std::int64_t calls() const noexcept { return part_.calls(); }
   [[nodiscard]] std::span<group_arguments> arguments() const noexcept { return part_.arguments(); }
-  //! The elements of this rank's part, and their optimizer, which has residual and moments. With
-  //! buckets the part is a run in each, and only the size() of this range applies.
+  //! part() is the range of the flat vector that this rank syncs with other nodes, and
+  //! part_optimizer() holds the residual and moments for it. With buckets, the rank has a separate
+  //! range in each bucket, so only the size() of the result is meaningful.
   [[nodiscard]] index_range part() const noexcept {
     return detail::node_parts{layout_.size(), ranks_->ranks_per_node()}[ranks_->local_rank()];
   }
@@ -192,10 +195,11 @@ class hierarchical_optimizer {
     detail::write_part(who("hierarchical_optimizer::save"), out, own_part());
     part_.save(ctx, out);
   }
-  //! This rank's own file. Nodes, buckets, densities and policies must be unchanged, since they
-  //! place the shards.
+  //! Loads the state that this same rank saved. The nodes, buckets, densities and span policies
+  //! must be unchanged, because they determine the shard boundaries.
   void load(context_type const& ctx, std::istream& in) { part_.load(ctx, in); }
-  //! The files of all ranks, node by node, of a flat job or of one with any nodes.
+  //! Loads and reshards the files of all ranks of an earlier job, listed node by node. That job may
+  //! have had nodes of any size, or no hierarchy.
   void load(context_type const& ctx, std::span<std::istream* const> files) {
     part_.load(ctx, files);
   }
@@ -209,7 +213,8 @@ class hierarchical_optimizer {
   [[nodiscard]] detail::caller who(std::string_view operation = name) const noexcept {
     return {operation, ranks_->rank(), ranks_->size()};
   }
-  //! Against the whole layout, so that the ranks of all parts refuse alike.
+  //! Validates the options against the whole model's layout instead of this rank's part, so that
+  //! either all ranks throw or none does.
   static detail::step_config checked(detail::caller op, layout const& whole,
                                      sparse_optimizer_options const& given) {
     auto const config = detail::internals::configure<inner>(op, given);
@@ -222,7 +227,8 @@ class hierarchical_optimizer {
   static std::size_t largest(Bytes const& bytes_of, layout const& whole,
                              sparse_optimizer_options options, int parts) {
     detail::expect_equal_nodes(name, whole.shards(), parts);
-    options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);  // sizes allow it unset
+    // A size query may leave ramp_steps unset.
+    options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);
     auto const config = checked(name, whole, options);
     std::size_t most = 0;
     for (int p = 0; p < parts; ++p) {
@@ -243,7 +249,8 @@ class hierarchical_optimizer {
                ? state_type::storage_bytes(part, config, within)
                : inner::storage_bytes(part, config.options) + tables_bytes(*within.model);
   }
-  //! A part's table of tensors is that of the whole model.
+  //! Returns the storage for the tables of tensor addresses. They cover the whole model, although
+  //! the inner optimizer works on only one part of it.
   static std::size_t tables_bytes(layout const& whole) {
     workspace_size size;
     detail::tensor_tables<context_type>::add_storage(size, whole);
@@ -253,7 +260,8 @@ class hierarchical_optimizer {
   [[nodiscard]] detail::model_part own_part() const noexcept {
     return {ranks_->local_rank(), ranks_->ranks_per_node()};
   }
-  //! Without buckets the node's collectives need none: they take the caller's gradient and scratch.
+  //! Describes the buffers of the intra-node collectives. Without buckets they are empty, because
+  //! those collectives then use the caller's gradient and scratch memory.
   struct node_memory {
     detail::residual_pointer sums;
     std::int64_t length = 0;
@@ -281,7 +289,8 @@ class hierarchical_optimizer {
   auto between_nodes(F const& f) {
     return detail::on_level(*ranks_, detail::level::between_nodes, f);
   }
-  //! Throws what a delayed step has thrown.
+  //! Returns the weights in the form that a step takes. Rethrows the exception of a delayed step
+  //! that has failed in the background.
   template <class Weights>
   auto step_weights(detail::caller op, context_type const& ctx, Weights& weights) {
     return between_nodes([&] { return state().step_weights(op, ctx, weights); });
@@ -308,7 +317,8 @@ class hierarchical_optimizer {
     return state().report;
   }
 
-  //! Completes the weights, a std::span or a tensor_list, once every rank has loaded its part.
+  //! All-gathers the weights (a std::span or a tensor_list) within the node, after each rank has
+  //! loaded its own part from a checkpoint.
   template <class Weights>
   void finish_load(context_type const& ctx, Weights const& weights) {
     topology_.all_gather(who(), ctx, weights.data());

@@ -25,7 +25,8 @@ namespace scape {
 
 namespace detail {
 
-//! Zero-filled memory of the communicator's backend, registered with it on request.
+//! Owns zero-filled host or device memory, whichever the communicator uses. If `registered` is
+//! true, the memory is registered with the communicator for zero-copy transfers.
 template <class C>
 class optimizer_buffer {
  public:
@@ -41,8 +42,8 @@ class optimizer_buffer {
   typename runtime<typename C::context_type>::buffer plain_;
   registered_memory registered_;
 };
-//! A hierarchy's is registered between the nodes only: within one, a step sends the caller's
-//! memory.
+//! In a hierarchy, the buffer is registered only with the inter-node communicator, because the
+//! intra-node collectives send from the caller's memory.
 template <communicator C>
 class optimizer_buffer<hierarchy<C>> : public optimizer_buffer<C> {
  public:
@@ -50,7 +51,8 @@ class optimizer_buffer<hierarchy<C>> : public optimizer_buffer<C> {
       : optimizer_buffer<C>(ranks.between_nodes(), registered, bytes) {}
 };
 
-//! A base class, so that the memory is made before the optimizer and freed after it.
+//! Holds the buffers of an owning_optimizer. It is a base class so that the buffers are allocated
+//! before the optimizer is constructed, and freed after it is destroyed.
 template <class Optimizer, class Ranks>
 struct optimizer_memory {
   optimizer_buffer<Ranks> owned_storage, owned_scratch;
@@ -81,9 +83,10 @@ struct optimizer_memory {
 
 SCAPE_BEGIN_MODE
 
-//! An optimizer whose common members need no context. For the others, and for
-//! checkpoint_directory, pass context(). Not movable: initialize a member from make_optimizer(), or
-//! pass the constructor's arguments to std::make_unique.
+//! An optimizer that owns its memory and its execution context, so its common methods need no
+//! context argument. Pass context() to the other methods and to checkpoint_directory. It is not
+//! movable: initialize a member from make_optimizer(), or pass the constructor's arguments to
+//! std::make_unique.
 template <update_rule Rule, class C, class Optimizer = sparse_optimizer<Rule, C>>
 class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public Optimizer {
   using base = Optimizer;
@@ -91,7 +94,8 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
  public:
   using context_type = typename C::context_type;
 
-  //! Runs on the pool or stream of `where`, whose scratch memory is not used.
+  //! The optimizer runs on the thread pool or CUDA stream of `where`. It allocates its own scratch
+  //! memory and ignores that of `where`.
   owning_optimizer(C& comm, layout const& layout, sparse_optimizer_options const& options,
                    context_type const& where)
       : detail::optimizer_memory<base, C>(comm, layout, options),
@@ -99,8 +103,8 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
         context_(where) {
     context_.scratch = this->owned_scratch.bytes();
   }
-  //! On CUDA, waits for enqueued work within the communicator's timeout. Call synchronize() first
-  //! to see its errors.
+  //! On CUDA, waits for the enqueued work, at most for the communicator's timeout. The destructor
+  //! reports no errors, so call synchronize() first to see them.
   ~owning_optimizer() {
     if (std::same_as<context_type, host_context> || std::uncaught_exceptions() > exceptions_)
       return;

@@ -32,22 +32,22 @@
 
 namespace scape {
 
-//! The optimizer of one m x n weight matrix, row by row in memory. With U (m x m) and V (n x n)
-//! orthogonal and G the gradient, at step t
+//! Optimizes one row-major m x n weight matrix W. With orthogonal bases U (m x m) and V (n x n) and
+//! the gradient G, step t computes
 //!
 //!     M  = b1 M + (1 - b1) G                        in the original basis
 //!     v  = b2 v + (1 - b2) (U^T G V)^2              in the rotated basis, element by element
 //!     W -= lr [ U (U^T M V / (1 - b1^t) / (sqrt(v / (1 - b2^t)) + eps)) V^T + wd W ]
 //!
-//! Every refresh_interval steps, U moves one step of orthogonal iteration (a product and
-//! a Householder QR, in double) towards the eigenvectors of the source, columns by descending
-//! eigenvalue; v is permuted with the columns, never rotated. The same for V. The first
-//! bases come from an eigendecomposition of the first gradient; see refresh_order.
+//! Every refresh_interval steps, U and V each take one step of orthogonal iteration (a product and
+//! a Householder QR, in double) towards the eigenvectors that options.source selects. Their columns
+//! are sorted by descending eigenvalue; v is permuted to match, but never rotated. The first bases
+//! come from an eigendecomposition of the first gradient; see refresh_order.
 //!
-//! Sides of length 1 or beyond dimension_limit, and all sides of a vector, keep the identity; a
-//! matrix without a rotated side is under plain Adam from its first gradient on.
+//! A dimension longer than dimension_limit is not rotated, and neither is a matrix with a single
+//! row or column. If neither dimension is rotated, this is plain Adam from the first gradient on.
 //!
-//! Owns its state. Only the first steps and the refreshes allocate.
+//! The object owns its state. Only the first steps and the refreshes allocate.
 class rotated_adam {
  public:
   //! Throws argument_error for an empty matrix or an invalid option.
@@ -69,17 +69,18 @@ class rotated_adam {
     v_.setZero(rows, columns);
   }
 
-  //! `weights` and `gradient` hold rows * columns elements. Returns false and changes nothing if
-  //! the gradient has an Inf or a NaN, or a norm whose square is beyond a quarter of float's range.
-  //! Throws argument_error for a wrong length or a non-finite `lr`.
+  //! Takes one optimizer step. `weights` and `gradient` hold rows * columns elements. Returns false
+  //! and changes nothing if the gradient has an Inf or a NaN, or if its squared norm exceeds
+  //! FLT_MAX / 4. Throws argument_error for a wrong length or a non-finite `lr`.
   bool step(std::span<float> weights, std::span<float const> gradient, float lr) {
     return step(weights, gradient, gradient, lr);
   }
 
-  //! The same, but only the first moment sees `gradient`; the second moment and the running means
-  //! see `sample`, which is checked alike. For a compressed gradient, whose error would hide the
-  //! small eigenvalues: pass an uncompressed one of the same scale as `sample`. Since v then no
-  //! longer bounds M, the elements of the rotated update are clamped to [-1, 1].
+  //! Takes a step in which `gradient` feeds only the first moment, while `sample` feeds the second
+  //! moment and the covariance estimates. Both are checked as in the other overload. Use this if
+  //! `gradient` is compressed, because the compression error would hide the small eigenvalues: pass
+  //! an uncompressed gradient of the same scale as `sample`. The second moment then no longer
+  //! bounds the first, so the elements of the rotated update are clamped to [-1, 1].
   bool step(std::span<float> weights, std::span<float const> gradient,
             std::span<float const> sample, float lr) {
     constexpr auto op = "rotated_adam::step";
@@ -109,11 +110,13 @@ class rotated_adam {
     return true;
   }
 
-  //! Writes the state, and of the options what gives it its form. Little-endian: "scaperot"; 64-bit
-  //! words: version, rows, columns, left and right side rotated, source, steps, refreshes, 1 if
-  //! there are bases; the floats of M, of v and, by side, of the basis and its running mean, row by
-  //! row; the XXH64 hash of all before (FNV-1a in version 1). Throws checkpoint_error if the
-  //! stream fails.
+  //! Writes the state and the options that determine its shape. Throws checkpoint_error if the
+  //! stream fails. The format is little-endian, and consists of:
+  //! - the characters "scaperot";
+  //! - 64-bit words: the version, rows and columns, whether the left and the right side are
+  //!   rotated, the source, steps and refreshes, and whether the bases exist;
+  //! - row-major floats: M, v, and then each side's basis and covariance estimate;
+  //! - the XXH64 hash of all preceding bytes (FNV-1a in version 1).
   void save(std::ostream& out) const {
     detail::hashing_writer to("rotated_adam::save", out);
     to.write(magic);
@@ -124,8 +127,9 @@ class rotated_adam {
     for (auto const* part : parts(*this)) to.write(view(*part));
     to.hash();
   }
-  //! Restores what any version's save() wrote for the same shape, rotated sides and source; the
-  //! other options remain. Throws checkpoint_error before anything changes.
+  //! Restores a state that save() wrote, in any format version. Its shape, rotated sides and source
+  //! must match this object's; the other options keep their current values. On failure it throws
+  //! checkpoint_error and leaves this object unchanged.
   void load(std::istream& in) {
     constexpr auto op = "rotated_adam::load";
     detail::hashing_reader from(op, in);
@@ -142,7 +146,7 @@ class rotated_adam {
     read_state(from);
   }
 
-  //! `out` = U^T `in` V, rows * columns elements each; the two may be the same.
+  //! Computes `out` = U^T `in` V. Both have rows * columns elements, and may be the same buffer.
   void rotate(std::span<float const> in, std::span<float> out) {
     expect_lengths("rotated_adam::rotate", in, out);
     rotate(const_map(in.data(), rows_, columns_), rotated_);
@@ -159,15 +163,16 @@ class rotated_adam {
   [[nodiscard]] std::int64_t columns() const noexcept { return columns_; }
   [[nodiscard]] std::int64_t size() const noexcept { return rows_ * columns_; }
   [[nodiscard]] bool rotates() const noexcept { return left_.rotated || right_.rotated; }
-  //! Steps that moved the weights, unless by a learning rate of 0.
+  //! The number of weight updates so far, including those with a learning rate of 0.
   [[nodiscard]] std::int64_t steps() const noexcept { return steps_; }
-  //! The first basis not counted.
+  //! The number of basis refreshes so far, not counting the initial eigendecomposition.
   [[nodiscard]] std::int64_t refreshes() const noexcept { return refreshes_; }
 
   [[nodiscard]] std::span<float const> first_moment() const noexcept { return view(m_); }
-  //! In the rotated basis.
+  //! Adam's second moment, which is kept in the rotated basis.
   [[nodiscard]] std::span<float const> second_moment() const noexcept { return view(v_); }
-  //! U and V, a basis vector per column; empty for the identity, and before the first gradient.
+  //! The bases U and V, with one basis vector per column. A basis is empty if its side is not
+  //! rotated, or if no gradient has been seen yet.
   [[nodiscard]] std::span<float const> left() const noexcept { return view(left_.basis); }
   [[nodiscard]] std::span<float const> right() const noexcept { return view(right_.basis); }
 
@@ -179,7 +184,7 @@ class rotated_adam {
   struct side {
     bool rotated = false;
     matrix basis;       // empty until the first gradient
-    matrix covariance;  // running mean of the gradients' products; rotation_source::second_moment
+    matrix covariance;  // running mean of G G^T or G^T G; only with rotation_source::second_moment
   };
 
   static constexpr std::array<char, 8> magic = {'s', 'c', 'a', 'p', 'e', 'r', 'o', 't'};
@@ -222,7 +227,7 @@ class rotated_adam {
   [[nodiscard]] bool has_bases() const noexcept {
     return left_.basis.size() + right_.basis.size() > 0;
   }
-  //! What is saved, of a rotated_adam or a const one.
+  //! Returns the matrices that a checkpoint stores, in file order. Self may be const.
   template <class Self>
   static auto parts(Self& self) -> std::array<decltype(&self.m_), 6> {
     return {&self.m_,           &self.v_,
@@ -281,14 +286,14 @@ class rotated_adam {
     return static_cast<float>(1 / detail::one_minus_power(beta, steps_));
   }
 
-  //! Lets the bases follow the gradients.
+  //! Adds the gradient to the covariance estimates, and refreshes the bases if that is due.
   void track(const_map const& g) {
     learn(g);
     bool const due = options_.refresh_interval > 0 && steps_ % options_.refresh_interval == 0;
     if (due && rotates()) refresh();
   }
 
-  //! Adds the gradient's products to the running means.
+  //! Updates the running means of G G^T and G^T G with the gradient `g`.
   void learn(const_map const& g) {
     if (options_.source == rotation_source::first_moment) return;
     auto const weight = 1 - options_.beta2;

@@ -12,14 +12,14 @@
 
 namespace scape {
 
-//! Whose eigenvectors the basis is made of.
+//! Selects the matrices whose eigenvectors form the bases.
 enum class rotation_source : std::uint8_t {
-  first_moment,  //!< M M^T and M^T M, "1st": nothing to store
-  second_moment  //!< running means of G G^T and G^T G, "2nd"
+  first_moment,  //!< M M^T and M^T M of the momentum M (the paper's "1st"); needs no extra state
+  second_moment  //!< running means of G G^T and G^T G of the gradient G (the paper's "2nd")
 };
 
 enum class rotation_geometry : std::uint8_t {
-  unilateral,  //!< the side of the smaller dimension alone, the left one of a square
+  unilateral,  //!< rotates only the smaller dimension, or the left side of a square matrix
   bilateral
 };
 
@@ -37,13 +37,13 @@ enum class refresh_order : std::uint8_t {
 struct rotated_adam_options {
   rotation_source source = rotation_source::second_moment;
   rotation_geometry geometry = rotation_geometry::bilateral;
-  std::int64_t refresh_interval = 10;     //!< steps; 0: the first basis stays
+  std::int64_t refresh_interval = 10;  //!< steps between basis refreshes; 0 keeps the first basis
   std::int64_t dimension_limit = 10'000;  //!< longer sides are not rotated
   float beta1 = 0.9F;
-  float beta2 = 0.95F;  //!< of the rotated second moment, and of G G^T and G^T G
+  float beta2 = 0.95F;  //!< decay rate of the second moment and of the means of G G^T and G^T G
   float epsilon = 1e-8F;
   epsilon_place epsilon_at = epsilon_place::outside_root;
-  float weight_decay = 0;  //!< decoupled
+  float weight_decay = 0;  //!< decoupled, as in AdamW
   bool bias_correction = true;
   refresh_order refresh = refresh_order::after_update;
 };

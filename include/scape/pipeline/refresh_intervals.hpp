@@ -16,17 +16,18 @@
 
 namespace scape {
 
-//! How the refreshes of a model are dealt out to its matrices.
+//! How a fixed total number of basis refreshes is divided among a model's matrices.
 enum class refresh_budget : std::uint8_t {
   uniform,
-  stage_aware,  //!< in proportion to the delay of the matrix's gradient
-  inverse       //!< the wrong way round, as a control: the stalest gradient has the smallest share
+  stage_aware,  //!< each matrix is refreshed in proportion to the delay of its gradient
+  inverse       //!< a control for experiments: the stalest gradient gets the fewest refreshes
 };
 
-//! Intervals in steps between the refreshes of matrices whose gradients come `delays` steps late
-//! (one per matrix): as many refreshes in all as with `interval` for each of them, but for rounding
-//! and for shares beyond a refresh per step. A matrix without a share has the interval 0: it keeps
-//! its first basis. Throws if the interval is below 1 or a delay is negative.
+//! Returns the number of steps between basis refreshes for each matrix, given that the gradient of
+//! matrix i arrives delays[i] steps late. The total number of refreshes is the same as if every
+//! matrix used `interval`, except for rounding and a cap of one refresh per step. A matrix that
+//! gets no refreshes has the interval 0, and keeps its first basis. Throws argument_error if
+//! `interval` is below 1 or a delay is negative.
 [[nodiscard]] inline std::vector<std::int64_t> refresh_intervals(
     std::span<std::int64_t const> delays, std::int64_t interval, refresh_budget budget) {
   constexpr auto op = "refresh_intervals";
@@ -44,7 +45,7 @@ enum class refresh_budget : std::uint8_t {
   double sum = 0;
   for (auto const delay : delays) sum += share(delay);
   if (budget == refresh_budget::uniform || sum == 0) return intervals;
-  constexpr double most = 1e18;  // fits, and never comes
+  constexpr double most = 1e18;  // this cap fits in int64_t, and no run lasts that many steps
   auto const mean = sum / static_cast<double>(delays.size());
   for (std::size_t i = 0; i < delays.size(); ++i) {
     auto const own = share(delays[i]);

@@ -45,14 +45,14 @@ namespace scape {
 
 struct stage_schedule_options {
   int stages = 1;
-  int stage = 0;                   //!< counted from 0
+  int stage = 0;                   //!< this stage's index, counted from 0
   std::int64_t window = 1;         //!< gradient accumulation: backward passes per optimizer step
-  std::int64_t micro_batches = 1;  //!< in the whole run; a multiple of `window`
+  std::int64_t micro_batches = 1;  //!< total for the whole run; must be a multiple of `window`
   bool flush = false;              //!< drain the pipeline before every step
 };
 
 enum class stage_action : std::uint8_t {
-  wait,  //!< for an activation or a gradient; also returned once the schedule has finished
+  wait,  //!< wait for an activation or a gradient; also returned after the schedule has finished
   forward,
   backward,
   step
@@ -113,8 +113,9 @@ class stage_schedule {
     return pass;
   }
 
-  //! Closes the window. A skipped step (`applied` false, after a non-finite gradient) keeps the
-  //! weight version. Throws argument_error, and changes nothing, unless step_is_due().
+  //! Records an optimizer step, which ends the accumulation window. Pass `applied` = false for a
+  //! step that was skipped after a non-finite gradient; the weight version then does not advance.
+  //! Throws argument_error, and changes nothing, unless step_is_due().
   void step(bool applied = true) {
     detail::expect(step_is_due(), "stage_schedule::step", [this] {
       return "the window has " + std::to_string(in_window_) + " of " + std::to_string(o_.window) +
@@ -126,7 +127,8 @@ class stage_schedule {
 
   //! The most micro-batches in flight at this stage: PACI's N + 1 - i.
   [[nodiscard]] std::int64_t limit() const noexcept { return o_.stages - o_.stage; }
-  //! The largest possible drift at this stage.
+  //! The most optimizer steps that can fall between a micro-batch's forward and backward pass at
+  //! this stage.
   [[nodiscard]] std::int64_t drift_bound() const noexcept {
     return o_.flush || limit() == 1 ? 0 : 1 + (limit() - 2) / o_.window;
   }
@@ -171,7 +173,8 @@ class stage_schedule {
   }
 
   stage_schedule_options o_;
-  std::vector<std::int64_t> forward_versions_;  // by slot
+  // The weight version that each in-flight micro-batch saw in its forward pass, indexed by slot().
+  std::vector<std::int64_t> forward_versions_;
   std::int64_t forwards_ = 0;
   std::int64_t backwards_ = 0;
   std::int64_t in_window_ = 0;

@@ -10,27 +10,29 @@
 
 namespace scape::detail {
 
-//! Copies, fills, synchronization and capture. If it is incomplete, include <scape/scape.cuh>.
+//! A backend's operations for copying, filling, synchronization and graph capture. If the compiler
+//! reports an incomplete type, include <scape/scape.cuh>.
 template <class Context>
 struct runtime;
 
-//! Validates a mask and prepares it for the passes. If it is incomplete, include <scape/scape.cuh>.
+//! Validates a mask and builds the index that the passes need. If the compiler reports an
+//! incomplete type, include <scape/scape.cuh>.
 template <class Context>
 struct mask_index;
 
-//! The context with the scratch memory that `used` has left.
+//! Returns a copy of `ctx` whose scratch memory is the unallocated remainder of the arena `used`.
 template <class Context>
 [[nodiscard]] Context with_scratch(Context ctx, arena const& used) noexcept {
   ctx.scratch = used.rest();
   return ctx;
 }
 
-//! The counterpart of workspace_size::add_bytes().
+//! Allocates raw bytes from the arena. Reserve them with workspace_size::add_bytes().
 [[nodiscard]] inline std::span<std::byte> take_bytes(arena& memory, std::size_t bytes) {
   return memory.take<std::byte>(static_cast<std::int64_t>(bytes));
 }
 
-//! Neighbours that one instruction loads or stores.
+//! Adjacent elements, aligned so that one vector instruction can load or store them.
 template <class T, int Width>
 struct alignas(sizeof(T) * Width) element_pack {
   T values[static_cast<unsigned>(Width)];

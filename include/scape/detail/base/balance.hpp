@@ -14,20 +14,23 @@
 
 namespace scape::detail {
 
-//! The elements from the previous run's end to `end`, and what each adds to a message.
+//! A range of elements that each add `cost` to the size of a message. The range starts at the
+//! previous run's `end`.
 struct cost_run {
   std::int64_t end;
   std::int64_t cost;
 };
 
-//! Integers, so that all machines cut alike. A quantization block's scale and padding take as much
-//! room as three 4-bit values.
+//! Returns what one element adds to a message on average at this density. The cost is in fixed
+//! point, so that all machines compute the same boundaries. It includes the quantization block's
+//! scale and padding, which take as much room as three 4-bit values.
 inline std::int64_t element_cost(double density) noexcept {
   constexpr std::int64_t unit = 1 << 16;
   return std::llround(density * unit) + 3 * unit / window_length;
 }
 
-//! Makes each shard as long as `budget` and `longest` allow. The last boundary may fall short.
+//! Greedily makes each shard as long as possible, up to a cost of `budget` and `longest` elements.
+//! If the budget is too small, the last returned boundary lies before the vector's end.
 inline std::vector<std::int64_t> fill_shards(std::span<cost_run const> runs, int shards,
                                              std::int64_t alignment, std::int64_t longest,
                                              std::int64_t budget) {
@@ -48,8 +51,9 @@ inline std::vector<std::int64_t> fill_shards(std::span<cost_run const> runs, int
   return boundaries;
 }
 
-//! Bisects for the smallest budget that covers all runs, of which there is at least one. Shards of
-//! `longest` elements, rounded down to the alignment, must cover them.
+//! Returns the boundaries that minimize the largest shard cost, found by bisection. `runs` must not
+//! be empty, and `shards` shards of `longest` elements, rounded down to the alignment, must be
+//! enough to cover all runs.
 inline std::vector<std::int64_t> balanced_boundaries(std::span<cost_run const> runs, int shards,
                                                      std::int64_t alignment, std::int64_t longest) {
   std::int64_t too_little = 0, enough = longest * element_cost(1);

@@ -22,7 +22,7 @@ class comm_lock {
     while (borrower_ != std::thread::id() && borrower_ != std::this_thread::get_id())
       returned_.wait(lock);
   }
-  //! The id of no thread returns it.
+  //! Lends the communicator to `thread`. A default-constructed id releases the communicator.
   SCAPE_COLD void pass_to(std::thread::id thread) {
     await();
     std::lock_guard const lock(mutex_);
@@ -30,8 +30,8 @@ class comm_lock {
     returned_.notify_all();
   }
 
-  //! Null for a communicator that has none. Throws argument_error if it cannot serve a second
-  //! thread.
+  //! Returns the communicator's lock, or null if its type has no lock. Throws argument_error if the
+  //! communicator cannot be used from a second thread.
   template <class C>
   [[nodiscard]] static comm_lock* of([[maybe_unused]] caller op, C& comm) {
     if constexpr (requires { comm.lender(op); }) {

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Joins the pieces of a message. A chain of std::string's operator+ takes far longer to compile.
+//! Concatenates the pieces of an error message. A chain of std::string's operator+ would take far
+//! longer to compile.
 
 #include <concepts>
 #include <cstdint>
@@ -14,7 +15,7 @@
 
 namespace scape::detail {
 
-//! An integer, or a reference to a text.
+//! One argument of concat(): an integer, or a non-owning reference to a string.
 class text_piece {
  public:
   text_piece(char const* text) noexcept : text_(text), kind_(kind::c_string) {}

@@ -25,7 +25,7 @@ enum class fault_kind : int {
 
 struct fault {
   fault_kind kind = fault_kind::none;
-  int where = 0;  //!< a shard or a peer
+  int where = 0;  //!< the shard with the invalid mask, or the rank of the peer at fault
   std::int64_t got = 0;
   std::int64_t want = 0;
 };
@@ -53,12 +53,14 @@ struct fault {
                    who.size);
 }
 
-//! A fault with its caller, in memory that both a device and the host can reach.
+//! Reports a fault, and the operation in which it occurred, from a kernel to the host. It lives in
+//! memory that both can access.
 struct fault_flag {
-  int raised = 0;  //!< written last
+  int raised = 0;  //!< set to 1 after the fields that describe the fault have been written
   fault what;
-  caller who = "";          //!< names a string literal
-  std::int64_t notice = 0;  //!< no fault: see runtime::notice
+  caller who = "";  //!< the failed operation; its name must be a string literal
+  //! A value for the host that does not signal a fault; see runtime::notice.
+  std::int64_t notice = 0;
 };
 
 }  // namespace scape::detail

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Unique names for runs and communicators.
+//! Unique identifiers for runs and communicators.
 
 #include <chrono>
 #include <cstdint>
@@ -12,7 +12,7 @@
 
 namespace scape::detail {
 
-//! Not 0, and another in each process and call.
+//! Returns a nonzero identifier that almost certainly differs between calls and between processes.
 [[nodiscard]] inline std::uint64_t fresh_id() {
   std::uint64_t seeds[] = {
       static_cast<std::uint64_t>(std::chrono::system_clock::now().time_since_epoch().count()),

@@ -10,7 +10,8 @@
 
 namespace scape::detail {
 
-//! Hashes a word with its position. Fingerprints add these up, in any order.
+//! Hashes a word together with its position. A buffer's fingerprint is the sum of these hashes, so
+//! its words can be processed in any order.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::uint64_t hash_word(std::uint64_t word,
                                                               std::int64_t position) noexcept {
   auto x = word + 0x9e3779b97f4a7c15U * static_cast<std::uint64_t>(position + 1);

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! IEEE 754's maximumNumber on integers, so that it also holds under -ffast-math.
+//! IEEE 754's maximumNumber, computed with integer operations so that it stays correct under
+//! -ffast-math.
 
 #include <concepts>
 #include <cstdint>
@@ -21,12 +22,12 @@ struct ordered_bits {
   static constexpr type infinity = magnitude >> fraction_bits << fraction_bits;
   static constexpr type nan_key = std::numeric_limits<type>::min();
 
-  //! Grows with x. All NaNs share the lowest key, and -0 is below +0.
+  //! Maps x to an integer that sorts like x. All NaNs share the lowest key, and -0 is below +0.
   static constexpr type key(Real x) noexcept {
     auto const bits = bit_cast<type>(x);
     return (bits & magnitude) > infinity ? nan_key : mirrored(bits);
   }
-  //! The inverse. Its NaN is CUDA's canonical one.
+  //! The inverse of key(). For the key of NaN, it returns CUDA's canonical NaN.
   static constexpr Real value(type key) noexcept {
     return bit_cast<Real>(key == nan_key ? magnitude : mirrored(key));
   }
@@ -43,7 +44,7 @@ template <class Real>
     return order::value(x < y ? y : x);
   } else if constexpr (sizeof(Real) <= sizeof(float)) {
     return static_cast<Real>(maximum_number(static_cast<float>(a), static_cast<float>(b)));
-  } else {  // rounding to double keeps NaN, the sign and the order, but for ties
+  } else {  // wider types: rounding to double keeps NaN, sign and order, but may create ties
     using order = ordered_bits<double>;
     auto const x = order::key(static_cast<double>(a)), y = order::key(static_cast<double>(b));
     if (x != y) return x < y ? b : a;

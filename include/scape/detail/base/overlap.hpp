@@ -15,8 +15,9 @@
 
 namespace scape::detail {
 
-//! The addresses of a buffer, and its name in error messages. In a template, make a variable
-//! of one whose arguments are dependent: nvcc 13 may mistranslate a braced list that has such.
+//! The address range of a buffer, and its name for error messages. In a template, store a
+//! named_buffer with type-dependent arguments in a variable first: nvcc 13 may miscompile it inside
+//! a braced list.
 struct named_buffer {
   std::string_view name;
   std::uintptr_t begin;

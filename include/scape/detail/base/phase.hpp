@@ -9,14 +9,14 @@
 
 namespace scape::detail {
 
-//! A named range on the profiler's timeline for as long as it lives. The host has none;
-//! cuda/nvtx.cuh specializes it.
+//! Marks this object's lifetime as a named range on the profiler's timeline. This host version does
+//! nothing; cuda/nvtx.cuh specializes it for CUDA.
 template <class Context>
 struct profiler_range {
   explicit profiler_range(char const*) noexcept {}
 };
 
-//! Adds the host's time in its scope to `milliseconds`.
+//! A scoped timer that adds the host's wall-clock time during its lifetime to `milliseconds`.
 template <class Context>
 class phase {
  public:

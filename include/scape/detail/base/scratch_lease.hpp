@@ -20,7 +20,7 @@ namespace scape::detail {
 //! Marks scratch memory as in use from the start of a collective to its wait().
 class scratch_lease {
  public:
-  //! Throws argument_error if some of the memory is leased.
+  //! Throws argument_error if a collective in flight is using any part of `scratch`.
   SCAPE_NOINLINE static void expect_free(caller who, std::span<std::byte> scratch) {
     auto& all = leases();
     std::lock_guard const lock(all.mutex);
@@ -48,7 +48,8 @@ class scratch_lease {
     std::vector<named_buffer> buffers;
     registry() { buffers.reserve(1024); }
   };
-  //! Never destroyed, since a handle in a static object may outlive it.
+  //! Returns the process-wide list of scratch buffers in use. The list is never destroyed, because
+  //! a handle in a static object may still need it at exit.
   static registry& leases() {
     static auto* const all = new registry;
     return *all;

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! A seal proves that a message is the one that its sender wrote for this collective.
+//! A seal is a checksum which shows that a message is what its sender wrote for this collective.
 //!
 //! Once a rank aborts, its NCCL kernels stop waiting and copying, but still tell their peers that
 //! data is ready. The peers then receive old contents of NCCL's buffers, anywhere in a message and
@@ -18,8 +18,9 @@
 namespace scape::detail {
 
 struct seal {
-  unsigned long long checksum;  //!< the type that atomicAdd takes
-  std::uint64_t intact;         //!< the receiver's verdict, for its later kernels
+  unsigned long long checksum;  //!< has this type because CUDA's atomicAdd requires it
+  //! The receiver sets this to nonzero if the checksum matched, for its later kernels to read.
+  std::uint64_t intact;
 };
 
 struct sealed_message {
@@ -28,36 +29,42 @@ struct sealed_message {
   seal* proof;
   int sender;
 
-  //! A block that ends in its seal, which must be aligned.
+  //! Describes a message whose seal (checksum) is in the last bytes of `block`. The seal must be
+  //! aligned.
   [[nodiscard]] static sealed_message in_block(std::span<std::byte> block, int from) noexcept {
     auto const payload = std::ssize(block) - std::int64_t{sizeof(seal)};
     return {block.data(), payload, reinterpret_cast<seal*>(block.data() + payload), from};
   }
 };
 
-//! What a bad seal sets in device memory, besides the communicator's failure flag. All may be null.
+//! The flags in device memory that are set when a message fails its checksum, in addition to the
+//! communicator's failure flag. Any of the pointers may be null.
 struct seal_alarm {
-  //! While it is set, this rank's own seals are bad too. That carries a failure from one level of a
-  //! hierarchy to the other.
+  //! While this flag is set, this rank sends invalid checksums on purpose. That propagates a
+  //! failure between the intra-node and inter-node levels of a hierarchy.
   bool* broken = nullptr;
   bool* also[2] = {};
-  int* sender = nullptr;  //!< gets the rank of a bad message
+  int* sender = nullptr;  //!< receives the rank whose message was corrupt
 };
 
-//! What all seals of one collective share.
+//! The parameters that all message checksums (seals) of one collective share.
 struct seal_key {
-  int* failure = nullptr;        //!< the communicator's flag; null if nothing is sealed
-  std::uint64_t number = 0;      //!< of the collective on its communicator
-  int const* replays = nullptr;  //!< of the graph that holds the collective, if one does
+  int* failure = nullptr;  //!< the communicator's failure flag; null if messages have no checksums
+  std::uint64_t number = 0;  //!< the collective's sequence number on its communicator
+  //! The replay counter of the CUDA graph that captured the collective, if any.
+  int const* replays = nullptr;
   seal_alarm alarm = {};
 };
 
-//! Copies word i of the ranks' masks, or 0 after a bad seal: no bits, encoded or not.
+//! Copies word i of the all-gathered masks, but writes 0 if its sender's checksum failed. A mask of
+//! zero words selects nothing, whether or not it is encoded.
 struct copy_intact_masks {
   mask_word const* blocks;
-  std::int64_t words, stride;  //!< of a mask, and of its block
-  seal const* apart;           //!< by rank, if the two are equal
-  mask_word* to;               //!< may then be `blocks`
+  //! The words in one rank's mask, and the words from one rank's block to the next.
+  std::int64_t words, stride;
+  //! The checksums by rank, used if stride == words leaves no room for them in the blocks.
+  seal const* apart;
+  mask_word* to;  //!< the destination, which may be `blocks` itself if stride == words
 
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
     auto const rank = i / words;

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! A vector whose tensors lie anywhere in memory. The passes take weights and gradient either as a
-//! plain pointer or as a tensor_view, through the functions here that exist for both.
+//! Presents separately allocated tensors as one flat vector. The passes take weights and gradients
+//! either as a plain pointer or as a tensor_view, so the functions here are overloaded for both.
 
 #include <algorithm>
 #include <cstdint>
@@ -13,10 +13,14 @@
 
 namespace scape::detail {
 
-//! Finds the tensor of an element, in constant time unless many small tensors are adjacent.
+//! Finds the tensor that contains a flat index, in constant time unless many small tensors are
+//! adjacent.
 struct tensor_index {
-  std::int64_t const* begins = nullptr;    //!< of every tensor, and the vector's length
-  std::int64_t const* of_block = nullptr;  //!< the tensor of every 2^shift-th element, and the last
+  //! The flat offset of each tensor, followed by the vector's length.
+  std::int64_t const* begins = nullptr;
+  //! A lookup table with the tensor that contains every 2^shift-th element, followed by the last
+  //! tensor.
+  std::int64_t const* of_block = nullptr;
   int shift = 0;
 
   [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::int64_t tensor_of(
@@ -43,21 +47,24 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T* in_global_memory(T* address) noexcept {
   return address;
 }
 
-//! What indexing yields. A const element comes by value, because it need not exist.
+//! The result of indexing a tensor_view. A const element is returned by value, because an absent
+//! tensor has no memory to refer to.
 template <class T>
 using element_access = std::conditional_t<std::is_const_v<T>, std::remove_const_t<T>, T&>;
 
-//! Indexes like a pointer. An absent tensor reads as zeros if T is const, else must not be touched.
+//! Indexes separately allocated tensors like a pointer into one flat vector. An absent (null)
+//! tensor reads as zeros if T is const, and must not be accessed otherwise.
 template <class T>
 struct tensor_view {
   tensor_index index = {};
-  void* const* tensors = nullptr;  //!< null entries are absent
-  std::int64_t first = 0;          //!< the element that this points to
+  void* const* tensors = nullptr;  //!< each tensor's address, or null if the tensor is absent
+  std::int64_t first = 0;          //!< the flat index of this view's element 0
 
   [[nodiscard]] SCAPE_HOST_DEVICE tensor_view operator+(std::int64_t n) const noexcept {
     return {index, tensors, first + n};
   }
-  //! The address of `length` > 0 elements from i on; null unless one tensor has them all.
+  //! Returns the address of elements [i, i + length), or null if they span several tensors or their
+  //! tensor is absent. `length` must be positive.
   [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T* find(std::int64_t i,
                                                               std::int64_t length) const noexcept {
     auto const element = first + i, t = index.tensor_of(element);
@@ -78,7 +85,7 @@ inline constexpr bool is_tensor_view = false;
 template <class T>
 inline constexpr bool is_tensor_view<tensor_view<T>> = true;
 
-//! std::declval, which clang does not allow in device code.
+//! A substitute for std::declval, which clang does not allow in device code.
 template <class T>
 SCAPE_HOST_DEVICE T const& unevaluated() noexcept;
 
@@ -95,7 +102,8 @@ template <class T>
   return {all.index, all.tensors, all.first};
 }
 
-//! Some consecutive elements of a tensor_view, which need no search if one tensor has them all.
+//! A range of a tensor_view. If the range lies within one tensor, `direct` points to it, and
+//! indexing skips the search for the tensor.
 template <class T>
 struct tensor_window {
   T* direct;
@@ -107,7 +115,7 @@ struct tensor_window {
   }
 };
 
-//! `length` > 0 elements from `begin` on, indexed from 0.
+//! Returns a view of elements [begin, begin + length), indexed from 0. `length` must be positive.
 template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T* window_at(T* all, std::int64_t begin,
                                                    std::int64_t) noexcept {
@@ -122,7 +130,8 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE tensor_window<T> window_at(tensor_view<T> 
 template <class Pointer>
 using window_of = decltype(window_at(unevaluated<Pointer>(), 0, 0));
 
-//! Whether a window is one array, and its address, which only such a window has.
+//! is_contiguous() says whether a result of window_at() is one array in memory. Only then may
+//! address_of() be called on it.
 template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE bool is_contiguous(T*) noexcept {
   return true;
@@ -156,7 +165,7 @@ void for_each_run(tensor_view<T> const& all, std::int64_t length, F const& f) {
   }
 }
 
-//! On the host: copies the first `length` elements.
+//! Copies the first `length` elements to `to` on the host, with zeros for absent tensors.
 template <class T>
 void copy_window(tensor_view<T const> const& from, std::int64_t length, T* to) noexcept {
   for_each_run(from, length, [=](std::int64_t offset, T const* run, std::int64_t count) {
@@ -167,7 +176,8 @@ void copy_window(tensor_view<T const> const& from, std::int64_t length, T* to) n
     }
   });
 }
-//! On the host: a window as one array, copied to `room` if it is none.
+//! Returns a host pointer to elements [begin, begin + length). If they are not contiguous in
+//! memory, they are first copied into `room`.
 template <class Pointer>
 pointee<Pointer> const* read_window(Pointer const& all, std::int64_t begin, std::int64_t length,
                                     [[maybe_unused]] pointee<Pointer>* room) noexcept {

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Tells the user of something that is no error.
+//! Prints warnings for the user.
 
 #include <cstdio>
 #include <string>
@@ -13,10 +13,10 @@ namespace scape::detail {
 
 inline void print_warning(char const* text) { std::fprintf(stderr, "Warning: %s\n", text); }
 
-//! The Python package replaces it when it is imported.
+//! The function that displays warnings. The Python package installs its own when it is imported.
 inline void (*show_warning)(char const* text) = &print_warning;
 
-//! With the operation and the rank, as an error's message has them.
+//! Shows a warning that names the operation and the rank in the same format as an error message.
 SCAPE_COLD inline void warn(caller who, std::string const& what) {
   show_warning(error(std::string(who.operation), what, who.rank, who.size).what());
 }

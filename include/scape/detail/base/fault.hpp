@@ -59,7 +59,7 @@ struct fault_flag {
   int raised = 0;  //!< set to 1 after the fields that describe the fault have been written
   fault what;
   caller who = "";  //!< the failed operation; its name must be a string literal
-  //! A value for the host that does not signal a fault; see runtime::notice.
+  //! A value for the host that signals no fault; see fault_flags::take_notice.
   std::int64_t notice = 0;
 };
 

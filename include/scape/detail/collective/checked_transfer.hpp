@@ -2,9 +2,10 @@
 #pragma once
 
 //! @file
-//! A transfer for the public collectives, which trust neither their arguments nor their peers. It
-//! checks the mask, holds the scratch memory, signs the messages, and on failure puts what it sent
-//! back into the residual.
+//! Wraps `transfer` for the public collectives, which must validate their arguments and their
+//! peers' calls. It checks the mask, reserves the scratch memory, and appends a trailer to each
+//! message (see trailer.hpp). On failure it adds the sent values back to the error-feedback
+//! residual.
 
 #include <algorithm>
 #include <atomic>
@@ -23,7 +24,7 @@
 
 namespace scape::detail {
 
-//! A source of pack().
+//! An input for pack() that reads selected values which are already stored contiguously.
 struct from_packed {
   float const* values;
   SCAPE_HOST_DEVICE float operator()(std::int64_t, std::int64_t packed) const noexcept {
@@ -33,7 +34,7 @@ struct from_packed {
 
 enum class collective : std::uint8_t { reduce_scatter, all_gather, all_reduce };
 
-//! Scratch bytes of a transfer on any rank.
+//! Returns a scratch size, in bytes, that suffices for this collective on every rank.
 template <class Context>
 [[nodiscard]] std::size_t transfer_bytes(caller who, collective kind, layout const& layout,
                                          std::span<std::int64_t const> counts, wire format) {
@@ -59,7 +60,8 @@ class checked_transfer {
  public:
   using context_type = typename C::context_type;
 
-  //! Checks the scratch memory and the mask. Ranks must agree on `variant` too.
+  //! Validates the scratch memory and the mask. `variant` encodes any further mode of the
+  //! collective; like the other arguments, it must be equal on all ranks.
   checked_transfer(collective_call<C> const& call, collective kind, wire format, int variant = 0)
       : who_(call.who),
         started_on_(call.ctx),
@@ -79,14 +81,14 @@ class checked_transfer {
     auto const buffers = transfer_buffers::for_exchange(scratch_, transfer_.sizes());
     guarded([&] { transfer_.start_exchange(with_scratch(ctx, scratch_), buffers, source); });
   }
-  //! Waits for it and writes the sums of this rank's shard.
+  //! Waits for the all-to-all and writes the sums of this rank's shard.
   void finish_exchange(context_type const& ctx, float* sums) {
     auto const received = transfer_.finish_exchange(ctx);
     index::report(outcome_);
     reduce_messages(who_, ctx, unless_failed().only(who_.rank), format_, received, sums);
   }
 
-  //! Packs this rank's shard, for which `source` takes its indices, and starts the all-gather.
+  //! Packs this rank's shard and starts the all-gather. `source` is indexed relative to that shard.
   template <class Source>
   void start_gather(context_type const& ctx, Source const& source) {
     auto const blocks = scratch_.take<std::byte>(transfer_.sizes().gathered());
@@ -94,7 +96,7 @@ class checked_transfer {
          source);
     transfer_.start_gather(with_scratch(ctx, scratch_), blocks);
   }
-  //! Waits for it and hands the values of all shards to `sink`.
+  //! Waits for the all-gather and passes the decoded values of all shards to `sink`.
   template <class Sink>
   void finish_gather(context_type const& ctx, Sink const& sink) {
     auto const gathered = transfer_.finish_gather(ctx);
@@ -102,7 +104,8 @@ class checked_transfer {
     unpack(who_, ctx, unless_failed(), gathered, sink);
   }
 
-  //! Runs the finishing steps once. If they fail, what was sent goes back into the residual.
+  //! Finishes the collective by running `steps`, unless it has already ended. On failure, the sent
+  //! values are added back to the error-feedback residual.
   template <class Steps>
   void complete(context_type const& ctx, Steps const& steps) {
     if (!lease_.held()) return;
@@ -111,12 +114,13 @@ class checked_transfer {
     give_back(ctx, &outcome_->nothing_to_return);
     end();
   }
-  //! Ends a transfer that is not complete, and puts what was sent back into the residual.
+  //! Abandons an unfinished transfer, and adds the sent values back to the error-feedback residual.
   void cancel() noexcept try {
     if (!lease_.held()) return;
     end();
-    give_back(started_on_, &outcome_->refused);  // no other stream is ordered after pack
-  } catch (std::exception const&) {              // NOLINT(bugprone-empty-catch): the device is lost
+    // Use the starting stream, because only that one is sure to run after pack().
+    give_back(started_on_, &outcome_->refused);
+  } catch (std::exception const&) {  // NOLINT(bugprone-empty-catch): the device is lost
   }
   [[nodiscard]] bool ready(context_type const& ctx) {
     bool result = true;
@@ -125,7 +129,7 @@ class checked_transfer {
   }
 
   [[nodiscard]] float* residual() const noexcept { return residual_; }
-  //! This rank's part of the packed values of all shards.
+  //! Returns the range that this rank's shard occupies among the selected values of all shards.
   [[nodiscard]] index_range own_values() const noexcept {
     auto const begin = shards_.packed_begin(who_.rank);
     return {begin, begin + shards_.count(who_.rank)};

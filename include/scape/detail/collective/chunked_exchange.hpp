@@ -4,9 +4,10 @@
 //! @file
 //! An all-to-all-v in rounds, so that one round's messages travel while the next one's are packed.
 //!
-//! The ranks form as many groups of neighbours as there are rounds. In round c, group g sends to
-//! group g + c + 1, cyclically. So every link carries about the same load, a round's messages are
-//! contiguous, and the last round, which nothing hides, stays among neighbours.
+//! The ranks are divided into groups of consecutive ranks, one group per round. In round c, group g
+//! sends to group g + c + 1, cyclically. As a result, every link carries about the same load, and a
+//! round's messages are contiguous. The last round, which no packing overlaps, stays within each
+//! group.
 
 #include <algorithm>
 #include <cstdint>
@@ -15,8 +16,9 @@
 
 namespace scape::detail {
 
-//! The number of rounds for sparse_optimizer_options::chunks. Packing a short vector takes less
-//! time than starting a collective. On a stream, each round takes a trip of its own.
+//! Returns the number of all-to-all rounds for sparse_optimizer_options::chunks, where 0 means
+//! automatic. Only long vectors on the host get two rounds automatically: packing a short vector is
+//! faster than starting another collective, and on CUDA each round adds a one-way latency.
 [[nodiscard]] inline int exchange_rounds(layout const& l, int chunks, bool on_host) noexcept {
   constexpr std::int64_t long_vector = 1 << 22;
   auto const automatic = on_host && l.size() >= long_vector ? 2 : 1;
@@ -32,10 +34,11 @@ struct rank_range {
 struct exchange_round {
   rank_range to;
   rank_range from;
-  bool local;  //!< every rank is its own only peer
+  bool local;  //!< every rank sends only to itself in this round, so no communication is needed
 };
 
-//! Needs 0 <= round < rounds <= ranks.
+//! Returns the ranks that `rank` sends to and receives from in a round. Requires 0 <= round <
+//! rounds <= ranks.
 [[nodiscard]] inline exchange_round round_of(int rank, int ranks, int round, int rounds) noexcept {
   auto const group = [=](std::int64_t g) {
     auto const begin = [=](std::int64_t i) {

@@ -14,7 +14,7 @@
 
 namespace scape::detail {
 
-//! A collective call with the arguments that every one has.
+//! Holds and validates the arguments that all sparse collectives have in common.
 template <communicator C>
 struct collective_call {
   using context_type = typename C::context_type;
@@ -55,7 +55,7 @@ struct collective_call {
     expect_sums(std::ssize(sums), count);
     expect_apart(named_buffer("gradient", gradient), named_buffer("sums", sums), residual);
   }
-  //! Checks the vector of an all-gather, and that its other buffers lie apart.
+  //! Checks the length of an all-gather's vector, and that the call's buffers do not overlap.
   template <class T>
   void expect_gather(std::span<T> vector, std::span<float const> values = {},
                      std::span<float> residual = {}) const {

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! The 16 bytes after each message of a public collective. They tell every rank, without a
-//! further collective, that a peer refused its mask, used another one, or delivered nothing.
+//! A trailer is the 16 bytes after each message of a public collective. It lets the receiver
+//! detect, without another collective, that the sender found its own mask invalid, used a different
+//! mask, or delivered nothing.
 
 #include <cstddef>
 #include <cstdint>
@@ -16,7 +17,7 @@ namespace scape::detail {
 
 enum class message_status : std::uint8_t { missing, refused, valid };
 
-//! Raises the fault that a peer's status stands for, if any.
+//! Records a fault in `outcome` unless the peer's message has the status `valid`.
 SCAPE_HOST_DEVICE inline void expect_valid_status(verdict* outcome, int peer,
                                                   message_status status) noexcept {
   if (status == message_status::valid) return;
@@ -36,12 +37,14 @@ struct trailer {
 inline constexpr std::int64_t trailer_bytes = 16;
 static_assert(sizeof(trailer) == trailer_bytes);
 
-//! What this rank's trailers say.
+//! The contents of the trailers that this rank appends to its messages in one collective call.
 struct signature {
   verdict* outcome;
-  std::uint64_t arguments;  //!< a hash of what the host knows of the call
-  std::uint32_t ticket;     //!< tells this call from the others of the same rank
-  std::int64_t tail;        //!< bytes from a trailer to the end of its block in an all-to-all
+  //! A hash of the collective's kind, mode, wire format and shard boundaries.
+  std::uint64_t arguments;
+  //! A serial number that distinguishes this call from the rank's other calls.
+  std::uint32_t ticket;
+  std::int64_t tail;  //!< bytes from a trailer to the end of its block in an all-to-all
 
   SCAPE_HOST_DEVICE void write(std::byte* at) const noexcept {
     *reinterpret_cast<trailer*>(at) = {outcome->fingerprint + arguments, ticket,
@@ -50,7 +53,7 @@ struct signature {
   SCAPE_HOST_DEVICE static void erase(std::byte* at) noexcept {
     *reinterpret_cast<trailer*>(at) = {0, 0, message_status::missing};
   }
-  //! Compares a peer's trailer with it.
+  //! Checks the peer's trailer at `at` against this signature, and records a fault on a mismatch.
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
     if (outcome->bad_seal >= 0) return outcome->raise({fault_kind::undelivered, outcome->bad_seal});
     auto const& theirs = *reinterpret_cast<trailer const*>(at);
@@ -62,7 +65,8 @@ struct signature {
   }
 };
 
-//! Before an all-to-all: signs the message to each rank, and erases the trailer of the one from it.
+//! Runs before an all-to-all. Writes the trailer of each outgoing message, and clears the trailers
+//! in the receive buffer so that a message which never arrives is detected.
 struct sign_exchange {
   signature own;
   int rank;
@@ -81,7 +85,8 @@ struct verify_exchange {
   }
 };
 
-//! Before an all-gather in place: signs this rank's message and erases the other trailers.
+//! Runs before an in-place all-gather. Writes the trailer of this rank's message, and clears the
+//! peers' trailers so that a message which never arrives is detected.
 struct sign_gather {
   signature own;
   int rank;
@@ -90,10 +95,12 @@ struct sign_gather {
   }
 };
 
-//! In an all-reduce, also checks that a peer's two messages belong to the same call.
+//! Checks a peer's trailer after an all-gather. In an all-reduce, it also checks that the peer's
+//! all-to-all and all-gather messages belong to the same call.
 struct verify_gather {
   signature own;
-  received_messages exchanged;  //!< has no ranks if there was no all-to-all
+  //! The messages of the preceding all-to-all; `ranks` is 0 if there was none.
+  received_messages exchanged;
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
     own(peer, at);
     if (exchanged.ranks == 0) return;

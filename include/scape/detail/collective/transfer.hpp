@@ -29,7 +29,7 @@
 
 namespace scape::detail {
 
-//! A source of pack() without error feedback.
+//! An input for pack() that reads a dense vector, without error feedback.
 template <class T>
 struct from_dense {
   T const* dense;
@@ -38,7 +38,8 @@ struct from_dense {
   }
 };
 
-//! A source with the messages of `residual`, which stays unchanged. `room` holds one shard of it.
+//! An input for start_exchange() that packs the error-feedback residual without modifying it. Each
+//! shard is first copied to `room`, which must be large enough for one shard.
 struct residual_preview {
   residual_pointer residual;
   std::byte* room;
@@ -48,25 +49,27 @@ struct residual_preview {
 template <class Context>
 struct exchange_overlap {
   int rounds = 1;
-  typename runtime<Context>::beside const* beside = nullptr;  //!< needed for more than one round
-  bool all_beside = false;                                    //!< the last round too
+  //! The side stream on which rounds run concurrently with packing; required if rounds > 1.
+  typename runtime<Context>::beside const* beside = nullptr;
+  bool all_beside = false;  //!< whether the last round also runs on the side stream
 };
 
-//! Messages without trailers, among ranks that are known to use the same mask.
+//! A tag that selects messages without trailers, for ranks that are known to use the same mask.
 struct no_signature {};
 
-//! Checks no argument; checked_transfer adds that. The communicator may overwrite the scratch
-//! memory of every context passed in, so the buffers must lie outside it.
+//! Runs the all-to-all and the all-gather of one sparse collective. It validates no argument;
+//! checked_transfer does that. The communicator may overwrite the scratch memory of every context
+//! passed in, so the message buffers must lie outside that memory.
 //!
 //! @tparam Signature  `signature` appends a trailer to each message, and allows one round only
-//! @tparam SealRoom   the bytes for a seal at the end of each message
+//! @tparam SealRoom   the bytes reserved for a checksum at the end of each message
 template <communicator C, class Signature = no_signature, std::int64_t SealRoom = seal_bytes<C>>
 class transfer {
  public:
   using context_type = typename C::context_type;
   using side_stream = typename runtime<context_type>::beside;
 
-  //! `shards`: all of the layout, after mask_index::build().
+  //! `shards` must cover the whole layout, and must have been indexed by mask_index::build().
   transfer(caller who, C& comm, masked_shards const& shards, wire format, seal_alarm const& alarm,
            Signature const& own = {})
       : who_(who),
@@ -79,9 +82,10 @@ class transfer {
 
   [[nodiscard]] transfer_sizes const& sizes() const noexcept { return sizes_; }
 
-  //! Packs every shard of `source`, a from_dense, an error_feedback or a residual_pointer, and
-  //! starts the all-to-all. The message to this rank itself does not travel. `Codes` are the wire
-  //! formats to compile for an error_feedback: see wire_codes.
+  //! Packs every shard of `source` and starts the all-to-all. `source` is a from_dense, an
+  //! error_feedback, a residual_pointer or a residual_preview. The message for this rank's own
+  //! shard stays local. For an error_feedback, `Codes` lists the wire formats to compile; see
+  //! wire_codes.
   template <class Codes = wire_codes, class Source>
   void start_exchange(context_type const& ctx, transfer_buffers const& buffers,
                       Source const& source, exchange_overlap<context_type> overlap = {}) {
@@ -97,8 +101,9 @@ class transfer {
                                  buffers.own.data()};
       pack_shards<Codes>(ctx, shards_.only(to.first, to.last - to.first), messages, source);
       if (last) sent_ = {format_, buffers.others.data(), trailer, who_.rank, buffers.own.data()};
-      wait_for(earlier_, ctx);  // two rounds travel together, so that they take one trip
-      if (handle_) earlier_.emplace(std::move(*handle_));  // GCC 12 warns of swap()
+      // Wait only for the round before last, so that the latencies of two rounds overlap.
+      wait_for(earlier_, ctx);
+      if (handle_) earlier_.emplace(std::move(*handle_));  // not swap(), which GCC 12 warns of
       handle_.reset();
       if constexpr (is_signed) {
         for_each_trailer(who_, ctx, shards_, messages,
@@ -111,18 +116,22 @@ class transfer {
                                              beside ? overlap.beside : nullptr));
     }
   }
-  //! After an error_feedback with only_messages: waits, and packs the same again without it.
+  //! Follows a start_exchange() with error_feedback::only_messages, which left the residual
+  //! unchanged. Waits for the all-to-all, and packs the same input again from a `source` without
+  //! that flag, which updates the residual.
   template <class Codes, class Source>
   void pack_again(context_type const& ctx, Source const& source) {
     wait(ctx);
     pack_shards<Codes>(ctx, shards_, sent_, source);
   }
-  //! In place of start_exchange(), for transfers that share one all-to-all: each packs its messages
-  //! `stride` bytes apart, and the one that is waited for first starts it.
+  //! Replaces start_exchange() when several transfers share one all-to-all. Each transfer packs its
+  //! messages `stride` bytes apart. The transfer that will be waited for first then calls
+  //! start_joint_exchange().
   void pack_strided(context_type const& ctx, transfer_buffers const& buffers, std::int64_t stride,
                     residual_pointer source) {
     received_ = {buffers.own.data(), buffers.received.data(), who_.rank, who_.size, stride};
-    // An empty message has no address, and without one it would take a stride among the others.
+    // An empty buffer may be null, and a null message_set::apart would give this rank's message a
+    // slot among those for the peers. So substitute a non-null address.
     auto* const own = buffers.own.empty() ? buffers.others.data() : buffers.own.data();
     sent_ = {format_, buffers.others.data(), 0, who_.rank, own, false, stride};
     pack_shards<wire_codes>(ctx, shards_, sent_, source);
@@ -144,10 +153,12 @@ class transfer {
     }
     return received_;
   }
-  //! What start_exchange() has packed; no_messages until it has packed all.
+  //! Returns the messages that start_exchange() packed, or no_messages if it has not packed them
+  //! all.
   [[nodiscard]] message_set const& sent() const noexcept { return sent_; }
 
-  //! The bytes by rank of the two collectives, valid until the next of these calls.
+  //! These two functions return the per-rank byte counts of the all-to-all and of the all-gather.
+  //! They share a thread-local buffer, so a result is valid only until the next call of either.
   [[nodiscard]] byte_counts& exchange_counts() const {
     auto& counts = byte_counts::zeroed(who_.size);
     count_bytes(counts.send);
@@ -167,7 +178,7 @@ class transfer {
     auto const counts = gather_counts();
     return blocks.subspan(at(block_begin(counts, who_.rank)), at(counts[at(who_.rank)]));
   }
-  //! Starts the all-gather, in place in sizes().gathered() bytes.
+  //! Starts the all-gather in place in `blocks`, which must have sizes().gathered() bytes.
   void start_gather(context_type const& ctx, std::span<std::byte> blocks,
                     side_stream const* beside = nullptr) {
     gathered_ = {format_, blocks.data(), trailer, who_.rank, nullptr, false, sizes_.stride};
@@ -176,7 +187,7 @@ class transfer {
     }
     handle_ = std::move(next(ctx).all_gather(blocks, gather_counts(), beside));
   }
-  //! Waits for it. Returns the owners' messages, for unpack().
+  //! Waits for the all-gather, and returns every shard owner's message, ready for unpack().
   message_set finish_gather(context_type const& ctx) {
     wait(ctx);
     if constexpr (is_signed) {

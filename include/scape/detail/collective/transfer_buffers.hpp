@@ -19,8 +19,8 @@
 
 namespace scape::detail {
 
-//! The counts that a communicator takes, in host memory. A thread reuses them from call to call,
-//! which it may, since a communicator does not keep them.
+//! The per-rank byte counts that are passed to a communicator, in host memory. Each thread reuses
+//! one instance, which is safe because a communicator does not keep a reference to the counts.
 struct byte_counts {
   std::vector<std::int64_t> send, recv;
 
@@ -32,15 +32,16 @@ struct byte_counts {
   }
 };
 
-//! Bytes on one rank, trailers included.
+//! The sizes in bytes of a transfer's messages, including their trailers, as one rank sees them.
 struct transfer_sizes {
   int ranks = 0;
-  std::int64_t own = 0;      //!< the message for this rank's shard
-  std::int64_t total = 0;    //!< the messages for all shards
-  std::int64_t longest = 0;  //!< of these
-  std::int64_t stride = 0;   //!< of the all-gather if its blocks are padded, else 0
+  std::int64_t own = 0;      //!< bytes of the message for this rank's shard
+  std::int64_t total = 0;    //!< bytes of the messages for all shards together
+  std::int64_t longest = 0;  //!< bytes of the longest message
+  //! Bytes of each all-gather block if they are padded to one size, else 0.
+  std::int64_t stride = 0;
 
-  //! `pads`: see runtime::pads_all_gather.
+  //! `pads` allows the all-gather's blocks to be padded to one size; see runtime::pads_all_gather.
   transfer_sizes(masked_shards const& shards, wire format, std::int64_t trailer, int rank,
                  bool pads)
       : ranks(shards.size()) {
@@ -53,37 +54,41 @@ struct transfer_sizes {
     if (pads && padded_total(total, longest, ranks) == ranks * longest) stride = longest;
   }
 
-  //! What the all-to-all brings, and all blocks of the all-gather.
+  //! received() is the bytes that this rank receives in the all-to-all, and gathered() is the size
+  //! of the whole all-gather buffer.
   [[nodiscard]] std::int64_t received() const noexcept { return (ranks - 1) * own; }
   [[nodiscard]] std::int64_t gathered() const noexcept {
     return stride == 0 ? total : ranks * stride;
   }
-  //! What the all-gather brings.
+  //! The bytes that this rank receives from its peers in the all-gather.
   [[nodiscard]] std::int64_t returned() const noexcept {
     return gathered() - std::max(own, stride);
   }
 };
 
 struct transfer_buffers {
-  std::span<std::byte> own, others;  //!< what this rank sends to itself, and to the others
-  std::span<std::byte> received;     //!< what the others send
-  std::span<std::byte> gathered;     //!< the blocks of the all-gather
+  //! The all-to-all messages for this rank's own shard, and for its peers.
+  std::span<std::byte> own, others;
+  std::span<std::byte> received;  //!< the all-to-all messages from the peers
+  std::span<std::byte> gathered;  //!< the blocks of the all-gather
 
-  //! For an all-to-all whose sent messages stay intact.
+  //! Allocates buffers for the all-to-all only. No all-gather overwrites the sent messages, so they
+  //! can be read again later.
   [[nodiscard]] static transfer_buffers for_exchange(arena& memory, transfer_sizes const& sizes) {
     auto const sent = memory.take<std::byte>(sizes.total);
     auto const others = at(sizes.total - sizes.own);
     return {sent.subspan(others), sent.first(others), memory.take<std::byte>(sizes.received()), {}};
   }
-  //! For both collectives; the all-gather overwrites what was sent to the others.
+  //! Allocates buffers for the all-to-all and the all-gather. To save memory, the all-gather reuses
+  //! the buffer of the messages that were sent to the peers.
   [[nodiscard]] static transfer_buffers shared(arena& memory, transfer_sizes const& sizes) {
     auto const own = memory.take<std::byte>(sizes.own);
     auto const all = memory.take<std::byte>(sizes.gathered());
     return {own, all.first(at(sizes.total - sizes.own)), memory.take<std::byte>(sizes.received()),
             all};
   }
-  //! The most bytes of each buffer with trailers of that size, on any rank and for any mask
-  //! with at most `values` bits in a shard.
+  //! Upper bounds on the bytes of each buffer. most_bytes() computes them so that they hold on
+  //! every rank, for any mask that selects at most `values` elements per shard.
   struct bounds {
     std::int64_t own = 0, others = 0, received = 0, gathered = 0;
   };
@@ -102,7 +107,7 @@ struct transfer_buffers {
     return {longest, all - shortest, (layout.shards() - 1) * longest,
             padded_total(all, longest, layout.shards())};
   }
-  //! The most that shared() takes.
+  //! Returns an upper bound on the bytes that shared() allocates from its arena.
   [[nodiscard]] static std::size_t most_shared_bytes(layout const& layout, wire format,
                                                      std::int64_t trailer = 0,
                                                      std::int64_t values = all_values) {

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! What a communicator may offer beyond the concept. comm/nccl.hpp specializes these templates.
+//! Optional features that the `communicator` concept does not require. comm/nccl.hpp specializes
+//! these templates.
 
 #include <cstddef>
 #include <cstdint>
@@ -13,33 +14,38 @@
 
 namespace scape::detail {
 
-//! Thrown by a communicator whose partner in fail_together() has lost a peer.
+//! Thrown by one of a hierarchy's two communicators when the other one has lost a peer.
+//! hints::fail_together() links the two.
 struct other_level_error : peer_error {
   explicit other_level_error(peer_error const& cause) : peer_error(cause) {}
 };
 
-//! What scape tells its own communicators so that they wait less. No result depends on it.
+//! Hints that let scape's built-in communicators wait less. They never affect results, and by
+//! default they do nothing.
 template <class C>
 struct hints {
-  //! The next operation is a part of the last one, so the host need not wait to start it.
+  //! Declares that the next operation continues the previous one, so the host need not wait before
+  //! starting it.
   static void continue_operation(C&) noexcept {}
-  //! The two share a stream, so a wait on either ends when the other fails.
+  //! Declares that two communicators share a stream, so a wait on either must end if the other
+  //! fails.
   static void fail_together(C&, C&) noexcept {}
-  //! Equal for the ranks of one machine.
+  //! Returns an identifier that is equal for all ranks on the same machine.
   [[nodiscard]] static std::uint64_t machine() noexcept { return 0; }
-  //! Collective, with the machine() of every rank.
+  //! Collective. Tells the communicator the machine() of every rank.
   static void set_machines(C&, std::span<std::uint64_t const>) noexcept {}
 };
 
 struct registered_memory {
   std::span<std::byte> bytes;
-  std::shared_ptr<void> owner;  //!< deregisters and frees them
+  std::shared_ptr<void> owner;  //!< deregisters and frees `bytes` when it is released
 };
 
 //! Provides the memory for sparse_optimizer_options::register_memory.
 template <class C>
 struct registration {
-  //! Zero-filled memory. The communicator must outlive it.
+  //! Allocates zero-filled memory that is registered with the communicator, which must outlive it.
+  //! This default version throws, because only NCCL supports registration.
   [[nodiscard]] static registered_memory allocate(caller who, C&, std::size_t) {
     expect(false, who, "register_memory needs an nccl_communicator or an nccl_communicator_ref");
     return {};
@@ -48,8 +54,9 @@ struct registration {
   [[nodiscard]] static bool contains(C const&, void const*) noexcept { return false; }
 };
 
-//! An all-to-all-v whose blocks lie anywhere, for communicators that run one operation at a time.
-//! start(comm, ctx, send, recv) takes a block per rank in each direction, and returns a handle.
+//! An optional all-to-all-v whose blocks need not be contiguous, for communicators that run one
+//! operation at a time. A specialization provides start(comm, ctx, send, recv), which takes one
+//! block per rank in each direction and returns a handle.
 template <class C>
 struct scattered_exchange {};
 

@@ -20,8 +20,9 @@
 
 namespace scape::detail {
 
-//! Every rank's values, equally many of each, in rank order. On a device they pass through the
-//! context's scratch memory, or through a new buffer if that is too small.
+//! Returns all ranks' `own` values, concatenated in rank order. Every rank must pass the same
+//! number of values. On CUDA they are staged in the context's scratch memory, or in a new buffer if
+//! that is too small.
 template <transportable T, communicator C>
 [[nodiscard]] std::vector<T> gather_values(caller who, typename C::context_type ctx, C& comm,
                                            std::vector<T> const& own) {

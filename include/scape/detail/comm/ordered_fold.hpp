@@ -19,7 +19,8 @@ namespace scape::detail {
 template <class T>
 using accumulator_t = std::conditional_t<is_16_bit_float<T>, float, T>;
 
-//! The host reduces with any stateless operator on accumulators.
+//! Lists the reductions that host communicators support: any stateless operator on
+//! accumulator_t<T>.
 struct host_reductions {
   template <class T, class Op>
   static constexpr bool supports =

@@ -16,16 +16,16 @@
 
 namespace scape::detail {
 
-//! What each rank tells the others.
+//! The record that each rank all-gathers so that the ranks can be grouped into nodes.
 struct node_claim {
   std::uint64_t machine = 0;        //!< equal for the ranks of one machine
-  std::int64_t ranks_per_node = 0;  //!< 0: a node is a machine
+  std::int64_t ranks_per_node = 0;  //!< the requested node size; 0 means one node per machine
 };
 
 struct placement {
   int node = 0;
   int local_rank = 0;
-  std::vector<int> ranks;  //!< of the job, node by node
+  std::vector<int> ranks;  //!< all ranks of the job, listed node by node
 };
 
 inline void expect_equal_nodes(caller who, std::int64_t ranks, std::int64_t ranks_per_node) {
@@ -36,7 +36,9 @@ inline void expect_equal_nodes(caller who, std::int64_t ranks, std::int64_t rank
              std::to_string(ranks_per_node) + "; start the same number of ranks on every node");
 }
 
-//! Nodes are ordered by their lowest rank. Given the same claims, all ranks throw or none does.
+//! Groups the ranks into nodes, which are ordered by their lowest rank, and returns this rank's
+//! position. Throws argument_error if the nodes differ in size. Given the same claims, all ranks
+//! throw or none does.
 [[nodiscard]] inline placement place_ranks(caller who, std::span<node_claim const> claims) {
   auto const given = claims.front().ranks_per_node;
   if (given != 0) expect_equal_nodes(who, who.size, given);

@@ -2,12 +2,13 @@
 #pragma once
 
 //! @file
-//! The collectives through which all of scape's messages travel. On a communicator with a
-//! failure_flag() they carry seals, which base/seal.hpp explains. On others they are the plain
-//! operations, whose waits throw before a bad message is used.
+//! The collectives through which all of scape's messages travel. If the communicator has a
+//! failure_flag(), each message carries a checksum, called a seal; base/seal.hpp explains why.
+//! Other communicators need no checksums, because their waits throw before a corrupt message can be
+//! used.
 //!
-//! A bad seal raises that flag, so the host's next operation or synchronization throws. Kernels
-//! that are enqueued already learn of it through a seal_alarm.
+//! A checksum mismatch sets the failure flag, so the host's next operation or synchronization
+//! throws. Kernels that are already enqueued learn of the mismatch through a seal_alarm.
 
 #include <algorithm>
 #include <cstddef>
@@ -32,33 +33,36 @@ concept seals_messages = requires(C& comm) {
 template <class C>
 inline constexpr std::int64_t seal_bytes = seals_messages<C> ? std::int64_t{sizeof(seal)} : 0;
 
-//! The bytes of a message with its padding and seal. An empty message has neither.
+//! Returns the size of a message including its padding and checksum. An empty message has neither.
 template <class C>
 [[nodiscard]] constexpr std::int64_t sealed_size(std::int64_t bytes) noexcept {
   constexpr std::int64_t unit = sizeof(seal);
   return seals_messages<C> && bytes > 0 ? (bytes + unit - 1) / unit * unit + unit : bytes;
 }
 
-//! The counts of one seal per rank, valid until this thread's next call.
+//! Returns the byte counts for a collective that sends one checksum per rank. The span is valid
+//! until this thread calls the function again.
 [[nodiscard]] inline std::span<std::int64_t const> seal_counts(int ranks) {
   thread_local std::vector<std::int64_t> counts;
   counts.assign(static_cast<std::size_t>(ranks), std::int64_t{sizeof(seal)});
   return counts;
 }
 
-//! One all-gather or all-to-all. Each block that is not empty ends in seal_bytes<C>.
+//! Runs one all-gather or all-to-all with checksums. Each non-empty block must reserve its last
+//! seal_bytes<C> bytes for the checksum.
 template <communicator C>
 class sealed_collective {
  public:
   using context_type = typename C::context_type;
   using counts = std::span<std::int64_t const>;
 
-  //! The seals are written on ctx.stream.
+  //! The checksums of outgoing messages will be computed on ctx.stream.
   sealed_collective(caller who, context_type const& ctx, C& comm, seal_alarm const& alarm = {})
       : who_(who), ctx_(ctx), comm_(&comm), rank_(comm.rank()), key_{.alarm = alarm} {}
 
-  //! In place. It runs on a stream `beside` the context's, unless that is null. If the blocks have
-  //! no room for seals, `apart` has one for each rank, and these take a second all-gather.
+  //! Starts an in-place all-gather, on the side stream `beside` unless that is null. If the blocks
+  //! have no room for checksums, pass `apart` with one seal per rank; a second all-gather then
+  //! sends the checksums.
   template <class Beside = std::nullptr_t>
   sealed_collective& all_gather(std::span<std::byte> all, counts bytes, Beside beside = nullptr,
                                 std::span<seal> apart = {}) {
@@ -77,7 +81,7 @@ class sealed_collective {
     }
     return *this;
   }
-  //! A rank sends nothing to itself.
+  //! Starts an all-to-all-v. The counts for this rank itself must be 0.
   template <class Beside = std::nullptr_t>
   sealed_collective& exchange(std::span<std::byte> send, counts sent, std::span<std::byte> recv,
                               counts received, Beside beside = nullptr) {
@@ -92,8 +96,9 @@ class sealed_collective {
     return *this;
   }
 
-  //! Waits, and enqueues the check of the seals; call it once. `received` has the bytes by sender,
-  //! and may be left out if equal blocks came from consecutive peers.
+  //! Waits for the collective and enqueues the verification of its checksums. Call it only once.
+  //! `received` has the bytes from each sender, and may be omitted if blocks of equal size came
+  //! from consecutive peers.
   void wait(context_type const& ctx, [[maybe_unused]] counts received = {}) {
     if (handle_) handle_->wait(ctx);
     if constexpr (seals_messages<C>) {
@@ -111,7 +116,7 @@ class sealed_collective {
       });
     }
   }
-  //! Whether wait() would not have to wait.
+  //! Returns whether wait() would return immediately.
   [[nodiscard]] bool ready(context_type const& ctx) { return !handle_ || handle_->ready(ctx); }
 
  private:
@@ -142,7 +147,7 @@ class sealed_collective {
 
   caller who_;
   context_type ctx_;
-  C* comm_;  // only for the start, after which the communicator may move
+  C* comm_;  // used only to start the collective, because the communicator may be moved afterwards
   int rank_;
   seal_key key_;
   std::span<std::byte> inbox_;
@@ -153,8 +158,9 @@ class sealed_collective {
   std::optional<typename C::handle_type> handle_, seals_;
 };
 
-//! Runs and completes move(), an all-to-all whose blocks have no room for seals. These follow it,
-//! through `memory`, which has two for each rank. sent(peer) and received(peer) give the blocks.
+//! Calls move(), which must run and complete an all-to-all whose blocks have no room for checksums.
+//! The checksums are then sent in a second all-to-all and verified. `memory` must hold two seals
+//! per rank. sent(peer) and received(peer) return the blocks to checksum.
 template <communicator C, class Sent, class Received, class Move>
 void exchange_with_seals([[maybe_unused]] caller who,
                          [[maybe_unused]] typename C::context_type const& ctx,

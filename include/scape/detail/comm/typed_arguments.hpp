@@ -15,7 +15,7 @@
 
 namespace scape::detail::typed {
 
-//! A caller's buffer without its type.
+//! A type-erased view of a caller's buffer, with its name for error messages.
 struct elements {
   std::string_view name;
   void const* data;
@@ -84,7 +84,7 @@ inline void expect_rank(caller who, std::string_view name, int rank) {
            std::to_string(who.size - 1));
 }
 
-//! Checks what goes to, or comes from, rank `peer`.
+//! Checks the buffer and the peer's rank of a send or a receive.
 inline void expect_message(caller who, elements const& data, std::string_view peer_name, int peer) {
   expect_rank(who, peer_name, peer);
   expect(data.data != nullptr || data.count == 0, who, [&] {

@@ -14,7 +14,7 @@
 
 namespace scape::detail {
 
-//! The compiler's spelling of T. Ranks compare types by it.
+//! Returns the compiler's name for T. Ranks compare these names to detect mismatched types.
 template <class T>
 constexpr std::string_view type_name() noexcept {
 #if defined(__GNUC__) || defined(__clang__)
@@ -35,19 +35,20 @@ constexpr std::string_view name_of(call_kind kind) noexcept {
   return names[static_cast<int>(kind)];
 }
 
-//! What the ranks must agree on, apart from per-rank counts.
+//! The properties of an operation on which all ranks must agree, apart from the per-rank counts.
 struct call_signature {
   call_kind kind = call_kind::barrier;
-  int root = -1;                  //!< of a broadcast, or the peer of a message
+  int root = -1;                  //!< the root of a broadcast, or the peer of a send or receive
   std::string_view element = {};  //!< name of the element type
   std::string_view op = {};       //!< name of the reduction operator
   std::int64_t element_size = 1;
-  std::int64_t total = 0;  //!< elements of the largest buffer
+  std::int64_t total = 0;  //!< number of elements in the call's largest buffer
 
   [[nodiscard]] std::int64_t bytes() const noexcept { return total * element_size; }
   [[nodiscard]] bool is_send() const noexcept { return kind == call_kind::send; }
   [[nodiscard]] bool is_message() const noexcept { return is_send() || kind == call_kind::recv; }
-  //! The call that the peer must start to complete this message of rank `rank`.
+  //! Given that `rank` started this send or receive, returns the matching call that its peer must
+  //! start.
   [[nodiscard]] call_signature other_side(int rank) const noexcept {
     auto other = *this;
     other.kind = is_send() ? call_kind::recv : call_kind::send;
@@ -58,12 +59,14 @@ struct call_signature {
 };
 
 struct typed_call : call_signature {
-  std::span<std::int64_t const> counts = {};  //!< elements per rank; valid only during the start
+  //! The elements per rank. The span is valid only until the call that starts the operation
+  //! returns.
+  std::span<std::int64_t const> counts = {};
   std::byte const* send = nullptr;
   std::byte* recv = nullptr;
 };
 
-//! For example "send of 12 float to rank 1".
+//! Describes a call for an error message, for example "send of 12 float to rank 1".
 SCAPE_COLD inline std::string describe(call_signature const& call) {
   std::string text(name_of(call.kind));
   if (!call.element.empty()) {

@@ -4,9 +4,10 @@
 //! @file
 //! Which elements of the model an optimizer works on, and which rank owns them.
 //!
-//! The model is cut into buckets. In a hierarchy each bucket is cut into one part per rank of a
-//! node, and an optimizer's vector is its parts, end to end. Each bucket's range of that vector is
-//! sharded over the optimizer's ranks. Without options.buckets there is one bucket.
+//! The model is split into buckets. With hierarchical sync, each bucket is split into one part per
+//! rank of a node, and an optimizer's vector is the concatenation of its rank's parts. Each
+//! bucket's range of that vector is then sharded over the optimizer's ranks. Without
+//! options.buckets there is one bucket.
 
 #include <algorithm>
 #include <cstddef>
@@ -21,13 +22,14 @@
 
 namespace scape::detail {
 
-//! Runs of the model's elements, in ascending order, that stand end to end in some array.
+//! Ascending ranges (runs) of the model's elements that some array stores back to back.
 using run_list = std::vector<index_range>;
 
-//! Buckets and their shards begin at multiples of this, which is 16 bytes of a mask.
+//! Buckets and their shards begin at multiples of this many elements, which fill 16 bytes of a
+//! mask.
 inline constexpr std::int64_t bucket_alignment = 128;
 
-//! At least one range and at most `buckets`, nearly equal.
+//! Splits n elements into at least one and at most `buckets` aligned ranges of nearly equal length.
 [[nodiscard]] inline run_list cut_buckets(std::int64_t n, int parts, int buckets) {
   auto const unit = bucket_alignment * parts, units = n / unit;
   auto const count = std::max<std::int64_t>(std::min<std::int64_t>(buckets, units), 1);
@@ -39,7 +41,7 @@ inline constexpr std::int64_t bucket_alignment = 128;
   return ranges;
 }
 
-//! A part's run in each bucket.
+//! Returns, for each bucket, the range of the model that the node's rank `part` syncs.
 [[nodiscard]] inline run_list part_runs(std::int64_t n, model_part part, int buckets) {
   auto runs = cut_buckets(n, part.count, buckets);
   for (auto& run : runs) {
@@ -74,7 +76,7 @@ void for_each_overlap(std::span<index_range const> a, std::span<index_range cons
   return total;
 }
 
-//! How many elements of each of the model's tensors the runs have.
+//! Returns, for each tensor of the model, how many of its elements lie within `runs`.
 [[nodiscard]] inline std::vector<std::int64_t> lengths_within(layout const& model,
                                                               std::span<index_range const> runs) {
   std::vector<std::int64_t> lengths;
@@ -85,8 +87,9 @@ void for_each_overlap(std::span<index_range const> a, std::span<index_range cons
   return lengths;
 }
 
-//! An optimizer's vector in a hierarchy, with a shard for each node, balanced at `density`. All
-//! parts have the same parameter groups and tensor names.
+//! Returns the layout of the elements that one local rank syncs in a hierarchy. It has one shard
+//! per node, with boundaries that balance the message sizes at `density`. The layouts of all local
+//! ranks have the same parameter groups and tensor names.
 [[nodiscard]] inline layout part_layout(layout const& model, model_part part, int buckets,
                                         double density) {
   std::vector<parameter_span> spans(model.spans().begin(), model.spans().end());
@@ -105,14 +108,16 @@ void for_each_overlap(std::span<index_range const> a, std::span<index_range cons
 struct geometry {
   model_part part;
   int ranks = 1;
-  run_list runs;  //!< one per bucket
-  //! In the optimizer's vector: where each bucket's shards begin, and its length.
+  run_list runs;  //!< the range of the model that this optimizer covers in each bucket
+  //! The offset in the optimizer's vector of every shard, bucket by bucket, followed by the
+  //! vector's length.
   std::vector<std::int64_t> boundaries;
 
   bool operator==(geometry const&) const = default;
 
   [[nodiscard]] std::int64_t size() const noexcept { return boundaries.back(); }
-  //! Whether the boundaries, as of a file, cut each run into a shard per rank.
+  //! Returns whether the boundaries split each run into one shard per rank. They may come from a
+  //! checkpoint file, so they cannot be trusted.
   [[nodiscard]] bool is_consistent() const noexcept {
     auto const shards = static_cast<std::size_t>(ranks);
     if (boundaries.size() != runs.size() * shards + 1 ||
@@ -123,7 +128,8 @@ struct geometry {
     }
     return true;
   }
-  //! A rank's sharded state and its block of a mask have these elements.
+  //! Returns the ranges of the model that `rank` owns, one per bucket. The rank's sharded state and
+  //! its block of a mask cover these elements.
   [[nodiscard]] run_list owned(int rank) const {
     run_list result;
     auto const* shards = boundaries.data();
@@ -134,7 +140,8 @@ struct geometry {
     }
     return result;
   }
-  //! The length of one rank's block in a mask.
+  //! Returns the words of each rank's block of a mask, sized for the rank that owns the most
+  //! elements.
   [[nodiscard]] std::int64_t words_per_rank() const {
     std::int64_t longest = 0;
     for (int p = 0; p < ranks; ++p) longest = std::max(longest, length_of(owned(p)));
@@ -142,17 +149,20 @@ struct geometry {
   }
 };
 
-//! What the library's own callers tell an optimizer besides its layout.
+//! Internal constructor arguments that say where an optimizer's vector lies in the whole model and
+//! how it is sharded.
 struct state_placement {
-  layout const* model = nullptr;  //!< in a hierarchy; it must outlive the optimizer
+  //! In a hierarchy, the whole model's layout, which must outlive the optimizer.
+  layout const* model = nullptr;
   model_part part = {};
-  //! Where the buckets' shards begin, as in geometry. If there are none, the shards are balanced.
+  //! Fixed shard boundaries, in the format of geometry::boundaries. If this is empty, the optimizer
+  //! chooses boundaries that balance the message sizes.
   std::vector<std::int64_t> boundaries = {};
-  //! If the spans are slices of a framework's tensors: where each begins in its own.
+  //! If the spans are slices of a framework's tensors, this has each slice's offset in its tensor.
   std::vector<std::int64_t> slice_begins = {};
 };
 
-//! The layouts of a part's buckets.
+//! Returns one layout per bucket, for the elements of that bucket that `given.part` syncs.
 [[nodiscard]] SCAPE_COLD inline std::vector<layout> bucket_layouts(layout const& model,
                                                                    state_placement const& given,
                                                                    int buckets, double density) {
@@ -197,8 +207,9 @@ struct state_placement {
   return result;
 }
 
-//! A layout whose shard p is the shards p of all buckets, end to end. It sizes the sharded state
-//! and the masks that travel, and knows nothing of its elements but which are frozen.
+//! Returns a layout whose shard p is the concatenation of shard p of every bucket. It is used to
+//! size the sharded state and the all-gathered masks, so its spans record only which elements are
+//! frozen.
 [[nodiscard]] SCAPE_COLD inline layout owners_layout(std::span<layout const> buckets) {
   std::vector<parameter_span> spans;
   layout_options options{.boundaries = {0}, .block_length = buckets[0].block_length()};

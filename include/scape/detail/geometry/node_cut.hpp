@@ -2,10 +2,11 @@
 #pragma once
 
 //! @file
-//! Which elements of the model each rank of a node syncs. Stored states depend on these rules.
+//! A node_cut says which elements of the model each rank of a node syncs with the other nodes.
+//! Saved checkpoints depend on these rules.
 //!
-//! The node reduce-scatters and all-gathers the model in batches. The cut's order has them end to
-//! end, and within a batch the ranks' parts end to end.
+//! The node reduce-scatters and all-gathers the model in batches. "The cut's order" arranges the
+//! elements batch by batch, and within each batch by local rank.
 
 #include <algorithm>
 #include <cstddef>
@@ -20,28 +21,34 @@
 namespace scape::detail {
 
 struct node_batch {
-  std::int64_t begin;  //!< in the cut's order
+  std::int64_t begin;  //!< the batch's offset when all batches are concatenated (the cut's order)
   node_parts parts;
-  std::int64_t model_begin;  //!< of the first element that it has
-  std::int64_t part_begin;   //!< of this rank's pieces, end to end, in its optimizer's vector
-  run_list pieces;           //!< within this rank's part; each is clipped on its own
+  std::int64_t model_begin;  //!< the index in the model of the batch's first element
+  //! The offset in this rank's optimizer vector at which the batch's pieces are stored, back to
+  //! back.
+  std::int64_t part_begin;
+  //! Ranges within this rank's part of the batch, whose gradients are clipped separately.
+  run_list pieces;
 };
 
-//! Elements of a tensor that are adjacent in the cut's order.
+//! A range of one tensor that is also contiguous within a batch of the intra-node collectives.
 struct node_run {
   std::size_t batch;
-  std::int64_t offset;    //!< in the tensor
-  std::int64_t position;  //!< in the cut's order
+  std::int64_t offset;    //!< the range's offset in the tensor
+  std::int64_t position;  //!< its offset when all batches are concatenated (the cut's order)
   std::int64_t length;
 };
 
 struct node_cut {
   model_part part;
-  int draw = -1;  //!< of rounding_noise, where the node's mean is added to a bfloat16 residual
+  //! Selects the rounding_noise with which the node's mean gradient is stochastically rounded into
+  //! a bfloat16 residual.
+  int draw = -1;
   std::vector<node_batch> batches = {};
-  std::vector<std::vector<node_run>> runs = {};  //!< by tensor
+  std::vector<std::vector<node_run>> runs = {};  //!< for each tensor, its ranges in the batches
 
-  //! This rank's elements of a tensor, where they are adjacent.
+  //! Returns the range of a tensor that this rank syncs. The result is valid only if this rank's
+  //! elements of the tensor are contiguous.
   [[nodiscard]] index_range slice_of(std::size_t tensor) const {
     std::int64_t before = 0, through = 0;
     for (auto const& run : runs[tensor]) {
@@ -54,7 +61,8 @@ struct node_cut {
   }
 };
 
-//! Cuts in the model's order, with a batch for each of `parts`, and one piece in each.
+//! Splits the model into consecutive batches, one per entry of `parts`, without reordering any
+//! elements. Each rank gets one contiguous piece of each batch.
 [[nodiscard]] inline node_cut cut_in_order(layout const& model, model_part part,
                                            std::vector<node_parts> const& parts) {
   node_cut cut{part};
@@ -78,7 +86,7 @@ struct node_cut {
   return cut;
 }
 
-//! hierarchical_optimizer's cut: each bucket is a batch.
+//! Splits the model among a node's ranks as hierarchical_optimizer does, with one batch per bucket.
 [[nodiscard]] inline node_cut cut_by_bucket(layout const& model, model_part part, int buckets) {
   std::vector<node_parts> parts;
   for (auto const& bucket : cut_buckets(model.size(), part.count, buckets))
@@ -86,13 +94,15 @@ struct node_cut {
   return cut_in_order(model, part, parts);
 }
 
-//! The PyTorch package's cut without buckets: equal parts of the model, but for the last ones.
+//! Splits the model among a node's ranks as the PyTorch package does without buckets. The parts
+//! have equal lengths, except that the last ones may be shorter.
 [[nodiscard]] inline node_cut cut_evenly(layout const& model, model_part part) {
   return cut_in_order(model, part, {node_parts::covering(model.size(), part.count, 128)});
 }
 
-//! The PyTorch package's cut with buckets: each rank takes a slice of every tensor as a piece.
-//! Consecutive tensors form about so many `batches`, and slices are padded to equal lengths.
+//! Splits the model among a node's ranks as the PyTorch package does with buckets. Each rank takes
+//! one slice of every tensor, and a tensor's slices are padded to equal lengths. Consecutive
+//! tensors are grouped into about `batches` batches.
 [[nodiscard]] inline node_cut cut_by_tensor(layout const& model, model_part part, int batches) {
   auto const spans = model.spans();
   auto const slices = [&](std::size_t t) {

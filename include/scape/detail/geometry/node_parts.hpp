@@ -12,15 +12,16 @@
 
 namespace scape::detail {
 
-//! Equal aligned blocks, which an all-gather moves in place. By default the last part also has the
-//! tail that they leave.
+//! Splits `size` elements into `count` aligned blocks of equal length, so that an all-gather can
+//! work in place. By default, the leftover elements (the tail) are added to the last part.
 struct node_parts {
   static constexpr std::int64_t alignment = 64;
   std::int64_t size;
   int count;
   std::int64_t block = size / count / alignment * alignment;
 
-  //! Cuts into blocks that leave no tail, so the last parts may be short or empty.
+  //! Rounds the block length up, to a multiple of `multiple`, so that no elements are left over.
+  //! The last parts may then be short or empty.
   [[nodiscard]] static node_parts covering(std::int64_t size, int count,
                                            std::int64_t multiple) noexcept {
     auto const unit = multiple * count;
@@ -31,7 +32,7 @@ struct node_parts {
     return std::max<std::int64_t>(size - count * block, 0);
   }
   [[nodiscard]] std::int64_t longest() const noexcept { return std::min(block + tail(), size); }
-  //! The longest part, padded to the alignment.
+  //! Returns the length of the longest part, rounded up to the alignment.
   [[nodiscard]] std::int64_t row() const noexcept {
     return (longest() + alignment - 1) / alignment * alignment;
   }
@@ -41,17 +42,20 @@ struct node_parts {
   }
 };
 
-//! Which of its node's ranks an optimizer runs on. Without a hierarchy there is one.
+//! An optimizer's local rank within its node, which selects the part of the model that it syncs.
+//! Without hierarchical sync, there is a single part.
 struct model_part {
   int index = 0;
   int count = 1;  //!< ranks per node
 
   bool operator==(model_part const&) const = default;
-  //! A checkpoint's files are numbered node by node.
+  //! Returns the number of this local rank's checkpoint file on `node`. Files are numbered node by
+  //! node.
   [[nodiscard]] int file_of(int node) const noexcept { return node * count + index; }
 };
 
-//! The spans of a range's own layout. Those outside it stay, with length 0.
+//! Returns the spans of `whole` clipped to `range`, with offsets relative to the range. Spans
+//! outside the range are kept with length 0, so the tensors keep their indices.
 [[nodiscard]] inline std::vector<parameter_span> spans_within(layout const& whole,
                                                               index_range range) {
   auto const within = [&](std::int64_t i) {

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! An optimizer's geometry in the terms of a reshard_plan. These are templates so that only a
-//! program that saves or loads compiles them.
+//! Converts an optimizer's geometry into the inputs of a reshard_plan. The functions are templates
+//! so that only programs that save or load checkpoints compile them.
 
 #include <cstddef>
 #include <cstdint>
@@ -25,7 +25,7 @@ template <class = void>
   return result;
 }
 
-//! The geometry of a vector with these shards, as if that vector were the whole model.
+//! Builds a geometry from shard boundaries alone, treating the sharded vector as the whole model.
 template <class = void>
 [[nodiscard]] geometry geometry_of_shards(int ranks, std::vector<std::int64_t> const& boundaries) {
   geometry result{{}, ranks, {}, boundaries};
@@ -35,7 +35,8 @@ template <class = void>
   return result;
 }
 
-//! Returns `job` with one more of its parts filled in. It may be empty before the first.
+//! Returns `job` with the entries for the local rank `where.part` filled in, for all nodes. Pass an
+//! empty `job` in the first call.
 template <class = void>
 [[nodiscard]] job_geometry with_part(job_geometry job, geometry const& where) {
   auto const at = [](int i) { return static_cast<std::size_t>(i); };

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Which elements of a state go from which old rank to which new one. Only arithmetic: whoever
-//! executes a plan knows where the arrays are.
+//! Computes which elements of the optimizer state move from which old rank to which new rank. A
+//! plan holds only index arithmetic; the code that executes it supplies the arrays and moves the
+//! data.
 //!
 //! A job has nodes, and each node has a rank for every part of the model. Without a hierarchy there
 //! is one part, and every rank is a node. Ranks are numbered node by node.
@@ -19,17 +20,20 @@
 
 namespace scape::detail {
 
-//! The model's elements `begin` to `end`, which an array has from `at` on.
+//! Says that an array stores the model's elements [begin, end), starting at its offset `at`.
 struct held_run {
   std::int64_t begin = 0, end = 0, at = 0;
   bool operator==(held_run const&) const = default;
 };
-//! What one array has, ascending in the model. In the array the runs may have any order.
+//! The ranges of the model that one array stores, sorted by their position in the model. The array
+//! may store them in any order.
 using holding = std::vector<held_run>;
 
 struct job_geometry {
-  std::vector<holding> parts;  //!< by rank within the node: its residual and its masks
-  std::vector<holding> owned;  //!< by rank: its moments, ages and rest of the weights
+  //! For each local rank, the elements that its residual and masks cover.
+  std::vector<holding> parts;
+  //! For each rank, the elements whose moments, staleness and weight quantization error it stores.
+  std::vector<holding> owned;
 
   [[nodiscard]] int ranks() const noexcept { return static_cast<int>(owned.size()); }
   [[nodiscard]] int ranks_per_node() const noexcept { return static_cast<int>(parts.size()); }
@@ -45,37 +49,43 @@ struct job_geometry {
 
 //! How an array is spread over the old ranks and over the new ones.
 enum class route : std::uint8_t {
-  //! From each element's old owner to its new one.
+  //! Each element moves from its old owner to its new owner.
   sharded,
-  //! From part to part. A new node adds up the old nodes whose heir it is, in their order, each
-  //! times residual_scale(). So an old element has one reader, and the nodes' mean stays.
+  //! Used for error-feedback residuals. Each old node is assigned to one new node, its heir, which
+  //! sums the arrays of its old nodes in order, each multiplied by residual_scale(). Every old
+  //! element is thus read once, and the mean over the nodes is preserved.
   summed,
-  //! From part to part, where all nodes have the same. One of the old nodes supplies it.
+  //! Used for arrays that are identical on all nodes. Each new rank copies from one of the old
+  //! nodes.
   replicated,
-  //! From each element's old owner to all whose part has it, as for a sharded mean of residuals.
+  //! Each element goes from its old owner to every new rank whose node part contains it. A mean
+  //! residual that was saved in shards is restored this way.
   gathered
 };
 
 struct reshard_run {
-  int source = 0, target = 0;     //!< the old rank and the new one
-  std::int64_t from = 0, to = 0;  //!< offsets in their arrays
+  int source = 0, target = 0;     //!< the old rank that sends, and the new rank that receives
+  std::int64_t from = 0, to = 0;  //!< offsets in the source's and the target's array
   std::int64_t length = 0;
   bool operator==(reshard_run const&) const = default;
 
-  //! What it has of `count` elements from its `first` on, which may be negative.
+  //! Returns the part of this run that lies in [first, first + count), counted from the run's
+  //! start. `first` may be negative.
   [[nodiscard]] reshard_run cut(std::int64_t first, std::int64_t count) const noexcept {
     auto const begin = std::max<std::int64_t>(first, 0), end = std::min(first + count, length);
     return {source, target, from + begin, to + begin, std::max<std::int64_t>(end - begin, 0)};
   }
 };
 
-//! Runs are computed when they are asked for, in time linear in the two ranks' holdings. An element
-//! that only one of the geometries has is in no run.
+//! Lists the contiguous copies (runs) that move state from an old job to a new one. The runs
+//! between two ranks are computed on demand, in time linear in the number of ranges that they hold.
+//! An element that exists in only one of the two jobs is not moved.
 class reshard_plan {
  public:
-  //! `lost` are old ranks that cannot be read. Only route::replicated can avoid them; the other
-  //! routes' runs from them say what is lost. `heirs` has a new node for each old one; without it,
-  //! of Q new nodes, node q gets q, q + Q, ... Throws argument_error for a malformed geometry.
+  //! `lost` lists the old ranks whose state cannot be read. route::replicated reads another node's
+  //! copy instead; the other routes still list runs from lost ranks, which tell the caller what is
+  //! missing. heirs[p] is the new node that inherits the residual of old node p, and defaults to p
+  //! modulo the number of new nodes. Throws argument_error for a malformed geometry.
   reshard_plan(job_geometry from, job_geometry to, std::vector<int> lost = {},
                std::vector<int> heirs = {})
       : from_(std::move(from)),
@@ -96,7 +106,8 @@ class reshard_plan {
   [[nodiscard]] int heir_of(int old_node) const noexcept {
     return heirs_.empty() ? old_node % to_.nodes() : heirs_[static_cast<std::size_t>(old_node)];
   }
-  //! Whether no later old rank adds to the sums that `source` adds to.
+  //! Returns whether `source` is the last surviving old rank that contributes to its sums under
+  //! route::summed.
   [[nodiscard]] bool is_last_term(int source) const noexcept {
     auto const heir = heir_of(from_.node_of(source)), count = from_.ranks_per_node();
     for (auto rank = source + count; rank < from_.ranks(); rank += count) {
@@ -104,12 +115,13 @@ class reshard_plan {
     }
     return true;
   }
-  //! The factor of each term of a residual. `unit` converts between two values of beta1.
+  //! Returns the factor by which each old residual is scaled, so that the mean over the nodes is
+  //! preserved. `unit` is an extra factor that compensates for a change of beta1.
   [[nodiscard]] float residual_scale(float unit = 1) const noexcept {
     return unit * static_cast<float>(to_.nodes()) / static_cast<float>(from_.nodes());
   }
-  //! The old rank from which `target` takes what `source` and its likes in the other nodes all
-  //! have. It is lost only if all of them are.
+  //! Chooses the old rank from which `target` reads replicated data, among those with the same
+  //! local rank as `source`. The result is a lost rank only if all of those are lost.
   [[nodiscard]] int replica_for(int source, int target) const noexcept {
     auto const count = from_.ranks_per_node();
     auto rank = to_.node_of(target) % from_.nodes() * count + source % count;
@@ -118,8 +130,8 @@ class reshard_plan {
     return rank;
   }
 
-  //! Calls f(reshard_run) for what goes from one rank to another, in the model's order. Runs that
-  //! continue each other in both arrays come as one.
+  //! Calls f(reshard_run) for each copy from old rank `source` to new rank `target`, in the model's
+  //! order. Runs that are adjacent in both arrays are merged.
   template <class F>
   void for_each_run(route how, int source, int target, F const& f) const {
     if (how == route::summed && heir_of(from_.node_of(source)) != to_.node_of(target)) return;
@@ -144,12 +156,12 @@ class reshard_plan {
     }
     if (run.length > 0) f(run);
   }
-  //! The same for all that a new rank takes, by ascending source.
+  //! Calls f(reshard_run) for each copy that the new rank `target` receives, by ascending source.
   template <class F>
   void for_each_run_to(route how, int target, F const& f) const {
     for (int source = 0; source < from_.ranks(); ++source) for_each_run(how, source, target, f);
   }
-  //! The same for all that an old rank gives, by ascending target.
+  //! Calls f(reshard_run) for each copy that the old rank `source` sends, by ascending target.
   template <class F>
   void for_each_run_from(route how, int source, F const& f) const {
     for (int target = 0; target < to_.ranks(); ++target) for_each_run(how, source, target, f);

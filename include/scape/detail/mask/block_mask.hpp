@@ -19,7 +19,7 @@ namespace scape::detail {
   return (elements + block_length - 1) / block_length;
 }
 
-//! Word `w` of the element mask that `blocks` stands for.
+//! Expands the per-block mask `blocks`, and returns word `w` of the resulting per-element mask.
 [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE mask_word
 expanded_word(mask_word const* blocks, std::int64_t w, int block_length) noexcept {
   if (block_length == 16) {
@@ -31,7 +31,7 @@ expanded_word(mask_word const* blocks, std::int64_t w, int block_length) noexcep
   return (bits * 0x204081U & 0x0101010101010101U) * 0xffU;
 }
 
-//! A bit for each block of `word` whose elements are all set.
+//! Returns one bit per block of `word`, which is set if all of that block's element bits are set.
 [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE mask_word
 whole_blocks_of(mask_word word, int block_length) noexcept {
   word &= word >> 1;
@@ -41,7 +41,8 @@ whole_blocks_of(mask_word word, int block_length) noexcept {
   return (word & word >> 8 & 0x0001000100010001U) * 0x1000200040008000U >> 60;
 }
 
-//! Writes a word of one shard's block mask. The last block may be shorter than the others.
+//! Computes one word of a shard's per-block mask from its per-element mask. The shard's last block
+//! may be shorter than the others.
 struct contract_to_blocks {
   mask_word const* mask;
   std::int64_t elements;
@@ -60,12 +61,13 @@ struct contract_to_blocks {
   }
 };
 
-//! Writes a word of the element masks of consecutive shards, up to bit `end` of them all.
+//! Computes one word of the per-element masks of consecutive shards from their per-block masks.
+//! Bits from position `end` on, counted over all the shards, are cleared.
 struct expand_blocks {
   mask_word const* blocks;
-  std::int64_t block_words;  //!< per shard
+  std::int64_t block_words;  //!< words per shard in `blocks`
   mask_word* mask;
-  std::int64_t words;  //!< per shard
+  std::int64_t words;  //!< words per shard in `mask`
   int block_length;
   std::int64_t end;
   SCAPE_HOST_DEVICE void operator()(std::int64_t w) const noexcept {
@@ -73,7 +75,8 @@ struct expand_blocks {
     auto const bits = expanded_word(blocks + shard * block_words, w - shard * words, block_length);
     mask[w] = w < end / mask_word_bits ? bits : bits & lanes_of(w, 0, end);
   }
-  //! Words [w, last) on the host, with one division per shard.
+  //! Writes words [w, last) on the host. This needs one integer division per shard, not one per
+  //! word.
   void run_range(std::int64_t w, std::int64_t last) const noexcept {
     for (auto const whole = std::min(last, end / mask_word_bits); w < whole;) {
       auto const shard = w / words, first = shard * words;
@@ -86,7 +89,8 @@ struct expand_blocks {
   }
 };
 
-//! The shards of `l` with one element per block. Needs l.masks_are_blocks().
+//! Returns a layout with the same shards as `l`, in which each block of `l` is a single element.
+//! Requires l.masks_are_blocks().
 [[nodiscard]] inline layout layout_of_blocks(layout const& l) {
   layout_options options;
   for (auto const begin : l.boundaries()) {
@@ -95,7 +99,7 @@ struct expand_blocks {
   return {options.boundaries.back(), l.shards(), options};
 }
 
-//! The bit of a global mask that follows the vector's last element.
+//! Returns the bit position in a global mask just past the vector's last element.
 [[nodiscard]] inline std::int64_t end_bit(layout const& l) noexcept {
   int last = l.shards() - 1;
   while (last > 0 && l.shard_size(last) == 0) --last;

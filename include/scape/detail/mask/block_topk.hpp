@@ -2,10 +2,11 @@
 #pragma once
 
 //! @file
-//! Block top-k: one pass stores a score per block, the ordinary top-k selects among these, and its
-//! bits are expanded. A block's score is the mean magnitude of its elements' scores, summed in
-//! pairs of neighbours on every backend. It lies between their extremes, so it neither overflows
-//! nor leaves the range that bounded staleness reserves for an age.
+//! Block top-k: one pass stores a score per block, the ordinary top-k selects blocks, and the
+//! resulting mask is expanded to one bit per element. A block's score is the mean magnitude of its
+//! elements' scores, summed pairwise on every backend. A mean lies between the smallest and the
+//! largest score, so it cannot overflow, and it stays within the range of scores that bounded
+//! staleness reserves for elements of that staleness.
 
 #include <cstddef>
 #include <cstdint>

@@ -19,7 +19,8 @@
 
 namespace scape::detail {
 
-//! Whether element i is trained, by the bits of its shard; null if nothing is frozen.
+//! Returns whether element i of a shard is not frozen. `trained` has one bit per element, or is
+//! null if nothing is frozen.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE bool is_trained(mask_word const* trained,
                                                       std::int64_t i) noexcept {
   return trained == nullptr || (trained[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0;
@@ -32,28 +33,34 @@ SCAPE_HOST_DEVICE constexpr std::int64_t prefix_entries(std::int64_t windows) no
   return scan_segments + windows + 1;
 }
 
-//! Consecutive shards of a layout under a mask. Every pointer starts at shard `first`, and passes
-//! count elements and packed values from there. All but `counts` are in the context's memory.
+//! A range of consecutive shards of a layout, together with their mask. Every pointer refers to the
+//! start of shard `first`, and passes index elements and packed values from there. `mask`,
+//! `trained`, `skip` and `prefix` point into the context's memory, while `counts` is on the host.
 struct masked_shards {
   scape::layout const* layout;
   int first;
-  std::span<std::int64_t const> counts;  //!< set bits of each shard
+  std::span<std::int64_t const> counts;  //!< the number of selected elements in each shard
   mask_word const* mask;
-  mask_word const* trained = nullptr;    //!< bits of the elements that are not frozen; null: all
-  bool const* skip = nullptr;            //!< passes write nothing if this points to true
-  std::int64_t const* prefix = nullptr;  //!< CUDA: prefix sums over the blocks, from mask_index
-  bool gathered = false;                 //!< a wrong count in a peer's shard is that peer's fault
+  //! A bit for each element that is not frozen; null if nothing is frozen.
+  mask_word const* trained = nullptr;
+  bool const* skip = nullptr;  //!< passes write nothing if this points to true
+  //! On CUDA, the prefix sums of selected elements per quantization block, which mask_index
+  //! computes.
+  std::int64_t const* prefix = nullptr;
+  //! Whether the mask was all-gathered, so that a wrong bit count in a peer's shard is blamed on
+  //! that peer.
+  bool gathered = false;
 
   [[nodiscard]] int size() const noexcept { return static_cast<int>(counts.size()); }
   [[nodiscard]] std::int64_t words() const noexcept { return layout->words_per_shard(); }
 
-  // In the following, s counts from `first`.
+  // In the functions below, the shard index s is relative to `first`.
   [[nodiscard]] std::int64_t begin(int s) const noexcept {
     return layout->begin(first + s) - layout->begin(first);
   }
   [[nodiscard]] std::int64_t length(int s) const noexcept { return layout->shard_size(first + s); }
   [[nodiscard]] std::int64_t count(int s) const noexcept { return counts[at(s)]; }
-  //! Set bits before shard s; linear in s.
+  //! Returns the number of selected elements in the shards before s. Takes O(s) time.
   [[nodiscard]] std::int64_t packed_begin(int s) const noexcept {
     return std::accumulate(counts.begin(), counts.begin() + s, std::int64_t{0});
   }
@@ -74,7 +81,8 @@ struct masked_shards {
   }
 };
 
-//! Calls f(bits of the mask) for the runs of elements that are not frozen.
+//! Calls f(range) for each run of elements that are not frozen. The range is given as bit positions
+//! in the mask.
 template <class F>
 void for_each_trained_range(masked_shards const& shards, F const& f) {
   for (int s = 0; s < shards.size(); ++s) {
@@ -100,13 +108,14 @@ inline void expect_one_shard_per_rank(caller who, layout const& layout) {
                "a layout has one shard per rank");
 }
 
-//! For primitives that take learning rates by parameter group alone.
+//! Throws argument_error if a span has its own lr_scale or decay_scale. The primitives that call
+//! this support only one learning rate and weight decay per parameter group.
 inline void expect_no_scales(caller who, layout const& layout) {
   expect(!layout.has_scales(), who,
          "a span has an lr_scale or decay_scale; give it a parameter group instead");
 }
 
-//! Returns `shard` if the layout has it.
+//! Returns `shard`, or throws argument_error if the layout has no such shard.
 inline int expect_shard(caller who, layout const& layout, int shard) {
   expect(shard >= 0 && shard < layout.shards(), who, [&] {
     return concat({"shard ", shard, " is not one of the layout's ", layout.shards()});
@@ -114,7 +123,7 @@ inline int expect_shard(caller who, layout const& layout, int shard) {
   return shard;
 }
 
-//! Returns `format` if it is one of the enumerators.
+//! Returns `format`, or throws argument_error if it is not a valid wire format.
 inline wire expect_wire(caller who, wire format) {
   expect(static_cast<std::size_t>(format) < wire_names.size() && !wire_name(format).empty(), who,
          [&] {
@@ -142,7 +151,8 @@ inline void expect_global_mask(caller who, layout const& layout, std::span<mask_
                "see layout::mask_words");
 }
 
-//! All shards of the layout, after the checks that do not read the mask.
+//! Returns a masked_shards for the whole layout. Validates the plan and the mask's length, but does
+//! not read the mask's bits.
 [[nodiscard]] inline masked_shards all_shards(caller who, layout const& layout,
                                               send_plan const& plan,
                                               std::span<mask_word const> mask) {
@@ -151,7 +161,8 @@ inline void expect_global_mask(caller who, layout const& layout, std::span<mask_
   return {&layout, 0, plan.counts, mask.data()};
 }
 
-//! Checks the bits of `shards` and indexes them, in the context's scratch memory.
+//! Validates the mask of `shards`, and returns them with the index that the passes need. The index
+//! is built in the context's scratch memory.
 template <class Context>
 [[nodiscard]] masked_shards indexed(caller who, Context const& ctx, masked_shards shards) {
   scratch_lease::expect_free(who, ctx.scratch);

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Whether a call may write its outputs. It lives in scratch memory, so that a device decides
-//! without the host.
+//! A verdict records whether a collective has passed validation and may write its outputs. It lives
+//! in scratch memory, so that kernels can act on it without synchronizing with the host.
 
 #include <cstdint>
 
@@ -17,16 +17,17 @@ namespace scape::detail {
 
 struct verdict {
   caller who = "";
-  fault_flag* flag = nullptr;          //!< CUDA: where the first fault is published
-  unsigned long long fingerprint = 0;  //!< of the mask; the type that atomicAdd takes
+  fault_flag* flag = nullptr;  //!< on CUDA, the flag that reports the first fault to the host
+  unsigned long long fingerprint = 0;  //!< a hash of the mask, in the type that atomicAdd requires
   fault first = {};
   int faults = 0;
-  int bad_seal = -1;              //!< a rank whose message had one
-  bool refused = false;           //!< this rank's mask is wrong: nothing is sent
-  bool failed = false;            //!< that, or a peer's fault: no output is written
-  bool nothing_to_return = true;  //!< false if sent values go back into the residual
+  int bad_seal = -1;              //!< a rank whose message failed its checksum, or -1
+  bool refused = false;           //!< this rank's own mask is invalid, so it sends no values
+  bool failed = false;            //!< this rank or a peer has a fault, so no output is written
+  bool nothing_to_return = true;  //!< false if the sent values must be added back to the residual
 
-  //! Several threads of a kernel may call this; one of them records its fault.
+  //! Records a fault, unless one is already recorded. A kernel's threads may call this
+  //! concurrently.
   SCAPE_HOST_DEVICE void raise(fault const& f) noexcept {
 #if defined(__CUDA_ARCH__)
     if (atomicAdd(&faults, 1) != 0) return;
@@ -47,7 +48,8 @@ struct verdict {
   }
 };
 
-//! The bits of word w that a mask may have, in a shard of `length` elements.
+//! Returns the bits that a valid mask may set in word w: those of elements that lie within the
+//! shard's `length` and are not frozen.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE mask_word allowed_bits(mask_word const* trained,
                                                              std::int64_t w,
                                                              std::int64_t length) noexcept {

@@ -17,10 +17,10 @@ namespace scape::detail {
 //! The messages of all ranks for this rank's shard.
 struct received_messages {
   std::byte const* own;
-  std::byte const* others;  //!< the other ranks', in their order
+  std::byte const* others;  //!< the other ranks' messages, in rank order
   int rank;
   int ranks;
-  std::int64_t bytes;  //!< of each
+  std::int64_t bytes;  //!< the size of each message
   [[nodiscard]] SCAPE_HOST_DEVICE std::byte const* from(int r) const noexcept {
     return r == rank ? own : others + (r < rank ? r : r - 1) * bytes;
   }
@@ -31,17 +31,18 @@ struct message_set {
   wire format;
   std::byte* data;
   std::int64_t trailer = 0;  //!< extra bytes after each message
-  int own = -1;              //!< this rank's shard, if it is treated specially
-  //! Where pack writes the message of `own`, which then takes no room in `data`.
+  int own = -1;              //!< the index of this rank's shard for `apart` and `omit_own`, or -1
+  //! If this is not null, the message for shard `own` is stored here and takes no room in `data`.
   std::byte* apart = nullptr;
-  bool omit_own = false;    //!< passes leave `own` out
-  std::int64_t stride = 0;  //!< from one message to the next, if they are padded to equal blocks
+  bool omit_own = false;  //!< whether passes skip shard `own`
+  //! Bytes from one message to the next if they are padded to one size, else 0.
+  std::int64_t stride = 0;
 };
 
 //! One shard's message, as for_each_message() yields it.
 struct shard_message {
-  int shard;            //!< counted from masked_shards::first
-  std::int64_t packed;  //!< set bits before the shard
+  int shard;            //!< the shard's index relative to masked_shards::first
+  std::int64_t packed;  //!< the number of selected elements in the preceding shards
   message_shape shape;
   std::byte* data;
 };
@@ -60,14 +61,14 @@ void for_each_message(masked_shards const& shards, message_set const& messages, 
   }
 }
 
-//! The most bytes of `ranks` blocks in an all-gather. They are padded to the longest, unless that
-//! adds more than half of their total.
+//! Returns an upper bound on the size of an all-gather of `ranks` blocks with `total` bytes. The
+//! blocks are padded to the `longest` one, unless that would add more than 50 %.
 constexpr std::int64_t padded_total(std::int64_t total, std::int64_t longest,
                                     std::int64_t ranks) noexcept {
   return std::min(ranks * longest, total + total / 2);
 }
 
-//! For passes that touch no message.
+//! An empty placeholder for passes that neither read nor write messages.
 inline constexpr message_set no_messages = {wire::float32, nullptr};
 
 }  // namespace scape::detail

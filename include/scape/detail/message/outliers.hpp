@@ -4,9 +4,11 @@
 //! @file
 //! Clips the outliers of a quantization block, for host and CUDA.
 //!
-//! A huge value sets its block's scale, so all others are sent as 0. Its quantization error stays
-//! in the residual and does the same in a dozen further steps. So the optimizer clips such values
-//! to the largest of the others. The primitives do not, since they promise to lose nothing.
+//! One huge value determines its block's scale, so all other values of the block are quantized to
+//! 0. Its large quantization error stays in the error-feedback residual and has the same effect for
+//! about a dozen more steps. The optimizer therefore clips such values to the largest of the other
+//! values. The standalone primitives do not clip, because they guarantee that error feedback loses
+//! nothing.
 
 #include <cstdint>
 
@@ -15,13 +17,16 @@
 
 namespace scape::detail {
 
-//! The magnitude_bits of 2^20. A block whose values are all smaller is left as it is.
+//! The smallest magnitude that can be an outlier: 2^20, as the bits of a float. A block whose
+//! values are all smaller is never clipped.
 inline constexpr std::uint32_t least_outlier = (127U + 20U) << 23;
 
-//! Compares a block's magnitudes with a threshold.
+//! Counts a quantization block's magnitudes on each side of a threshold, and finds the largest one
+//! below it.
 struct outlier_census {
   std::uint32_t largest_below = 0;
-  int excess = 0;  //!< how many more lie above than below; zeros do not count
+  //! The number of values at or above the threshold, minus the nonzero ones below it.
+  int excess = 0;
 
   SCAPE_HOST_DEVICE void add(float value, std::uint32_t threshold) noexcept {
     auto const magnitude = magnitude_bits(value);
@@ -30,9 +35,10 @@ struct outlier_census {
   }
 };
 
-//! The magnitude_bits to clip a block at; `largest` if it has no outliers. It has some if half of
-//! its nonzero values are 2^16 times smaller than the largest, or 2^32 times for float8.
-//! census(threshold) returns the block's outlier_census.
+//! Returns the magnitude, as the bits of a float, at which to clip a block, or `largest` if the
+//! block has no outliers. The largest value is an outlier if at least half of the nonzero values
+//! are over 2^16 times smaller (2^32 times for float8). census(threshold) must return the block's
+//! outlier_census.
 template <class Code, class Census>
 [[nodiscard]] SCAPE_HOST_DEVICE std::uint32_t outlier_limit(std::uint32_t largest,
                                                             Census const& census) {

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! How the copies of a vector follow its owner's values.
+//! How a shard's owner encodes its new values, and how each rank applies them to its own copy
+//! (replica) of the vector.
 
 #include <cstdint>
 
@@ -19,23 +20,25 @@ template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float change(bool whole, T old, float now) noexcept {
   return whole ? now : now - static_cast<float>(old);
 }
-//! The replica after it has received `sent`.
+//! Returns an element's new value after `sent` arrives: `sent` itself if `whole`, else old + sent.
 template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T followed(bool whole, T old, float sent) noexcept {
   return static_cast<T>(whole ? sent : static_cast<float>(old) + sent);
 }
 
-//! The magnitude_bits of a power of two below which without_overflow() changes no value. A float16
-//! overflows from 65520 on, which is 16 above its largest value.
+//! Returns a power of two, as the bits of a float, below which quantizing a value cannot make a T
+//! overflow, so that without_overflow() can be skipped. A float16 overflows from 65520 on, which is
+//! 16 above its largest value.
 template <class T>
 SCAPE_HOST_DEVICE constexpr std::uint32_t least_risky(bool whole) noexcept {
   return has_half_range<T> ? bit_cast<std::uint32_t>(whole ? 32768.0F : 8.0F) : infinity_bits;
 }
 
-//! The value to quantize for a replica that shall move from `base` by x, on a wire that drops
-//! `shift` bits: x, rounded toward zero if only rounding it to nearest would overflow a float16.
-//! With may_double, x is halved instead.
-//! Types with the range of a float need no such care: see truncated_exponent.
+//! Adjusts an update x so that quantizing it cannot make the float16 value base + x overflow. The
+//! wire format drops the low `shift` bits of x. If the exact sum fits but the sum with x rounded to
+//! nearest does not, this returns x rounded toward zero, or x / 2 if `shift` is may_double.
+//! Otherwise it returns x. Types with the range of a float do not need this; see
+//! truncated_exponent.
 SCAPE_HOST_DEVICE inline float without_overflow(float base, float x, int shift) noexcept {
   constexpr auto overflow = bit_cast<std::uint32_t>(65520.0F);
   auto const bits = bit_cast<std::uint32_t>(x);
@@ -47,7 +50,8 @@ SCAPE_HOST_DEVICE inline float without_overflow(float base, float x, int shift) 
   return !cuts ? x : doubles ? x / 2 : bit_cast<float>(bits >> shift << shift);
 }
 
-//! A source of pack() whose values from risky() on must pass through corrected().
+//! Matches an input of pack() that guards against overflow. pack() must pass each value whose
+//! magnitude reaches risky() through corrected() before quantizing it.
 template <class Source>
 concept corrects_values = requires(Source const& source, std::int64_t i, float x) {
   source.risky();
@@ -67,7 +71,8 @@ struct apply_to {
   }
 };
 
-//! A value that travels with its index, in 12 bytes. The index is negative for none.
+//! A value and its 64-bit index, packed into 12 bytes for sending. A negative index marks an unused
+//! entry.
 struct indexed_value {
   std::int32_t high = -1;
   std::uint32_t low = 0;
@@ -80,7 +85,8 @@ struct indexed_value {
     return high * (std::int64_t{1} << 32) + low;
   }
 };
-//! Applies value i, and replaces it with what its element has gained.
+//! Applies values[i] to its element of the dense vector, and overwrites values[i].value with the
+//! amount by which that element actually changed after rounding.
 template <class Dense>
 struct apply_indexed {
   indexed_value* values;
@@ -94,7 +100,7 @@ struct apply_indexed {
   }
 };
 
-//! For for_each_selected(): writes packed values to their elements.
+//! A functor for for_each_selected() that scatters packed values into a dense vector.
 template <class T, class Packed = T>
 struct scatter_element {
   T* dense;

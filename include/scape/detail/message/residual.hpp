@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The error-feedback residual, whose element type is an option, as the passes take it.
+//! The types through which the passes access the error-feedback residual, whose element type is
+//! chosen at run time.
 
 #include <cstddef>
 #include <cstdint>
@@ -15,8 +16,9 @@
 
 namespace scape::detail {
 
-//! A pointer to float or to bfloat16, in the context's memory. As a source of a transfer, its
-//! selected elements are sent, and replaced with their quantization error.
+//! Points to an error-feedback residual of float or bfloat16 in the context's memory. When it is
+//! the input of a transfer, the selected elements are sent and then replaced with their
+//! quantization error.
 struct residual_pointer {
   std::byte* data = nullptr;
   bool is_float = true;
@@ -38,23 +40,28 @@ struct residual_pointer {
   }
 };
 
-//! A null pointer of the residual's type.
+//! Returns a null residual_pointer that only carries the element type for `format`.
 [[nodiscard]] inline residual_pointer residual_of(wire format) noexcept {
   return {nullptr, format == wire::float32};
 }
 
-//! u = coefficient * gradient + residual; the residual keeps the part of u that is not sent.
-//! Gradient is a pointer or a tensor_view.
+//! An input for a transfer with error feedback. The transfer computes u = coefficient * gradient +
+//! residual, sends the selected elements of u, and leaves the unsent part in the residual. Gradient
+//! is a pointer or a tensor_view.
 template <class Gradient, class Visitor = ignore_element>
 struct error_feedback {
   Gradient gradient;
   float* residual;
   float coefficient;
-  float const* stored_coefficient = nullptr;  //!< in the context's memory; takes precedence
-  //! Called as (index in the shard, gradient) for the trained elements of this rank's shard.
+  //! If this is not null, it points to a value in the context's memory that overrides
+  //! `coefficient`.
+  float const* stored_coefficient = nullptr;
+  //! Called with (index in the shard, gradient value) for each unfrozen element of this rank's
+  //! shard.
   Visitor visit_own = {};
-  bool clips_outliers = false;  //!< see outliers.hpp
-  bool only_messages = false;   //!< on the host: writes those for other ranks, and nothing else
+  bool clips_outliers = false;  //!< whether to clip huge values before quantizing; see outliers.hpp
+  //! Host only: write just the messages for the other ranks, and leave the residual unchanged.
+  bool only_messages = false;
 
   [[nodiscard]] SCAPE_HOST_DEVICE float factor() const noexcept {
     return stored_coefficient == nullptr ? coefficient : *stored_coefficient;

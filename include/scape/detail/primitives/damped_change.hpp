@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Cuts a change of the weights into the jobs of damping's passes.
+//! Splits a weight update into the per-matrix jobs that the damping passes run.
 
 #include <algorithm>
 #include <array>
@@ -17,15 +17,17 @@
 
 namespace scape::detail {
 
-//! What an owner's weights have beyond the model's, for these `elements` of the vector.
+//! The shard owner's exact weights minus the model's rounded weights, for the range `elements` of
+//! the vector.
 struct weight_rest {
   float* values = nullptr;
   index_range elements = {};
 };
 
-//! Damps a change of the weights in `range`, and applies the matrices' weight decay. Ranges must
-//! come in ascending order, since a row or a transposed matrix may lie in several. It is corrected
-//! with the last of them, whose `rest` keeps its rounding errors.
+//! Damps the weight update in `range`, and applies the matrices' weight decay. Ranges must be
+//! processed in ascending order, because a row or a transposed matrix may span several of them.
+//! Such a row or matrix is damped together with its last range, and that range's `rest` receives
+//! the rounding errors.
 template <communicator C, class Weights>
 struct damped_change {
   using context_type = typename C::context_type;
@@ -34,14 +36,16 @@ struct damped_change {
   caller op;
   context_type ctx;
   damper<C>& bases;
-  row_pass pass;    //!< apply() needs row_mode::in_place
-  Weights weights;  //!< an argument of for_each_run(), whose element `shift` is the vector's first
+  row_pass pass;  //!< the settings of the pass; apply() requires row_mode::in_place
+  //! A pointer or tensor_view in which the optimizer's vector starts at index `shift`.
+  Weights weights;
   index_range range;
   std::int64_t shift = 0;
   weight_rest rest = {};
 
-  //! Adds the messages of the range's shards. Transposed matrices take two more passes, since their
-  //! messages run across their rows.
+  //! Decodes the weight updates in the shards' messages, damps them and adds them to the weights.
+  //! Transposed matrices need an extra pass before and after, because the messages do not list
+  //! their elements row by row.
   SCAPE_NOINLINE void apply(masked_shards const& shards, message_set const& messages) const {
     run(row_mode::project, true);
     change_source source{messages.format};
@@ -55,7 +59,8 @@ struct damped_change {
     run(row_mode::in_place, true);
   }
 
-  // These two go before and after a change that the caller makes. See row_pass::has_gains.
+  // If the caller updates the weights itself, it calls begin() before and end() afterwards to damp
+  // the difference. See row_pass::has_gains.
   void begin() const { run(row_mode::project, pass.has_gains); }
   void end() const { run(row_mode::in_place, false); }
 
@@ -71,7 +76,8 @@ struct damped_change {
     return job;
   }
 
-  //! row_mode::project takes the rows that begin in the range, and in_place those that end in it.
+  //! Runs one pass over the matrices. row_mode::project handles the rows that begin in `range`, and
+  //! row_mode::in_place those that end in it.
   SCAPE_NOINLINE void run(row_mode mode, bool only_transposed) const {
     auto each = pass;
     each.mode = mode;
@@ -87,7 +93,7 @@ struct damped_change {
     jobs.damp(op, ctx, each);
   }
 
-  //! The source begins at element `begin` of the vector.
+  //! Applies one batch of messages, `source`, which covers the vector from element `begin` on.
   void apply(masked_shards const& shards, change_source const& source, std::int64_t begin) const {
     auto const end = begin + source.begin[source.count];
     if (begin == end) return;

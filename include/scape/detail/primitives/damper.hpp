@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The bases of a vector's matrices, and their all-gather: what direction_damping and the
-//! optimizer's step share. It checks nothing.
+//! Stores, refreshes and all-gathers the damping bases of a vector's matrices. Both
+//! direction_damping and the optimizer's step use this code, and they validate its arguments.
 
 #include <algorithm>
 #include <array>
@@ -23,22 +23,23 @@
 
 namespace scape::detail {
 
-//! As many jobs as one pass takes.
+//! Collects per-matrix jobs into a batch that one pass (on CUDA, one kernel launch) can process.
 template <class Context, class T>
 class row_jobs {
  public:
   [[nodiscard]] bool empty() const noexcept { return count_ == 0; }
   [[nodiscard]] bool full() const noexcept { return count_ == jobs_.size(); }
   void add(row_job<T> const& job) noexcept { jobs_[count_++] = job; }
-  //! Each of these leaves it empty.
+  //! damp(), sketch() and observe() each run the collected jobs and then empty the batch.
   void damp(caller op, Context const& ctx, row_pass const& pass) {
     if (!empty()) damp_rows(op, ctx, take(), pass);
   }
-  //! An earlier pass must have written the jobs' projections.
+  //! Adds the jobs' gradients to the sketches from which the next bases are estimated. An earlier
+  //! pass must have written their projections onto the current bases.
   void sketch(caller op, Context const& ctx, row_pass const& pass) {
     if (!empty()) add_to_sketches(op, ctx, take(), pass);
   }
-  //! Projects the rows, and sketches them.
+  //! Projects the gradients' rows onto the current bases, and then calls sketch().
   void observe(caller op, Context const& ctx, row_pass const& pass) {
     row_jobs(*this).damp(op, ctx, pass);
     sketch(op, ctx, pass);
@@ -64,7 +65,7 @@ class damper {
     size.add<float>(2 * plan.carry_floats).add<std::byte>(gather_bytes(plan, ranks));
   }
 
-  //! `who` has this rank and their number.
+  //! `who` supplies this rank and the number of ranks.
   SCAPE_COLD damper(caller who, std::vector<damped_matrix> matrices, arena& storage)
       : plan_(std::move(matrices), who.size),
         who_(who),
@@ -79,9 +80,10 @@ class damper {
   }
 
   [[nodiscard]] damping_plan const& plan() const noexcept { return plan_; }
-  //! In the context's memory: see damping_header.
+  //! The persistent damping state, in the context's memory. damping_header describes its format.
   [[nodiscard]] std::span<std::byte> state() const noexcept { return state_; }
-  //! Takes a state of the same plan from the host, while nothing is in flight.
+  //! Replaces the state with a host copy that was made for the same damping_plan. No all-gather may
+  //! be in flight.
   SCAPE_COLD void restore(caller op, std::vector<std::byte> state) {
     std::memcpy(&plan_.header.start, state.data(), sizeof(plan_.header.start));
     std::vector<float> bases(bases_.size());
@@ -98,7 +100,7 @@ class damper {
     return plan_.turn_at(step).has_value();
   }
 
-  // Jobs. `matrix` is at the matrix's first element.
+  // Returns a job for some rows of matrix `m`. `matrix` points to the matrix's first element.
 
   template <class T>
   [[nodiscard]] row_job<T> rows_of(damped_matrix const& m, T const* matrix,
@@ -112,11 +114,13 @@ class damper {
   [[nodiscard]] float* projections_of(damped_matrix const& m) const noexcept {
     return projections_.data() + m.projections;
   }
-  //! Where the matrix's observer keeps a gradient's projections, from `row` on.
+  //! Returns where the projections of the gradient of `m` are stored, starting at `row`. Only the
+  //! rank that estimates this matrix's basis (its observer) stores them.
   [[nodiscard]] float* observed_from(damped_matrix const& m, std::int64_t row) const noexcept {
     return observed_.data() + m.observed + row * m.directions;
   }
-  //! For the matrix's observer.
+  //! Returns the job that adds a gradient of `m` to its sketch. Only the rank that estimates this
+  //! matrix's basis (its observer) may run the job.
   template <class T>
   [[nodiscard]] row_job<T> observation_of(damped_matrix const& m, T const* matrix) const noexcept {
     auto job = rows_of(m, matrix, {0, m.rows});
@@ -125,7 +129,7 @@ class damper {
     return job;
   }
 
-  //! Sets the weight decay that comes with the next change: see set_decay_factor.
+  //! Sets the weight decay that is applied with the next weight update; see set_decay_factor.
   void set_decay(caller op, context_type const& ctx, group_arguments const* groups,
                  bool const* paused = nullptr, bool const* skip = nullptr) const {
     runtime::for_each_index(op, ctx, plan_.header.matrices,
@@ -137,13 +141,14 @@ class damper {
   struct carry {
     float *in, *out;
   };
-  //! For the change_jobs of the next source. Its `in` is the last call's `out`.
+  //! Swaps and returns the two buffers that carry the partial sums of a split row from one batch of
+  //! messages to the next. The returned `in` is the previous call's `out`.
   [[nodiscard]] carry next_carry() noexcept {
     std::swap(carry_.in, carry_.out);
     return carry_;
   }
 
-  // The next bases.
+  // The functions below estimate, all-gather and adopt the next bases.
 
   //! Discards what this rank has observed of the matrices in `range` since the last refresh.
   SCAPE_COLD void forget(caller op, context_type const& ctx, index_range range) const {
@@ -151,13 +156,15 @@ class damper {
       if (m.observer == who_.rank) runtime::enqueue_clear(op, ctx, sketch_of(m));
     }
   }
-  //! The same for all matrices, if `flag` in the context's memory points to true.
+  //! Discards this rank's observations of all matrices if `*flag`, in the context's memory, is
+  //! true.
   void forget_if(caller op, context_type const& ctx, bool const* flag) const {
     auto job = job_on(state_.data(), basis_task::forget);
     job.skip = flag;
     for_each_basis(op, ctx, plan_.header.matrices, job);
   }
-  //! Estimates this rank's bases of a turn, and starts their all-gather beside the context's work.
+  //! Re-estimates those of this rank's bases that are due in `turn`, and starts their all-gather,
+  //! which runs concurrently with the context's work.
   SCAPE_NOINLINE void refresh(caller op, context_type const& ctx, C& comm, seal_alarm alarm,
                               refresh_turn turn = {}) {
     auto job = job_on(state_.data(), basis_task::refresh);
@@ -172,7 +179,7 @@ class damper {
     gather_ = std::move(sealed_collective(op, ctx, comm, alarm)
                             .all_gather(gathered_.first(total), blocks_, &beside_));
   }
-  //! What this rank receives in the last refresh, without seals.
+  //! Returns the bytes that this rank receives in the latest refresh, excluding checksums.
   [[nodiscard]] std::int64_t received_bytes() const noexcept {
     std::int64_t bytes = 0;
     for (int rank = 0; rank < who_.size; ++rank)
@@ -192,24 +199,26 @@ class damper {
         runtime::enqueue_copy(who_, ctx, next + to.begin, block, at(to.size()));
     }
   }
-  //! As lagged_mask_allgather::drain().
+  //! Completes the all-gather in flight. If the communicator has failed, it abandons the all-gather
+  //! and returns false, like lagged_mask_allgather::drain().
   SCAPE_COLD bool drain(caller op, context_type const& ctx, C& comm) {
     runtime::drain(op, beside_.after(op, ctx), comm);
     try {
       wait(ctx);
-      runtime::drain(op, ctx, comm);  // for its copies
+      runtime::drain(op, ctx, comm);  // also complete the copies that wait() has enqueued
       return true;
     } catch (std::exception const&) {
       return false;
     }
   }
-  //! After wait(): puts them in use, unless `skip` points to true.
+  //! Switches to the all-gathered bases, unless `skip` points to true. Call wait() first.
   void adopt(caller op, context_type const& ctx, bool const* skip) const {
     auto job = job_on(state_.data(), basis_task::adopt);
     job.skip = skip;
     for_each_basis(op, ctx, plan_.header.matrices, job);
   }
-  //! Replaces what a failed all-gather may have left by the bases in use.
+  //! Resets the next bases to the current ones, because a failed all-gather may have corrupted
+  //! them.
   void discard_next(caller op) const {
     auto const& h = plan_.header;
     runtime::copy(op, state_.data() + h.next(), state_.data() + h.current(), at(h.message_bytes));
@@ -246,7 +255,7 @@ class damper {
   std::span<std::byte> state_;
   std::span<float> bases_, projections_, observed_, carries_;
   carry carry_{carries_.data(), carries_.data() + plan_.carry_floats};
-  // The last refresh.
+  // These members describe the all-gather of the latest refresh.
   std::span<std::byte> gathered_;
   std::vector<std::int64_t> blocks_;
   refresh_turn turn_;

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Which matrices of a vector are damped, who observes them, and where their state lies.
+//! Determines which matrices of a vector are damped, which rank estimates each matrix's basis (its
+//! observer), and where their state is stored.
 
 #include <algorithm>
 #include <bit>
@@ -49,9 +50,9 @@ SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
   if (!any) op.fail(concat({"damping needs shapes, and no span has one", advice}));
 }
 
-//! Appends matrices that cover `elements` of a span, which a vector has from `begin` on. Each
-//! matrix of a stack gets its own entry. A partial row gets one without directions, so that it
-//! still decays.
+//! Appends entries to `to` for the range `elements` of a span, which starts at offset `begin` of
+//! the optimizer's vector. Each matrix of a stacked tensor gets its own entry. A partial row gets
+//! an entry with no damped directions, so that it still receives weight decay.
 SCAPE_COLD inline void add_matrices(std::vector<damped_matrix>& to, parameter_span const& span,
                                     index_range elements, std::int64_t begin, int most_directions) {
   if (!has_matrices(span)) return;
@@ -74,12 +75,14 @@ SCAPE_COLD inline void add_matrices(std::vector<damped_matrix>& to, parameter_sp
   }
 }
 
-//! A rank's state is this, the matrices, the bases in use, the next ones, and its sketches.
+//! The header of a rank's damping state. It is followed by the table of matrices, the current
+//! bases, the next bases, and the rank's gradient sketches.
 struct damping_header {
-  std::int64_t start = 0;  //!< the step in which the bases began
+  //! The step from which the schedule of observations and refreshes counts.
+  std::int64_t start = 0;
   std::int64_t matrices = 0, message_bytes = 0, sketch_floats = 0;
 
-  // Byte offsets.
+  // These functions return the byte offsets of the sections that follow the header.
   [[nodiscard]] std::size_t current() const noexcept {
     return sizeof(damping_header) + at(matrices) * sizeof(damped_matrix);
   }
@@ -90,19 +93,22 @@ struct damping_header {
   }
 };
 
-//! Which bases a refresh renews: turn `index` of `count`. By default, all.
+//! Selects the bases that one refresh renews: group `index` out of `count` groups. The default
+//! selects all bases.
 struct refresh_turn {
   std::int64_t index = 0, count = 1;
 };
 
-//! Equal on all ranks.
+//! Assigns each damped matrix to the rank that estimates its basis, and lays out the damping
+//! buffers. All ranks compute the same plan.
 struct damping_plan {
-  //! Bases are refreshed in up to most_turns turns, so that no step carries them all. Each turn
-  //! costs a collective, so it has at least turn_bytes.
+  //! The refresh of all bases is spread over up to most_turns steps (turns), so that no step has to
+  //! send them all. Each turn costs a collective, so a turn should send at least turn_bytes.
   static constexpr std::int64_t most_turns = 8, turn_bytes = 1 << 18;
 
-  std::vector<damped_matrix> matrices;  //!< ascending
-  //! Offsets in the messages: most_turns nearly equal parts for each observer, and the end.
+  std::vector<damped_matrix> matrices;  //!< sorted by their offset in the vector
+  //! Byte offsets that split each rank's encoded bases into most_turns nearly equal parts, followed
+  //! by the total size.
   std::vector<std::int64_t> parts;
   damping_header header;
   std::int64_t basis_floats = 0, projection_floats = 0, observed_floats = 0, carry_floats = 0;
@@ -138,7 +144,8 @@ struct damping_plan {
 
   [[nodiscard]] bool has_bases() const noexcept { return header.message_bytes > 0; }
 
-  //! The refresh that is due in a step, if any. Every basis has one in each refresh_interval().
+  //! Returns the group of bases to refresh in `step`, if any. Each basis is refreshed once per
+  //! refresh_interval().
   [[nodiscard]] SCAPE_NOINLINE std::optional<refresh_turn> turn_at(
       std::int64_t step) const noexcept {
     auto const age = step - header.start, interval = refresh_interval(age);
@@ -149,15 +156,16 @@ struct damping_plan {
     if (age < 0 || age % period != 0) return std::nullopt;
     return refresh_turn{age / period % count, count};
   }
-  //! An observer's messages in a turn. Observers start at different parts, since those with few
-  //! matrices leave the same parts empty.
+  //! Returns the byte range of the encoded bases that `rank` sends in `turn`. The ranks start at
+  //! different parts to even out the turns, because ranks with few matrices all leave the same
+  //! parts empty.
   [[nodiscard]] index_range messages_of(int rank, refresh_turn turn) const noexcept {
     auto const length = most_turns / turn.count;
     auto const first = rank * most_turns + (turn.index + rank) % turn.count * length;
     return {parts[at(first)], parts[at(first + length)]};
   }
 
-  //! The matrices that have any of these elements.
+  //! Returns the matrices that overlap `range`.
   [[nodiscard]] SCAPE_NOINLINE std::span<damped_matrix const> touching(
       index_range range) const noexcept {
     auto const first = std::partition_point(matrices.begin(), matrices.end(),
@@ -167,7 +175,7 @@ struct damping_plan {
     return {first, last};
   }
 
-  //! A state that damps nothing yet.
+  //! Returns the initial damping state, whose bases damp nothing yet.
   [[nodiscard]] SCAPE_COLD std::vector<std::byte> first_state() const {
     std::vector<std::byte> state(header.end());
     std::memcpy(state.data(), &header, sizeof(header));

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The start and the finish of sparse_all_gather.
+//! Implements the two halves of sparse_all_gather: starting it, and completing it in wait().
 
 #include <cstdint>
 #include <utility>
@@ -13,15 +13,17 @@
 
 namespace scape::detail {
 
-//! The source of pack() for this rank's shard, the sink of unpack() for all, and the finish.
+//! The state of one sparse_all_gather. Its three call operators complete the collective in wait(),
+//! supply this rank's values to pack(), and store all shards' values for unpack().
 template <class T>
 struct gathering {
   T* dense;
-  float const* values = nullptr;  //!< of this rank's shard; null: those of `dense`
-  float* residual = nullptr;      //!< of this rank's shard; may be null
-  bool adds = false;              //!< the values are increments
-  bool whole = true;              //!< what travels replaces the element
-  int shift = 0;                  //!< of the wire's code
+  //! The selected values of this rank's shard; null means read them from `dense`.
+  float const* values = nullptr;
+  float* residual = nullptr;  //!< keeps the quantization error of this rank's shard; may be null
+  bool adds = false;          //!< whether `values` are increments to `dense` instead of new values
+  bool whole = true;          //!< whether a received value replaces its element or is added to it
+  int shift = 0;              //!< the number of low bits of a float that the wire format drops
   std::int64_t own_begin = 0;
   index_range own_values = {};
 
@@ -42,7 +44,7 @@ struct gathering {
     started.finish_gather(ctx, *this);
   }
 
-  //! What is sent for element i of the shard, its r-th selected one.
+  //! Returns the value to send for element i of the shard, which is its r-th selected element.
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float operator()(std::int64_t i,
                                                          std::int64_t r) const noexcept {
     if (values == nullptr) return static_cast<float>(dense[i]);
@@ -52,12 +54,14 @@ struct gathering {
   [[nodiscard]] SCAPE_HOST_DEVICE std::uint32_t risky() const noexcept {
     return least_risky<T>(whole);
   }
-  //! What to send in place of x, so that a result that T can hold stays finite.
+  //! Adjusts the outgoing value x so that, if the exact result fits in T, the receivers' result
+  //! does not overflow.
   [[nodiscard]] SCAPE_HOST_DEVICE float corrected(std::int64_t i, std::int64_t r,
                                                   float x) const noexcept {
     if (has_half_range<T>)
       return without_overflow(whole ? 0 : static_cast<float>(dense[i]), x, shift);
-    // The difference of two finite values may overflow; the largest float is next to infinity.
+    // The difference of two finite values may overflow. In that case send the largest finite float,
+    // whose bit pattern is that of infinity minus 1.
     bool const too_far = !whole && !adds && magnitude_bits(x) == infinity_bits &&
                          magnitude_bits(values[r]) < infinity_bits;
     return too_far ? bit_cast<float>(bit_cast<std::uint32_t>(x) - 1) : x;

@@ -26,7 +26,8 @@ struct count_step {
   }
 };
 
-//! Without a gradient, every step counts.
+//! Advances the staleness counter of each unfrozen element. If `gradient` is null, every element is
+//! treated as having a nonzero gradient in this step.
 template <class Gradient>
 struct age_shard {
   std::uint16_t* age;
@@ -39,7 +40,8 @@ struct age_shard {
 };
 
 struct standalone_rebuild {
-  //! Writes `weights` only if there is no `updated`.
+  //! Applies the update rule to the shard's selected elements. The new weights go to `updated` if
+  //! it is given, and otherwise into `weights` in place.
   template <class Rule, class Context, class Gradient, class Weight>
   static void run(Context const& ctx, rebuild_schedule<Context>& schedule,
                   std::span<mask_word const> mask, std::span<float const> sums,

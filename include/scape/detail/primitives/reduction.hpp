@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The start and the finish of sparse_reduce_scatter and sparse_all_reduce.
+//! Implements the two halves of sparse_reduce_scatter and sparse_all_reduce: starting them, and
+//! completing them in wait().
 
 #include <cstdint>
 #include <span>
@@ -13,11 +14,12 @@
 
 namespace scape::detail {
 
-//! Writes the sums of an all-reduce. Their owner adds what quantization took off to its residual.
+//! Stores the all-gathered sums of an all-reduce. For the sums of its own shard, a rank also adds
+//! the quantization error to its error-feedback residual.
 struct store_sums {
   float* sums;
   index_range own;
-  float const* exact;  //!< of `own`
+  float const* exact;  //!< the sums in the range `own`, before quantization
   float* residual;     //!< null without error feedback
   SCAPE_HOST_DEVICE void operator()(std::int64_t element, std::int64_t packed,
                                     float value) const noexcept {

@@ -36,7 +36,7 @@ void fold_blocks(std::span<std::byte const* const> from, std::byte* to, std::int
 using fold_function = void (*)(std::span<std::byte const* const>, std::byte*, std::int64_t,
                                std::int64_t) noexcept;
 
-//! Serves one collective after another and keeps its staging memory for the next.
+//! Runs one dense MPI collective at a time, and reuses its staging memory between collectives.
 class mpi_typed_collective {
  public:
   mpi_typed_collective(mpi_wire const& wire, int rank, int size)
@@ -51,7 +51,8 @@ class mpi_typed_collective {
 
   //! Lays out the blocks and grows the staging memory. `fold` is null unless the call reduces.
   void prepare(typed_call const& call, fold_function fold) {
-    constexpr std::int64_t short_bytes = 65536;  // received from all peers together
+    // Calls up to this size, summed over all peers, take a single round.
+    constexpr std::int64_t short_bytes = 65536;
     call_ = call;
     fold_ = fold;
     two_rounds_ = call.counts.empty() && call.bytes() > short_bytes / size_;
@@ -89,7 +90,8 @@ class mpi_typed_collective {
     if (started.has_follow_up) operation_ = &started;
   }
 
-  //! Once the first round is complete: reduces, posts the second round and frees this object.
+  //! Call this once the first round is complete. It reduces the received blocks, posts the second
+  //! round if there is one, and makes this object available for the next collective.
   void follow_up(host_context const& ctx) {
     if (fold_ != nullptr) reduce(ctx);
     if (two_rounds_) {

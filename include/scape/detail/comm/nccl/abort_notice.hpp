@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Tells the ranks of a communicator that live in one process that one of them has aborted. NCCL
-//! reports that only over a network.
+//! Notifies a communicator's ranks within one process that one of them has aborted. NCCL itself
+//! reports an abort only to peers that are connected over a network.
 
 #include <chrono>
 #include <cstdint>
@@ -15,7 +15,8 @@ namespace scape::detail {
 
 class abort_notice {
  public:
-  //! The same object for all who pass the same name, as long as one of them holds it.
+  //! Returns the notice for a communicator's id. All callers with the same id share one object, for
+  //! as long as any of them holds it.
   [[nodiscard]] static std::shared_ptr<abort_notice> of(std::uint64_t communicator) {
     static std::mutex mutex;
     static std::map<std::uint64_t, std::weak_ptr<abort_notice>> all;
@@ -32,8 +33,9 @@ class abort_notice {
     rank_ = rank;
     posted_ = clock::now();
   }
-  //! The first rank that has aborted, or -1. It shows a second late, so that the others can finish
-  //! what that rank had completed, and report errors of their own.
+  //! Returns the first rank that has aborted, or -1. An abort becomes visible only after one
+  //! second, so that the other ranks can finish the operations which that rank had completed, and
+  //! report their own errors.
   [[nodiscard]] int aborted_rank() {
     std::lock_guard const lock(mutex_);
     return rank_ >= 0 && clock::now() - posted_ > std::chrono::seconds(1) ? rank_ : -1;

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Gives a communicator enough channels for an all-to-all to take one trip; see routes.hpp.
-//! The Python package has the same rules in _comm/channels.py.
+//! Gives an NCCL communicator enough channels for an all-to-all to cost a single one-way latency;
+//! see routes.hpp. The Python package has the same rules in _comm/channels.py.
 
 #include <nccl.h>
 
@@ -27,16 +27,18 @@
 
 namespace scape::detail {
 
-//! Like one_trip_channels(), for the loaded NCCL.
+//! Returns the channels that an all-to-all needs to cost a single one-way latency. This is
+//! one_trip_channels(), adjusted for the loaded NCCL version.
 [[nodiscard]] inline int needed_channels(int ranks, int per_machine) {
   auto const channels = one_trip_channels(ranks, per_machine);
-  // With that many, NCCL 2.28 spreads a message of over 128 KiB over a second peer's channel.
+  // With at most two ranks per channel, NCCL 2.28 spreads a message of over 128 KiB onto a second
+  // peer's channel, so it needs twice as many channels.
   bool const spreads = channels > nccl_least_channels && ranks <= 2 * channels &&
                        nccl_version() / 100 == NCCL_VERSION(2, 28, 0) / 100;
   return std::min(spreads ? 2 * channels : channels, nccl_most_channels);
 }
 
-//! `machines` has an entry per rank.
+//! Returns the channels that an all-to-all needs, given the machine identifier of each rank.
 [[nodiscard]] inline int needed_channels(std::span<std::uint64_t const> machines) {
   std::map<std::uint64_t, int> ranks_on;
   for (auto const machine : machines) ++ranks_on[machine];
@@ -45,8 +47,9 @@ namespace scape::detail {
   return needed_channels(static_cast<int>(machines.size()), divisor);
 }
 
-//! NCCL rounds the channels of sends up to a power of two, and not those of its own collectives,
-//! which have large buffers. So this is the cheapest minCTAs that gives `channels`.
+//! Returns the smallest minCTAs that yields `channels` point-to-point channels. NCCL rounds their
+//! number up to a power of two, but does not round the number of collective channels. Those have
+//! large buffers, so the smallest value saves memory.
 [[nodiscard]] constexpr int min_ctas_for(int channels) noexcept { return channels / 2 + 1; }
 
 [[nodiscard]] inline int channel_variable(char const* name, int otherwise) {
@@ -55,7 +58,8 @@ namespace scape::detail {
   return value > 0 ? static_cast<int>(std::min<long>(value, nccl_most_channels)) : otherwise;
 }
 
-//! Lowers `channels` to the user's limits. minCTAs would override NCCL_MAX_NCHANNELS.
+//! Caps `channels` at the user's limits, and rounds down to a power of two. scape must apply the
+//! cap itself, because its minCTAs would override NCCL_MAX_NCHANNELS.
 [[nodiscard]] inline int allowed_channels(int channels, int max_ctas = NCCL_CONFIG_UNDEF_INT) {
   if (max_ctas > 0) channels = std::min(channels, max_ctas);
   for (auto const* name : {"NCCL_MAX_CTAS", "NCCL_MAX_NCHANNELS", "NCCL_MAX_P2P_NCHANNELS"})
@@ -73,8 +77,9 @@ namespace scape::detail {
   return config;
 }
 
-//! While it exists, it records a communicator's config from before with_channels(). A split starts
-//! from that one, since a node that inherited its job's channels would waste gigabytes.
+//! For its lifetime, this object records the config that a communicator had before with_channels()
+//! raised minCTAs. A split starts from that original config, because an intra-node communicator
+//! that inherited the whole job's channels would waste gigabytes.
 class requested_config {
  public:
   requested_config(ncclComm_t comm, ncclConfig_t const& config) : comm_(comm) {
@@ -101,7 +106,8 @@ class requested_config {
     std::mutex mutex;
     std::map<ncclComm_t, ncclConfig_t> configs;
   };
-  //! It is shared, because a static communicator may outlive this function's variable.
+  //! Returns the process-wide table. Ownership is shared, because a static communicator may outlive
+  //! this function's static variable.
   static std::shared_ptr<table> shared_table() {
     static auto const instance = std::make_shared<table>();
     return instance;
@@ -111,8 +117,9 @@ class requested_config {
   ncclComm_t comm_;
 };
 
-//! Rank 0 warns, once per process, unless scape or the environment has chosen the channels.
-//! NCCL cannot be asked how many a communicator has.
+//! Warns that the communicator may have too few channels; NCCL offers no way to query their number.
+//! Only rank 0 warns, once per process, and not if scape chose the channels or the environment asks
+//! for enough.
 inline void advise_on_channels(caller who, ncclComm_t comm,
                                std::span<std::uint64_t const> machines) {
   auto const channels = allowed_channels(needed_channels(machines));

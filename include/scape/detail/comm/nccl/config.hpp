@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The ncclConfig_t of a new communicator. NCCL ignores fields that are newer than the loaded
-//! library, so they are refused here.
+//! Builds the ncclConfig_t of a new communicator. NCCL silently ignores fields that are newer than
+//! the loaded library, so setting such a field is an error here.
 
 #include <nccl.h>
 
@@ -45,12 +45,13 @@ inline void expect_known_fields(caller who, [[maybe_unused]] ncclConfig_t const&
   need(NCCL_VERSION(2, 30, 5), "graphStreamOrdering", config.graphStreamOrdering != unset);
 #endif
 #if NCCL_VERSION_CODE >= NCCL_VERSION(2, 31, 0)
-  // Any of this header's further fields may be set.
+  // This nccl.h may have fields that scape does not know, so require a library that is as new.
   expect_nccl_version(who, NCCL_VERSION(NCCL_MAJOR, NCCL_MINOR, 0), "this nccl.h's ncclConfig_t");
 #endif
 }
 
-//! options.config or the defaults, non-blocking wherever the loaded NCCL allows it.
+//! Returns the validated options.config, or NCCL's defaults. The result is non-blocking if the
+//! loaded NCCL version allows that.
 inline ncclConfig_t checked_config(caller who, nccl_options const& options) {
   ncclConfig_t const defaults = NCCL_CONFIG_INITIALIZER;
   auto config = options.config.value_or(defaults);

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Which ranks share a machine, and so its link.
+//! Finds out which ranks run on the same machine, and therefore share its network link.
 
 #include <unistd.h>
 

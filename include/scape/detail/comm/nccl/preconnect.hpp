@@ -2,9 +2,9 @@
 #pragma once
 
 //! @file
-//! Makes NCCL open its connections, which it otherwise does at their first use. The first message
-//! to or from a peer opens all channels of that pair, whatever its size. The messages tell where
-//! the ranks run.
+//! Makes NCCL open its connections early, instead of at their first use. The first message between
+//! two ranks, however small, opens all channels of that pair. The messages also tell each rank on
+//! which machines its peers run.
 
 #include <cuda_runtime_api.h>
 #include <nccl.h>
@@ -24,8 +24,8 @@
 
 namespace scape::detail {
 
-//! One rank's tiny all-to-all and all-gather, on a stream of their own. The rank's device is
-//! current in every call. Does not disturb a graph capture on another stream.
+//! Runs one rank's tiny warm-up all-to-all and all-gather on a private stream. The rank's device
+//! must be current in every call. A graph capture on another stream is not disturbed.
 class nccl_preconnect {
  public:
   nccl_preconnect(caller who, nccl_engine& engine) : who_(who), engine_(&engine) {
@@ -63,7 +63,8 @@ class nccl_preconnect {
     });
   }
 
-  //! Waits, within the start-up timeout. Returns the machine of each rank.
+  //! Waits for the warm-up collectives, at most for the start-up timeout. Returns the machine
+  //! identifier of each rank.
   std::vector<std::uint64_t> finish() {
     engine_->synchronize(who_, "1 or more ranks did not connect", place_->stream.get());
     engine_->forget_used_kinds();
@@ -81,7 +82,7 @@ class nccl_preconnect {
  private:
   struct greeting {
     std::uint64_t machine;
-    std::uint64_t name;  // for the communicator; that of rank 0 counts
+    std::uint64_t name;  // a proposed id for the communicator; all ranks use rank 0's
   };
   struct release {
     void operator()(greeting* memory) const noexcept { cudaFree(memory); }

@@ -22,15 +22,17 @@ class nccl_progress {
     return state_of(cudaEventQuery, event.get()) != cudaErrorNotReady;
   }
 
-  //! Counts an operation. Returns the oldest event, to be awaited and then recorded before it.
+  //! Counts a new operation and returns the oldest event of the ring. The caller must wait for that
+  //! event, and then record it again ahead of the operation.
   [[nodiscard]] cuda_event const& next_event() noexcept {
     return recent_[started_++ % recent_.size()];
   }
-  //! Grows whenever the device reaches another operation.
+  //! Returns how many of the recent operations the device has reached. A change shows progress.
   [[nodiscard]] auto reached_count() const { return std::ranges::count_if(recent_, reached); }
 
-  //! The first operation of a kind also waits, on the device, for peers that are still connecting
-  //! or compiling PTX. That is over once its event has been reused, or after end_startup().
+  //! Records that an operation of this kind starts. The first one of each kind begins a start-up
+  //! phase, because it may wait on the device for peers that are still connecting or compiling PTX.
+  //! The phase ends when that operation's event has been reused, or at end_startup().
   void note_use(call_kind kind) noexcept {
     auto const bit = 1U << static_cast<unsigned>(kind);
     if ((used_kinds_ & bit) == 0) startup_ends_ = started_ + recent_.size() + 2;

@@ -16,7 +16,7 @@
 
 namespace scape::detail {
 
-//! NCCL's name for T; ncclNumTypes if it has none.
+//! Returns the NCCL data type for T, or ncclNumTypes if NCCL does not support T.
 template <class T>
 constexpr ncclDataType_t nccl_type() noexcept {
   if constexpr (std::same_as<T, float>) {
@@ -36,7 +36,8 @@ constexpr ncclDataType_t nccl_type() noexcept {
   return ncclNumTypes;
 }
 
-//! ncclMax is fmaxf, fmax or __hmax. Like scape::maximum, they ignore NaN and put +0 above -0.
+//! Lists the reductions that NCCL supports: sum and maximum. ncclMax uses fmaxf, fmax or __hmax,
+//! which match scape::maximum in that they ignore NaN and put +0 above -0.
 struct nccl_reductions {
   template <class T, class Op>
   static constexpr bool supports = nccl_type<T>() != ncclNumTypes &&

@@ -18,8 +18,9 @@
 
 namespace scape::detail {
 
-//! Zero-filled memory of the current device, registered with a communicator that outlives it. It
-//! comes from ncclMemAlloc, because within a node NCCL skips registered memory of cudaMalloc.
+//! Owns zero-filled memory on the current device, registered with a communicator that must outlive
+//! it. The memory comes from ncclMemAlloc, because within a node NCCL ignores the registration of
+//! memory from cudaMalloc.
 class nccl_registered_buffer {
  public:
   nccl_registered_buffer(caller who, nccl_engine& engine, std::size_t bytes) : engine_(&engine) {
@@ -36,7 +37,8 @@ class nccl_registered_buffer {
   }
   nccl_registered_buffer(nccl_registered_buffer const&) = delete;
   nccl_registered_buffer& operator=(nccl_registered_buffer const&) = delete;
-  //! Waits for the device like cudaFree, which ncclMemFree need not do.
+  //! Synchronizes the device before freeing the memory. cudaFree does that implicitly, but
+  //! ncclMemFree may not.
   ~nccl_registered_buffer() {
     int previous = engine_->device();
     cudaGetDevice(&previous);

@@ -22,8 +22,9 @@
 
 namespace scape::detail {
 
-//! Calls ncclCommDestroy or ncclCommAbort on a new thread, once the communicator is not in use.
-//! Both may wait for graphs that only the caller can destroy, and for the peers on this machine.
+//! Calls ncclCommDestroy or ncclCommAbort on a new thread, once the communicator is not in use. The
+//! thread is needed because both calls may block on CUDA graphs that only the caller can destroy,
+//! and on the peers on this machine.
 inline std::future<void> shut_down(ncclResult_t (*last)(ncclComm_t), ncclComm_t comm, int device,
                                    nccl_usage const& in_use = nullptr) {
   std::packaged_task<void()> task([=] {
@@ -36,9 +37,10 @@ inline std::future<void> shut_down(ncclResult_t (*last)(ncclComm_t), ncclComm_t 
   return ended;
 }
 
-//! Shared by the ranks of nccl_communicator::all, which one thread may close in turn.
-//! ncclCommFinalize need not complete before every rank has called it, so a rank that closes early
-//! leaves its communicator here, and the destructor finishes all of them.
+//! Coordinates the shutdown of the ranks from nccl_communicator::all, which one thread may close
+//! one after another. ncclCommFinalize may not complete until every rank has called it. A rank that
+//! closes early therefore hands its communicator to this object, whose destructor finishes them
+//! all.
 class nccl_siblings {
  public:
   nccl_siblings(int ranks, nccl_options const& options)
@@ -64,7 +66,7 @@ class nccl_siblings {
 
   void finish() noexcept try {
     auto const busy = [](member const& rank) { return async_state(rank.comm) == ncclInProgress; };
-    // A rank that was aborted never arrives, and waiting would be in vain.
+    // Wait only if every rank has called ncclCommFinalize, which an aborted rank never does.
     if (open_ == 0) poll_for(timeout_, [&] { return std::ranges::none_of(finalizing_, busy); });
     for (auto& rank : finalizing_) {
       bool const finalized = async_state(rank.comm) == ncclSuccess;

@@ -2,11 +2,13 @@
 #pragma once
 
 //! @file
-//! ncclCommSplit with a timeout. It blocks if the parent does, so it runs on a thread of its own.
+//! ncclCommSplit with a timeout. The call blocks if the parent communicator is in blocking mode, so
+//! it runs on a separate thread.
 //!
-//! A child gets either all of its parent's settings or none, and NCCL cannot be asked for them. So
-//! it inherits them only if they include non-blocking mode, on which the timeouts depend.
-//! A child that inherits cannot get channels of its own, unless scape has made the parent.
+//! A child communicator inherits either all of its parent's settings or none, and NCCL offers no
+//! way to query them. The timeouts need non-blocking mode, so a child inherits only from a
+//! non-blocking parent. An inheriting child cannot get its own number of channels, unless scape
+//! created the parent and therefore knows its settings.
 
 #include <cuda_runtime_api.h>
 #include <nccl.h>
@@ -38,7 +40,9 @@ class nccl_split {
  public:
   struct outcome {
     ncclComm_t comm;
-    std::optional<ncclConfig_t> requested;  //!< is empty if NCCL has copied the parent's
+    //! The child's config before scape raised minCTAs; empty if the child inherited its parent's
+    //! config.
+    std::optional<ncclConfig_t> requested;
   };
 
   //! Returns the new communicator, ready for use. `device` is the parent's.
@@ -74,7 +78,7 @@ class nccl_split {
     if (who.size > nccl_batch_peers)
       config_ = with_channels(config_, needed_channels(machines_of(who, parent, color)));
     check_nccl(ncclCommSplit(parent, color, key, &child_, inherits ? nullptr : &config_), who);
-    await_ready(who, parent);  // NCCL has stored the child by then
+    await_ready(who, parent);  // once the parent is ready, NCCL has written child_
     await_ready(who, child_);
     return {child_, inherits ? std::nullopt : std::optional(requested)};
   }
@@ -98,28 +102,30 @@ class nccl_split {
     };
     copy(sums.data(), all.data());
     try {
-      await_ready(who, parent);  // does not return after the timeout
-      // A sum with zeros opens fewer connections than an all-gather.
+      await_ready(who, parent);  // stops this thread here if the caller has already timed out
+      // Gather by summing buffers that are zero except for each rank's own entry. That opens fewer
+      // connections than an all-gather.
       check_nccl(ncclAllReduce(sums.data(), sums.data(), sums.size() / sizeof(std::uint64_t),
                                ncclUint64, ncclSum, parent, stream.get()),
                  who);
       await_ready(who, parent);
       await_ready(who, parent, stream.get());
     } catch (...) {
-      // It is leaked, because cudaFree would wait until the owner aborts the parent.
+      // Leak the buffer, because cudaFree would block until the parent's owner aborts the parent.
       [[maybe_unused]] auto const* const leaked = memory.release();
       throw;
     }
     copy(all.data(), sums.data());
     memory.reset();
-    await_ready(who, parent);  // cudaFree may have outlasted the timeout
+    await_ready(who, parent);  // the caller may have timed out while cudaFree blocked
     std::vector<std::uint64_t> machines;
     for (auto const& other : all)
       if (other.color == own.color) machines.push_back(other.machine);
     return machines;
   }
 
-  //! Local: an empty message from this rank to itself. Only the end of a group tells if it blocked.
+  //! Detects whether `parent` is non-blocking, without involving a peer. It sends an empty message
+  //! to this rank itself inside a group, because only the result of ncclGroupEnd reveals the mode.
   bool is_nonblocking(caller who, ncclComm_t parent) {
     relaxed_capture const relaxed;
     cuda_stream const stream;
@@ -133,7 +139,8 @@ class nccl_split {
     return ended == ncclInProgress;
   }
 
-  //! Also waits for the work on `stream`, if there is one.
+  //! Polls until `comm` has no call in progress and `stream`, if given, is idle. Never returns once
+  //! the caller of run() has timed out.
   void await_ready(caller who, ncclComm_t comm, cudaStream_t stream = nullptr) {
     for (;; std::this_thread::sleep_for(std::chrono::microseconds(200))) {
       std::lock_guard const lock(mutex_);
@@ -142,12 +149,14 @@ class nccl_split {
       check_nccl(state, who, comm);
       if (state == ncclInProgress) continue;
       if (stream != nullptr && state_of(cudaStreamQuery, stream) == cudaErrorNotReady) continue;
-      // Before 2.27 the background job is thread-local; this call joins it before the thread ends.
+      // Before NCCL 2.27, NCCL's background job is thread-local. ncclCommCount joins that job,
+      // which must happen before this thread ends.
       int size = 0;
       check_nccl(ncclCommCount(comm, &size), who, comm);
       return;
     }
-    // The parent may be gone now, but NCCL may still write to child_ and to the thread-local job.
+    // The caller has timed out and may have destroyed the parent. NCCL may still write to child_
+    // and to its thread-local job, so keep both alive by sleeping forever.
     for (;;) std::this_thread::sleep_for(std::chrono::hours(24));
   }
 

@@ -13,7 +13,8 @@
 
 namespace scape::detail {
 
-//! Shared, because a group or a shutdown thread may outlive the communicator's engine.
+//! A flag that is true while NCCL is using a communicator. Ownership is shared, because a group or
+//! a shutdown thread may outlive the communicator's engine.
 using nccl_usage = std::shared_ptr<std::atomic<bool>>;
 
 //! The nested nccl_groups of the calling thread.
@@ -32,7 +33,8 @@ class open_nccl_groups {
     if (depth() > 0 && !*usage) listed().push_back(usage);
     *usage = true;
   }
-  //! After the call. In a group the communicator stays in use until the outermost `leave`.
+  //! Clears the in-use mark after an NCCL call. Inside a group, the communicator stays marked until
+  //! the outermost leave().
   static void release(nccl_usage const& usage) noexcept {
     if (depth() == 0) *usage = false;
   }

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Messages of a self_communicator. They go through a thread group of one rank that exists only
-//! while a handle refers to it, so the communicator itself stays a trivially copyable literal type.
+//! Implements send and recv for self_communicator. Messages go through a one-rank thread group that
+//! exists only while a handle refers to it, so that the communicator itself stays a trivially
+//! copyable literal type.
 
 #include <atomic>
 #include <cstdint>
@@ -41,7 +42,7 @@ struct loopback {
   }
 };
 
-//! One side of a message.
+//! A pending send or receive of a self_communicator, which keeps the loopback group alive.
 struct loopback_message {
   std::shared_ptr<loopback> channel;
   thread_handle handle;

@@ -4,8 +4,9 @@
 //! @file
 //! The queues of unmatched sends and receives between rank threads.
 //!
-//! Messages of one direction between two ranks meet in the order they are started. So those that
-//! wait are all sends or all receives, and whoever comes second takes the oldest.
+//! The sends and receives from one rank to another are matched in the order in which they start. A
+//! queue therefore holds only sends or only receives, and a call of the opposite kind matches its
+//! oldest entry.
 
 #include <cstddef>
 #include <cstdint>
@@ -17,17 +18,19 @@
 
 namespace scape::detail {
 
-//! A message's side that was started first. The call is "send" or "recv", its root is the peer.
+//! A send or a receive that was started before its counterpart. call.root is the peer's rank.
 struct thread_message {
   typed_call call;
-  int rank = -1;            //!< whose side this is
-  std::int64_t number = 0;  //!< among the messages of this direction between the two ranks
-  bool matched = false;     //!< the other side has come and copies
+  int rank = -1;  //!< the rank that started this call
+  //! The sequence number among the messages from this sender to this receiver.
+  std::int64_t number = 0;
+  bool matched = false;  //!< the peer has started the matching call, which copies the data
   bool done = false;
   thread_message* next = nullptr;
 };
 
-//! "" if the sides agree, otherwise "rank <to> started <recv>, rank <from> <send>".
+//! Returns an empty string if a send and a receive agree in type and length, and otherwise an error
+//! message that describes both calls.
 inline std::string disagreement(typed_call const& send, typed_call const& recv) {
   std::string more_send, more_recv;
   if (send.element == recv.element && send.total == recv.total) {
@@ -43,7 +46,8 @@ class thread_mail {
  public:
   explicit thread_mail(int size) : size_(static_cast<std::size_t>(size)) {}
 
-  //! Dequeues the other side of the call; null if it has not been started.
+  //! Dequeues and returns the peer's matching send or receive, or null if the peer has not started
+  //! it.
   [[nodiscard]] thread_message* match(int rank, typed_call const& call) {
     auto& d = direction_of(rank, call);
     auto const ahead = call.is_send() ? d.received - d.sent : d.sent - d.received;
@@ -54,7 +58,7 @@ class thread_mail {
     return other;
   }
 
-  //! Enqueues a call whose other side has not been started.
+  //! Enqueues a send or receive whose counterpart the peer has not started yet.
   [[nodiscard]] thread_message& post(int rank, typed_call const& call) {
     auto& d = direction_of(rank, call);
     auto* message = free_;
@@ -79,7 +83,7 @@ class thread_mail {
   struct direction {
     std::int64_t sent = 0;
     std::int64_t received = 0;
-    thread_message* first = nullptr;  // of those that wait
+    thread_message* first = nullptr;  // the head of the queue of unmatched calls
     thread_message* last = nullptr;
   };
 
@@ -91,7 +95,7 @@ class thread_mail {
   }
 
   std::size_t size_;
-  std::vector<direction> directions_;    // by sender and receiver
+  std::vector<direction> directions_;    // one queue per pair, at sender * size_ + receiver
   std::deque<thread_message> messages_;  // a deque keeps their addresses stable
   thread_message* free_ = nullptr;
 };

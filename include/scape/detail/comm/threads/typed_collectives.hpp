@@ -17,7 +17,8 @@
 
 namespace scape::detail {
 
-//! Also serves a barrier, which has no bytes.
+//! Copies the root's buffer to rank `part`. A barrier uses this function too, with no bytes to
+//! copy.
 inline void produce_broadcast(std::span<thread_call const> calls, int part) noexcept {
   auto const& call = calls[static_cast<std::size_t>(part)];
   if (!call.typed || call.bytes == 0) return;
@@ -38,7 +39,8 @@ void produce_reduce_scatter(std::span<thread_call const> calls, int part) noexce
 
 template <class T, class Op>
 void produce_all_reduce(std::span<thread_call const> calls, int part) noexcept {
-  constexpr std::int64_t grain = 64;  // keeps two parts out of one cache line
+  // Parts are multiples of this many elements, to avoid false sharing.
+  constexpr std::int64_t grain = 64;
   auto const total = calls[0].bytes / std::int64_t{sizeof(T)};
   auto const [first, last] =
       part_of((total + grain - 1) / grain, part, static_cast<int>(calls.size()));

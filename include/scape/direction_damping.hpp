@@ -117,7 +117,8 @@ class direction_damping {
   //! ranks must call this at the same point, and not between begin_change() and damp_change().
   //! After a peer_error (on CUDA, see scape::synchronize), the old bases stay in use.
   void adopt(context_type const& ctx) {
-    detail::expect(!changing_, who_, "a change has begun; call damp_change() before adopt()");
+    detail::expect(!changing_, who_,
+                   "a weight update has begun; call damp_change() before adopt()");
     if (!std::exchange(refreshed_, false)) return;
     damper_.wait(ctx);
     damper_.adopt(who_, ctx, broken_);
@@ -167,7 +168,8 @@ class direction_damping {
     if (has_copy) before = checked(ctx, before);
     detail::expect(!has_copy || before.data() != all.data(), who_,
                    "`before` is the weights themselves; pass a copy from before the change");
-    detail::expect(changing_ || has_copy, who_, "no change has begun; call begin_change() first");
+    detail::expect(changing_ || has_copy, who_,
+                   "no weight update has begun; call begin_change() first");
     set_decay(ctx, groups);
     detail::row_pass const pass{.step = step, .is_update = !groups.empty(), .has_gains = has_copy};
     if (has_copy) {

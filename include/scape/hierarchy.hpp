@@ -109,8 +109,10 @@ template <class C>
     peer = within ? ranks.rank_of(ranks.node(), peer) : ranks.rank_of(peer, ranks.local_rank());
     text = "contact with rank " + std::to_string(peer) + " is lost " + text;
   }
-  text +=
-      std::string("; that level's communicator, which numbers its ranks from 0, says: ") + e.what();
+  std::string const cause = e.what();
+  auto const prefix_length = cause.find(": ") + 2;  // of "scape::operation [rank r of n]: "
+  text += "; " + e.operation() +
+          " reports (in that level's rank numbers): " + cause.substr(prefix_length);
   ranks.abort(text);
   throw peer_error("hierarchy", text, peer, ranks.rank(), ranks.size());
 }

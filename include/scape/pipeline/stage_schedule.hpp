@@ -92,7 +92,7 @@ class stage_schedule {
   //! changes nothing, unless admits_forward().
   std::int64_t forward() {
     detail::expect(admits_forward(), "stage_schedule::forward", [this] {
-      return "it is not admitted, with " + std::to_string(in_flight()) + " of at most " +
+      return "this pass is not admitted, with " + std::to_string(in_flight()) + " of at most " +
              std::to_string(limit()) + " micro-batches in flight after " + progress();
     });
     forward_versions_[slot(forwards_)] = version_;
@@ -103,7 +103,7 @@ class stage_schedule {
   //! Records a backward pass. Throws argument_error, and changes nothing, unless admits_backward().
   backward_pass backward() {
     detail::expect(admits_backward(), "stage_schedule::backward", [this] {
-      return "it is not admitted, with " + std::to_string(in_flight()) +
+      return "this pass is not admitted, with " + std::to_string(in_flight()) +
              " micro-batches in flight after " + progress();
     });
     backward_pass const pass{backwards_, version_ - forward_versions_[slot(backwards_)]};

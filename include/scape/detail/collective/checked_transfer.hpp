@@ -40,7 +40,7 @@ template <class Context>
                                          std::span<std::int64_t const> counts, wire format) {
   auto const tail = trailer_bytes + (uses_device_memory<Context> ? std::int64_t{sizeof(seal)} : 0);
   transfer_sizes const sizes({&layout, 0, counts, nullptr}, expect_wire(who, format), tail, 0,
-                             false);
+                             /*pads=*/false);
   auto const all = sizes.total, longest = sizes.longest;
   workspace_size size;
   size.add<verdict>(1).add<mask_word>(layout.trained_words());
@@ -185,7 +185,7 @@ class checked_transfer {
   void give_back(context_type const& ctx, bool const* unless) const {
     auto const& sent = transfer_.sent();
     if (residual_ == nullptr || sent.own < 0) return;
-    unpack(who_, ctx, shards_.unless(unless), sent, apply_to<float*>{residual_, false});
+    unpack(who_, ctx, shards_.unless(unless), sent, apply_to<float*>{residual_, /*whole=*/false});
   }
   void end() noexcept {
     transfer_.drop();

@@ -133,7 +133,7 @@ class transfer {
     // An empty buffer may be null, and a null message_set::apart would give this rank's message a
     // slot among those for the peers. So substitute a non-null address.
     auto* const own = buffers.own.empty() ? buffers.others.data() : buffers.own.data();
-    sent_ = {format_, buffers.others.data(), 0, who_.rank, own, false, stride};
+    sent_ = {format_, buffers.others.data(), 0, who_.rank, own, /*omit_own=*/false, stride};
     pack_shards<wire_codes>(ctx, shards_, sent_, source);
   }
   void start_joint_exchange(context_type const& ctx, std::span<std::byte> send,
@@ -181,7 +181,8 @@ class transfer {
   //! Starts the all-gather in place in `blocks`, which must have sizes().gathered() bytes.
   void start_gather(context_type const& ctx, std::span<std::byte> blocks,
                     side_stream const* beside = nullptr) {
-    gathered_ = {format_, blocks.data(), trailer, who_.rank, nullptr, false, sizes_.stride};
+    gathered_ = {format_, blocks.data(),      trailer,      who_.rank,
+                 nullptr, /*omit_own=*/false, sizes_.stride};
     if constexpr (is_signed) {
       for_each_trailer(who_, ctx, shards_, gathered_, sign_gather{signature_, who_.rank});
     }

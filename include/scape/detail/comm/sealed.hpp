@@ -179,13 +179,15 @@ void exchange_with_seals([[maybe_unused]] caller who,
                            sends ? comm.rank() : peer});
       }
     };
-    auto const key = write_seals(who, ctx, comm.failure_flag(), alarm,
-                                 [&](auto const& add) { each(sent, out.data(), true, add); });
+    auto const key = write_seals(who, ctx, comm.failure_flag(), alarm, [&](auto const& add) {
+      each(sent, out.data(), /*sends=*/true, add);
+    });
     auto const counts = seal_counts(comm.size());
     hints<C>::continue_operation(comm);
     comm.exchange(ctx, std::as_bytes(out), counts, std::as_writable_bytes(in), counts).wait(ctx);
     count_sealed(ctx, key);
-    check_seals(who, ctx, key, [&](auto const& add) { each(received, in.data(), false, add); });
+    check_seals(who, ctx, key,
+                [&](auto const& add) { each(received, in.data(), /*sends=*/false, add); });
   }
 }
 

@@ -95,7 +95,8 @@ class reshard_plan {
     expect_valid(from_);
     expect_valid(to_);
     for (auto const rank : lost_)
-      expect(rank >= 0 && rank < from_.ranks(), "reshard_plan", "a lost rank is no old rank");
+      expect(rank >= 0 && rank < from_.ranks(), "reshard_plan",
+             "a lost rank is not in the old job");
   }
 
   [[nodiscard]] job_geometry const& from() const noexcept { return from_; }

@@ -47,7 +47,7 @@ struct damped_change {
   //! Transposed matrices need an extra pass before and after, because the messages do not list
   //! their elements row by row.
   SCAPE_NOINLINE void apply(masked_shards const& shards, message_set const& messages) const {
-    run(row_mode::project, true);
+    run(row_mode::project, /*only_transposed=*/true);
     change_source source{messages.format};
     for_each_message(shards, messages, [&](shard_message const& m) {
       source.add(m);
@@ -56,13 +56,13 @@ struct damped_change {
       apply(shards.only(first, source.count), source, range.begin + shards.begin(first));
       source.count = 0;
     });
-    run(row_mode::in_place, true);
+    run(row_mode::in_place, /*only_transposed=*/true);
   }
 
   // If the caller updates the weights itself, it calls begin() before and end() afterwards to damp
   // the difference. See row_pass::has_gains.
   void begin() const { run(row_mode::project, pass.has_gains); }
-  void end() const { run(row_mode::in_place, false); }
+  void end() const { run(row_mode::in_place, /*only_transposed=*/false); }
 
  private:
   [[nodiscard]] SCAPE_NOINLINE row_job<T> job_of(damped_matrix const& m, index_range rows) const {
@@ -128,8 +128,8 @@ struct damped_change {
     for (auto const& m : bases.plan().touching({begin, end})) {
       if (m.transposed != 0) continue;
       add_undamped_until(m.begin);
-      add_rows(m, {m.rows_ended(begin), m.rows_ended(end)}, true);
-      add_rows(m, {m.rows_ended(end), m.rows_begun(end)}, false);
+      add_rows(m, {m.rows_ended(begin), m.rows_ended(end)}, /*finishes=*/true);
+      add_rows(m, {m.rows_ended(end), m.rows_begun(end)}, /*finishes=*/false);
       next = std::min(m.end(), end);
     }
     add_undamped_until(end);

@@ -49,7 +49,7 @@ struct gathering {
                                                          std::int64_t r) const noexcept {
     if (values == nullptr) return static_cast<float>(dense[i]);
     if (adds) return residual == nullptr ? values[r] : values[r] + residual[i];
-    return whole ? values[r] : change(false, dense[i], values[r]);
+    return whole ? values[r] : change(/*whole=*/false, dense[i], values[r]);
   }
   [[nodiscard]] SCAPE_HOST_DEVICE std::uint32_t risky() const noexcept {
     return least_risky<T>(whole);

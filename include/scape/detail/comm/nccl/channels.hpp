@@ -130,7 +130,7 @@ inline void advise_on_channels(caller who, ncclComm_t comm,
   if (has_warned.exchange(true)) return;
   auto const count = std::to_string(channels);
   warn(who, "with fewer than " + count + " channels, NCCL serves these ranks in batches, at a " +
-                "one-way trip each. On a link with a long round trip, set NCCL_MIN_P2P_NCHANNELS=" +
+                "one-way latency each. On a high-latency link, set NCCL_MIN_P2P_NCHANNELS=" +
                 count + " on all ranks, or use nccl_communicator::split with nccl_options::config");
 }
 

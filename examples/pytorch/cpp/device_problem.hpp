@@ -10,15 +10,16 @@
 
 namespace scape::pytorch {
 
-//! Any kernel that is compiled for the optimizer's architectures; see make_optimizer.cu.
+//! Returns an empty kernel that is compiled for the same GPU architectures as the optimizer, to
+//! test whether they can run. make_optimizer.cu defines it.
 void const* probe_kernel();
 
-//! Such as "12.4" for 12040.
+//! Formats a CUDA version number, for example 12040 as "12.4".
 inline std::string cuda_version_name(int version) {
   return std::to_string(version / 1000) + "." + std::to_string(version % 1000 / 10);
 }
 
-//! Why `kernel` cannot run on the current device, or nothing if it can.
+//! Returns why `kernel` cannot run on the current device, or an empty string if it can.
 inline std::string device_problem(void const* kernel) {
   int driver = 0;
   cudaDriverGetVersion(&driver);

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! torch's process groups, as callbacks: the one that syncs sparsely, and a node's.
+//! Wraps torch's process groups as callbacks: the group that syncs sparsely, and the group of ranks
+//! within a node.
 
 #include <concepts>
 #include <cstddef>
@@ -24,23 +25,25 @@ namespace scape::pytorch {
 using address = std::uintptr_t;
 using addresses = std::vector<address>;
 using counts = std::vector<std::int64_t>;
-//! Completes an operation that was started. Unless it `blocks`, it may decline and return false.
+//! Completes a running collective. If `blocks` is false, it may return false instead of waiting.
 using waiter = std::function<bool(bool blocks)>;
 
-//! What the caller's process group does, and whose memory it does it with. See concepts.hpp for the
-//! two operations.
+//! Callbacks for a process group's collectives, and for allocating the memory that they work on.
+//! concepts.hpp specifies all_gather and exchange, which is an all-to-all-v.
 struct process_group {
   int rank = 0;
   int size = 1;
-  //! `bytes` zeros, from which all messages are sent and where they arrive.
+  //! Allocates `bytes` zeroed bytes. All send and receive buffers must lie in such memory.
   std::function<address(std::size_t bytes)> allocate;
   std::function<waiter(address send, address recv, counts const&)> all_gather;
   std::function<waiter(address send, counts const&, address recv, counts const&)> exchange;
-  //! Further such memory, for a step that needs it: see detail::extra_allocator.
+  //! Allocates temporary memory for a step with unusually large messages: see
+  //! detail::extra_allocator.
   std::function<address(std::size_t bytes)> allocate_extra = {};
 };
 
-//! On the host a failed collective throws in its wait, so messages need no seals.
+//! Tracks whether a message has failed its checksum. The host's version does nothing, because a
+//! failed collective throws when it is waited for, so messages need no checksums.
 template <class Context>
 struct seal_state {
   static void expect_intact(process_group const&) noexcept {}
@@ -49,9 +52,10 @@ struct seal_state {
 #ifdef __CUDACC__
 template <>
 struct seal_state<cuda_context> {
-  //! Makes the optimizer seal its messages: see detail/comm/sealed.hpp.
+  //! Returns the flag that kernels set on a checksum mismatch. The presence of this member makes
+  //! the optimizer add checksums to its messages: see detail/comm/sealed.hpp.
   [[nodiscard]] int const* failure_flag() const noexcept { return flag_.get(); }
-  //! Throws peer_error once a kernel has found a bad seal. Does not wait.
+  //! Throws peer_error if a kernel has found a checksum mismatch. Does not wait for the device.
   void expect_intact(process_group const& group) const {
     if (!flag_.is_raised()) return;
     throw peer_error("sparse_optimizer", detail::device_failure_flag::bad_seal, -1, group.rank,
@@ -63,8 +67,9 @@ struct seal_state<cuda_context> {
 };
 #endif
 
-//! Ignores the contexts' streams. torch runs each collective on its own stream, after the work that
-//! the step's stream has at that time, which is all that the optimizer's side streams are for.
+//! A scape communicator over a torch process group. It ignores the stream of the context that it is
+//! given. torch already runs each collective on a separate stream, after the work enqueued so far
+//! on the step's stream, which gives the overlap that the optimizer's side streams exist for.
 template <class Context>
 class group_communicator : public seal_state<Context> {
  public:
@@ -72,8 +77,8 @@ class group_communicator : public seal_state<Context> {
   class handle_type {
    public:
     explicit handle_type(waiter wait) noexcept : wait_(std::move(wait)) {}
-    //! On a stream, a wait that has thrown has ordered nothing. So the next one tries again, or its
-    //! caller would launch kernels on a message that may still be arriving.
+    //! Waits for the collective. On CUDA, a wait that throws has not made the stream wait, so the
+    //! next call tries again. Otherwise kernels could read a message that is still arriving.
     void wait(Context const&) {
       if constexpr (std::same_as<Context, host_context>) {
         if (auto const wait = std::exchange(wait_, nullptr)) wait(true);

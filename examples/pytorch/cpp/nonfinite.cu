@@ -12,13 +12,14 @@ constexpr unsigned threads = 256;
 constexpr std::uintptr_t width = sizeof(uint4), block_bytes = width * 16 * threads;
 
 struct tensor_table {
-  static constexpr unsigned capacity = 128;  //!< a power of two
+  //! The most tensors per launch. The kernel's binary search needs a power of two.
+  static constexpr unsigned capacity = 128;
   std::uintptr_t begin[capacity], end[capacity];
   unsigned first_block[capacity];
   unsigned count;
 };
 
-//! Each block reads block_bytes of one tensor.
+//! Sets `*flag` to `value` if it finds an Inf or a NaN. Each block reads block_bytes of one tensor.
 __global__ void __launch_bounds__(threads)
     find_full_exponents(tensor_table const __grid_constant__ table, std::uint32_t exponents,
                         std::uint8_t* flag, std::uint8_t value) {
@@ -31,7 +32,8 @@ __global__ void __launch_bounds__(threads)
   auto const body = min((begin + width - 1) / width * width, end);
   auto const tail = max(end / width * width, body);
 
-  // Adding one to a full exponent carries into the sign.
+  // Inf and NaN have all exponent bits set, so adding 1 to their exponent carries into the sign
+  // bit.
   std::uint32_t const ones = exponents & ~(exponents << 1);
   std::uint32_t sums = 0;
   auto const add = [&](std::uint32_t word) { sums |= (word & exponents) + ones; };

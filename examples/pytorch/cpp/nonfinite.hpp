@@ -10,9 +10,9 @@
 
 namespace scape::pytorch {
 
-//! Sets the byte at `flag` to `value` if any element has all bits of its exponent set. A tensor is
-//! its address and bytes, and `exponents` has those bits for 32 bits of elements. It takes one
-//! launch per 128 tensors.
+//! Sets the byte at `flag` to `value` if any element is an Inf or a NaN. Each tensor is given as
+//! its address and its size in bytes. `exponents` masks the exponent bits in a 32-bit word, which
+//! holds one or two elements. Enqueues one kernel per 128 tensors on `stream`.
 void flag_nonfinite(std::vector<std::pair<std::uintptr_t, std::uintptr_t>> const& tensors,
                     std::uint32_t exponents, std::uintptr_t flag, std::uint8_t value,
                     std::uintptr_t stream);

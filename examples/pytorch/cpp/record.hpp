@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! An optimizer record whose bytes Python supplies by range, from memory or from a file.
+//! Reads a record, which is one rank's saved optimizer state. Python supplies the requested byte
+//! ranges, from memory or from a file.
 
 #include <nanobind/ndarray.h>
 
@@ -29,7 +30,8 @@ using host_bytes = nanobind::ndarray<std::uint8_t const, nanobind::ndim<1>, nano
   return std::as_bytes(std::span(bytes.data(), bytes.size()));
 }
 
-//! The section of this name and content in a record with `header`. It may only be read.
+//! Wraps `bytes` as the section `name` of a record with the given header, and infers the section's
+//! kind and element size. The result must not be written to.
 [[nodiscard]] inline detail::checkpoint_section section_of(detail::stored_header const& header,
                                                            std::string const& name,
                                                            std::span<std::byte const> bytes) {
@@ -52,17 +54,19 @@ using host_bytes = nanobind::ndarray<std::uint8_t const, nanobind::ndim<1>, nano
   return section;
 }
 
-//! Corrupt bytes throw std::invalid_argument, which names the entry `key` of the state.
+//! One rank's saved optimizer state. If it is corrupt, the member functions throw
+//! std::invalid_argument with a message that names `key`, its entry in the state dict.
 class record {
  public:
   using range_reader = std::function<host_bytes(std::size_t begin, std::size_t end)>;
   struct section {
     std::string name;
-    std::size_t offset = 0, size = 0;  //!< bytes
+    //! The section's position and length in the record, in bytes.
+    std::size_t offset = 0, size = 0;
   };
 
-  //! Reads the header and finds the sections, in reads of at most `block` bytes. With
-  //! `is_verified`, the reader has checksums of its own.
+  //! Reads the header and locates the sections, in reads of at most `block` bytes. Set
+  //! `is_verified` if `reader` already verifies the data, so that the record's checksum is skipped.
   record(range_reader reader, std::size_t size, std::size_t block, bool is_verified,
          std::string key)
       : reader_(std::move(reader)),
@@ -73,7 +77,8 @@ class record {
     cursor in(*this, 0);
     in.from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
     header_ = detail::read_header(in.from, in.from.value(std::uint32_t{}));
-    // Format 7 includes format 6, and the parts of a node may have been saved in both.
+    // Treat earlier formats as format 7, which is a superset of format 6. The ranks of one node may
+    // have saved in a mix of the two.
     header_.version = std::max(header_.version, detail::bucket_checkpoint_version);
     check_header();
     find_sections(in.position());
@@ -90,7 +95,8 @@ class record {
     return static_cast<std::size_t>(detail::length_of(owned));
   }
 
-  //! Ranges that are read in the record's order count towards verify().
+  //! Returns the bytes [begin, end). Sequential reads also advance the checksum, so that verify()
+  //! need not read those bytes again.
   host_bytes read(std::size_t begin, std::size_t end) {
     auto bytes = reader_(begin, end);
     if (bytes.size() != end - begin) fail(cut_short);
@@ -101,7 +107,7 @@ class record {
     }
     return bytes;
   }
-  //! Compares the checksum of the whole record, for which it reads what read() has not hashed.
+  //! Throws unless the record's checksum matches. Reads the bytes that read() has not hashed yet.
   void verify() {
     if (is_verified_) return;
     hash_up_to(checksum_offset_);
@@ -109,7 +115,7 @@ class record {
       fail("its checksum does not match");
     is_verified_ = true;
   }
-  //! Reads the whole record, which copies nothing if it is in memory. The view refers to this.
+  //! Reads the whole record, without a copy if it is in memory. This object must outlive the view.
   [[nodiscard]] detail::state_view view() {
     whole_ = reader_(0, size_);
     if (whole_.size() != size_) fail(cut_short);
@@ -123,7 +129,8 @@ class record {
   static constexpr auto cut_short = "it was cut short, or a size is wrong";
   static constexpr std::size_t verify_bytes = std::size_t{4} << 20;
 
-  //! Reads fields from an offset on. What Python raises reaches the caller.
+  //! A stream that reads the record from a given offset. It propagates the Python reader's
+  //! exceptions.
   class cursor : std::streambuf {
    public:
     cursor(record& of, std::size_t offset) : of_(&of), next_(offset) {
@@ -141,7 +148,7 @@ class record {
       if (next_ >= of_->size_) of_->fail(cut_short);
       auto const end = std::min((next_ / of_->block_ + 1) * of_->block_, of_->size_);
       piece_ = of_->read(std::exchange(next_, end), end);
-      // An istream only reads.
+      // The cast is safe, because an istream only reads.
       auto* const begin = const_cast<char*>(reinterpret_cast<char const*>(piece_.data()));
       setg(begin, begin, begin + piece_.size());
       return traits_type::to_int_type(*begin);
@@ -193,7 +200,7 @@ class record {
   std::vector<section> sections_;
   std::size_t checksum_offset_ = 0, hashed_ = 0;
   detail::xxh64 hash_;
-  host_bytes whole_;  // for view()
+  host_bytes whole_;  // keeps the bytes alive that view() points to
 };
 
 }  // namespace scape::pytorch

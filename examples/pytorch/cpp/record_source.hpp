@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Gives a loader that has a tensor_map the records of an old job: by range where every rank can
-//! open all of them, or else from the ranks that have them.
+//! Feeds the saved states (records) of an earlier job to a checkpoint_loader that has a tensor_map.
+//! If every rank can open all records, each reads the byte ranges that it needs. Otherwise the
+//! ranks send each other the data.
 
 #include <algorithm>
 #include <cstddef>
@@ -21,7 +22,7 @@ namespace scape::pytorch {
 
 using record_opener = std::function<std::shared_ptr<record>(int old_rank)>;
 
-//! A run that the loader takes of a record's section.
+//! A contiguous range that the loader needs from one section of a saved state.
 struct wanted_run {
   std::shared_ptr<record> of;
   std::size_t section_offset;
@@ -29,7 +30,8 @@ struct wanted_run {
   detail::reshard_run run;
 };
 
-//! Reads window after window of the new array, so that the terms of a sum arrive together.
+//! Reads `runs` into the loader, one chunk of the destination array at a time. Values from several
+//! old ranks that are summed into the same elements thus arrive together.
 inline void read_runs(detail::checkpoint_loader& loader, std::span<wanted_run const> runs) {
   constexpr std::int64_t window = 1 << 20;
   auto first = runs[0].run.to, end = first;
@@ -48,7 +50,8 @@ inline void read_runs(detail::checkpoint_loader& loader, std::span<wanted_run co
   }
 }
 
-//! Opens the record of old rank `first`, and those of which this rank takes something.
+//! Loads this rank's state by reading byte ranges of the old ranks' records. It opens the record of
+//! old rank `first`, and otherwise only those from which it needs data.
 inline void load_ranges(detail::checkpoint_loader& loader, detail::job_geometry const& old,
                         int first, record_opener const& open) {
   auto const describe = [&](int source) {
@@ -74,7 +77,8 @@ inline void load_ranges(detail::checkpoint_loader& loader, detail::job_geometry 
   loader.finish();
 }
 
-//! Collective. Each rank of `comm` has the record of the old rank of its number, in memory.
+//! Loads this rank's state by exchanging data with the other ranks. Collective. Rank r of `comm`
+//! must hold the record of old rank r in memory, as `own`.
 template <communicator C>
 void load_from_peers(detail::checkpoint_loader& loader, detail::job_geometry const& old,
                      record& own, C& comm, std::size_t round_bytes) {
@@ -84,8 +88,8 @@ void load_from_peers(detail::checkpoint_loader& loader, detail::job_geometry con
   auto state = own.view();
   state.part = {comm.rank() % old.ranks_per_node(), old.ranks_per_node()};
 
-  // All ranks must list the same arrays. But an empty shard may lack the last ones, and an empty
-  // array does not tell the size of its elements.
+  // All ranks must list the same sections with the same element sizes. A rank with an empty shard
+  // may lack some sections and cannot infer element sizes, so it learns both from its peers.
   auto& sections = state.sections;
   std::ranges::sort(sections, {}, &detail::checkpoint_section::name);
   sections.resize(std::ranges::max(gather({sections.size()})),

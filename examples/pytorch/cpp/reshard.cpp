@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What scape._core has for saved states: records, their resharding, and the residuals' mean.
+//! The bindings of scape._core that read, write and reshard saved optimizer states (records), and
+//! that average the ranks' error-feedback residuals for a checkpoint.
 #include "reshard.hpp"
 
 #include <nanobind/stl/function.h>
@@ -38,7 +39,7 @@ using namespace nb::literals;
 
 using numpy_bytes = nb::ndarray<nb::numpy, std::uint8_t, nb::ndim<1>>;
 
-//! An array that owns the bytes of `values`.
+//! Returns a NumPy byte array that takes ownership of `values`.
 template <class Container>
 numpy_bytes array_of(Container values) {
   nb::gil_scoped_acquire const acquire;
@@ -47,10 +48,10 @@ numpy_bytes array_of(Container values) {
   return {held->data(), {std::span(*held).size_bytes()}, owner};
 }
 
-//! What write(std::ostream&) writes. It makes room for `expected` bytes.
+//! Calls write(std::ostream&), and returns its output as a NumPy array. Reserves `expected` bytes.
 numpy_bytes written(std::size_t expected, auto const& write) {
   std::string bytes;
-  bytes.reserve(expected);  // a string that grows holds its content twice
+  bytes.reserve(expected);  // Growing the string later would briefly hold its content twice.
   appending_buffer buffer(bytes);
   std::ostream out(&buffer);
   write(out);
@@ -60,7 +61,8 @@ numpy_bytes written(std::size_t expected, auto const& write) {
 using host_all_to_all =
     std::function<host_bytes(numpy_bytes sent, counts const& send, counts const& receive)>;
 
-//! A group for messages in host memory on any backend, over a blocking all-to-all of Python's.
+//! Builds a process_group for messages in host memory from a blocking all-to-all that Python
+//! supplies. It therefore works with any backend of torch.
 process_group host_group(int rank, int size, host_all_to_all const& all_to_all) {
   auto const total = [](counts const& sizes) {
     return static_cast<std::size_t>(std::reduce(sizes.begin(), sizes.end()));
@@ -85,7 +87,7 @@ process_group host_group(int rank, int size, host_all_to_all const& all_to_all) 
   return {rank, size, nullptr, all_gather, exchange};
 }
 
-//! Calls f(key, member) for what Python sees of a header.
+//! Calls f(key, member) for each field of a header that is exposed to Python.
 void for_each_field(auto& header, auto const& f) {
   f("rank", header.rank);
   f("ranks", header.ranks);
@@ -99,11 +101,13 @@ void for_each_field(auto& header, auto const& f) {
   f("beta1", header.beta1);
 }
 
-//! The fields, and as "sections" each one's offset and size in bytes.
+//! Returns a record's header as a dict. The entry "sections" maps each section's name to its offset
+//! and size in bytes.
 nb::dict header_of(record const& saved) {
   nb::dict fields, sections;
   for_each_field(saved.header(), [&](char const* key, auto const& value) { fields[key] = value; });
-  for (auto const& [name, offset, size] : saved.sections()) {  // a corrupt name may be no UTF-8
+  // Decode the names leniently, because a corrupt name may not be valid UTF-8.
+  for (auto const& [name, offset, size] : saved.sections()) {
     auto const text = nb::bytes(name.data(), name.size()).attr("decode")("utf-8", "replace");
     sections[text] = nb::make_tuple(offset, size);
   }
@@ -124,7 +128,8 @@ std::vector<std::uint64_t> hash_blocks(host_bytes const& bytes, std::size_t bloc
   return hashes;
 }
 
-//! By how many bytes a step in flight can make the record longer than it is.
+//! Returns the most bytes by which the record can grow if it also stores a delayed step's pending
+//! weight update.
 std::size_t room_for_flight(record const& saved) {
   auto const bytes = [&](std::string_view name) {
     return 2 * sizeof(std::uint64_t) + name.size() + saved.shard_length() * sizeof(std::uint32_t);
@@ -137,7 +142,8 @@ std::size_t room_for_flight(record const& saved) {
   return room;
 }
 
-//! Collective, unless no step was taken, as when dcp.load asks for a state to fill.
+//! Returns this rank's shard of the residual averaged over `nodes`. Collective, except before the
+//! first step, when it returns zeros. That happens when dcp.load asks for a state dict to fill.
 numpy_bytes mean_shard(record& own, process_group const& nodes, std::size_t round_bytes) {
   if (own.header().step + own.header().skipped == 0)
     return array_of(std::vector<float>(own.shard_length()));
@@ -146,7 +152,8 @@ numpy_bytes mean_shard(record& own, process_group const& nodes, std::size_t roun
                                         own.view().sections.at(0), round_bytes));
 }
 
-//! The record in format 8, with the result of mean_shard().
+//! Returns the record in checkpoint format 8, in which `mean`, the result of mean_shard(), replaces
+//! the rank's own residual.
 numpy_bytes with_mean(record& own, host_bytes const& mean) {
   auto state = own.view();
   std::ranges::stable_partition(state.sections,
@@ -159,8 +166,8 @@ numpy_bytes with_mean(record& own, host_bytes const& mean) {
                  [&](std::ostream& out) { result.save("state_dict", out); });
 }
 
-//! See load_ranges(). After a failed step the job continues with the steps and skipped steps that
-//! it has `reached`, and may have `lost` ranks.
+//! Reads a saved state with load_ranges(). If it was saved after a failed step, `reached` gives the
+//! counts of taken and skipped steps to continue from, and `lost` lists old ranks without a record.
 loaded_state read_ranges(optimizer& core, address stream, detail::tensor_map const& map, int first,
                          record_opener const& open, std::vector<int> const& lost,
                          std::optional<std::pair<std::int64_t, std::int64_t>> reached) {
@@ -174,7 +181,7 @@ loaded_state read_ranges(optimizer& core, address stream, detail::tensor_map con
   return core.read_from(source, stream);
 }
 
-//! See load_from_peers().
+//! Reads a saved state of which each rank holds one record. Collective: see load_from_peers().
 loaded_state read_from_peers(optimizer& core, address stream, detail::tensor_map const& map,
                              record& own, process_group const& peers, std::size_t round_bytes) {
   auto const source = [&](detail::checkpoint_loader& loader) {
@@ -185,7 +192,7 @@ loaded_state read_from_peers(optimizer& core, address stream, detail::tensor_map
   return core.read_from(source, stream);
 }
 
-//! Only _compat calls it.
+//! Reads this rank's state from the complete saved states of all old ranks. Only _compat calls it.
 loaded_state read_all(optimizer& core, address stream, std::vector<host_bytes> const& states) {
   std::list<memory_stream> streams;
   std::vector<std::istream*> files;

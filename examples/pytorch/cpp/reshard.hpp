@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! What module.cpp needs of reshard.cpp.
+//! Declares the function with which module.cpp registers the bindings of reshard.cpp.
 
 #include <nanobind/nanobind.h>
 

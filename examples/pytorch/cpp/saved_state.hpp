@@ -15,7 +15,8 @@ namespace scape::pytorch {
 class memory_stream : std::streambuf, public std::istream {
  public:
   explicit memory_stream(std::string_view bytes) : std::istream(this) {
-    auto* const begin = const_cast<char*>(bytes.data());  // an istream only reads
+    // The cast is safe, because an istream only reads.
+    auto* const begin = const_cast<char*>(bytes.data());
     setg(begin, begin, begin + bytes.size());
   }
 };

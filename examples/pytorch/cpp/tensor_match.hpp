@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Turns Python's match of a state's tensors with the parameters into the loader's tensor_map.
-//! The model is the whole parameters end to end, each in the order of its memory.
+//! Python matches the tensors of a saved state to the current parameters, and this file turns that
+//! match into the loader's tensor_map. An offset "in the model" refers to the concatenation of all
+//! whole parameters, each in its memory order.
 
 #include <algorithm>
 #include <cstddef>
@@ -17,10 +18,12 @@
 
 namespace scape::pytorch {
 
-//! The vector of the engines that sync with each other.
+//! Describes where an optimizer's flat vector lies in the model, and how it is sharded over the
+//! ranks that sync it.
 struct placed_vector {
-  std::vector<std::int64_t> begins;   //!< in the model, of what the vector has of each tensor
-  std::vector<std::int64_t> lengths;  //!< of the same
+  //! For each tensor, the offset in the model of the slice that the vector contains.
+  std::vector<std::int64_t> begins;
+  std::vector<std::int64_t> lengths;  //!< The length of each tensor's slice.
   std::vector<std::int64_t> boundaries;
   int ranks = 1;
 
@@ -28,7 +31,8 @@ struct placed_vector {
   [[nodiscard]] detail::holding shard(int rank) const {
     return holding_of(detail::geometry_of_shards(ranks, boundaries).owned(rank));
   }
-  //! The array that has these ranges of the vector. No run spans two tensors.
+  //! Maps an array that concatenates the given `ranges` of the vector to contiguous runs of the
+  //! model. No run spans two tensors.
   [[nodiscard]] detail::holding holding_of(detail::run_list const& ranges) const {
     detail::holding result;
     index_range tensor{0, 0};
@@ -43,13 +47,13 @@ struct placed_vector {
   }
 };
 
-//! A parameter whose memory format has changed.
+//! A parameter whose memory format differs from that in the saved state, such as channels_last.
 struct transposed_tensor {
-  std::int64_t begin = 0, end = 0;  //!< in the model
-  //! The size and the new stride of each dimension, from the innermost of the old format on.
+  std::int64_t begin = 0, end = 0;  //!< The parameter's range of offsets in the model.
+  //! The size and the new stride of each dimension, ordered from the old format's innermost one.
   std::vector<std::pair<std::int64_t, std::int64_t>> dimensions;
 
-  //! The index in the model of the element that was at `offset` in the tensor's memory.
+  //! Returns the new offset in the model of the element that the saved tensor has at `offset`.
   [[nodiscard]] std::int64_t new_index(std::int64_t offset) const noexcept {
     auto index = begin;
     for (auto const& [size, stride] : dimensions) {
@@ -60,11 +64,13 @@ struct transposed_tensor {
   }
 };
 
-//! An array of the new optimizer. What it has of a transposed tensor is scattered over all of the
-//! old one, so the plan delivers that tensor whole, to offsets beyond the array's end.
+//! A state array of the optimizer that is being loaded. If a tensor's memory format has changed,
+//! the array's slice of it is scattered over the whole saved tensor. The resharding plan therefore
+//! reads that whole tensor to virtual offsets past the array's end, which scatter() maps to real
+//! ones.
 class target_array {
  public:
-  //! `transposed` ascends in the model.
+  //! `transposed` must be sorted by offset in the model.
   target_array(detail::holding const& held, std::vector<transposed_tensor> const& transposed) {
     std::int64_t end = 0;
     for (auto const& run : held) end += run.end - run.begin;
@@ -75,7 +81,8 @@ class target_array {
         continue;
       }
       if (planned_.empty() || planned_.back().begin != t->begin) {
-        planned_.push_back({t->begin, t->end, ++end});  // the gap keeps the plan's runs apart
+        // Leave a gap of one element, so that the plan does not merge this run with its neighbour.
+        planned_.push_back({t->begin, t->end, ++end});
         beyond_[end].tensor = *t;
         end += t->end - t->begin;
       }
@@ -84,7 +91,7 @@ class target_array {
   }
 
   [[nodiscard]] detail::holding const& planned() const noexcept { return planned_; }
-  //! See tensor_map::scatter.
+  //! Calls `visit` with the real destinations of a planned run. Implements tensor_map::scatter.
   void scatter(detail::reshard_run const& run, detail::tensor_map::visitor const& visit) const {
     auto const next = beyond_.upper_bound(run.to);
     if (next == beyond_.begin()) return visit(run);
@@ -100,14 +107,15 @@ class target_array {
  private:
   struct whole_tensor {
     transposed_tensor tensor;
-    detail::holding held;  // what the array has of it
+    detail::holding held;  // the parts of the tensor that the array contains
   };
   detail::holding planned_;
-  std::map<std::int64_t, whole_tensor> beyond_;  // by offset in the plan
+  // The transposed tensors, keyed by their virtual offset past the array's end.
+  std::map<std::int64_t, whole_tensor> beyond_;
 };
 
-//! The map for the engine of `rank` with the vector `own`. `old` has the vector of each position in
-//! an old node.
+//! Builds the map from a saved job's arrays to those of `rank`, whose optimizer has the vector
+//! `own`. `old` has one vector for each rank within a node of the saved job.
 [[nodiscard]] inline detail::tensor_map map_tensors(
     std::vector<placed_vector> const& old, placed_vector const& own, int rank,
     std::vector<transposed_tensor> const& transposed) {

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! What torch.optim keeps for each tensor: its betas, its epsilon and its count of steps, of which
-//! those without a gradient are no part.
+//! Per-tensor state that matches torch.optim: betas, epsilon and a step count. Steps in which a
+//! tensor has no gradient are not counted.
 
 #include <cstdint>
 #include <new>
@@ -15,15 +15,16 @@
 
 namespace scape::pytorch {
 
-//! Written by the caller before each update.
+//! One tensor's hyperparameters, which Python writes before each update.
 struct tensor_settings {
   float beta1;
   float beta2;
   float epsilon;
-  float has_gradient;  //!< on any rank: 1 or 0
+  float has_gradient;  //!< 1 if any rank has a gradient for the tensor, and otherwise 0
 };
 
-//! `failure` is the communicator's flag for a bad seal, or null if it has no seals.
+//! Writes to `intact` whether all messages so far have passed their checksums. `failure` is the
+//! communicator's flag for a mismatch, or null if it uses no checksums.
 struct read_failure {
   int const* failure;
   bool* intact;
@@ -33,21 +34,22 @@ struct read_failure {
   }
 };
 
-//! Counts a step for tensor i and brings its scalars up to date. All memory starts as zeros.
+//! Advances the step count of tensor i, unless the step is skipped or the tensor has no gradient,
+//! and updates its betas, epsilon and bias correction. The arrays must initially be zeroed.
 struct advance_tensor {
   tensor_settings const* settings;
   double const* nonfinite;
   std::int64_t* steps;
   rule_scalars* scalars;
-  int const* failure;  //!< see read_failure
+  int const* failure;  //!< The communicator's flag for a checksum mismatch, or null.
   bool damped;
-  bool* paused;  //!< by tensor: it has no gradient, and so no weight decay
+  bool* paused;  //!< Set for each tensor that has no gradient, and so gets no weight decay.
 
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const {
     auto const wanted = settings[i];
     auto& now = scalars[i];
     if (now.beta1 != wanted.beta1 || now.beta2 != wanted.beta2 || now.epsilon != wanted.epsilon) {
-      // In place: a temporary would take 4 KB of every CUDA thread's stack.
+      // Construct in place, because a temporary would take 4 KB of every CUDA thread's stack.
       new (&now) rule_scalars(wanted.beta1, wanted.beta2, wanted.epsilon, damped);
     }
     paused[i] = wanted.has_gradient == 0;
@@ -61,11 +63,12 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float finite_or(float x, float other) noex
   return select(detail::magnitude_bits(x) < detail::infinity_bits, x, other);
 }
 
-//! The rule R for a caller that takes steps without a gradient out of the ages, so that tau can be
-//! 0. What arrives then is quantization error of earlier steps, and joins the first moment. The
-//! second must cover it, or a coordinate that was so far quantized to 0 would step by m / epsilon.
-//! Only corrupt memory makes a residual or a moment non-finite, and the weight would carry that to
-//! all ranks. So such a sum is dropped, and such a moment restarts as in lost_shard.hpp.
+//! Adapts the update rule R to a caller that does not count steps without a gradient in the
+//! staleness, so that tau can be 0. The value u is then only the quantization error of earlier
+//! steps. It is added to the first moment, and the weight stays unchanged. The second moment is
+//! raised to match, or a coordinate that was always quantized to 0 would later move by m / epsilon.
+//! The adapter also drops a non-finite u, and restarts a non-finite moment as lost_shard.hpp does.
+//! Only corrupt memory causes those, but the weight update would spread them to all ranks.
 template <class R>
 struct pausable {
   using rule = detail::rule_of<R>;

@@ -2,9 +2,9 @@
 #pragma once
 
 //! @file
-//! All that a framework's binding needs beyond the public headers: a step in more phases, shards
-//! from a checkpoint, the hierarchy over its own collectives, and the parts of a resharding and of
-//! a regrouping.
+//! Everything that a framework's binding needs beyond the public headers: the individual phases of
+//! a step, a checkpoint loader, hierarchical sync over the framework's own collectives, and the
+//! building blocks of resharding and regrouping.
 
 #include <cstddef>
 #include <cstdint>
@@ -27,7 +27,8 @@ namespace scape::detail {
 
 enum class delayed_phase : std::uint8_t { send, sum, update };
 
-//! A sparse_optimizer, which -> leads to, and further ways into its step.
+//! Wraps a sparse_optimizer, and exposes the phases of its step to a framework's binding.
+//! operator-> gives access to the optimizer's public interface.
 template <class Rule, communicator C>
 class embedded_optimizer {
   using state_type = optimizer_state<C>;
@@ -50,41 +51,44 @@ class embedded_optimizer {
   type const* operator->() const noexcept { return &optimizer_; }
 
   [[nodiscard]] bool has_buckets() const noexcept { return state().intake != nullptr; }
-  //! Where the shards of every bucket begin, and the vector's length.
+  //! Returns the start offsets of all shards of all buckets, followed by the vector's length.
   [[nodiscard]] std::span<std::int64_t const> boundaries() const noexcept {
     return state().where.boundaries;
   }
-  //! The residual's elements have options.residual_format.
+  //! Returns the error-feedback residual, whose element type is options.residual_format.
   [[nodiscard]] std::byte* residual() const noexcept { return state().arrays.residual.data; }
   //! The density of the last update, without synchronizing.
   [[nodiscard]] double density() const noexcept { return state().report.density; }
 
-  //! step_arguments::flush, for a caller that writes the other arguments itself.
+  //! Makes the next step a flush, which sends every coordinate. This replaces step_arguments::flush
+  //! for a caller that writes the other arguments directly to memory.
   void flush_next() {
     state().expect_flush_settable(state().who(), true);
     state().set_flush(true);
   }
 
-  //! With buckets: calls f(a by_tensor), which takes whole gradients also if there is a `node`.
+  //! Calls f with the by_tensor object that adds gradients. That object takes the gradients of
+  //! whole tensors, also in a hierarchy. `node` is null in a flat job. Needs options.buckets.
   template <class F>
   void with_tensors(context_type const& ctx, embedded_node<context_type>* node, F const& f) {
     auto const op = state().who("sparse_optimizer::add_gradient");
     if (node == nullptr) return f(internals::step_of(optimizer_, op, ctx).tensors());
     f(by_tensor(op, ctx, state(), node->topology()));
   }
-  //! Within a step with buckets: keeps gradients that the trainer has dropped out of damping's
-  //! next bases. Whatever was observed of these matrices since the last refresh goes with them.
+  //! Keeps gradients that the trainer has discarded from influencing the next damping bases. It
+  //! clears all gradient statistics that the matrices in `elements` have collected since their last
+  //! refresh. Call it during a step with buckets.
   void forget_observed(context_type const& ctx, index_range elements) {
     auto const& s = state();
     if (s.damping && s.damping->observes(s.slots.calls()))
       s.damping->forget(s.who(), ctx, elements);
   }
-  //! See optimizer_state::make_room().
+  //! Sets the allocator for steps whose messages exceed the optimizer's memory, such as a flush.
   void use_allocator(extra_allocator allocator) { state().extra.allocator = std::move(allocator); }
-  //! See stored_arguments::paused_groups.
+  //! Sets the per-group flags, in the context's memory, that pause the decay of damped matrices.
   void use_paused_groups(bool const* flags) noexcept { state().arguments.paused_groups = flags; }
-  //! sparse_optimizer's members of these names, also with options.delay. For `may_send` see
-  //! whole_gradient::check().
+  //! This function, check() and reduce() match sparse_optimizer's members of the same names, but do
+  //! not refuse options.delay. whole_gradient::check() explains `may_send`.
   void use_group_scalars(std::span<rule_scalars const> scalars) {
     state().arguments.group_scalars = scalars.data();
   }
@@ -100,10 +104,11 @@ class embedded_optimizer {
   }
   void reduce(context_type const& ctx) { on("sparse_optimizer::reduce", ctx).exchange(); }
 
-  // A delayed step, for a caller with a thread or stream of its own: see delayed_step.
+  // The following functions let a caller run a delayed_step on its own thread or stream.
 
   [[nodiscard]] bool delays() const noexcept { return state().delays(); }
-  //! In the context's memory. A caller that sets it before deliver() keeps the weights as they are.
+  //! Returns the step's skip flag, which is in the context's memory. If the caller sets it before
+  //! deliver(), the pending weight update is not applied.
   [[nodiscard]] bool* skipped() const noexcept { return &state().arrays.state->skipped; }
   template <class Weights>
   bool deliver(context_type const& ctx, Weights const& weights) {
@@ -112,9 +117,12 @@ class embedded_optimizer {
     step.finish_pieces(w);
     return step.template deliver<true>(w);
   }
-  //! Whether deliver() has yet to exchange the pieces of a flush.
+  //! Whether deliver() still has to send a flush bucket by bucket, which makes that call
+  //! collective.
   [[nodiscard]] bool awaits_pieces() const noexcept { return state().awaits_pieces(); }
-  //! Returns delay_state::has_copies.
+  //! Ends the trainer's part of a delayed step, and keeps the remaining phases for run_delayed().
+  //! Returns false if the step could not copy its inputs. The caller must then change no weight and
+  //! add no gradient until those phases have run.
   template <class Weights, class Gradient>
   bool hand_over(context_type const& ctx, Weights const& weights, Gradient const& gradient) {
     auto const step = on("sparse_optimizer::step", ctx);
@@ -128,7 +136,8 @@ class embedded_optimizer {
   }
   void run_delayed(context_type const& ctx, delayed_phase phase) { delayed_(ctx, phase); }
 
-  //! With buckets, the two parts of update(). select() does nothing unless it is due.
+  //! With buckets, update_weights() and then select() do the work of sparse_optimizer::update().
+  //! select() does nothing unless the step's top-k is still outstanding.
   template <class Weights>
   void update_weights(context_type const& ctx, Weights const& weights) {
     auto const step = on("sparse_optimizer::update", ctx);
@@ -136,15 +145,16 @@ class embedded_optimizer {
   }
   void select(context_type const& ctx) { on("sparse_optimizer::update", ctx).select(false); }
 
-  // For a caller that regroups several optimizers together: see detail/regroup/.
+  // The following functions let a caller regroup several optimizers together: see detail/regroup/.
 
   [[nodiscard]] bool has_failed() const noexcept { return state().has_failed(); }
   void interrupt() noexcept { state().order.fail(); }
   [[nodiscard]] progress halt(context_type const& ctx) {
     return detail::halt(state().who("regroup"), state(), ctx);
   }
-  //! move_state() from `last`, which is halted, to `next`. One may be null. Without
-  //! `own`, its progress, `last` gives nothing. `weights` is a table.
+  //! Moves the state from the old optimizer `last`, on which halt() was called, to the new
+  //! optimizer `next`: see move_state(). One of the two may be null. `own` holds the step counts of
+  //! `last`; if it is empty, `last` contributes no state. `weights` is a table of tensors.
   template <class Weights>
   static moved_state move(context_type const& ctx, C& comm, embedded_optimizer* next,
                           embedded_optimizer* last, std::optional<progress> own, progress reached,
@@ -161,7 +171,8 @@ class embedded_optimizer {
     return move_state(op, ctx, comm, ends, {runs_of(all), std::ssize(all)}, reached);
   }
 
-  //! A loader for a source of the caller's. Nothing changes until restore().
+  //! Returns a loader that the caller fills with a saved state. The optimizer adopts that state
+  //! only in restore().
   [[nodiscard]] checkpoint_loader loader(context_type const& ctx) {
     return loader_of(state(), ctx);
   }

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! The hierarchy for a framework. Its optimizer has the layout of this rank's node part, and it
-//! calls the all-gather itself, once it has done what it wants to the new weights.
+//! Hierarchical sync for a framework that supplies its own collectives. The framework's optimizer
+//! covers only this rank's part of the model. The framework starts the node's all-gather itself, so
+//! that it can first modify the new weights.
 
 #include <algorithm>
 #include <cstddef>
@@ -19,7 +20,7 @@
 
 namespace scape::detail {
 
-//! A model of tensors with these `lengths`, cut for one rank of a node.
+//! Describes how a model's tensors are split among the ranks of a node, as seen by one rank.
 class node_plan {
  public:
   //! `batches` is 0 for an optimizer without buckets.
@@ -29,7 +30,7 @@ class node_plan {
         pieces(pieces_of(cut)),
         in_cut_order(layout_of(pieces)) {}
 
-  //! Adjacent in a tensor and in the cut's order, or else padding.
+  //! A range that is contiguous both in one tensor and in the node_cut's element order, or padding.
   struct piece {
     std::int64_t length;
     bool is_padding = false;
@@ -40,7 +41,7 @@ class node_plan {
   layout model;
   node_cut cut;
   std::vector<piece> pieces;
-  layout in_cut_order;  //!< has a span for each piece
+  layout in_cut_order;  //!< A layout with one span for each entry of `pieces`.
 
  private:
   static std::vector<piece> whole(std::span<std::int64_t const> lengths) {
@@ -58,7 +59,7 @@ class node_plan {
                        .length = p.length,
                        .policy = p.is_padding ? span_policy::frozen : span_policy::always});
     }
-    // Nothing uses these shards, but a layout limits their length.
+    // The shards are unused, but there must be enough of them, since a layout limits their length.
     return {n, static_cast<int>(n >> 32) + 1, std::move(spans)};
   }
   static std::vector<piece> pieces_of(node_cut const& cut) {
@@ -80,7 +81,8 @@ class node_plan {
   }
 };
 
-//! Tensors are the whole ones, in the order of the plan; an empty gradient stands for zeros.
+//! Runs the dense collectives within a node for a framework. Its functions take whole tensors in
+//! the order given to the node_plan. An empty gradient stands for zeros.
 template <class Context>
 class embedded_node {
  public:
@@ -89,17 +91,18 @@ class embedded_node {
   static void add_storage(workspace_size& size, node_plan const& plan) {
     tensor_tables<Context>::add_storage(size, plan.in_cut_order);
   }
-  //! Refers to `plan`. `sums`: the type in which add_gradient() adds up, float32 or bfloat16.
+  //! `plan` must outlive this object. `sums` is the type in which add_gradient() accumulates
+  //! gradients, either float32 or bfloat16.
   embedded_node(node_plan const& plan, node_calls calls, wire sums, arena& storage)
       : plan_(&plan),
         topology_({std::move(calls), plan.cut, sums}, plan.model, plan.cut),
         tables_(plan.in_cut_order, storage) {}
 
-  //! For embedded_optimizer::with_tensors().
+  //! Returns the topology through which embedded_optimizer::with_tensors() adds gradients.
   [[nodiscard]] topology_type& topology() noexcept { return topology_; }
 
-  //! Collective, without buckets. Returns this rank's part of the node's mean gradient, which stays
-  //! until all_gather().
+  //! Averages the gradients within the node, and returns this rank's part of the mean, which is
+  //! valid until all_gather(). Collective, and only for an optimizer without buckets.
   template <class T>
   [[nodiscard]] T const* reduce_scatter(caller op, Context ctx,
                                         std::vector<std::span<T const>> const& gradients) {
@@ -111,7 +114,7 @@ class embedded_node {
     node.release_rows();
     return mean.data();
   }
-  //! Collective. Fills in the other ranks' parts.
+  //! All-gathers the weights within the node, in place. Collective.
   template <class T>
   void all_gather(caller op, Context const& ctx, std::vector<std::span<T>> const& weights) {
     topology_.node().release_staging();

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! A node whose memory and collectives are a framework's, for node_topology. It does what
-//! node_collectives does, but holds memory only while it is needed, so the model can use it too.
+//! Implements node_topology's collectives with a framework's allocator and collectives. Unlike
+//! node_collectives, it holds buffers only while it needs them, so the model can reuse the memory.
 
 #include <algorithm>
 #include <cstddef>
@@ -22,17 +22,21 @@
 
 namespace scape::detail {
 
-//! Each call is complete, or ordered on the context's stream, when it returns. All buffers lie in
-//! lent memory, and `rows` has one row for each rank.
+//! The framework's callbacks for the collectives within a node. When a callback returns, its work
+//! is complete or enqueued on the context's stream. All buffers come from `lend`, and `rows` has
+//! one row of `row_bytes` bytes for each rank.
 struct node_calls {
   using address = std::uintptr_t;
-  //! Frees what `slot` had, and gives it so many bytes, aligned to 16.
+  //! Frees the buffer with the number `slot`, and returns a new one of `bytes` bytes, aligned to
+  //! 16.
   std::function<address(int slot, std::size_t bytes)> lend;
   std::function<void(address rows, std::size_t row_bytes)> all_gather;
   std::function<void(address rows, address inbox, std::size_t row_bytes)> all_to_all;
-  //! Averages in an order of its own. If it is empty, all_to_all and a sum in rank order do it.
+  //! The framework's averaging reduce-scatter, which may sum in any order. If it is empty, scape
+  //! uses all_to_all and sums in rank order.
   std::function<void(address rows, address mean, std::size_t row_bytes)> reduce_scatter;
-  //! The size of the buffer through which a table of tensors travels.
+  //! The largest size of the staging buffer into which separate tensors are copied for a
+  //! collective.
   std::size_t most_rows_bytes = 0;
 };
 
@@ -43,8 +47,11 @@ class framework_node {
 
   template <class T>
   using mean_type = T;
-  static constexpr bool takes_turns = false;     //!< the framework orders its collectives itself
-  static constexpr bool checks_arrival = false;  //!< and checks what they deliver
+  //! scape need not serialize collectives within and between nodes, since the framework orders
+  //! them.
+  static constexpr bool takes_turns = false;
+  //! scape adds no checksums within the node, since the framework checks what arrives.
+  static constexpr bool checks_arrival = false;
 
   [[nodiscard]] static std::size_t inbox_bytes(node_parts const&, bool) noexcept { return 0; }
 
@@ -74,7 +81,8 @@ class framework_node {
   }
   void release_rows() { lend(for_rows, 0); }
 
-  //! The parts are equal and aligned.
+  //! Averages `rows` over the node's ranks, and writes this rank's part to `mean`. All parts must
+  //! have the same length, and be aligned to 16 bytes.
   template <class T>
   void reduce_scatter(caller op, Context const& ctx, T const* rows, node_parts const& parts,
                       T* mean, bool) {
@@ -96,7 +104,7 @@ class framework_node {
     calls_.all_gather(address_of(rows), bytes<T>(parts.block));
   }
 
-  //! The framework compares its ranks itself.
+  //! Checks nothing, because the framework itself verifies that its ranks start alike.
   static std::uint64_t expect_alike(caller, Context const&, start_record const& own, int) noexcept {
     return own.id;
   }
@@ -119,7 +127,8 @@ class framework_node {
 
   node_calls calls_;
   int rank_;
-  std::vector<residual_pointer> sums_;  // by batch; null until its first gradient
+  // Each batch's buffer of accumulated gradients, which is null until its first gradient arrives.
+  std::vector<residual_pointer> sums_;
 };
 
 }  // namespace scape::detail

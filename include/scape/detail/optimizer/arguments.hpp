@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! What a schedule sets before every step. It lies in the context's memory, so that a replayed
-//! graph sees new values.
+//! The learning rates, weight decays and gradient divisor that the trainer sets before each step.
+//! They are stored in the context's memory, so that a replayed CUDA graph sees new values.
 
 #include <algorithm>
 #include <span>
@@ -29,7 +29,7 @@ class stored_arguments {
     runtime<Context>::copy(op, stored_.data(), staged_.data(), stored_.size_bytes());
   }
 
-  //! `arguments` must be valid.
+  //! Enqueues a copy of `arguments` to the context's memory. The caller must have validated them.
   void set(caller op, Context const& ctx, step_arguments const& arguments, step_state* state) {
     if (arguments.groups.empty()) {
       std::ranges::fill(staged_, group_arguments{arguments.lr, arguments.weight_decay});
@@ -43,12 +43,14 @@ class stored_arguments {
   }
 
   [[nodiscard]] std::span<group_arguments> stored() const noexcept { return stored_; }
-  //! What set() got last, on the host.
+  //! Returns the host's copy of the groups' arguments from the last call of set().
   [[nodiscard]] std::span<group_arguments const> staged() const noexcept { return staged_; }
   [[nodiscard]] float divisor() const noexcept { return divisor_; }
 
-  rule_scalars const* group_scalars = nullptr;  //!< see use_group_scalars()
-  //! If not null, a flag per group in the context's memory: its matrices skip this step's decay.
+  //! If not null, each parameter group's own betas and epsilon: see use_group_scalars().
+  rule_scalars const* group_scalars = nullptr;
+  //! If not null, one flag per parameter group, in the context's memory. The damped matrices of a
+  //! flagged group get no weight decay in this step.
   bool const* paused_groups = nullptr;
 
  private:

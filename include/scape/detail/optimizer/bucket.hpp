@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! A range of an optimizer's vector that is sharded over all ranks and travels on its own. Without
-//! options.buckets the whole vector is one.
+//! A bucket is a range of the optimizer's vector that is sharded over all ranks and sent as a unit.
+//! Without options.buckets the whole vector is one bucket.
 
 #include <array>
 #include <cstddef>
@@ -21,25 +21,28 @@
 
 namespace scape::detail {
 
-//! What the exchange of a bucket leaves for its update, in the memory of the messages.
+//! The data that a bucket's all-to-all passes on to its update. It points into the message memory.
 struct bucket_in_flight {
-  masked_shards shards = {};  //!< indexed
+  masked_shards shards = {};  //!< The step's mask for this bucket, with its index built.
   transfer_buffers buffers = {};
-  std::span<std::byte> scratch = {};  //!< what these leave
+  std::span<std::byte> scratch = {};  //!< The memory left after the index and the buffers.
   received_messages received = {};
-  float const* sums = nullptr;  //!< see encoded_values
+  float const* sums = nullptr;  //!< The sums of the received messages if cached, or else null.
   std::byte* own_changes = nullptr;
-  message_set changes = no_messages;  //!< of all owners, once they are gathered
+  //! The weight updates of all shards, once they are all-gathered.
+  message_set changes = no_messages;
 
-  // A damped or delayed update writes no weight, and the latter reads packed copies: see
-  // update_job.
+  // A damped or delayed update pass does not write the weights. A delayed one reads the selected
+  // weights from the packed copy `old_weights`: see update_job.
   bool writes_weights = true;
   void const* old_weights = nullptr;
   struct listed {
     masked_shards shard = {};
     void const* residuals = nullptr;
   };
-  std::array<listed, 2> shortlist = {};  //!< what was sent, and the best of the rest
+  //! The candidates for a delayed step's top-k: the coordinates that were sent, and the
+  //! best-scoring unsent ones.
+  std::array<listed, 2> shortlist = {};
   bool has_shortlist = false;
 };
 
@@ -51,7 +54,8 @@ struct bucket {
     scaled_groups<context_type>::add_storage(size, l);
     size.add<topk_hint>(most_per_shard(l, &scape::layout::groups));
   }
-  //! Follows the bucket `before`, if there is one. Refers to `l` and `config`.
+  //! Creates the bucket that follows `before`, or the first bucket if `before` is null. `l` and
+  //! `config` must outlive it.
   SCAPE_COLD bucket(caller op, scape::layout const& l, step_config const& config,
                     bucket const* before, std::int64_t first_weight, arena& storage)
       : layout(&l),
@@ -78,12 +82,13 @@ struct bucket {
   [[nodiscard]] transfer<C>& exchange() {
     return *sent;  // NOLINT(bugprone-unchecked-optional-access)
   }
-  //! The context with the scratch memory that the bucket's messages leave.
+  //! Returns `ctx` with its scratch memory set to the memory that the bucket's messages leave free.
   [[nodiscard]] context_type beside_messages(context_type ctx) const noexcept {
     ctx.scratch = flight.scratch;
     return ctx;
   }
-  //! Copies its bits out of a global mask. `ranges` is `words`, in the memory of the masks.
+  //! Returns a function object that copies this bucket's bits from a global mask to `to`. `ranges`
+  //! must hold the member `words`, on the same device as the masks.
   [[nodiscard]] bucket_mask_word mask_copy(std::span<mask_word const> global,
                                            std::int64_t const* ranges, mask_word* to) const {
     auto const ranks = layout->shards();
@@ -91,13 +96,14 @@ struct bucket {
     return {global.data(), stride, ranges, ranges + ranks, to, layout->words_per_shard()};
   }
 
-  //! Continues at `call`.
+  //! Clears the top-k hints, and restarts the density schedule at step number `call`.
   SCAPE_COLD void resume(caller op, std::int64_t call) {
     std::vector<topk_hint> const none(hints.size());
     runtime<context_type>::copy(op, hints.data(), none.data(), hints.size_bytes());
     densities.resume(call);
   }
-  //! Takes each global mask that was under way, after resume() and in the order of their use.
+  //! Plans a step's message sizes from a global mask of a checkpoint. Call it after resume(), once
+  //! for each pending mask in the order of their steps.
   void adopt(std::span<mask_word const> loaded) {
     std::vector<mask_word> mask(at(layout->mask_words()));
     auto const copy = mask_copy(loaded, words.data(), mask.data());
@@ -106,11 +112,12 @@ struct bucket {
   }
 
   scape::layout const* layout;
-  std::int64_t model_begin;  //!< of its elements in the weights
-  std::int64_t begin;        //!< of the same in the residual
-  std::int64_t owned_begin;  //!< of this rank's shard in the sharded state
-  std::int64_t own_weights;  //!< where that shard begins in the weights
-  //! In each rank's block of a global mask: where its words begin, and then where they end.
+  std::int64_t model_begin;  //!< The bucket's offset in the model's weights.
+  std::int64_t begin;        //!< The bucket's offset in the residual.
+  std::int64_t owned_begin;  //!< The offset of this rank's shard in its sharded state arrays.
+  std::int64_t own_weights;  //!< The offset of this rank's shard in the model's weights.
+  //! The bucket's range of words within each rank's block of a global mask. The vector holds the
+  //! start offsets for all ranks, followed by the end offsets.
   std::vector<std::int64_t> words;
 
   scaled_groups<context_type> scaled;
@@ -118,9 +125,10 @@ struct bucket {
   density_schedule densities;
   send_plan plan, next_plan;
 
-  // Within a step.
+  // These members are valid only during a step.
   bucket_in_flight flight;
-  std::optional<transfer<C>> sent;  //!< first the all-to-all, then the all-gather
+  //! The bucket's transfer, which runs first the all-to-all and then the all-gather.
+  std::optional<transfer<C>> sent;
 };
 
 }  // namespace scape::detail

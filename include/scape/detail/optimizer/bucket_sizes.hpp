@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The bytes that the steps of an optimizer with buckets work in. They are equal on all ranks.
+//! Computes the sizes of the working buffers of an optimizer with buckets. The sizes are equal on
+//! all ranks.
 
 #include <algorithm>
 #include <cstddef>
@@ -16,13 +17,13 @@
 
 namespace scape::detail {
 
-//! The messages of one step. tensor_intake describes the parts.
+//! The sizes in bytes of one step's message buffers. tensor_intake describes each buffer.
 template <communicator C>
 struct message_sizes {
   using context_type = typename C::context_type;
   static constexpr bool on_device = uses_device_memory<context_type>;
 
-  //! No shard of bucket b sends more than `most[b]` values.
+  //! `most[b]` is the largest number of values that the mask selects in one shard of bucket b.
   SCAPE_COLD message_sizes(std::span<layout const> buckets, step_config const& config,
                            std::span<std::int64_t const> most, bool sends_each)
       : has_inboxes(sends_each) {
@@ -34,7 +35,8 @@ struct message_sizes {
       auto const& l = buckets[b];
       transfer_buffers::bounds bytes =
           transfer_buffers::most_bytes(l, o.format, seal_bytes<C>, most[b]);
-      if (on_device || o.chunks > 0) bytes.others = bytes.received;  // they may be padded
+      // Buckets that share an all-to-all pad their outgoing messages to the longest one.
+      if (on_device || o.chunks > 0) bytes.others = bytes.received;
       if (!has_inboxes) bytes = {.own = bytes.own};
       workspace_size in, gathered, sums;
       in.add<std::byte>(bytes.own).add<std::byte>(bytes.received);
@@ -48,7 +50,8 @@ struct message_sizes {
       shared = std::max({shared, halves * gathered.bytes(), sums.add<float>(most[b]).bytes()});
       block += bytes.own;
     }
-    auto joint = has_inboxes ? ranks * block : 0;  // see weight_update::joint_blocks()
+    // Reserve room for one all-gather of all buckets: see weight_update::joint_blocks().
+    auto joint = has_inboxes ? ranks * block : 0;
     if (!config.is_always_sparse())
       joint = on_device ? std::min(joint, shared_collective_bytes) : 0;
     shared = std::max({shared, sent.bytes(), at(joint)});
@@ -60,12 +63,15 @@ struct message_sizes {
     return size.add_bytes(blocks).add_bytes(shared).bytes();
   }
 
-  bool has_inboxes;                             //!< false if buckets travel only in `blocks`
-  std::vector<std::size_t> incoming, outgoing;  //!< by bucket
+  //! Whether each bucket has its own send and receive buffers. If not, all buckets use `blocks`.
+  bool has_inboxes;
+  //! The bytes of each bucket's receive and send buffers.
+  std::vector<std::size_t> incoming, outgoing;
   std::size_t blocks = 0, shared = 0;
 };
 
-//! What the storage holds for all scheduled steps. Its `messages.shared` is the whole pool.
+//! The buffer sizes that suffice for every step of the density schedule. Here `messages.shared` is
+//! the size of the whole tensor_intake::pool.
 template <communicator C>
 struct bucket_sizes {
   using context_type = typename C::context_type;
@@ -83,7 +89,8 @@ struct bucket_sizes {
       topk.add<mask_word>(l.words_per_shard());
       if (most.size() > 1) topk.add<mask_word>(l.words_per_shard());
       topk.add_bytes(partitioned_topk_mask_bytes<context_type>(l));
-      if (config.options.delay > 0)  // see spread_shortlist()
+      // A delayed top-k needs a temporary shard of the residual: see spread_shortlist().
+      if (config.options.delay > 0)
         topk.add_bytes(config.residual_type().bytes(l.max_shard_size()));
       selection = std::max(selection, topk.bytes());
       piece = std::max(piece, piece_bytes(l, config));
@@ -94,13 +101,14 @@ struct bucket_sizes {
     total = all.add_bytes(messages.bytes()).bytes();
   }
 
-  std::vector<std::int64_t> most;  //!< by bucket: values of one shard
+  std::vector<std::int64_t> most;  //!< For each bucket, the most values selected in one shard.
   message_sizes<C> messages;
-  std::size_t selection = 0;  //!< the top-k's part of the pool
-  std::size_t copies = 0;     //!< of a delayed step: see add_delay()
-  std::size_t total = 0;      //!< the messages and the buckets' masks
-  std::size_t piece = 0;      //!< of one bucket of a flush
-  bool splits_flush = false;  //!< its messages do not fit all at once
+  std::size_t selection = 0;  //!< The bytes of the pool that the top-k uses.
+  std::size_t copies = 0;     //!< The bytes for a delayed step's copies of weights and residuals.
+  std::size_t total = 0;      //!< The bytes of all messages and of the buckets' masks.
+  std::size_t piece = 0;      //!< The bytes that a flush needs to send any one bucket densely.
+  //! Whether a flush must send one bucket at a time, because its messages do not all fit at once.
+  bool splits_flush = false;
 
  private:
   static std::vector<std::int64_t> most_of(optimizer_shape const& shape,
@@ -109,14 +117,14 @@ struct bucket_sizes {
     for (auto const& l : shape.bucket_layouts()) result.push_back(config.most_scheduled(l));
     return result;
   }
-  //! See bucket_exchange::prepare_piece().
+  //! Returns the bytes that bucket_exchange::prepare_piece() needs to send one bucket densely.
   static std::size_t piece_bytes(layout const& l, step_config const& config) {
     workspace_size size;
     size.add<float>(l.max_shard_size()).add<mask_word>(l.mask_words());
     return size.add_bytes(message_bytes<C>(l, config.options.format, l.max_shard_size())).bytes();
   }
-  //! The ring copies the ranks' codes before it decodes them. Loaded masks and that of a flush do
-  //! not travel.
+  //! Returns the scratch bytes for decoding a mask, which hold a copy of all ranks' encoded masks.
+  //! Loaded masks and the mask of a flush may be denser, but are never sent and need no room.
   static std::size_t decoding_bytes(optimizer_shape const& shape, step_config const& config) {
     auto const& all = shape.sharded();
     auto const plain = lagged_mask_allgather<C>::scratch_bytes(all);
@@ -135,8 +143,9 @@ struct bucket_sizes {
   static std::int64_t block_words(layout const& l) {
     return l.masks_are_blocks() ? block_count(l.words_per_shard(), l.block_length()) : 0;
   }
-  //! A delayed step's copies take what its messages leave of dense blocks. Without those they
-  //! follow `selection` in the pool, until the step decodes the next mask.
+  //! Adds room for a delayed step's copies of weights and residuals. If `blocks` is sized for dense
+  //! steps, the copies use the part that sparse messages leave free. Otherwise they lie in the pool
+  //! after the top-k's scratch memory, until the decoding of the next mask overwrites them.
   void add_delay(optimizer_shape const& shape, step_config const& config) {
     auto const& all = shape.sharded();
     workspace_size encoding, copied, blocks;

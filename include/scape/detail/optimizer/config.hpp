@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! An optimizer's options and rule, converted once into what its steps ask for.
+//! Combines an optimizer's options and the traits of its update rule into the settings of a step.
 
 #include <algorithm>
 #include <cstdint>
@@ -27,45 +27,50 @@ struct step_config {
   bool scores_before_send = false;
   bool bounds_staleness = false;
   bool observes = false;
-  bool fuses_products = has_fused_multiply_add;  //!< in the passes of its context
+  //! Whether the backend's passes use fused multiply-add, which affects rounding.
+  bool fuses_products = has_fused_multiply_add;
 
-  // Only a policy of compat/ changes the rest.
-  int kept_masks = options.statistics ? 2 : 0;  //!< see mask_history
+  // The remaining fields keep their defaults unless the deprecated options of compat/ are used.
+  //! The number of past masks that mask_history keeps.
+  int kept_masks = options.statistics ? 2 : 0;
   std::int64_t dense_calls =
-      options.damping > 0 ? 0 : options.lag;  //!< the first steps send everything
-  bool selects_first_masks = false;           //!< within their steps, in place of that
-  bool counts_step_last = false;              //!< after the top-k, not before the update
+      options.damping > 0 ? 0 : options.lag;  //!< the number of initial dense steps
+  //! Whether each of the first `lag` steps selects its own mask, instead of sending everything.
+  bool selects_first_masks = false;
+  //! Whether the step counter advances after the top-k, instead of before the update.
+  bool counts_step_last = false;
   bool observers_wait_for_masks = false;
-  float own_norm_limit = 0;       //!< replaces own_norm_bound()'s
-  std::uint64_t fingerprint = 0;  //!< of further settings that all ranks must share
+  float own_norm_limit = 0;       //!< If positive, overrides the result of own_norm_bound().
+  std::uint64_t fingerprint = 0;  //!< A hash of further settings that all ranks must share.
   rebuild_scalars legacy_scalars = {};
 
   [[nodiscard]] std::int64_t delay_start() const noexcept {
     if (options.delay_start >= 0) return options.delay_start;
     return options.ramp_steps > 0 ? options.ramp_steps : 0;
   }
-  //! Whether the run begins without a warm-up or a dense step. Its memory then follows the density,
-  //! and only a flush or a loaded mask can exceed it.
+  //! Whether the run is sparse from its first step, with no sparsity warm-up. Its message memory is
+  //! then sized for the density, and only a flush or a loaded mask can need more.
   [[nodiscard]] bool is_always_sparse() const noexcept {
     return options.damping > 0 && options.ramp(0) == 1;
   }
-  //! The most values of one shard that the caller's memory has messages for.
+  //! Returns the number of values per shard for which the message buffers are sized.
   [[nodiscard]] SCAPE_COLD std::int64_t most_scheduled(layout const& l) const {
     return is_always_sparse() ? largest_count(l.plan(options.density)) : l.max_shard_size();
   }
-  //! The most values of one shard that the first delayed step with a mask sends.
+  //! Returns the most values per shard that the first sparse delayed step sends.
   [[nodiscard]] SCAPE_COLD std::int64_t most_delayed(layout const& l) const {
     return largest_count(
         l.plan(options.density, options.ramp(std::max(delay_start(), dense_calls))));
   }
-  //! Whether the owner keeps what the model's weights lack of its own.
+  //! Whether a shard's owner stores the difference between its exact weights and the model's
+  //! weights, which rounding and quantization cause.
   [[nodiscard]] bool keeps_weights() const noexcept {
     return options.master_weights || options.format != wire::float32;
   }
   [[nodiscard]] residual_pointer residual_type() const noexcept {
     return residual_of(options.residual_format);
   }
-  //! Whether a step can leave something in the residual.
+  //! Whether a step can leave anything in the residual, because it sparsifies or quantizes.
   [[nodiscard]] bool is_lossy(layout const& l) const {
     return options.format != wire::float32 ||
            l.plan(options.density).total() < l.plan(1, 0).total();
@@ -77,7 +82,8 @@ struct step_config {
   }
 };
 
-//! A bucket is sent before the whole gradient exists, and no gradient is kept.
+//! Throws argument_error for settings that do not work with buckets. A bucket is sent before the
+//! whole gradient exists, and the gradient is not kept for the update rule.
 inline void expect_fit_for_buckets(caller op, step_config const& config) {
   auto const& o = config.options;
   expect(o.lag >= 1, op, "buckets need a lag of 1 or more, so that the mask precedes the gradient");
@@ -89,7 +95,8 @@ inline void expect_fit_for_buckets(caller op, step_config const& config) {
   expect(!o.check_agreement, op, "check_agreement does not work with buckets");
 }
 
-//! A delayed step ends when its gradient is gone, and the next one may be in the residual.
+//! Throws argument_error for settings that do not work with a delay. When a delayed update runs,
+//! its gradient is gone, and the residual may already contain the next gradient.
 SCAPE_COLD inline void expect_fit_for_delay(caller op, step_config const& config) {
   auto const& o = config.options;
   expect(o.lag == 1, op, "delay needs a lag of 1: the mask travels with the changes");
@@ -101,7 +108,8 @@ SCAPE_COLD inline void expect_fit_for_delay(caller op, step_config const& config
          "check_agreement and statistics wait for each step, so they do not work with delay");
 }
 
-//! Only the residual gets the damped gradient.
+//! Throws argument_error for settings that do not work with damping. The damped gradient exists
+//! only in the residual, so a rule's observe() cannot read it.
 SCAPE_COLD inline void expect_fit_for_damping(caller op, step_config const& config) {
   expect(config.fingerprint == 0 && !config.counts_step_last, op,
          "damping does not work with deprecated options");

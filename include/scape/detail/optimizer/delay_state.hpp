@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! What only an optimizer with options.delay keeps. A delayed step runs beside the trainer, so it
-//! works on copies of all that the trainer may change meanwhile.
+//! The additional state of an optimizer with options.delay. A delayed step runs concurrently with
+//! the trainer, so it works on copies of everything that the trainer may change meanwhile.
 
 #include <algorithm>
 #include <cstddef>
@@ -49,13 +49,14 @@ class delay_state {
     runtime::copy(op, hints.data(), none.data(), hints.size_bytes());
     for (auto const& l : shape.bucket_layouts()) most_.push_back(config.most_delayed(l));
   }
-  //! With buckets, the scratch memory and the copies lie in their workspace.
+  //! Places the delayed step's scratch memory and copies in the buckets' workspace.
   void use_workspace(tensor_intake<C> const& in, step_config const& config) noexcept {
     scratch = in.pool.first(in.sizes.selection);
     copies_ = (config.is_always_sparse() ? in.pool : in.blocks).last(in.sizes.copies);
   }
 
-  //! Frees the last step's copies, and decides, alike on all ranks, whether those of `call` fit.
+  //! Frees the previous step's copies, and sets has_copies to whether the copies for step number
+  //! `call` fit their buffer. All ranks reach the same result.
   void begin(caller op, std::span<bucket<C>> buckets, std::int64_t call) {
     memory = arena(copies_, op);
     has_copies = true;
@@ -65,26 +66,33 @@ class delay_state {
     }
   }
 
-  // In the caller's storage.
-  //! The trainer's side of the state: the divisor and count of the gradient that is being added,
-  //! and the outcome of the last step that was delivered.
+  // These members lie in the storage that the caller gave to the optimizer.
+  //! A second step_state, which the trainer uses while a step runs in the background. It holds the
+  //! divisor and step number for the gradient being added, and the outcome of the last applied
+  //! step.
   step_state* trainer_state;
   std::span<group_arguments> arguments;
-  std::span<topk_hint> hints;     //!< of the buckets' shortlists
-  std::span<std::byte> messages;  //!< without buckets: the mask and messages of a step
-  std::span<std::byte> scratch;   //!< of its top-k
+  //! Hints for the top-k that finds each bucket's candidates for the next mask: see shortlist.hpp.
+  std::span<topk_hint> hints;
+  std::span<std::byte> messages;  //!< Holds a step's mask and messages if there are no buckets.
+  std::span<std::byte> scratch;   //!< The scratch memory of the delayed step's top-k.
 
-  // The step in flight.
+  // These members describe the delayed step whose weight update is not yet applied.
   bool in_flight = false;
-  //! False for a step that sends more than the first delayed one, such as a flush. It reads the
-  //! trainer's weights and residual, so its call waits for it.
+  //! Whether the step works on copies of the weights and residuals. They do not fit if it sends
+  //! more values than the first delayed step, as a flush does. The step then reads the originals,
+  //! and the trainer's call must wait for it.
   bool has_copies = false;
-  arena memory{{}, ""};         //!< for its copies, until it is delivered
-  std::span<std::byte> blocks;  //!< with buckets: one per rank, for both of its collectives
-  std::span<std::byte> inbox;   //!< one per peer, if it has its copies
+  arena memory{{}, ""};  //!< Holds the step's copies until its weight update is applied.
+  //! With buckets, the all-to-all's send buffer, which the all-gather reuses. One block per rank.
+  std::span<std::byte> blocks;
+  //! The all-to-all's receive buffer, with one block per peer. It is empty unless has_copies is
+  //! set.
+  std::span<std::byte> inbox;
   step_report report;
-  stored_flight saved;  //!< its changes, as the last state_view has them
-  float next_max_norm;  //!< applies once it is delivered
+  //! The pending weight update, decoded for a checkpoint. The last state_view points into it.
+  stored_flight saved;
+  float next_max_norm;  //!< The max_norm that takes effect once the step in flight is applied.
 
  private:
   struct sizes {
@@ -104,11 +112,14 @@ class delay_state {
     }
   };
 
-  std::vector<std::int64_t> most_;  // by bucket
+  // For each bucket, the most values per shard that the copies have room for.
+  std::vector<std::int64_t> most_;
   std::span<std::byte> copies_;
 
  public:
-  typename runtime::background background;  //!< last, since its destructor waits for the step
+  //! The thread or stream that runs the step. It is declared last and so destroyed first, because
+  //! its destructor waits for the step.
+  typename runtime::background background;
 };
 
 }  // namespace scape::detail

@@ -16,9 +16,10 @@
 
 namespace scape::detail {
 
-//! Without damping, a step sends everything until the first mask can have arrived. Then it sends
-//! what a loaded mask holds, and otherwise what density and warm-up say; a flush sends everything.
-//! Refers to the layout and the options.
+//! Plans how many values a step sends. A flush sends everything, and so do the steps of an undamped
+//! run before its first mask arrives. A step whose mask was loaded from a checkpoint sends what
+//! that mask selects. All other steps follow the density and the sparsity warm-up. The layout and
+//! the config must outlive this object.
 class density_schedule {
  public:
   density_schedule(layout const& l, step_config const& config)
@@ -34,7 +35,8 @@ class density_schedule {
       layout_->plan(options_->density, options_->ramp(call), result);
     }
   }
-  //! Whether the plans of `call` and all later calls are equal, given that it is not the first.
+  //! Whether step number `call` and all later steps send the same number of values. The step must
+  //! not be the optimizer's first.
   [[nodiscard]] bool settled(std::int64_t call) const noexcept {
     return call >= std::max<std::int64_t>({options_->lag, options_->ramp_steps,
                                            loaded_from_ + std::ssize(loaded_), flush_ + 1});
@@ -44,7 +46,8 @@ class density_schedule {
   void set_flush(std::int64_t call, bool wanted) noexcept { flush_ = wanted ? call : -1; }
   [[nodiscard]] bool flushes(std::int64_t call) const noexcept { return call == flush_; }
 
-  //! Continues at `call`. add_loaded() then takes the global masks of `call`, `call` + 1, ...
+  //! Restarts the schedule at step number `call`. Afterwards, pass the loaded global masks of steps
+  //! `call`, `call` + 1, ... to add_loaded().
   void resume(std::int64_t call) noexcept {
     loaded_from_ = call;
     flush_ = -1;

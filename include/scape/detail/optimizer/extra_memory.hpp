@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Memory for the rare step whose messages exceed the caller's: see step_config::is_always_sparse.
+//! Allocates memory for the rare step, such as a flush, whose messages do not fit the memory that
+//! the caller supplied: see step_config::is_always_sparse().
 
 #include <cstddef>
 #include <functional>
@@ -17,14 +18,15 @@
 
 namespace scape::detail {
 
-//! Frees its last allocation in the order of the context's work, and returns so many zeros.
+//! A callback that frees its previous allocation in stream order, and returns `bytes` zeroed bytes.
 using extra_allocator = std::function<std::byte*(std::size_t bytes)>;
 
 template <class Context>
 class extra_memory {
  public:
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return bytes_; }
-  //! Discards the content. Without an allocator, all work on it must have ended.
+  //! Reallocates the memory and discards its content. Unless `allocator` is set, all work that uses
+  //! the old memory must have finished.
   SCAPE_COLD void resize(std::size_t size) {
     bytes_ = {};
     own_.reset();
@@ -35,15 +37,16 @@ class extra_memory {
     }
   }
 
-  extra_allocator allocator;  //!< a framework's, if it has one
-  bool stays = false;         //!< every step needs it
+  extra_allocator allocator;  //!< A framework's allocator. If empty, scape allocates by itself.
+  bool stays = false;  //!< Whether to keep the memory after a step, because every step needs it.
 
  private:
   std::optional<typename runtime<Context>::buffer> own_;
   std::span<std::byte> bytes_;
 };
 
-//! Up to release 0.5, memory that was sized for one density served a higher one too.
+//! Warns that the caller's memory is too small, and that scape allocates more. This is not an
+//! error, because up to release 0.5 memory that was sized for one density also served a higher one.
 SCAPE_COLD inline void warn_of_short_memory(caller who, std::string_view kind, std::size_t bytes) {
   warn(who, concat({"the ", kind, " memory is too small for the messages at this density, so ",
                     bytes, " bytes are allocated. Call ", kind, "_bytes() with these options"}));

@@ -16,7 +16,8 @@ struct internals {
   static auto& of(Optimizer& optimizer) noexcept {
     return optimizer.state_;
   }
-  //! These three take a flat or a hierarchical one.
+  //! Returns this rank's optimizer_state. This function and the next two accept both a
+  //! sparse_optimizer and a hierarchical_optimizer.
   template <class Optimizer>
   static auto& part_state(Optimizer& optimizer) noexcept {
     if constexpr (requires { optimizer.part_optimizer(); }) {
@@ -38,12 +39,12 @@ struct internals {
     if constexpr (requires { optimizer.part_optimizer(); }) optimizer.finish_load(ctx, weights);
   }
 
-  //! The optimizer of one part of a hierarchy.
+  //! Calls the private constructor, which can build an optimizer for one rank's part of a model.
   template <class Optimizer, class... Arguments>
   static Optimizer make(Arguments&&... arguments) {
     return Optimizer(typename Optimizer::policy{}, std::forward<Arguments>(arguments)...);
   }
-  //! An optimizer_step of it.
+  //! Returns the optimizer_step through which the caller can run the optimizer's phases.
   template <class Optimizer, class... Arguments>
   static auto step_of(Optimizer& optimizer, Arguments&&... arguments) {
     return optimizer.on(arguments...);

@@ -2,11 +2,11 @@
 #pragma once
 
 //! @file
-//! What is left of an optimizer whose step may have failed, as format 9 has it.
+//! Extracts the usable state of an optimizer whose step may have failed, in checkpoint format 9.
 //!
-//! A failure leaves each array valid. A bucket's moments are those from before or after its update,
-//! and the rank's own block of a mask is one that it has selected. The global masks and the
-//! messages are not, so they are left out.
+//! A failure leaves the state's arrays valid. Each bucket's moments are from either before or after
+//! its update, and the rank's own block of each mask is a complete top-k result. The all-gathered
+//! masks and the messages may be incomplete, so they are left out.
 
 #include <cstddef>
 #include <cstdint>
@@ -26,21 +26,22 @@ struct progress {
   [[nodiscard]] std::int64_t calls() const noexcept { return steps + skipped; }
 };
 
-//! A state_view, and the sections of it that are copies on the host.
+//! A state_view that also owns the memory of those sections that were copied to the host.
 class held_state {
  public:
   explicit held_state(state_view view) : view_(std::move(view)) {}
-  held_state(held_state&&) noexcept = default;  // a copy's sections would refer to the original
+  // The class is move-only, because a copy's sections would point into the original's memory.
+  held_state(held_state&&) noexcept = default;
   held_state& operator=(held_state&&) noexcept = default;
   ~held_state() = default;
 
   [[nodiscard]] state_view& view() noexcept { return view_; }
-  //! Gives one of its sections so many bytes of host memory.
+  //! Points `section` to `bytes` bytes of new host memory that this object owns, and returns them.
   std::span<std::byte> own(checkpoint_section& section, std::size_t bytes) {
     section.copy = runtime<host_context>::copy;
     return section.bytes = copies_.emplace_back(bytes);
   }
-  //! Afterwards it no longer refers to an optimizer.
+  //! Copies all sections to host memory, so that the view no longer refers to the optimizer.
   void copy_to_host(caller who) {
     for (auto& section : view_.sections) {
       auto const from = section;
@@ -53,8 +54,8 @@ class held_state {
   std::list<std::vector<std::byte>> copies_;
 };
 
-//! Completes what is in flight or gives it up, and returns the steps whose exchange has ended.
-//! Afterwards the optimizer is between two steps, or failed.
+//! Completes or abandons all running collectives, and returns how many steps were taken and
+//! skipped. Afterwards the optimizer is either between two steps, or marked as failed.
 template <communicator C>
 progress halt(caller op, optimizer_state<C>& s, typename C::context_type const& ctx) {
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
@@ -64,11 +65,14 @@ progress halt(caller op, optimizer_state<C>& s, typename C::context_type const& 
   return {now.steps, now.skipped_steps};
 }
 
-//! Returns a halted optimizer's state with the counters `reached`. It is valid until the next step.
+//! Returns the state of an optimizer after halt(), labelled with the step counts in `reached`. The
+//! result is valid until the next step.
 template <communicator C>
 [[nodiscard]] held_state interrupted_state(caller op, optimizer_state<C>& s, progress reached) {
   using runtime = typename optimizer_state<C>::runtime;
-  if (s.has_failed() && !s.lossy) {  // they would count the step that is repeated twice
+  // In a dense, unquantized run, residual and staleness hold only the failed step. Clear them, or
+  // that step would count twice when it is repeated.
+  if (s.has_failed() && !s.lossy) {
     runtime::clear(op, {s.arrays.residual.data, s.arrays.residual.bytes(s.layout.size())});
     runtime::clear(op, std::as_writable_bytes(s.arrays.age));
   }

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Which training a state belongs to, and which set of ranks. No checkpoint has this.
+//! Identifies the training run and the set of ranks that an optimizer's state belongs to, so that
+//! regroup() can tell states apart. Checkpoints do not store these ids.
 
 #include <cstdint>
 
@@ -10,11 +11,12 @@
 
 namespace scape::detail {
 
-//! The ids are 0 until the first step after the construction or a load.
+//! The origin of an optimizer's state. After construction or a load, the ids are 0 until the first
+//! step assigns them.
 struct lineage {
   std::uint64_t run = 0;
-  std::int64_t generation = 0;  //!< regroupings
-  std::uint64_t job = 0;        //!< the ranks that took steps together
+  std::int64_t generation = 0;  //!< How often the run has regrouped onto a new set of ranks.
+  std::uint64_t job = 0;        //!< The id of the set of ranks that took steps together.
 };
 
 }  // namespace scape::detail

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! What options.statistics keeps and measures.
+//! Implements options.statistics: the overlap of consecutive masks, and the residual's norm.
 
 #include <bit>
 #include <cmath>
@@ -24,7 +24,7 @@ struct shift_mask_word {
   step_state const* state;
   mask_word const* current;
   mask_word* last;
-  mask_word* previous;  //!< may be null
+  mask_word* previous;  //!< Receives the old value of `last`, unless it is null.
   SCAPE_HOST_DEVICE void operator()(std::int64_t w) const {
     if (state->skipped) return;
     if (previous != nullptr) previous[w] = last[w];

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The global masks of an optimizer: the one in use and those under way. A rank's block has its
-//! shards of all buckets, end to end, so that they travel in one all-gather.
+//! A ring buffer of an optimizer's global masks: the current step's, and those selected for later
+//! steps. Each rank's block concatenates its shards of all buckets, so one all-gather sends a mask.
 
 #include <cstdint>
 #include <span>
@@ -23,7 +23,7 @@ class mask_ring {
   static void add_storage(workspace_size& size, layout const& l, int lag) {
     size.add<mask_word>(ring_type::compact_storage_words(l, lag));
   }
-  //! Refers to `comm` and `l`.
+  //! `comm` and `l` must outlive this object.
   mask_ring(C& comm, layout const& l, int lag, arena& memory)
       : next_counts(l.plan(1)),
         comm_(&comm),
@@ -34,30 +34,33 @@ class mask_ring {
   }
   void clear(caller op) const { runtime::clear(op, std::as_writable_bytes(storage_)); }
 
-  //! Starts the all-gather of the mask of `call`, whose bits were selected last.
+  //! Starts the all-gather of the mask for step number `call`, which must be the last one selected.
   void start(context_type const& ctx, std::int64_t call) {
     ring_.start(ctx, *comm_, call, next_counts);
   }
-  //! Sets the mask of `call` to one on the host that all ranks know.
+  //! Sets the mask of step number `call` without communication. `known` is in host memory, and must
+  //! be equal on all ranks.
   SCAPE_COLD std::span<mask_word const> assign(caller op, context_type const& ctx,
                                                std::int64_t call,
                                                std::span<mask_word const> known) {
     auto const mask = ring_.global(call);
-    runtime::synchronize(op, ctx, *comm_);  // with a deadline, which the copy has not
+    // Wait with a timeout first, because the copy could block without one.
+    runtime::synchronize(op, ctx, *comm_);
     runtime::enqueue_copy(op, ctx, mask.data(), known.data(), mask.size_bytes());
     runtime::finish(op, ctx);
     return mask;
   }
 
-  //! `loaded` has the global masks that were under way, by slot, on the host. Calls each(mask) in
-  //! the order of their use.
+  //! Restores this rank's blocks of a checkpoint's pending masks, and calls each(mask) in the order
+  //! of their steps. `loaded` holds the global masks in host memory, ordered by slot.
   template <class F>
   void adopt(caller op, std::int64_t first_call, std::span<mask_word const> loaded, F const& each) {
     auto const words = at(layout_->mask_words());
     for (auto call = first_call; call < first_call + ring_.lag(); ++call) {
       auto const mask = loaded.subspan(at(call % ring_type::slots(ring_.lag())) * words, words);
       each(mask);
-      auto const own = ring_.local(call);  // the next masks leave these out
+      // The next top-k reads this block, to exclude coordinates that are already selected.
+      auto const own = ring_.local(call);
       runtime::copy(op, own.data(), mask.data() + at(comm_->rank()) * own.size(), own.size_bytes());
     }
   }
@@ -65,7 +68,8 @@ class mask_ring {
   [[nodiscard]] ring_type& ring() noexcept { return ring_; }
   [[nodiscard]] ring_type const& ring() const noexcept { return ring_; }
 
-  send_plan next_counts;  //!< of the mask that was selected last, over all buckets
+  //! The number of coordinates per shard in the mask that was selected last, summed over buckets.
+  send_plan next_counts;
 
  private:
   using runtime = detail::runtime<context_type>;

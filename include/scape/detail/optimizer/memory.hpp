@@ -26,8 +26,9 @@ namespace scape::detail {
   return workspace_size().add_bytes(residual_of(format).bytes(n)).bytes();
 }
 
-//! CUDA keeps the sums of a shard's `values` for the update, if it has room: see sum_and_measure().
-//! It gets no more for that than sparse messages save.
+//! Returns the bytes in which CUDA caches a shard's `values` gradient sums between the norm and the
+//! update: see sum_and_measure(). The cache is limited to the memory that sparse messages save
+//! compared with dense ones.
 template <communicator C>
 [[nodiscard]] std::size_t kept_sums_bytes(layout const& l, wire format, std::int64_t values) {
   if (!uses_device_memory<typename C::context_type> || l.shards() == 1) return 0;
@@ -35,8 +36,8 @@ template <communicator C>
   auto const saved = message_shape(format, n, n).bytes() - message_shape(format, n, values).bytes();
   return std::min(at(values) * sizeof(float), at(l.shards() * saved));
 }
-//! The bytes that step() needs for the mask's index, all messages, and the passes over them, if no
-//! shard sends more than so many `values`.
+//! Returns the bytes that step() needs for the mask's index, all messages, and the passes over
+//! them. `values` is the largest number of values that the mask selects in one shard.
 template <communicator C>
 [[nodiscard]] SCAPE_NOINLINE std::size_t message_bytes(layout const& l, wire format,
                                                        std::int64_t values) {
@@ -56,14 +57,17 @@ template <communicator C>
   return std::max(selection.bytes(), lagged_mask_allgather<C>::scratch_bytes(l));
 }
 
-//! All arrays are in the context's memory.
+//! The arrays of an optimizer's state. They are in the context's memory, which on CUDA is the
+//! GPU's.
 struct state_arrays {
-  residual_pointer residual;  //!< error feedback, of all n elements
-  std::span<float> m, v;      //!< this and the next two: of the shard
-  std::span<float> rest;      //!< see owned_state
+  residual_pointer residual;  //!< The error-feedback residual of the whole vector.
+  std::span<float> m, v;      //!< The first and second moments of this rank's shard.
+  std::span<float> rest;      //!< The shard's exact weights minus the model's weights.
   std::span<std::uint16_t> age;
-  std::span<mask_word> trained;  //!< empty if nothing is frozen, and with buckets
-  std::span<double> exchanged;   //!< for the small all-gathers
+  //! A bit mask of the elements that are not frozen. It is empty if nothing is frozen, or if the
+  //! optimizer has buckets.
+  std::span<mask_word> trained;
+  std::span<double> exchanged;  //!< The buffer for all-gathers of norms, flags and start records.
   step_state* state;
 
   static void add_storage(workspace_size& size, layout const& l, step_config const& config) {
@@ -98,12 +102,12 @@ struct state_arrays {
     auto const bits = trained_mask(l);
     runtime<Context>::copy(op, trained.data(), bits.data(), trained.size_bytes());
   }
-  //! The sharded state from element `first` of the shard on.
+  //! Returns pointers to this rank's sharded state, starting at element `first` of its shard.
   [[nodiscard]] owned_state owned(std::int64_t first = 0) const noexcept {
     auto const from = [=](auto values) { return values.empty() ? nullptr : values.data() + first; };
     return {from(m), from(v), from(age), from(rest)};
   }
-  //! Without buckets the residual is always float.
+  //! Returns the residual if it is stored as floats, as it always is without buckets, or else null.
   [[nodiscard]] float* float_residual() const noexcept {
     return residual.is_float ? reinterpret_cast<float*>(residual.data) : nullptr;
   }
@@ -118,7 +122,7 @@ struct state_arrays {
     return result;
   }
 
-  //! Of the small all-gathers, the first is the largest.
+  //! Each rank's room in `exchanged`. The largest item gathered there is the start_record.
   static constexpr std::int64_t doubles_per_rank = sizeof(start_record) / sizeof(double);
 };
 

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The points at which compat/ may change a step. This is the policy that changes nothing.
+//! The hooks through which compat/ implements deprecated options in a step. current_policy is the
+//! default, whose hooks change nothing.
 
 #include <string>
 #include <type_traits>
@@ -44,7 +45,8 @@ struct current_policy {
   using rule = rule_of<Rule>;
   using codes = wire_codes;
 
-  //! Checks only what memory sizes depend on; expect_valid() checks the rest.
+  //! Converts the options to a step_config. It validates only the options that memory sizes depend
+  //! on, and expect_valid() checks the others.
   [[nodiscard]] static step_config configure(caller op, sparse_optimizer_options const& options) {
     expect_valid_sizes(op, options);
     expect_no_deprecated(op, options);
@@ -57,17 +59,18 @@ struct current_policy {
     return arguments.weight_decay;
   }
 
-  //! True if it has clipped the gradient and counted the non-finite ones in the step's place.
+  //! A hook that returns true if the policy has itself clipped the gradient and checked it for Inf
+  //! and NaN, so that the step need not.
   template <class... Arguments>
   static bool clips(Arguments const&...) noexcept {
     return false;
   }
-  //! Calls f(score) once.
+  //! Calls f once, with the function that scores the shard's coordinates for the top-k.
   template <class Gradient, class F>
   void with_score(step_config const&, shard_view<Gradient> const& shard, F const& f) const {
     with_rule_score<Rule>(shard, f);
   }
-  //! Calls f(std::type_identity<the rule of the update>) once.
+  //! Calls f once, with the std::type_identity of the update rule to run.
   template <class F>
   static void with_rule(step_config const&, F const& f) {
     f(std::type_identity<Rule>{});

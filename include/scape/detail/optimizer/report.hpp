@@ -11,9 +11,9 @@
 
 namespace scape::detail {
 
-//! Ends the buckets' transfers, and returns the running step's report with what the host knows once
-//! its update is enqueued. The buckets' all-to-alls, and an all-gather that they share, have
-//! counted their own bytes. Seals are not reported.
+//! Ends the buckets' transfers, and returns the current step's report with the fields that the host
+//! knows without waiting for the device. With buckets, the bytes of the all-to-alls and of a shared
+//! all-gather were already counted. The byte counts exclude checksums.
 template <communicator C>
 [[nodiscard]] step_report end_transfers(optimizer_state<C>& s) noexcept {
   auto report = s.running;
@@ -35,14 +35,15 @@ template <communicator C>
   return report;
 }
 
-//! Adds what only the state after the step knows. `state` is on the host.
+//! Fills in the report's skip decision, clip factor, gradient norm and statistics. `state` is the
+//! step_state after the step, in host memory.
 template <class Policy, communicator C>
 void report_state(step_report& report, optimizer_state<C> const& s, step_state const& state) {
   auto const& options = s.config.options;
   report.skipped = state.skipped;
   report.skipped_steps = state.skipped_steps;
   report.clip_factor = state.clip_factor;
-  // With a delay, max_norm may be a later step's already.
+  // With a delay, options.max_norm may already belong to a later step, so always report the norm.
   report.gradient_norm = options.max_norm > 0 || s.delay ? std::sqrt(state.squared_norm) : 0;
   if (options.statistics) {
     s.history.measure(s.who("sparse_optimizer::report"), s.arrays.residual, s.layout.size(),
@@ -51,7 +52,8 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
   Policy::amend_report(report, s.config, state);
 }
 
-//! Publishes the outcome of the step that reaches the weights. The trainer has ended `calls` steps.
+//! Makes the skip decision, norm and clip factor of the step being applied visible to the trainer.
+//! `calls` is the number of steps that the trainer has ended, including skipped ones.
 template <class Policy, communicator C>
 void report_outcome(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                     std::int64_t calls) {

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Between a delayed step's messages and the stored_flight of a checkpoint. A rank stores its own
-//! shard, decoded, so that a job of any shape and wire format can deliver it.
+//! Saves and loads the pending weight update of a delayed step, which a checkpoint holds as a
+//! stored_flight. Each rank stores its own shard in decoded form, so that a job with any number of
+//! ranks and any wire format can apply the update.
 
 #include <algorithm>
 #include <bit>
@@ -18,7 +19,9 @@
 
 namespace scape::detail {
 
-//! Decodes the changes of a step in flight that has ended. Waits for the context's work.
+//! Decodes this rank's shard of a delayed step's pending weight update, for a checkpoint. For a
+//! skipped step it decodes the received gradient sums instead, if those must be kept. The step's
+//! background work must have ended. Waits for the context's work.
 template <communicator C>
 [[nodiscard]] SCAPE_COLD stored_flight stored_flight_of(caller op,
                                                         typename C::context_type const& ctx,
@@ -53,8 +56,9 @@ template <communicator C>
   return result;
 }
 
-//! Takes up to `most` values of a bucket out of s.loaded.flight, and appends them to `to`. Its
-//! shard's first element gets the index `first`. What is frozen by now is left out.
+//! Appends a bucket's next values from the loaded pending update, s.loaded.flight, until `to` has
+//! `most` entries. The first element of this rank's shard gets the index `first`. Elements that are
+//! now frozen are left out.
 template <communicator C>
 void take_loaded(optimizer_state<C>& s, bucket<C> const& b, std::int64_t first, std::size_t most,
                  std::vector<indexed_value>& to) {
@@ -98,8 +102,9 @@ void add_loaded_sums(caller op, typename C::context_type const& ctx, optimizer_s
   }
 }
 
-//! Collective, and waits. Returns the next piece of all ranks' loaded changes, by their index in
-//! the weights, in the scratch memory. After the last it clears s.loaded.flight.
+//! All-gathers the next chunk of a loaded checkpoint's pending weight update, and returns it in
+//! temporary memory as pairs of weight index and value. Clears s.loaded.flight after the last
+//! chunk. Collective and blocking.
 template <communicator C>
 SCAPE_COLD std::span<indexed_value> next_loaded_changes(caller op,
                                                         typename C::context_type const& ctx,
@@ -107,10 +112,11 @@ SCAPE_COLD std::span<indexed_value> next_loaded_changes(caller op,
   using runtime = typename optimizer_state<C>::runtime;
   runtime::synchronize(op, ctx, *s.comm);
   auto const ranks = at(s.ranks());
-  // The same on all ranks, and within what the decoding of a mask takes.
+  // The chunk size must be equal on all ranks, and fit the scratch memory for decoding a mask.
   auto room = at(s.sharded().words_per_shard()) * sizeof(mask_word);
   if (s.intake) room = std::min(room, s.intake->pool.size() / ranks);
-  constexpr auto least = sizeof(start_record) - sizeof(seal);  // of a rank in `exchanged`
+  // If that memory is tiny, use `exchanged`, which has this many bytes for each rank.
+  constexpr auto least = sizeof(start_record) - sizeof(seal);
   auto const most = std::max(room, least) / sizeof(indexed_value);
   arena scratch(s.for_masks(ctx).scratch, op);
   auto const all =

@@ -22,7 +22,7 @@
 
 namespace scape::detail {
 
-//! The largest size of (l.*of)(shard).
+//! Returns the largest size, over all shards, of the list that the layout's member `of` returns.
 template <class Of>
 [[nodiscard]] std::int64_t most_per_shard(layout const& l, Of of) noexcept {
   std::size_t most = 0;
@@ -49,7 +49,7 @@ struct scale_group {
 template <class Context>
 class scaled_groups {
  public:
-  //! An upper bound of what the constructor takes on any rank.
+  //! Adds to `size` an upper bound of the storage that the constructor needs on any rank.
   static void add_storage(workspace_size& size, layout const& l) {
     std::int64_t const scaled = l.has_scales() ? std::ssize(l.spans()) : 0;
     auto const ranges = std::max(scaled, most_per_shard(l, &layout::group_ranges));
@@ -66,13 +66,15 @@ class scaled_groups {
     ranges_ = upload(who, parameters().group_ranges(rank), memory);
   }
 
-  //! The layout and this rank's ranges for the passes. Their groups index the result of apply().
+  //! Returns the layout for the update pass. The group numbers in it and in ranges() index the
+  //! array that apply() returns.
   [[nodiscard]] layout const& parameters() const noexcept {
     return regrouped_ ? *regrouped_ : *plain_;
   }
   [[nodiscard]] layout::group_range const* ranges() const noexcept { return ranges_; }
 
-  //! `groups` has one entry per group of the original layout. Both are in the context's memory.
+  //! Returns the scaled learning rate and weight decay for each group of parameters(). `groups` has
+  //! one entry per group of the original layout. Both arrays are in the context's memory.
   [[nodiscard]] group_arguments const* apply(caller who, Context const& ctx,
                                              group_arguments const* groups) const {
     if (!regrouped_) return groups;

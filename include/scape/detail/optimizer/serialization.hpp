@@ -18,7 +18,8 @@
 
 namespace scape::detail {
 
-//! Waits for what is in flight. The result is valid until the next step.
+//! Waits for all running work, and returns a view of the optimizer's state for saving. The view is
+//! valid until the next step.
 template <communicator C>
 [[nodiscard]] state_view view_of(caller op, optimizer_state<C>& s,
                                  typename C::context_type const& ctx) {
@@ -46,7 +47,8 @@ void save_state(optimizer_state<C>& s, typename C::context_type const& ctx, std:
   save_checkpoint(op, out, held.view().header, held.view().sections);
 }
 
-//! Ends what is in flight. A source fills the result without changing the optimizer.
+//! Ends all running collectives, and returns a loader for this optimizer. Reading a checkpoint into
+//! the loader does not change the optimizer; restore_state() does that.
 template <communicator C>
 [[nodiscard]] checkpoint_loader loader_of(optimizer_state<C>& s,
                                           typename C::context_type const& ctx) {
@@ -65,7 +67,7 @@ template <communicator C>
 template <communicator C>
 void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const op = s.who("sparse_optimizer::load");
-  s.order.fail();  // until all of it is here
+  s.order.fail();  // The optimizer counts as failed until the whole state is restored.
   auto const& header = loader.commit();
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
@@ -77,7 +79,7 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.order.recover();
 }
 
-//! Warns after a successful load of states that a failed step has left.
+//! Warns if the checkpoint that was just loaded had been saved after a failed step.
 template <class Loader>
 void warn_if_interrupted(Loader const& loader) {
   if (loader.is_interrupted())

@@ -32,17 +32,20 @@ struct optimizer_shape {
   [[nodiscard]] scape::layout const& sharded() const noexcept {
     return owners_ ? *owners_ : layout;
   }
-  //! Without options.buckets the whole vector is one bucket.
+  //! Returns each bucket's layout. Without options.buckets the whole vector is one bucket.
   [[nodiscard]] std::span<scape::layout const> bucket_layouts() const noexcept {
     return owners_ ? std::span(cut_) : std::span(&layout, 1);
   }
 
-  scape::layout layout;  //!< of the optimizer's vector: the model, or this rank's node part
+  //! The layout of the optimizer's vector: the whole model, or in a hierarchy this rank's part.
+  scape::layout layout;
   geometry where;
-  std::vector<damped_matrix> matrices;  //!< in the optimizer's vector
+  //! The matrices that damping acts on, with their offsets in the optimizer's vector.
+  std::vector<damped_matrix> matrices;
 
  private:
-  //! In a hierarchy, what a run of the part has of a tensor is a matrix of its own.
+  //! Lists the matrices to damp. In a hierarchy a rank may hold only slices of a tensor, and each
+  //! contiguous slice is then damped as a separate matrix.
   SCAPE_COLD void find_matrices(int directions, std::span<std::int64_t const> slice_begins) {
     if (slice_begins.empty()) expect_shapes("sparse_optimizer", model());
     std::int64_t done = 0;

@@ -18,12 +18,13 @@
 
 namespace scape::detail {
 
-//! Buckets are sent from the last to the first. The next two are staged; kernels reach the others
-//! over the bus. Without memory to stage in, it hands out the residual itself.
+//! Keeps the residuals of the next two buckets to be sent in device memory; buckets are sent from
+//! the last to the first. Kernels access the other buckets directly in host memory. Without staging
+//! memory, this class returns pointers into the residual itself.
 template <class Context>
 class staged_residual {
  public:
-  //! `slot_bytes`: of the longest bucket, or 0.
+  //! `slot_bytes` is the size of the longest bucket's residual, or 0 to turn staging off.
   staged_residual(residual_pointer residual, std::span<layout const> buckets,
                   std::size_t slot_bytes, arena& memory)
       : residual_(residual), slots_(slot_bytes == 0 ? 0 : 2) {
@@ -37,13 +38,15 @@ class staged_residual {
       fetch(op, slots_[b % 2].copies.after(op, ctx), b);
     }
   }
-  //! Where bucket b is for the context's work from now on.
+  //! Returns the current location of bucket b's residual. If the bucket is staged, later work on
+  //! the context waits for its copy to arrive.
   [[nodiscard]] residual_pointer of(caller op, Context const& ctx, std::size_t b) {
     if (slots_.empty() || slots_[b % 2].bucket != b) return home(b);
     slots_[b % 2].copies.join(op, ctx);
     return {slots_[b % 2].data, residual_.is_float};
   }
-  //! Writes bucket b back once it is packed, and fetches another into its slot.
+  //! Copies bucket b's residual back to host memory, and prefetches bucket b - 2 into the freed
+  //! slot. Call it once bucket b is packed.
   void retire(caller op, Context const& ctx, std::size_t b) {
     if (slots_.empty()) return;
     auto& own = slots_[b % 2];
@@ -75,7 +78,7 @@ class staged_residual {
   }
 
   residual_pointer residual_;
-  std::vector<std::int64_t> begins_ = {0};  // of each bucket, and the end of the last
+  std::vector<std::int64_t> begins_ = {0};  // Each bucket's offset, followed by the total length.
   std::vector<staging_slot> slots_;
 };
 

@@ -44,16 +44,19 @@ struct kept_states;      // see regroup/regrouping.hpp
 template <communicator C>
 struct optimizer_state;
 
-//! What the step after load() needs to know.
+//! Data from a loaded checkpoint that the first step after load() still has to check or apply.
 template <communicator C>
 struct loaded_facts {
   std::uint64_t masks_hash = 0;
-  bool whole_master_weights = false;  //!< are in state_arrays::rest, until that step
+  //! Whether state_arrays::rest holds whole master weights from an old checkpoint. The next step
+  //! subtracts the model's weights from them.
+  bool whole_master_weights = false;
   stored_flight flight = {};
-  //! next_loaded_changes(), which only a program that loads has to compile.
+  //! Points to next_loaded_changes(). Calling it through a pointer means that only programs that
+  //! load checkpoints have to compile it.
   std::span<indexed_value> (*next_changes)(caller, typename C::context_type const&,
                                            optimizer_state<C>&) = nullptr;
-  std::int64_t delivered = 0;  //!< words of `flight`
+  std::int64_t delivered = 0;  //!< The number of words of `flight` that are already applied.
 };
 
 template <communicator C>
@@ -88,7 +91,8 @@ struct optimizer_state : optimizer_shape {
   [[nodiscard]] static std::size_t scratch_beside_messages(scape::layout const& l) {
     return std::max(workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l));
   }
-  //! Returns `config` if it fits the communicator and the layout.
+  //! Validates `config` against the communicator and the layout, and returns it. Throws
+  //! argument_error if it is invalid.
   static step_config checked(C const& comm, scape::layout const& l, step_config config) {
     caller const op{"sparse_optimizer", comm.rank(), comm.size()};
     expect_equal(op, "the communicator's size", comm.size(), l.shards(),
@@ -104,7 +108,7 @@ struct optimizer_state : optimizer_shape {
     return config;
   }
 
-  //! `given` must be checked().
+  //! `given` must be a result of checked().
   optimizer_state(C& communicator, scape::layout&& parameters, step_config const& given,
                   state_placement const& within, arena storage, arena offloaded)
       : optimizer_shape(std::move(parameters), given.options, within),
@@ -141,7 +145,8 @@ struct optimizer_state : optimizer_shape {
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
     if (intake) intake->take_workspace(who(), bucket_layouts(), config, spare, own_workspace);
     if (intake && delay) delay->use_workspace(*intake, config);
-    if constexpr (seals_messages<C>) {  // its first use may page-lock memory
+    // Create the failure flag now and not in a step, since that may allocate pinned memory.
+    if constexpr (seals_messages<C>) {
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
     }
     arrays.clear<context_type>(who(), sharded());
@@ -159,29 +164,32 @@ struct optimizer_state : optimizer_shape {
   //! The rank in the whole job, which seeds rounding_noise.
   [[nodiscard]] int noise_rank() const noexcept { return where.part.file_of(rank()); }
   [[nodiscard]] sparse_optimizer_options const& options() const noexcept { return config.options; }
-  //! The bucket that has an element of the optimizer's vector.
+  //! Returns the index of the bucket that contains an element of the optimizer's vector.
   [[nodiscard]] std::size_t bucket_of(std::int64_t element) const noexcept {
     auto const found = std::ranges::upper_bound(buckets, element, {}, &bucket<C>::end);
     return at(found - buckets.begin());
   }
-  //! Where this rank's shard of a bucket's residual is for the context's work from now on.
+  //! Returns this rank's shard of bucket b's residual. If the residual is offloaded, later work on
+  //! the context waits for the running copies.
   [[nodiscard]] residual_pointer own_residual(caller op, context_type const& ctx, std::size_t b) {
     if (intake) intake->residual.join(op, ctx);
     auto const all = intake ? intake->residual.of(op, ctx, b) : arrays.residual;
     return all + buckets[b].layout->begin(rank());
   }
-  //! The noise with which a skipped step's sums are added there. Gradients have the draws from 0.
+  //! Returns the stochastic rounding noise for adding a skipped step's received sums to the
+  //! residual. Its `draw` is negative, so it differs from the noise of every gradient.
   [[nodiscard]] rounding_noise noise_of_skip(std::size_t b) const noexcept {
     return {arrays.state, noise_rank(), -2, buckets[b].own_weights};
   }
-  //! A rank's bytes in a collective that all buckets share.
+  //! Returns the size in bytes of one rank's block in a collective that all buckets share.
   [[nodiscard]] std::int64_t joint_block() {
     std::int64_t block = 0;
     for (auto& b : buckets) block += b.exchange().sizes().longest;
     return block;
   }
 
-  //! With buckets: finds memory for the messages of the running step, once it is planned.
+  //! Finds more memory if the current step's messages exceed their usual buffers. This overload is
+  //! for an optimizer with buckets, whose plans for the step must be set.
   void make_room(caller op, context_type const& ctx) {
     for (std::size_t b = 0; b < buckets.size(); ++b) {
       if (largest_count(buckets[b].plan) > intake->sizes.most[b]) return make_more_room(op, ctx);
@@ -201,7 +209,8 @@ struct optimizer_state : optimizer_shape {
     message_sizes<C> const sizes(bucket_layouts(), config, most, true);
     in.place_messages(op, sizes, resize_extra(op, ctx, sizes.bytes()));
   }
-  //! The same without buckets. Returns `given` if the messages fit into it.
+  //! Returns the memory for the current step's messages in an optimizer without buckets: `given` if
+  //! they fit into it, and otherwise an extra allocation.
   SCAPE_NOINLINE std::span<std::byte> make_room(caller op, context_type const& ctx,
                                                 std::span<std::byte> given) {
     if (!config.is_always_sparse()) return given;
@@ -213,7 +222,7 @@ struct optimizer_state : optimizer_shape {
     if (extra.stays) warn_of_short_memory(op, "scratch", bytes);
     return resize_extra(op, ctx, bytes);
   }
-  //! Frees what make_room() has allocated, once the step's changes are applied.
+  //! Frees what make_room() has allocated. Call it once the step's weight update is applied.
   SCAPE_NOINLINE void end_messages(caller op, context_type const& ctx) {
     if (intake) intake->pieces = flush_pieces::none;
     if (extra.bytes().empty() || extra.stays) return;
@@ -222,7 +231,8 @@ struct optimizer_state : optimizer_shape {
   }
   SCAPE_COLD std::span<std::byte> resize_extra(caller op, context_type const& ctx,
                                                std::size_t bytes) {
-    if (!on_host && !extra.allocator) {  // cudaFree would wait for the device without a deadline
+    // Wait with a timeout first, because cudaFree would wait for the device without one.
+    if (!on_host && !extra.allocator) {
       join(ctx);
       wait_for_mask_transfers(ctx);
       runtime::synchronize(op, ctx, *comm);
@@ -230,7 +240,8 @@ struct optimizer_state : optimizer_shape {
     extra.resize(bytes);
     return extra.bytes();
   }
-  //! Whether the running step is a flush in pieces, and whether those have yet to be applied.
+  //! Whether the current step is a flush that is sent one bucket at a time. awaits_pieces() tells
+  //! whether those buckets have yet to be applied.
   [[nodiscard]] bool in_pieces() const noexcept {
     return intake && intake->pieces != flush_pieces::none;
   }
@@ -241,7 +252,8 @@ struct optimizer_state : optimizer_shape {
     expect(!awaits_pieces(), op, "a flush was interrupted; call deliver() on all ranks first");
   }
 
-  //! The number of the step that is being exchanged. With a delay the trainer may be in the next.
+  //! Returns the number of the step that is being communicated, counting skipped steps too. With a
+  //! delay, the trainer may already be in the next step.
   [[nodiscard]] std::int64_t call() const noexcept { return running.step; }
   void begin_exchange() noexcept {
     running = {};
@@ -251,13 +263,14 @@ struct optimizer_state : optimizer_shape {
   [[nodiscard]] bool delays() const noexcept {
     return delay && slots.calls() >= config.delay_start();
   }
-  //! With buckets: whether that step sends nothing before its last gradient.
+  //! Whether the trainer's current step sends no bucket until it has all gradients. Needs buckets.
   [[nodiscard]] bool sends_late() const noexcept {
     return delays() || (intake->sizes.splits_flush && buckets[0].densities.flushes(slots.calls()));
   }
   [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
   [[nodiscard]] bool has_failed() const noexcept { return order.is_at(step_phase::failed); }
-  //! See delay_state::trainer_state.
+  //! Returns the step_state that the trainer's calls use. With a delay it is separate from the
+  //! state of the step that runs in the background.
   [[nodiscard]] step_state* trainer_state() const noexcept {
     return delay ? delay->trainer_state : arrays.state;
   }
@@ -265,7 +278,8 @@ struct optimizer_state : optimizer_shape {
   [[nodiscard]] bool within_step() const noexcept {
     return intake && (order.is_at(step_phase::accumulate) || order.is_at(step_phase::update));
   }
-  //! Whether a step is counted after its top-k. Counting it before the update saves a launch.
+  //! Whether the step counter advances after the top-k. Otherwise it advances before the update,
+  //! which saves a kernel launch.
   [[nodiscard]] bool counts_last() const noexcept {
     return !intake && (on_host || config.counts_step_last);
   }
@@ -289,7 +303,7 @@ struct optimizer_state : optimizer_shape {
   [[nodiscard]] bool settled() const noexcept {
     return !delay && !damping && slots.started() && buckets[0].densities.settled(slots.calls());
   }
-  //! Whether a step may be captured or replayed.
+  //! Whether the next step may be captured into a CUDA graph, or replayed from one.
   [[nodiscard]] bool fits_graph() const noexcept { return settled() && !masks.ring().in_flight(); }
 
   void expect_lengths(caller op, std::size_t weights, std::size_t gradient) const {
@@ -311,24 +325,27 @@ struct optimizer_state : optimizer_shape {
                      : "a captured step needs steps before it until settled() is true, and then "
                        "synchronize()");
   }
-  //! Guards the calls that let the trainer act between a step's exchange and its update.
+  //! Throws argument_error if options.delay is set. It guards the calls that let the trainer act
+  //! between a step's all-to-all and its update, since a delayed step runs both in the background.
   void expect_no_delay(caller op) const {
     expect(!delay, op,
            "with delay the update runs beside the trainer; call step() or finish_step()");
   }
 
-  //! Throws argument_error unless the next step can still become a flush, or cease to be one.
+  //! Throws argument_error if `wanted` would change the flush setting of a step that has begun.
   void expect_flush_settable(caller op, bool wanted) const {
     expect(wanted == buckets[0].densities.flushes(slots.calls()) || order.is_at(step_phase::idle),
            op, "flush has changed within a step; set it before the step's first gradient");
   }
   void set_flush(bool wanted) {
     if (wanted == buckets[0].densities.flushes(slots.calls())) return;
-    if constexpr (on_host) await_delayed({});  // its thread reads the plans
+    // Wait for a delayed step's background thread, which reads the density schedules.
+    if constexpr (on_host) await_delayed({});
     for (auto& b : buckets) b.densities.set_flush(slots.calls(), wanted);
   }
 
-  //! Sets the counters of a run that has come so far.
+  //! Resets the counters and per-step state to continue after `steps` taken and `skipped` skipped
+  //! steps.
   void resume(caller op, std::int64_t steps, std::int64_t skipped) {
     auto const& o = config.options;
     step_state fresh{.scalars = {o.beta1, o.beta2, o.epsilon, o.damping > 0},
@@ -350,13 +367,15 @@ struct optimizer_state : optimizer_shape {
     history.clear(op);
     if (intake) intake->resume(op, fresh.scalars);
   }
-  //! Takes the global masks of a checkpoint, by slot and on the host, after resume().
+  //! Adopts the global masks that a checkpoint holds for the next steps. `under_way` is in host
+  //! memory, ordered by slot of the mask ring. Call it after resume().
   void adopt_masks(caller op, std::span<mask_word const> under_way) {
     masks.adopt(op, slots.calls(), under_way, [&](std::span<mask_word const> mask) {
       for (auto& b : buckets) b.adopt(mask);
     });
   }
-  //! Completes what is in flight, or gives it up. Unless that leaves a whole state, it has failed.
+  //! Completes or abandons all running collectives. Marks the optimizer as failed if that leaves
+  //! its state incomplete.
   void drain(caller op, context_type const& ctx) {
     try {
       join(ctx);
@@ -371,12 +390,13 @@ struct optimizer_state : optimizer_shape {
       b.sent.reset();
     }
     if (damping && !damping->drain(op, ctx, *comm)) order.fail();
-    // Within a step the masks take the memory of its messages.
+    // Decoding the masks overwrites the messages of an unfinished step, so such a step fails.
     if (!masks.ring().drain(for_masks(ctx), *comm) || order.is_at(step_phase::update) ||
         within_step() || awaits_pieces())
       order.fail();
   }
-  //! On CUDA it tells of the steps that the device has finished so far.
+  //! Warns if many steps in a row were skipped. It does not synchronize, so on CUDA it sees only
+  //! the steps that the device has finished.
   SCAPE_NOINLINE void warn_of_skips() {
     if (auto const row = skips.take(); row != 0) {
       warn(who(),
@@ -386,12 +406,13 @@ struct optimizer_state : optimizer_shape {
                    "loss, the weights and the loss scale, or go back to a checkpoint"}));
     }
   }
-  //! The context with the scratch memory in which masks are decoded.
+  //! Returns `ctx` with the scratch memory in which masks are decoded.
   [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {
     if (intake) ctx.scratch = intake->pool;
     return ctx;
   }
-  //! The bases travel beside the masks, so whoever waits for these waits for them too.
+  //! Waits for the all-gather of the damping bases. It runs concurrently with the mask's
+  //! all-gather, so every wait for the masks must call this function too.
   void wait_for_bases(context_type const& ctx) {
     if (damping) damping->wait(ctx);
   }
@@ -403,16 +424,18 @@ struct optimizer_state : optimizer_shape {
     wait_for_bases(ctx);
     masks.ring().wait_all(for_masks(ctx));
   }
-  //! What this rank receives of the mask and the bases that the running step has sent.
+  //! Returns the bytes that this rank receives in the current step's all-gathers of the next mask
+  //! and of the damping bases.
   [[nodiscard]] std::int64_t mask_bytes() const noexcept {
     bool const has_bases = damping && damping->refreshes(call());
     return masks.ring().received_bytes() + (has_bases ? damping->received_bytes() : 0);
   }
-  //! Orders the context's work after the delayed step in flight. Throws what that has thrown.
+  //! Makes the context wait for the delayed step in flight, and rethrows any exception of that
+  //! step.
   SCAPE_NOINLINE void await_delayed(context_type const& ctx) {
     if (in_flight()) order.guarded([&] { delay->background.join(who(), ctx); });
   }
-  //! Orders the context's work after all that steps run beside it.
+  //! Makes the context wait for all work on the optimizer's background thread and side streams.
   SCAPE_NOINLINE void join(context_type const& ctx) {
     await_delayed(ctx);
     if (!intake) return;
@@ -420,7 +443,8 @@ struct optimizer_state : optimizer_shape {
     comm_stream.join(who(), ctx);
     intake->side_stream.join(who(), ctx);
   }
-  //! tables.weights() for a step. The last update may still be reading the table.
+  //! Returns tables.weights() for a step. It first waits for the previous update, which may still
+  //! be reading the table of tensor addresses.
   template <class Weights>
   [[nodiscard]] auto step_weights(caller op, context_type const& ctx, Weights& weights) {
     if (delay && runtime::is_capturing(op, ctx)) expect_ready(op, ctx);
@@ -431,14 +455,15 @@ struct optimizer_state : optimizer_shape {
     join(ctx);
     if (damping && damping->in_flight()) order.guarded([&] { wait_for_bases(ctx); });
     bool const has_messages = order.is_at(step_phase::update) || (intake && intake->has_sent());
-    if (!has_messages && masks.ring().in_flight()) {  // which lie where masks are decoded
+    // Decoding a mask would overwrite the messages of an unfinished step.
+    if (!has_messages && masks.ring().in_flight()) {
       expect_scratch(who(), ctx.scratch.size(), needed_scratch);
       order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
     }
     finish(ctx);
     warn_of_skips();
   }
-  //! Waits for the context's work. If a collective in it has failed, so has its step.
+  //! Waits for the context's work. If a collective failed, marks the step as failed and rethrows.
   void finish(context_type const& ctx) { finish(ctx, *comm); }
   void finish(context_type const& ctx, C& used) {
     try {
@@ -450,7 +475,7 @@ struct optimizer_state : optimizer_shape {
       throw;
     }
   }
-  //! A copy of arrays.state, after the context's work.
+  //! Waits for all enqueued work, and returns a host copy of the step_state.
   [[nodiscard]] step_state observe(context_type const& ctx) {
     if (config.observers_wait_for_masks && ctx.scratch.size() >= needed_scratch) synchronize(ctx);
     join(ctx);
@@ -458,7 +483,8 @@ struct optimizer_state : optimizer_shape {
     warn_of_skips();
     return read(arrays.state);
   }
-  //! The state of the last step that was delivered. It does not wait for one in flight.
+  //! Returns the step_state of the last step whose update was applied to the weights. It does not
+  //! wait for a delayed step that is still in flight.
   [[nodiscard]] step_state observe_delivered(context_type const& ctx) {
     if (!in_flight()) return observe(ctx);
     finish(ctx);
@@ -476,11 +502,13 @@ struct optimizer_state : optimizer_shape {
   double own_norm_bound = norm_bound(config);
   bool lossy = config.is_lossy(model());
 
-  // These two outlive the buckets' transfers.
-  extra_memory<context_type> extra;          //!< see make_room()
-  extra_memory<context_type> own_workspace;  //!< see tensor_intake::take_workspace()
+  // These two are declared before `buckets`, so that they outlive the transfers that use them.
+  //! Holds messages that exceed the caller's memory: see make_room().
+  extra_memory<context_type> extra;
+  //! Holds the buckets' workspace if the caller's storage is too small for it.
+  extra_memory<context_type> own_workspace;
 
-  // In the caller's storage.
+  // These members keep their arrays in the storage that the caller gave to the optimizer.
   state_arrays arrays;
   mask_ring<C> masks;
   stored_arguments<context_type> arguments;
@@ -491,21 +519,26 @@ struct optimizer_state : optimizer_shape {
   std::unique_ptr<damper<C>> damping;        //!< null without options.damping
   arena spare;                               //!< the storage that is left
 
-  // What the step keeps.
+  // The host's bookkeeping of steps.
   graph_slots slots{lagged_mask_allgather<C>::slots(config.options.lag)};
   step_order order;
-  step_report running, report;     //!< of the step that has begun, and of the last one
-  double flag_wait_ms = 0;         //!< a running mean: see whole_gradient::check()
-  typename runtime::notice skips;  //!< see step_state::notice
+  step_report running, report;  //!< The reports of the current step and of the last finished one.
+  //! A moving average of the time spent waiting for the other ranks' non-finite flags.
+  //! whole_gradient::sends_early() reads it.
+  double flag_wait_ms = 0;
+  //! Through this value a kernel tells the host that many steps in a row were skipped.
+  typename runtime::notice skips;
 
-  // What checkpoints and regroup() keep with the optimizer.
+  // State that only checkpointing and regroup() set.
   loaded_facts<C> loaded;
   std::shared_ptr<checkpoint_runs> runs;
   lineage origin;
   std::shared_ptr<kept_states> kept;
 
-  typename runtime::beside comm_stream;  //!< for collectives beside the step's kernels
-  //! Null without options.delay. It is last, since its step uses the members above until it ends.
+  //! The stream for collectives that run concurrently with the step's kernels.
+  typename runtime::beside comm_stream;
+  //! Null without options.delay. It is declared last and so destroyed first, because its background
+  //! step uses the members above until it ends.
   std::unique_ptr<delay_state<C>> delay;
 };
 

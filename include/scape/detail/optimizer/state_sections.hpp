@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! An optimizer's state in the terms of a checkpoint. Nothing here waits or copies.
+//! Describes an optimizer's state as a checkpoint's header and sections, without waiting or
+//! copying.
 
 #include <cstdint>
 #include <span>
@@ -15,7 +16,7 @@
 
 namespace scape::detail {
 
-//! The state but for its counters, as a file has it.
+//! Returns the state's arrays as checkpoint sections. The step counters belong to the header.
 template <communicator C>
 [[nodiscard]] std::vector<checkpoint_section> sections_of(optimizer_state<C> const& s) {
   using enum spread;
@@ -27,14 +28,15 @@ template <communicator C>
               {"age", sharded, a.age},
               {masks_section, masks, s.masks.ring().masks()}};
   });
-  // An empty shard has them too.
+  // Test the config and not the arrays' sizes, because an empty shard needs these sections too.
   if (s.config.keeps_second_moment) result.emplace_back(second_moment_section, sharded, a.v);
   if (s.config.keeps_weights()) result.emplace_back(rest_section, sharded, a.rest).required = false;
   for (auto& section : result) section.copy = optimizer_state<C>::runtime::copy;
   return result;
 }
 
-//! The sections and a header for these counters, without a version or what is in flight.
+//! Returns the state's sections, and a header with the given step counts. The caller adds the
+//! format version and any pending weight update.
 template <communicator C>
 [[nodiscard]] state_view view_at(optimizer_state<C> const& s, std::int64_t steps,
                                  std::int64_t skipped) {

@@ -7,7 +7,7 @@
 //!     step()           idle -> exchange -> update -> idle
 //!     add_gradient()   idle -> accumulate -> update -> select -> idle
 //!
-//! A delayed step returns to idle in place of the update.
+//! A delayed step returns to idle instead of entering update, which runs in the background.
 
 #include <cstdint>
 #include <utility>
@@ -19,10 +19,12 @@ namespace scape::detail {
 enum class step_phase : std::uint8_t {
   idle,        //!< between two steps
   accumulate,  //!< add_gradient() has begun a step
-  exchange,    //!< check() has begun one
+  exchange,    //!< check() has begun a step
   update,
   select,
-  failed,  //!< also while a phase runs; only save(), load() and regroup() go on
+  //! A step has failed, and only save(), load() and regroup() are allowed. This value is also set
+  //! while a phase runs, so that an exception leaves the optimizer marked as failed.
+  failed,
 };
 
 class step_order {
@@ -53,7 +55,7 @@ class step_order {
   void end_step() noexcept { next_ = step_phase::idle; }
 
   void fail() noexcept { next_ = step_phase::failed; }
-  //! A load or a regrouping has made the state whole.
+  //! Clears a failure, after a load or a regrouping has restored a complete state.
   void recover() noexcept { next_ = step_phase::idle; }
   //! Calls f. If it throws, the step has failed.
   template <class F>
@@ -79,7 +81,8 @@ class graph_slots {
   //! Whether a step was taken since construction or resume().
   [[nodiscard]] bool started() const noexcept { return started_; }
 
-  //! Captured steps count only until every slot has its graph, since none of them has run.
+  //! Counts a step. Capturing a step into a CUDA graph does not run it, so the captured steps are
+  //! subtracted again once every slot has its graph.
   void count_step(bool captured) noexcept {
     ++calls_;
     started_ = true;

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! What only an optimizer with options.buckets keeps. Its messages outlive the call that sends
-//! them, so they have memory of their own, where step() uses the scratch memory.
+//! The additional state of an optimizer with options.buckets. Its messages outlive the call that
+//! sends them, so they need persistent storage, whereas step() keeps its messages in scratch
+//! memory.
 
 #include <algorithm>
 #include <cstddef>
@@ -22,7 +23,8 @@
 
 namespace scape::detail {
 
-//! A flush whose messages do not fit the storage goes in pieces, which are its buckets.
+//! The progress of a flush (a step that sends every coordinate) that is sent one bucket at a time,
+//! because its messages do not all fit the storage.
 enum class flush_pieces : std::uint8_t { none, due, applied };
 
 template <communicator C>
@@ -31,23 +33,26 @@ class tensor_intake {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
 
-  //! In the caller's storage.
+  //! One bucket's buffers, which lie in the storage that the caller gave to the optimizer.
   struct bucket_memory {
     std::span<mask_word> mask;
-    std::span<std::int64_t> words;  //!< a copy of bucket::words
+    std::span<std::int64_t> words;  //!< A copy of bucket::words that kernels can read.
     std::span<std::byte> incoming;  //!< the mask's index, and all messages for this rank's shard
-    std::span<std::byte> outgoing;  //!< this and the next: within `shared`
-    std::span<std::byte> gathered;  //!< neighbours take different halves
+    std::span<std::byte> outgoing;  //!< The all-to-all's send buffer, which is part of `shared`.
+    //! The all-gather's buffer. Consecutive buckets use different halves of `shared`, so that one
+    //! can be gathered while the other is applied.
+    std::span<std::byte> gathered;
     typename runtime::marker weights_ready = {};
   };
 
   //! The buckets from `first` to `last`, which share an all-to-all of padded blocks.
   struct bucket_group {
     std::size_t first = 0, last = 0;
-    std::int64_t block = 0;   //!< bytes for each peer
-    std::int64_t packed = 0;  //!< of these
+    std::int64_t block = 0;   //!< The bytes that are sent to each peer.
+    std::int64_t packed = 0;  //!< The bytes of each block that are packed so far.
     std::span<std::byte> out = {}, in = {};
-    std::span<std::byte> free = {};  //!< what `in` leaves of their `incoming`
+    //! The part of these buckets' `incoming` memory that is still unused, after `in`.
+    std::span<std::byte> free = {};
   };
 
   SCAPE_COLD static void add_storage(workspace_size& size, optimizer_shape const& shape,
@@ -59,7 +64,8 @@ class tensor_intake {
     size.add<group_arguments>(shape.layout.parameter_groups());
     size.add_bytes(bucket_sizes<C>(shape, config).total);
   }
-  //! own_norms() needs a sum per window of one tensor, or on CUDA per tile of a batch.
+  //! Returns the scratch bytes for the partial sums of own_norms(). The host needs one sum per
+  //! quantization block of the longest tensor, and CUDA one per tile of a batch of tensors.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& model) {
     std::int64_t longest = 0;
     for (auto const& span : model.spans()) longest = std::max(longest, span.length);
@@ -85,7 +91,8 @@ class tensor_intake {
       runtime::copy(op, words.data(), buckets[b].words.data(), words.size_bytes());
     }
   }
-  //! Completes the constructor, once all else has taken its storage.
+  //! Allocates the buckets' masks and messages from `storage`. Call it after everything else has
+  //! taken its storage. If `storage` was sized for a lower density, warns and uses `otherwise`.
   SCAPE_COLD void take_workspace(caller op, std::span<layout const> buckets,
                                  step_config const& config, arena& storage,
                                  extra_memory<context_type>& otherwise) {
@@ -103,12 +110,13 @@ class tensor_intake {
     place_messages(op);
     pool = shared;
   }
-  //! Puts the messages of the next steps into the workspace.
+  //! Points the message buffers to their usual place in the workspace.
   void place_messages(caller op) { place_messages(op, sizes.messages, usual_messages_); }
   SCAPE_COLD void place_messages(caller op, message_sizes<C> const& bytes,
                                  std::span<std::byte> where) {
     arena parts(where, op);
-    for (std::size_t b = 0; b < memory.size(); ++b)  // adjacent, for a shared all-to-all
+    // The receive buffers are adjacent, so that several buckets can share an all-to-all.
+    for (std::size_t b = 0; b < memory.size(); ++b)
       memory[b].incoming = take_bytes(parts, bytes.incoming[b]);
     blocks = take_bytes(parts, bytes.blocks);
     shared = take_bytes(parts, bytes.shared);
@@ -120,7 +128,7 @@ class tensor_intake {
     has_inboxes = bytes.has_inboxes;
   }
 
-  //! Continues between two steps.
+  //! Resets this object to its state between two steps, after construction or a load.
   SCAPE_COLD void resume(caller op, rule_scalars const& rule) {
     bucket_scalars fresh{.for_sums = {.scalars = rule}};
     begin_step{&fresh.for_sums, op.size}();
@@ -133,40 +141,48 @@ class tensor_intake {
 
   bucket_sizes<C> sizes;
 
-  // In the caller's storage.
+  // These members lie in the storage that the caller gave to the optimizer.
   staged_residual<context_type> residual;
   bucket_scalars* scalars;
-  std::span<double> squares;             //!< by bucket: of the mean gradient in this rank's shard
-  std::span<group_arguments> arguments;  //!< for an update that overlaps with the next forward pass
-  std::span<std::byte> workspace;        //!< the buckets' masks, their messages, and the pool
-  //! In turn: `shared` or a delayed step's copies, the top-k's scratch memory, and the decoding of
-  //! the mask.
+  //! For each bucket, the squared norm of the mean gradient in this rank's shard.
+  std::span<double> squares;
+  //! A copy of the learning rates and weight decays, for an update that overlaps with the next
+  //! forward pass.
+  std::span<group_arguments> arguments;
+  std::span<std::byte> workspace;  //!< the buckets' masks, their messages, and the pool
+  //! Memory that a step reuses for three purposes in sequence: for `shared` or a delayed step's
+  //! copies, as the top-k's scratch memory, and for decoding the mask.
   std::span<std::byte> pool;
 
-  // In the workspace, unless a step needs more: see optimizer_state::make_room().
-  //! In turn: the outgoing messages of all buckets, the all-gathers of two, and the sums of a
-  //! skipped step.
+  // These buffers lie in the workspace, unless a step needs more: see optimizer_state::make_room().
+  //! A buffer that first holds the outgoing messages of all buckets, then the all-gathers of two
+  //! buckets at a time, and finally the gradient sums of a skipped step.
   std::span<std::byte> shared;
-  std::span<std::byte> blocks;  //!< for the collectives that a delayed step's buckets share
-  std::span<std::byte> piece;   //!< for one bucket of a flush, in place of all the rest
-  bool has_inboxes = true;      //!< see message_sizes
+  //! The buffer for the collectives that all buckets of a delayed step share.
+  std::span<std::byte> blocks;
+  //! The only message buffer of a flush that is sent one bucket at a time.
+  std::span<std::byte> piece;
+  bool has_inboxes = true;  //!< Whether each bucket has its own send and receive buffers.
   std::vector<bucket_memory> memory;
 
-  typename runtime::beside side_stream;  //!< for kernels and collectives beside the model's work
+  //! The stream for kernels and collectives that run concurrently with the model's work.
+  typename runtime::beside side_stream;
 
-  // Where the step stands. Tensors and buckets are completed from the last to the first, and each
-  // of the four cursors counts those that are not.
+  // The progress of the current step. Tensors and buckets are processed from the last to the first,
+  // so each count of remaining items below is also the index of the item processed last.
   static constexpr int complete = -1;
-  std::vector<int> added;               //!< by tensor: its gradients so far, or `complete`
-  std::vector<std::int64_t> listed_in;  //!< by tensor: the last of `lists` that had it
-  std::int64_t lists = 0;               //!< of gradients, handed over so far
-  std::size_t awaited = 0;              //!< tensors
-  std::size_t unreduced = 0;            //!< batches of a node
-  std::size_t unsent;                   //!< buckets
-  std::size_t unsummed = 0;             //!< buckets
-  bucket_group group;                   //!< of the bucket that was packed last
-  step_milliseconds milliseconds;       //!< of adding this step's gradients
-  bool marked = false;                  //!< the last update has recorded weights_ready
+  //! For each tensor, the number of gradients added in this step, or `complete` after the last.
+  std::vector<int> added;
+  //! For each tensor, the number of the last list that contained it. This detects duplicates.
+  std::vector<std::int64_t> listed_in;
+  std::int64_t lists = 0;     //!< The number of gradient lists that the trainer has passed so far.
+  std::size_t awaited = 0;    //!< The tensors from this index on have had their last gradient.
+  std::size_t unreduced = 0;  //!< The number of batches that the node has yet to average.
+  std::size_t unsent;         //!< The number of buckets that are not yet sent.
+  std::size_t unsummed = 0;   //!< The number of buckets whose messages are not yet summed.
+  bucket_group group;         //!< The group of the bucket that was packed last.
+  step_milliseconds milliseconds;  //!< The time spent adding and sending this step's gradients.
+  bool marked = false;  //!< Whether the last update recorded the buckets' weights_ready events.
   flush_pieces pieces = flush_pieces::none;
 
  private:

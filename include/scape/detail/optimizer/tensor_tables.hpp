@@ -27,7 +27,8 @@ namespace scape::detail {
 template <class R>
 using tensor_of = std::remove_reference_t<std::ranges::range_reference_t<R&>>;
 
-//! A range of real_ranges, whose memory outlives the loop over it.
+//! A range of tensors, each of which is a real_range. It must yield references or views, so that
+//! the tensors' memory stays valid after the iteration.
 template <class R>
 concept tensor_range =
     !real_range<R> && std::ranges::forward_range<R&> && real_range<tensor_of<R>> &&
@@ -40,14 +41,16 @@ concept weights_range = real_range<R> || tensor_range<R>;
 template <class T>
 struct tensor_list {
   using value_type = std::remove_const_t<T>;
-  tensor_view<T> in_context, on_host;  //!< they differ in where index and table are
+  //! Two views of the same tensors. Their lookup tables are in the context's memory, for kernels,
+  //! and in host memory, for host code.
+  tensor_view<T> in_context, on_host;
   std::size_t elements;
 
   [[nodiscard]] tensor_view<T> data() const noexcept { return in_context; }
   [[nodiscard]] std::size_t size() const noexcept { return elements; }
 };
 
-//! The host's view of a vector, as for_each_run() takes it.
+//! Returns a view of the vector whose contiguous runs host code can list with for_each_run().
 template <class T>
 [[nodiscard]] T* runs_of(std::span<T> flat) noexcept {
   return flat.data();
@@ -57,8 +60,9 @@ template <class T>
   return list.on_host;
 }
 
-//! Allocates when it gets its first table. On a stream it keeps a copy in the optimizer's storage,
-//! and enqueues a launch per 480 tensors when their addresses change, or always after a capture.
+//! Keeps the tables of addresses of the weight and gradient tensors. It allocates host memory only
+//! for the first table. On CUDA it mirrors the tables in the optimizer's storage, with one launch
+//! per 480 tensors whenever the addresses change, or on every call once a graph has been captured.
 template <class Context>
 class tensor_tables {
  public:
@@ -66,15 +70,15 @@ class tensor_tables {
     size.add<std::int64_t>(on_host ? 0 : index_length(l));
     size.add<void*>(on_host ? 0 : 2 * std::ssize(l.spans()));
   }
-  //! Refers to `l`.
+  //! `l` must outlive this object.
   tensor_tables(layout const& l, arena& memory)
       : layout_(&l),
         stored_index_(memory.take<std::int64_t>(on_host ? 0 : index_length(l))),
         stored_addresses_(memory.take<void*>(on_host ? 0 : 2 * std::ssize(l.spans()))) {}
 
-  //! Each returns a std::span for a flat vector, whose length is the caller's to check. For a table
-  //! it returns a tensor_list, valid until the next call for the same role, or throws
-  //! argument_error.
+  //! weights() and gradient() convert the caller's argument for the step. A flat vector becomes a
+  //! std::span, whose length the caller must check. A table of tensors becomes a tensor_list, which
+  //! is valid until the same function is called again. An invalid table throws argument_error.
   template <bool Writes = true, class R>
   [[nodiscard]] auto weights(caller op, Context const& ctx, R& values) {
     return bind<Writes>(op, ctx, role::weights, values);
@@ -91,10 +95,11 @@ class tensor_tables {
   struct table {
     std::vector<void*> addresses;
     std::size_t element_bytes = 0;
-    bool stored = false;  //!< the context's copy is the same
+    bool stored = false;  //!< Whether the copy in device memory is up to date.
   };
 
-  //! At most four blocks per tensor.
+  //! Returns log2 of the block length of the index that maps elements to tensors. It is chosen so
+  //! that there are at most four times as many blocks as tensors.
   [[nodiscard]] static int shift_of(layout const& l) noexcept {
     int shift = 0;
     while (l.size() >> shift > 4 * std::ssize(l.spans())) ++shift;
@@ -166,7 +171,8 @@ class tensor_tables {
              (optional ? " or none" : "");
     });
   }
-  //! Two owners would update the shared elements at once.
+  //! Throws argument_error if two trained weight tensors overlap in memory, because the shared
+  //! elements would get two conflicting updates.
   void expect_disjoint_weights(caller op, std::size_t element_bytes) {
     auto const spans = layout_->spans();
     auto const begin = [&](std::size_t t) { return reinterpret_cast<std::uintptr_t>(given_[t]); };
@@ -185,7 +191,8 @@ class tensor_tables {
     }
   }
 
-  //! Makes given_ the table of its role, and returns it without its element type.
+  //! Stores the addresses in given_ as the table of the weights or of the gradient, and returns an
+  //! untyped view of that table.
   tensor_list<std::byte> adopt(caller op, [[maybe_unused]] Context const& ctx, role what,
                                std::size_t element_bytes) {
     auto& own = what == role::weights ? weights_ : gradient_;
@@ -202,7 +209,8 @@ class tensor_tables {
     if constexpr (on_host) {
       return {host, host, at(layout_->size())};
     } else {
-      // A graph writes its own addresses whenever it is launched, and not before.
+      // A captured write runs only when its graph is launched, and again on every launch. So after
+      // a capture the table in device memory is unknown, and every call rewrites it.
       bool const capturing = runtime<Context>::is_capturing(op, ctx);
       was_captured_ = was_captured_ || capturing;
       if (!index_stored_) runtime<Context>::write(op, ctx, stored_index_.data(), index_);
@@ -216,8 +224,10 @@ class tensor_tables {
 
   layout const* layout_;
   std::span<std::int64_t> stored_index_;
-  std::span<void*> stored_addresses_;  // of the weights, then of the gradient
-  std::vector<std::int64_t> index_;    // tensor_index::begins, then of_block
+  // The weights' addresses and then the gradients', in device memory.
+  std::span<void*> stored_addresses_;
+  // The array tensor_index::begins, followed by tensor_index::of_block.
+  std::vector<std::int64_t> index_;
   int shift_ = 0;
   bool index_stored_ = false, was_captured_ = false;
   table weights_, gradient_;

@@ -2,9 +2,9 @@
 #pragma once
 
 //! @file
-//! The only place where a gradient enters the residual. Single tensors take a pass of their own, in
-//! gradient_adder. A whole gradient is added by the pass that packs, which saves a pass, unless it
-//! is damped.
+//! The only place where a gradient is added to the error-feedback residual. gradient_adder adds
+//! single tensors and damped gradients in a separate pass. An undamped whole gradient is added by
+//! the pass that packs the messages, which saves one pass over memory.
 
 #include <algorithm>
 #include <array>
@@ -20,8 +20,9 @@
 
 namespace scape::detail {
 
-//! The source with which a transfer adds a whole gradient, or in a hierarchy the node's mean.
-//! After add_damped() it adds nothing.
+//! Returns the input for a packing pass that also adds `gradient` to the residual. In a hierarchy,
+//! `gradient` is the node's mean. With damping the pass adds nothing, because add_damped() has
+//! already added the gradient.
 template <communicator C, class Gradient>
 [[nodiscard]] error_feedback<Gradient, grow_older> add_while_packing(optimizer_state<C> const& s,
                                                                      Gradient gradient,
@@ -35,10 +36,11 @@ template <communicator C, class Gradient>
           .only_messages = only_messages};
 }
 
-//! Collects gradients, so that one kernel takes the norms of many and another adds them.
-//! Until flush(), the sums of all additions must be disjoint. An adder either adds to the residual
-//! or to a node's sums. On the host a batch is one gradient, whose second read may hit the cache.
-//! Unless it `Judges` each gradient by its norm, it takes only add_judged().
+//! Batches gradients, so that one kernel computes the norms of many tensors and another adds them.
+//! One adder adds either to the residual or to a node's gradient sums, and the destinations must
+//! not overlap until flush(). On the host a batch is a single gradient, so that its second read may
+//! hit the cache. If `Judges` is true, each gradient is clipped or dropped according to its own
+//! norm. Otherwise only add_judged() may be used.
 template <communicator C, class T, bool Judges = true>
 class gradient_adder {
   using context_type = typename C::context_type;
@@ -48,7 +50,8 @@ class gradient_adder {
                  double& milliseconds) noexcept
       : op_(op), ctx_(ctx), s_(&s), milliseconds_(&milliseconds) {}
 
-  //! Takes a tensor's gradient as the trainer has made it, before buckets or node parts cut it.
+  //! Adds the gradient of one whole tensor: to the residual in a flat job, and to the node's
+  //! gradient sums in a hierarchy. Ignores empty gradients and frozen tensors.
   template <class Topology>
   void add_tensor(Topology& topology, std::size_t tensor, std::span<T const> gradient) {
     auto const& span = topology.model(*s_).spans()[tensor];
@@ -60,8 +63,8 @@ class gradient_adder {
       topology.add(*this, tensor, gradient, draw);
     }
   }
-  //! Drops or clips `gradient` by its norm, and adds it from element `first` of the residual on.
-  //! For `draw` see rounding_noise.
+  //! Adds `gradient` to the residual, starting at element `first`. Depending on its norm, the
+  //! gradient is clipped or dropped. `draw` seeds the stochastic rounding: see rounding_noise.
   void add_to_residual(std::span<T const> gradient, std::int64_t first, int draw) {
     if (gradient.empty()) return;
     if (verdict_count_ == capacity) flush();
@@ -77,7 +80,8 @@ class gradient_adder {
     }
     observe(gradient, first);
   }
-  //! Without buckets: adds a tensor by the verdict on the whole gradient.
+  //! Adds one tensor's gradient to the residual, using the clip factor and the skip decision that
+  //! were already computed for the whole gradient. Only for an optimizer without buckets.
   void add_judged(std::span<T const> gradient, std::int64_t first) {
     verdict_count_ = measured_ = 1;
     add_range(gradient.data(), first, {first, first + std::ssize(gradient)},
@@ -85,7 +89,8 @@ class gradient_adder {
     observe(gradient, first);
   }
 
-  //! Adds `terms` as they are. `first`: the model's element at which they begin.
+  //! Queues the addition of `terms` to `sums`, without damping. `first` is the index of the first
+  //! term in the model, and seeds the stochastic rounding.
   void add(std::span<T const> terms, residual_pointer sums, int draw, std::int64_t first,
            bool overwrites = false) {
     if (addition_count_ == capacity) enqueue();
@@ -106,8 +111,9 @@ class gradient_adder {
  private:
   static constexpr std::size_t capacity = uses_device_memory<context_type> ? batch_tensors : 1;
 
-  //! Adds the vector's elements `range` to `sums`, and damps those of matrices. `gradient` is at
-  //! element `first`, and the model has the vector's element 0 at `shift`.
+  //! Adds the gradient's elements in `range` to `sums`, and damps those that belong to matrices.
+  //! `range` indexes the optimizer's vector, in which `gradient` starts at element `first`. Adding
+  //! `shift` to such an index gives the index in the model.
   void add_range(T const* gradient, std::int64_t first, index_range range, residual_pointer sums,
                  int draw, std::int64_t shift) {
     auto next = range.begin;
@@ -135,7 +141,8 @@ class gradient_adder {
   [[nodiscard]] bool observes(damped_matrix const& m) const noexcept {
     return m.is_observed_by(s_->rank()) && s_->damping->observes(s_->slots.calls());
   }
-  //! Uses the projections that add_range() leaves.
+  //! Queues the gradient's contribution to the sketches from which this rank estimates damping
+  //! bases. Call it after add_range(), whose projections onto the bases it reuses.
   void observe(std::span<T const> gradient, std::int64_t first) {
     for (auto const& m : matrices_in({first, first + std::ssize(gradient)})) {
       if (observes(m))
@@ -151,7 +158,8 @@ class gradient_adder {
     jobs.add(job);
   }
 
-  //! Keeps the verdicts, for the further parts of the last gradient.
+  //! Launches the queued work. It keeps the decisions to clip or drop, because more parts of the
+  //! last gradient may follow.
   SCAPE_NOINLINE void enqueue() {
     if (addition_count_ == 0 && damped_.empty() && observed_.empty()) return;
     phase<context_type> const adding("scape::add", *milliseconds_);
@@ -184,7 +192,8 @@ class gradient_adder {
   bool to_float_ = true;
 };
 
-//! Adds a whole gradient, an argument of for_each_run(), after begin_step.
+//! Damps a whole gradient and adds it to the residual. `gradient` is the host's view, as returned
+//! by runs_of(). begin_step must have run, since it computes the gradient's coefficient.
 template <communicator C, class Gradient>
 SCAPE_NOINLINE void add_damped(caller op, typename C::context_type const& ctx,
                                optimizer_state<C>& s, Gradient const& gradient) {
@@ -197,7 +206,8 @@ SCAPE_NOINLINE void add_damped(caller op, typename C::context_type const& ctx,
   }
   adder.flush();
   s.running.milliseconds.check += milliseconds;
-  s.running.milliseconds.mask -= milliseconds;  // the caller's phase
+  // The caller is timing the mask phase, which must not count this time again.
+  s.running.milliseconds.mask -= milliseconds;
 }
 
 }  // namespace scape::detail

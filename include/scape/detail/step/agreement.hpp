@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Compares the ranks before a step: always before the first, and with options.check_agreement
-//! before each. And the first step after a load, which learns the weights.
+//! Checks that all ranks agree on their settings and state: always before the first step, and with
+//! options.check_agreement before every step. This file also converts the master weights of an old
+//! checkpoint in the first step after a load.
 
 #include <algorithm>
 #include <cstdint>
@@ -17,7 +18,8 @@
 
 namespace scape::detail {
 
-//! options.check_agreement, on the host.
+//! Implements options.check_agreement: throws unless all ranks have the same step number, layout,
+//! wire format, mask and `weights_hash`. Collective, and only for the host backend.
 template <communicator C>
 SCAPE_COLD void expect_same_step(caller op, host_context const& ctx, optimizer_state<C>& s,
                                  std::uint64_t weights_hash) {
@@ -38,7 +40,9 @@ SCAPE_COLD void expect_same_step(caller op, host_context const& ctx, optimizer_s
   scape::expect_agreement(ctx, *s.comm, own);
 }
 
-//! Collective. `gradient_type` tells types of different size or range apart, where they travel.
+//! Throws argument_error unless all ranks start with the same settings and state. Collective.
+//! `gradient_type` identifies the gradient's element type, which must match in a hierarchy because
+//! a node exchanges raw gradients; 0 skips that comparison.
 template <communicator C, class Topology>
 SCAPE_COLD void expect_same_first_step(caller op, typename C::context_type const& ctx,
                                        optimizer_state<C>& s, Topology& topology,
@@ -53,7 +57,8 @@ SCAPE_COLD void expect_same_first_step(caller op, typename C::context_type const
   if (s.origin.run == 0) s.origin = lineage{id, 0, id};
 }
 
-//! Waits for the context's work. The same for a flat vector and for a table of all its tensors.
+//! Waits for the context's work, and hashes the weights. The hash is the same whether they are
+//! passed as a flat vector or as a table of all tensors.
 template <communicator C, class Weights>
 SCAPE_COLD std::uint64_t hash_of_weights(caller op, typename C::context_type const& ctx,
                                          optimizer_state<C>& s, Weights const& weights) {
@@ -67,8 +72,8 @@ SCAPE_COLD std::uint64_t hash_of_weights(caller op, typename C::context_type con
   return hash.value();
 }
 
-//! Collective, before step() with a gradient of T. Throws argument_error on every rank if two
-//! differ.
+//! Compares the ranks before step(), and throws argument_error on every rank if any two differ.
+//! Collective. T is the gradient's element type.
 template <class T, communicator C, class Topology, class Weights>
 void expect_ranks_alike(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                         Topology& topology, Weights const& weights) {
@@ -83,8 +88,9 @@ void expect_ranks_alike(caller op, typename C::context_type const& ctx, optimize
                          int{sizeof(T)} + (has_half_range<T> ? 1 : 0));
 }
 
-//! A file of an earlier release has the master weights, and the state keeps their difference from
-//! the model's.
+//! Checkpoints of earlier releases store whole master weights, but the optimizer keeps only their
+//! difference from the model's weights. After such a load, this function subtracts the model's
+//! weights once.
 template <communicator C, class Weights>
 void subtract_loaded_weights(caller op, optimizer_state<C>& s, Weights const& weights) {
   if (!std::exchange(s.loaded.whole_master_weights, false)) return;

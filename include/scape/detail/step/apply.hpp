@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The last phase of a step's update: every rank adds all owners' changes to its weights.
+//! The apply phase of a step: every rank adds the weight updates of all shards to its weights.
 
 #include <cstddef>
 #include <cstdint>
@@ -15,10 +15,10 @@
 
 namespace scape::detail {
 
-//! The only place where gathered changes reach the weights: adds those of buckets [first, last),
-//! and all-gathers their weights within the node. `weights` is at the model's first. It omits this
-//! rank's shard if the update pass has written that, while it had the weights in registers.
-//! For `runs` and `step` see change_of(). Buckets must come in ascending order.
+//! Applies the all-gathered weight updates of buckets [first, last), and in a hierarchy all-gathers
+//! the new weights within the node. Skips this rank's shard if the update pass has already written
+//! it. `weights` starts at the model's first element, `runs` is the host's view of the weights, and
+//! `step` seeds damping's stochastic rounding. Buckets must be applied in ascending order.
 template <class Codes, communicator C, class Topology, class Weights>
 void apply_changes(caller op, typename C::context_type const& ctx, optimizer_state<C> const& s,
                    Topology& topology, std::size_t first, std::size_t last, Weights const& weights,
@@ -38,7 +38,8 @@ void apply_changes(caller op, typename C::context_type const& ctx, optimizer_sta
   for (auto b = first; b < last; ++b) topology.all_gather(op, ctx, b, weights);
 }
 
-//! Collective. Adds the changes that a loaded checkpoint had in flight, which come by index.
+//! Applies the pending weight update that a loaded checkpoint of a delayed run contains, if any.
+//! Collective: the ranks exchange the update as pairs of index and value.
 template <communicator C, class Weights>
 SCAPE_COLD void apply_loaded_changes(caller op, typename C::context_type const& ctx,
                                      optimizer_state<C>& s, Weights const& weights,
@@ -58,7 +59,7 @@ SCAPE_COLD void apply_loaded_changes(caller op, typename C::context_type const& 
   while (s.loaded.flight.kind != stored_flight::none) {
     auto const piece = s.loaded.next_changes(op, ctx, s);
     runtime::for_each_index(op, ctx, std::ssize(piece), apply_indexed<Weights>{piece.data(), sink});
-    runtime::finish(op, ctx);  // the host may overwrite the piece next
+    runtime::finish(op, ctx);  // Wait, since the next iteration overwrites `piece`.
     if (gains) gains->add(piece);
   }
   if (!gains) return;

@@ -2,11 +2,12 @@
 #pragma once
 
 //! @file
-//! The exchange of buckets whose gradients are in the residual already: see by_tensor.hpp.
+//! Packs and sends buckets whose gradients by_tensor.hpp has already added to the residual.
 //!
-//! A flush in pieces has memory for one dense bucket. No update may precede the norm of all
-//! buckets, so with max_norm each travels twice: first to be measured, and then to be applied. Both
-//! times its messages are those of a flush in one piece.
+//! A flush is a step that sends every coordinate. If its messages do not all fit in memory, it runs
+//! "in pieces", one bucket at a time. Clipping needs the norm of all buckets before any update, so
+//! with max_norm each bucket is sent twice: first to compute its norm, and then to update the
+//! weights. Both times the messages equal those of an ordinary flush.
 
 #include <cstddef>
 #include <cstdint>
@@ -33,8 +34,8 @@ struct bucket_exchange {
   void prepare(std::size_t number) const {
     prepare(number, s.intake->memory[number].incoming, true);
   }
-  //! Prepares and packs a bucket. If it completes its group, starts their all-to-all, if `beside`
-  //! on a stream of its own.
+  //! Prepares and packs a bucket. Buckets may be grouped to share an all-to-all, which starts when
+  //! the whole group is packed. If `beside` is true, the all-to-all runs on a separate stream.
   void send(std::size_t number, bool beside) const {
     auto& group = s.intake->group;
     if (number + 1 == s.buckets.size() || number < group.first) begin_group(number);
@@ -48,17 +49,19 @@ struct bucket_exchange {
     group.free = group.free.subspan(own);
     send_in_group(number, beside);
   }
-  //! Packs and sends all buckets, which are prepared, in an all-to-all each.
+  //! Packs all buckets, and sends each in its own all-to-all. They must have been prepared.
   void send_each() const {
     for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
   }
-  //! Packs them into `out` and starts one all-to-all. `in` has a joint_block() for each peer.
+  //! Packs all prepared buckets into `out`, and starts one all-to-all for them. The receive buffer
+  //! `in` must hold joint_block() bytes for each peer.
   void send_together(std::span<std::byte> out, std::span<std::byte> in) const {
     s.intake->group = {0, s.buckets.size() - 1, s.joint_block(), 0, out.first(in.size()), in};
     for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, true);
   }
 
-  //! On the host, sums what has arrived. Threads and MPI also move data only within calls.
+  //! On the host, polls the running all-to-alls and sums the buckets that have arrived. Polling
+  //! also advances the thread and MPI communicators, which move data only while they are called.
   void make_progress() const {
     if constexpr (optimizer_state<C>::on_host &&
                   requires(typename C::handle_type & handle) { handle.ready(ctx); }) {
@@ -68,19 +71,20 @@ struct bucket_exchange {
       for (auto number = in.unsummed; number > unstarted; --number) {
         auto& b = s.buckets[number - 1];
         if (!b.exchange().ready(b.beside_messages(ctx))) return;
-        // Without max_norm the sum waits, since that may be set later.
+        // Without max_norm, postpone the sum: the trainer may still set max_norm in this step.
         if (s.options().max_norm > 0 && number == in.unsummed) sum_next();
       }
     }
   }
-  //! Waits for all buckets. Returns the sums that give the squared norm of the mean gradient and
-  //! count the ranks that have set `dropped`.
+  //! Waits for the all-to-alls of all buckets. Returns a function object that computes two totals
+  //! over the ranks: the squared norm of the mean gradient, and how many ranks have set `dropped`.
   [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
     return gather_norm_and_skip(op, ctx, s, s.intake->squares, dropped, [&] {
       while (s.intake->unsummed > 0) s.in_pieces() ? measure_next_piece() : sum_next();
     });
   }
-  //! After finish_exchanges() of a flush in pieces: runs a bucket's all-to-all.
+  //! Runs one bucket's all-to-all in a flush that is sent bucket by bucket. Call it after
+  //! finish_exchanges().
   SCAPE_COLD void exchange_piece(std::size_t number) const {
     auto& b = s.buckets[number];
     prepare_piece(number);
@@ -92,17 +96,18 @@ struct bucket_exchange {
     keep_sums_if_skipped(number, s.intake->piece);
   }
 
-  //! A skipped step does not count in the ages.
+  //! If the step was skipped, undoes its increment of the coordinates' staleness.
   void take_back_if_skipped() const {
     for (auto const& b : s.buckets) change_ages(op, ctx, s, b, -1, &s.arrays.state->stands);
   }
-  //! In a skipped step the owner adds the received sums to its residual. Where every step sends
-  //! everything they are dropped, as in dense training.
+  //! If the step was skipped, each shard's owner adds the gradient sums that it received to its own
+  //! residual, so that they are not lost. An optimizer that always sends everything unquantized
+  //! drops them instead, as dense training does.
   void keep_sums_if_skipped() const {
     for (std::size_t number = 0; !s.in_pieces() && number < s.buckets.size(); ++number)
       keep_sums_if_skipped(number, s.intake->shared);
   }
-  //! The scores for select_mask().
+  //! Returns the callback that gives select_mask() each bucket's top-k score function.
   template <class Rule>
   [[nodiscard]] auto scores() const {
     return [this](bucket<C> const& b, selection& wanted, auto const& f) {
@@ -134,7 +139,8 @@ struct bucket_exchange {
                             b.mask_copy(s.masks.ring().global(s.call()), words, to.data()));
     return {&b.scaled.parameters(), 0, b.plan.counts, to.data()};
   }
-  //! Returns the start of the piece's memory, which stays free for a shard of floats.
+  //! Prepares one bucket's transfer in a flush that is sent bucket by bucket. Returns a temporary
+  //! buffer with room for one shard of floats.
   SCAPE_COLD std::byte* prepare_piece(std::size_t number) const {
     auto& b = s.buckets[number];
     layout const& l = *b.layout;
@@ -146,7 +152,8 @@ struct bucket_exchange {
     });
     return room.data();
   }
-  //! Counts the step in a bucket's ages and takes its norm, but leaves its residual as it is.
+  //! The first round of a flush that is sent bucket by bucket. Increments the next bucket's
+  //! staleness and, with max_norm, sends the bucket to compute its norm. The residual is unchanged.
   SCAPE_COLD void measure_next_piece() const {
     auto const number = s.intake->unsummed - 1;
     bool const clips = s.options().max_norm > 0;
@@ -177,8 +184,9 @@ struct bucket_exchange {
                           0, false)
         .longest;
   }
-  //! Chooses the buckets that travel with `last`, from the plans alone, so that all ranks agree.
-  //! By default the host sends each alone, since its all-to-alls are in flight together.
+  //! Chooses the buckets that share an all-to-all with bucket `last`. The choice depends only on
+  //! the planned message sizes and the options, so all ranks agree. By default the host sends each
+  //! bucket alone, since its all-to-alls run concurrently.
   void begin_group(std::size_t last) const {
     auto& group = s.intake->group = {last, last};
     auto const chunks = at(s.options().chunks), count = s.buckets.size();
@@ -199,7 +207,8 @@ struct bucket_exchange {
     group.free = incoming.subspan(group.out.size());
   }
 
-  //! Calls f(the bucket, its residual), for buckets from the last to the first.
+  //! Calls f(bucket, residual) to pack a bucket, and then increments its staleness. Buckets must be
+  //! packed from the last to the first.
   template <class F>
   void pack(std::size_t number, F const& f) const {
     f(s.buckets[number], s.intake->residual.of(op, ctx, number));
@@ -225,7 +234,8 @@ struct bucket_exchange {
     });
     if (number > group.first) return;
     s.running.bytes.values += std::ssize(group.in);
-    auto& last = s.buckets[group.last];  // it is the first to be waited for
+    // The group's last bucket holds the shared all-to-all, since it is waited for first.
+    auto& last = s.buckets[group.last];
     last.exchange().start_joint_exchange(last.beside_messages(ctx), group.out, group.in,
                                          group.block, beside ? &s.comm_stream : nullptr);
   }

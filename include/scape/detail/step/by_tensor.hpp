@@ -5,12 +5,13 @@
 //! The front end of add_gradient(), which gets one tensor at a time. It clips each on its own, adds
 //! it to the residual, and sends the buckets from the last to the first, as they become complete.
 //!
-//! In a hierarchy a gradient goes into the node's sums instead. The node averages a batch of them
-//! once it is complete, and this rank's part of that mean takes the gradient's place.
+//! In a hierarchy, a gradient is first added to this rank's sums for the node. Once a batch of
+//! tensors is complete, the node averages it, and each rank adds its part of the mean to its
+//! residual.
 //!
-//! A delayed step sends nothing before it is finished, since its mask comes with the last step's
-//! changes. Levels that take turns leave the node's mean until then too. So does a flush in
-//! pieces.
+//! A delayed step sends nothing before finish(), because its mask arrives with the previous step's
+//! weight update. Neither does a flush that is sent bucket by bucket. In both cases the averaging
+//! within the node also waits for finish() if node_topology::takes_turns is true.
 
 #include <algorithm>
 #include <cstddef>
@@ -27,7 +28,7 @@
 
 namespace scape::detail {
 
-//! The gradient of the layout's span number `tensor`; empty for zeros.
+//! The gradient of one tensor. `tensor` indexes the layout's spans, and empty `values` mean zeros.
 template <class T>
 struct tensor_gradient {
   std::int64_t tensor;
@@ -78,7 +79,9 @@ class by_tensor {
       if (last) buckets(ctx_).make_progress();
     });
   }
-  //! The tensors from this one on have had their last gradient. It may be their number.
+  //! Declares that all tensors with an index of at least `tensor` have had their last gradient of
+  //! this step, and sends the complete buckets. `tensor` may equal the number of tensors, which
+  //! only begins the step.
   void complete_from(std::int64_t tensor, bool polls = true) const {
     if (tensor != std::ssize(in_.added)) expect_tensor(op_, model(), tensor);
     expect_open();
@@ -91,8 +94,8 @@ class by_tensor {
     });
   }
 
-  //! Ends the gradients of a step, once none is in flight before it. Every bucket is then sent, or
-  //! in a delayed step ready to be.
+  //! Declares that the step has all its gradients. Every bucket has then been sent, or is ready to
+  //! be sent if the step is delayed. The previous step must no longer be in flight.
   void finish() const {
     complete_from(0, false);
     s_.order.begin(op_, step_phase::accumulate);
@@ -138,7 +141,7 @@ class by_tensor {
   template <class F>
   void within_step(F const& f) const {
     if (s_.order.begin_adding()) {
-      // The last step's top-k reads the residual, or a copy of it.
+      // Wait until the previous step's top-k has read the residual, or has its own copy.
       s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
       std::ranges::fill(in_.added, 0);
       in_.awaited = in_.added.size();
@@ -154,7 +157,7 @@ class by_tensor {
     if (std::exchange(in_.added[tensor], in_.complete) == 0) topology_.add_zeros(op_, ctx_, tensor);
   }
 
-  //! The first element of the model from which on no gradient is awaited.
+  //! Returns the offset in the model from which all tensors have had their last gradient.
   [[nodiscard]] std::int64_t complete_begin() const {
     auto const spans = model().spans();
     auto const is_done = [&](std::size_t t) {
@@ -213,10 +216,11 @@ class by_tensor {
     for (auto& b : s_.buckets) b.densities.plan(s_.call(), b.plan);
     in_.unsummed = s_.buckets.size();
     timed const waiting("scape::mask", s_.running.milliseconds.mask);
-    // The sizes of all messages depend on it.
+    // Compare the ranks' settings before sending, since they determine all message sizes.
     if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
     complete_mask(op_, ctx_, s_);
-    if (Topology::takes_turns) s_.wait_for_mask_transfers(ctx_);  // of later steps
+    // The all-gathers of later steps' masks must end before a collective within the node starts.
+    if (Topology::takes_turns) s_.wait_for_mask_transfers(ctx_);
     s_.make_room(op_, ctx_);
   }
 

@@ -2,10 +2,12 @@
 #pragma once
 
 //! @file
-//! What options.damping adds to a step, besides the damped gradient of accumulate.hpp.
+//! The parts of a step that options.damping adds: refreshing the bases, and damping the weight
+//! update. accumulate.hpp damps the gradient.
 //!
-//! Bases that step t refreshes travel beside its mask. They come into use in step t + 1, between
-//! its gradient and its changes, which is the first point that a delayed step has without a wait.
+//! Bases that step t refreshes are all-gathered concurrently with the next mask. Step t + 1
+//! switches to them after adding its gradient and before applying its weight update. That is the
+//! earliest point at which a delayed step has them without an extra wait.
 
 #include <cstdint>
 
@@ -14,8 +16,9 @@
 
 namespace scape::detail {
 
-//! Before the all-gather of the mask. With buckets, a skipped step has observed its gradients
-//! already, and they must not shape a basis.
+//! Refreshes the damping bases that are due, and starts their all-gather. Call it before the mask's
+//! all-gather. With buckets, a skipped step has already added its gradients to the statistics from
+//! which the bases are estimated, so those statistics are discarded first.
 template <communicator C>
 void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   if (!s.damping) return;
@@ -25,14 +28,16 @@ void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<
     s.damping->refresh(s.who(op.operation), ctx, *s.comm, alarm_of(s.arrays.state), *turn);
 }
 
-//! Once the step has all its gradients and its mask.
+//! Switches to the damping bases that the previous step refreshed, if any. Call it once the current
+//! step has added all its gradients and received its mask.
 template <communicator C>
 void adopt_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   if (s.damping && s.damping->refreshes(s.call() - 1))
     s.damping->adopt(op, ctx, &s.arrays.state->broken);
 }
 
-//! The update that `step` has made to a bucket's weights, which are as runs_of() gives them.
+//! Returns the object that applies and damps the weight update of step number `step` for one
+//! bucket. `weights` is the host's view of the weights, as returned by runs_of().
 template <communicator C, class Weights>
 [[nodiscard]] damped_change<C, Weights> change_of(caller op, typename C::context_type const& ctx,
                                                   optimizer_state<C> const& s, bucket<C> const& b,

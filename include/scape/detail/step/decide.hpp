@@ -26,12 +26,14 @@ template <communicator C>
   return started;
 }
 
-//! One or two doubles of each rank, which are all-gathered and added up in rank order.
+//! Sums one or two doubles over the ranks. They are all-gathered and then added in rank order, so
+//! every rank gets the same result.
 template <communicator C>
 struct partial_sums {
   optimizer_state<C>& s;
   int count = 1;
-  //! The doubles of a rank's block. A sealed block is aligned to 16 bytes.
+  //! The number of doubles per rank in the all-gather. If messages have a checksum, this includes
+  //! the checksum and padding to 16 bytes.
   std::int64_t stride = sealed_size<C>(count * width) / width;
   static constexpr std::int64_t width = sizeof(double);
 
@@ -42,20 +44,23 @@ struct partial_sums {
     auto const all = s.arrays.exchanged.first(at(stride * s.ranks()));
     return gather_blocks(s, ctx, std::as_writable_bytes(all));
   }
-  //! Returns the function that writes the totals. The next phase runs it in its first kernel.
+  //! Returns a function object that writes the totals over the ranks to `first` and `second`. The
+  //! next phase runs it within its first kernel, which saves a launch.
   [[nodiscard]] add_terms totals(double* first, double* second = nullptr) const noexcept {
     return {s.arrays.exchanged.data(), s.ranks(), first, second, static_cast<int>(stride)};
   }
 };
 
-//! All-gathers the sum of `squares`, which measure() writes once the all-to-all has ended, and the
-//! flag `dropped`. Without max_norm the flag travels beside the values, which saves a trip.
+//! All-gathers each rank's squared norm (the sum of `squares`) and its non-finite flag `dropped`.
+//! measure() must wait for the all-to-all and fill `squares`. Without max_norm no norm is needed,
+//! so the host gathers the flag concurrently with the all-to-all, which saves a one-way latency.
 template <communicator C, class Measure>
 [[nodiscard]] add_terms gather_norm_and_skip(caller op, typename C::context_type const& ctx,
                                              optimizer_state<C>& s, std::span<double const> squares,
                                              bool* dropped, Measure const& measure) {
   bool const clips = s.options().max_norm > 0;
-  bool const in_turn = clips || !optimizer_state<C>::on_host;  // as NCCL runs them anyway
+  // Overlap gains nothing on CUDA, because NCCL runs the two collectives in sequence anyway.
+  bool const in_turn = clips || !optimizer_state<C>::on_host;
   partial_sums<C> const sums{s, 2};
   if (in_turn) measure();
   optimizer_state<C>::runtime::run(
@@ -68,14 +73,16 @@ template <communicator C, class Measure>
   return sums.totals(&state->squared_norm, &state->nonfinite);
 }
 
-//! Adds up at once, for a caller who looks at the totals between the phases of a step.
+//! Computes the totals of `add` now instead of in the next phase's first kernel, for a caller that
+//! reads them between the phases of a step.
 template <communicator C>
 void add_now(optimizer_state<C>& s, typename C::context_type const& ctx, add_terms const& add) {
   if (add.total == nullptr) return;
   s.order.guarded([&] { optimizer_state<C>::runtime::run(s.who(), ctx, add); });
 }
 
-//! No weight or moment has changed before this. `may_skip` is false if the check has decided that.
+//! Computes the step's clip factor, and decides whether to skip the step, before any weight or
+//! moment changes. `may_skip` is false if check() has already made the skip decision.
 template <communicator C>
 void decide(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
             add_terms const& norm, bool may_skip) {

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! The part of a delayed step that runs beside the trainer, from the exchange to the next mask.
-//! The next call applies its changes: see optimizer_step::deliver().
+//! The part of a delayed step that runs concurrently with the trainer, from the all-to-all to the
+//! selection of the next mask. The trainer's next call applies the resulting weight update: see
+//! optimizer_step::deliver().
 
 #include <concepts>
 #include <cstddef>
@@ -15,7 +16,8 @@
 
 namespace scape::detail {
 
-//! Called in the first delayed step. A warm-up of a few steps is as good as none.
+//! Warns if an undamped run starts its delay within the first 100 steps, which hurts convergence.
+//! The first delayed step calls this function.
 SCAPE_COLD inline void warn_of_early_delay(caller who, step_config const& config) {
   constexpr std::int64_t early = 100;
   if (config.options.damping > 0 || config.delay_start() >= early) return;
@@ -24,7 +26,7 @@ SCAPE_COLD inline void warn_of_early_delay(caller who, step_config const& config
                     "later delay_start"}));
 }
 
-//! Ends a delayed step that has sent the next mask.
+//! Waits for the all-gather of the next mask, and stores the report of the delayed step.
 template <communicator C>
 void end_delayed(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   {
@@ -36,8 +38,9 @@ void end_delayed(caller op, typename C::context_type const& ctx, optimizer_state
   s.delay->report = end_transfers(s);
 }
 
-//! Sender is a whole_gradient or a bucket_exchange, and Update a weight_update. After hand_over(),
-//! a thread or a stream runs send(), sum() and finish() of on(its context).
+//! The background work of a delayed step. The trainer calls hand_over(). A thread or stream then
+//! gets a copy for its own context from on(), and calls send(), sum() and finish() on that copy.
+//! Sender is a whole_gradient or a bucket_exchange, and Update is a weight_update.
 template <communicator C, class Rule, class Topology, class Sender, class Update>
 struct delayed_step {
   using context_type = typename C::context_type;
@@ -52,8 +55,9 @@ struct delayed_step {
   Sender sender;
   Update update;
 
-  //! Ends the step for the trainer, once its mask is indexed. Copies the arguments, this rank's
-  //! verdict on its gradient, and the selected weights of its shard.
+  //! Ends the trainer's part of the step, and copies what the trainer may change afterwards: the
+  //! learning rates and weight decays, this rank's non-finite flag, and the weights of its shard
+  //! that the mask selects. The mask's index must have been built.
   void hand_over() const {
     auto& delay = *s.delay;
     arena& memory = delay.memory;
@@ -88,14 +92,16 @@ struct delayed_step {
     return moved;
   }
 
-  //! Sends the buckets. Afterwards the next gradient may be added, if the step has its copies.
+  //! Packs and sends the buckets. If delay_state::has_copies is true, the trainer may add its next
+  //! gradients to the residual as soon as this work is done.
   void send() const {
     if constexpr (has_buckets) {
       timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
       if (s.in_pieces()) return;
       if (!s.delay->has_copies) return sender.send_each();
       sender.send_together(s.delay->blocks, s.delay->inbox);
-      // Levels that take turns add no gradient to the residual before the step ends.
+      // With takes_turns, no new gradient reaches the residual before this step ends, so the top-k
+      // needs no copy of the residual.
       if (!Topology::takes_turns)
         make_shortlists<Rule>(op, ctx, s, s.delay->memory, s.delay->hints);
     }
@@ -107,7 +113,8 @@ struct delayed_step {
   void finish(add_terms const& sums) const {
     decide(op, ctx, s, sums, true);
     sender.take_back_if_skipped();
-    if (s.in_pieces()) return;  // see optimizer_step::finish_pieces()
+    // optimizer_step::finish_pieces() completes a flush that is sent bucket by bucket.
+    if (s.in_pieces()) return;
     update.gather_only(s.delay->blocks, [&] {
       timed const selecting("scape::select", s.running.milliseconds.select);
       send_next_mask(op, ctx, s, sender.template scores<Rule>());

@@ -12,8 +12,8 @@
 
 namespace scape::detail {
 
-//! Makes b.exchange(), which then packs and sends. `memory` takes the mask's index, and then
-//! buffers_of(sizes).
+//! Creates the bucket's transfer, b.exchange(), without packing or sending yet. The mask's index is
+//! allocated from `memory`, and then buffers_of(sizes) supplies the message buffers.
 template <communicator C, class Buffers>
 void prepare_exchange(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                       bucket<C>& b, masked_shards shards, arena& memory,
@@ -22,10 +22,13 @@ void prepare_exchange(caller op, typename C::context_type const& ctx, optimizer_
   auto& values = b.sent.emplace(s.who(op.operation), *s.comm, shards, s.options().format,
                                 alarm_of(s.arrays.state));
   b.flight = {shards, buffers_of(values.sizes()), memory.rest()};
-  b.flight.writes_weights = !s.damping;  // or a failed all-gather would leave them undamped
+  // With damping the owner does not write its weights early, because a failed all-gather would
+  // leave them updated but not damped.
+  b.flight.writes_weights = !s.damping;
 }
 
-//! Counts a step in the ages of the bucket's shard, or with -1 takes that back.
+//! Adds `by` to the staleness of every trained coordinate in this rank's shard of the bucket. Pass
+//! 1 to count a step, and -1 to undo that. Does nothing if `*skip` is true.
 template <communicator C>
 void change_ages(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                  bucket<C> const& b, int by, bool const* skip) {
@@ -40,8 +43,9 @@ void change_ages(caller op, typename C::context_type const& ctx, optimizer_state
   }
 }
 
-//! Waits for the all-to-all. With max_norm, writes the squared norm of the shard's mean gradient
-//! under `scalars` to `square`. The update adds the messages up again, or reuses these sums.
+//! Waits for the bucket's all-to-all. With max_norm, writes the squared norm of the shard's mean
+//! gradient to `square`, using the scale factors in `scalars`. If the sums of the received messages
+//! are kept, the update reuses them; otherwise it sums the messages again.
 template <class Codes, communicator C>
 void finish_exchange(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                      bucket<C>& b, step_state const* scalars, double* square) {

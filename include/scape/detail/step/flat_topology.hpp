@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The topology of a job whose ranks all sync sparsely. node_topology.hpp has the other, and
-//! documents the members.
+//! The topology of a job without a hierarchy. All ranks sync sparsely, so the operations within a
+//! node do nothing. node_topology.hpp has the hierarchical counterpart, and documents the members.
 
 #include <cstddef>
 #include <cstdint>

@@ -2,8 +2,10 @@
 #pragma once
 
 //! @file
-//! Projects what a checkpoint's changes in flight add to the weights, on the host. It sums as
-//! update/damped_change.hpp says, so that a resumed run has the bits of an uninterrupted one.
+//! A checkpoint of a delayed run can hold a weight update that is not yet applied. To damp it, this
+//! file projects the gains (new minus old weights) onto the damping bases, on the host. It sums in
+//! the order that update/damped_change.hpp defines, so that a resumed run is bitwise identical to
+//! an uninterrupted one.
 
 #include <algorithm>
 #include <cmath>
@@ -29,8 +31,9 @@ class loaded_gains {
       sums_.emplace_back(at(m.rows * m.shape().segments() * m.directions));
   }
 
-  //! Takes gains in the context's memory, by their index in the weights. Each shard's must come in
-  //! ascending order. Those of a segment that begins in an earlier shard wait for finish().
+  //! Adds weight differences to the projections. `piece` is in the context's memory, and its
+  //! indices refer to the weights and must ascend within each shard. To keep the order of
+  //! summation, a value whose row segment begins in an earlier shard is held back until finish().
   SCAPE_COLD void add(std::span<indexed_value const> piece) {
     auto const& cuts = s_.where.boundaries;
     for (auto const& gain : to_host(piece)) {
@@ -43,7 +46,8 @@ class loaded_gains {
         held_[shard].push_back(indexed_value::of(e, gain.value));
     }
   }
-  //! Writes the projections that row_pass::has_gains expects.
+  //! Completes the projections and copies them to the context's memory, where a damping pass with
+  //! row_pass::has_gains reads them.
   SCAPE_COLD void finish() {
     for (auto const& of_shard : held_) {
       for (auto const& gain : of_shard) project(gain.index(), gain.value, 0);
@@ -66,8 +70,9 @@ class loaded_gains {
     runtime::copy(op_, copy.data(), from.data(), from.size_bytes());
     return copy;
   }
-  //! Adds the terms of the vector's element e. Returns false instead if its segment begins before
-  //! the element `first`.
+  //! Adds `gain`, the weight difference at element `e` of the vector, to its row's projections.
+  //! Adds nothing and returns false if the row segment that contains `e` begins before element
+  //! `first`.
   bool project(std::int64_t e, float gain, std::int64_t first) {
     for (auto const& m : plan_.touching({e, e + 1})) {
       auto const row = (e - m.begin) / m.columns, j = (e - m.begin) % m.columns;
@@ -87,8 +92,10 @@ class loaded_gains {
   optimizer_state<C> const& s_;
   damping_plan const& plan_;
   std::vector<float> bases_;
-  std::vector<std::vector<float>> sums_;          // by matrix: segments x rows x directions
-  std::vector<std::vector<indexed_value>> held_;  // by shard
+  // Each matrix's partial projections, with the shape segments x rows x directions.
+  std::vector<std::vector<float>> sums_;
+  // Each shard's values that are held back until finish().
+  std::vector<std::vector<indexed_value>> held_;
 };
 
 }  // namespace scape::detail

@@ -35,7 +35,8 @@ class node_collectives {
   static constexpr bool takes_turns = true;
   static constexpr bool checks_arrival = seals_messages<C>;
 
-  //! `sums`: the type in which n elements of gradients add up, for add_gradient().
+  //! Returns the bytes of storage that the constructor needs. add_gradient() accumulates gradients
+  //! in a buffer of `n` elements, whose element type is that of `sums`.
   [[nodiscard]] static std::size_t storage_bytes(int ranks, residual_pointer sums, std::int64_t n,
                                                  std::size_t staging) noexcept {
     workspace_size size;
@@ -51,7 +52,8 @@ class node_collectives {
     return workspace_size().add<std::byte>((parts.count - 1) * each).bytes();
   }
 
-  //! `scratch`: the bytes of scratch memory that every rank has, beside the mean.
+  //! `scratch` is the number of bytes of scratch memory that every rank is sure to have, in
+  //! addition to the buffer for the node's mean gradient.
   node_collectives(caller op, hierarchy<C>& ranks, residual_pointer sums, std::int64_t n,
                    std::size_t staging, std::size_t scratch, arena& storage)
       : ranks_(&ranks),
@@ -66,35 +68,43 @@ class node_collectives {
         recv_(send_),
         send_blocks_(send_.size()),
         recv_blocks_(send_.size()) {
-    backend::clear(op, {sums_.data, sums_.bytes(n)});  // frozen spans stay zero
-    if constexpr (checks_arrival) static_cast<void>(comm_->failure_flag());  // may page-lock memory
+    // Nothing writes the sums of frozen spans, so they keep these zeros.
+    backend::clear(op, {sums_.data, sums_.bytes(n)});
+    // Create the failure flag now and not in a step, since that may allocate pinned memory.
+    if constexpr (checks_arrival) static_cast<void>(comm_->failure_flag());
   }
 
   [[nodiscard]] int rank() const noexcept { return comm_->rank(); }
   [[nodiscard]] int size() const noexcept { return comm_->size(); }
 
-  //! Before the first reduce_scatter(): the state whose gradients are dropped if one fails.
+  //! Sets the step_state that is marked as broken if a message fails its checksum, so that corrupt
+  //! gradients are dropped. Call it before the first reduce_scatter().
   void guard_gradients(step_state* state) noexcept { guarded_ = state; }
-  //! In device memory: whether the rows of all_gather() must not be used.
+  //! Returns a flag in device memory that is set after a failed collective. The data that
+  //! all_gather() received must then not be used.
   [[nodiscard]] bool const* has_failed() const noexcept { return &guarded_->broken; }
-  //! The next all_gather() continues the last one.
+  //! Tells the communicator that the next all_gather() is a further chunk of the last operation.
   void continue_gather() { hints<C>::continue_operation(*comm_); }
 
   [[nodiscard]] comm_lock* lock(caller op) const { return comm_lock::of(op, *comm_); }
 
-  //! Where this rank's gradients add up: one vector, which takes the place of the trainer's.
+  //! Returns the flat buffer in which this rank accumulates gradients until the node averages them.
+  //! The trainer can therefore free its own gradients.
   [[nodiscard]] residual_pointer sums() const noexcept { return sums_; }
   [[nodiscard]] residual_pointer sums(std::size_t, node_batch const& batch) const noexcept {
     return sums_ + batch.begin;
   }
   static void release(std::size_t) noexcept {}
-  //! A batch's mean and the rows of a table take the node's memory, or else the scratch memory.
+  //! Returns temporary memory for a batch's mean gradient, or for contiguous copies of tensors.
+  //! That is this object's staging buffer if it has one, and otherwise the context's scratch
+  //! memory.
   [[nodiscard]] std::span<std::byte> staging(context_type const& ctx, std::size_t) const noexcept {
     return staging_.empty() ? ctx.scratch : staging_;
   }
   [[nodiscard]] std::span<std::byte> rows(context_type const& ctx,
                                           std::size_t bytes) const noexcept {
-    auto const all = staging(ctx, bytes);  // equal on all ranks, which cut the rows alike
+    // The result must have the same size on all ranks, so that they choose the same chunks.
+    auto const all = staging(ctx, bytes);
     return staging_.empty() ? all.first(std::min(all.size(), scratch_)) : all;
   }
 
@@ -105,8 +115,9 @@ class node_collectives {
     return (parts.longest() + length - 1) / length;
   }
 
-  //! Writes the node's mean of this rank's part, a chunk of every part at a time, or all of it
-  //! `at_once`. Each chunk travels to and from all peers at once, straight from the gradient.
+  //! Averages `gradient` over the node's ranks, and writes this rank's part to `mean`. The parts
+  //! are sent in chunks unless `at_once` is true. Each chunk is exchanged with all peers
+  //! concurrently, directly from the gradient's memory.
   template <class T>
   void reduce_scatter(caller who, context_type const& ctx, T const* gradient,
                       node_parts const& parts, float* mean, bool at_once) {
@@ -137,7 +148,7 @@ class node_collectives {
     }
   }
 
-  //! Fills in the other ranks' parts.
+  //! All-gathers `values` in place within the node. Each rank contributes its range of `parts`.
   template <class T>
   void all_gather(caller who, context_type const& ctx, T* values, node_parts const& parts) {
     auto const whole = std::as_writable_bytes(std::span(values, at(parts.size)));
@@ -153,7 +164,7 @@ class node_collectives {
     if (!owner) backend::enqueue_copy(who, ctx, tail.data(), last, tail.size());
   }
 
-  //! Hands the sum of the ranks' share.own() to share.take().
+  //! Sums share.own() over the node's ranks, and passes the total to share.take() on each rank.
   template <class Share>
   void all_reduce(caller who, context_type const& ctx, Share const& share) {
     backend::run(who, ctx, write_part_norm<Share>{share, norms_.data() + rank() * norm_stride});
@@ -161,8 +172,8 @@ class node_collectives {
     backend::run(who, ctx, add_part_norms<Share>{share, norms_.data(), size(), norm_stride});
   }
 
-  //! Collective over the whole job. Throws argument_error on every rank if two differ. Returns the
-  //! first rank's id.
+  //! Compares the start records and gradient types of all ranks of the job, and throws
+  //! argument_error on every rank if any two differ. Collective. Returns the id in rank 0's record.
   SCAPE_COLD std::uint64_t expect_alike(caller who, context_type const& ctx,
                                         start_record const& own, int gradient_type) {
     auto const all = gather(ctx, *ranks_, own);
@@ -183,20 +194,22 @@ class node_collectives {
     return checks_arrival ? 2 * ranks : 0;
   }
   static std::int64_t padded(std::int64_t count) noexcept { return (count + 63) / 64 * 64; }
-  //! The floats that hold a node_parts::tail() of each rank.
+  //! Returns the length of the buffer for all-gathering the elements that remain after an even
+  //! split, node_parts::tail(). It has one slot per rank.
   static std::int64_t tails_length(int ranks) noexcept {
     return node_parts::alignment * ranks * ranks;
   }
 
-  //! All peers' chunks together take at most a byte per parameter, and on the host fit a cache.
-  //! On a stream a 16-bit gradient has at most 12 chunks: with the step's 3 all-gathers, that is no
-  //! more operations than nccl_communicator lets the host run ahead.
+  //! Returns the bytes that reduce_scatter() sends to one peer at a time. All peers' chunks
+  //! together take at most one byte per parameter, and on the host they fit in a cache. On CUDA a
+  //! 16-bit gradient has at most 12 chunks, so that these and the step's 3 all-gathers stay within
+  //! the number of operations that nccl_communicator enqueues without blocking.
   static std::int64_t chunk_bytes(node_parts const& parts) noexcept {
     auto const wanted =
         on_stream ? std::max<std::int64_t>((1 << 30) / parts.count, parts.longest() / 6 + 1)
                   : (1 << 23) / parts.count;
     auto const bytes = std::max<std::int64_t>(std::min(parts.longest(), wanted), 1024);
-    return padded((bytes + 3) / 4) * 4;  // holds a padded() number of floats
+    return padded((bytes + 3) / 4) * 4;  // Round up to a multiple of 64 floats.
   }
 
   //! Sends send_blocks_ and receives recv_blocks_, with all peers at once.
@@ -208,8 +221,9 @@ class node_collectives {
       exchange_pairwise(ctx, 1);
     }
   }
-  //! An exchange takes adjacent blocks. So this starts one for each peer from the `shift`-th on,
-  //! and only then waits. The recursion holds the handles.
+  //! The communicator's all-to-all needs contiguous blocks, but these blocks are scattered. So this
+  //! function starts one all-to-all per peer at a rank distance of `shift` or more, and only then
+  //! waits. The recursion keeps the handles on the stack, which avoids an allocation.
   void exchange_pairwise(context_type const& ctx, int shift) {
     int const rank = comm_->rank(), ranks = size();
     if (shift == ranks) return;
@@ -222,7 +236,8 @@ class node_collectives {
     exchange_pairwise(ctx, shift + 1);
     started.wait(ctx);
   }
-  //! See sealed_collective::all_gather().
+  //! All-gathers equal blocks of `all` in place. `apart` holds the checksums if the blocks have no
+  //! room for them: see sealed_collective::all_gather().
   void gather_blocks(caller who, context_type ctx, std::span<std::byte> all, step_state* state,
                      std::span<seal> apart) {
     if (all.empty() || size() == 1) return;

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The passes within a node. Sums are in rank order, so that all backends agree bitwise.
+//! The kernels that average gradients, copy tensors and combine norms within a node. They sum in
+//! rank order, so that all backends give bitwise identical results.
 
 #include <algorithm>
 #include <cmath>
@@ -16,7 +17,8 @@
 
 namespace scape::detail {
 
-//! Averages `Width` elements per index in float. All pointers are aligned to that many.
+//! Averages a vector over the ranks of a node, summing in float. Each call handles `Width`
+//! consecutive elements, and all pointers must be aligned to `Width` elements.
 template <class T, int Width, class Mean = float>
 struct mean_of_ranks {
   T const* own;
@@ -39,8 +41,9 @@ struct mean_of_ranks {
   }
 };
 
-//! Copies a table of tensors into an array if T is const, and else back, a window of 8 elements per
-//! index. An absent tensor reads as zeros, and is not written.
+//! Copies between a table of tensors and the contiguous array `staged`, 8 elements per call. It
+//! copies into the array if T is const, and into the tensors otherwise. An absent tensor reads as
+//! zeros, and is not written.
 template <class T>
 struct copy_staged {
   static constexpr std::int64_t width = 8;
@@ -60,7 +63,7 @@ struct copy_staged {
       }
     }
   }
-  //! On the host.
+  //! The host's faster path, which copies a whole range of 8-element groups at once.
   void run_range(std::int64_t first_window, std::int64_t last_window) const noexcept {
     auto const first = first_window * width, n = std::min(last_window * width, length) - first;
     auto* const array = staged + first;
@@ -94,17 +97,18 @@ struct copy_flat {
   }
 };
 
-//! What a rank knows of its part and tells its node.
+//! The squared gradient norm and the count of non-finite gradients for one rank's part of the
+//! model. The ranks of a node add these up.
 struct part_norm {
   double squared;
   double nonfinite;
 };
 
-//! After check(): gives all parts the same skip decision, and the same clip factor for a spike in
-//! the node's gradient.
+//! Combines the results of check() within a node. All its ranks then agree on whether to skip the
+//! step, and on the factor that clips a spike in the node's gradient.
 struct share_check {
   step_state* state;
-  double most;  //!< the largest norm of a node's gradient; 0: any
+  double most;  //!< A node's gradient is clipped to this norm; 0 sets no bound.
 
   [[nodiscard]] SCAPE_HOST_DEVICE part_norm own() const {
     return {state->own_norm * state->own_norm, state->nonfinite};
@@ -115,7 +119,8 @@ struct share_check {
   }
 };
 
-//! After the exchange: gives all parts the norm of the whole mean gradient, and one skip decision.
+//! Combines the norms within a node after the all-to-all. All its ranks then have the norm of the
+//! whole mean gradient, and agree on whether to skip the step.
 struct share_norm {
   step_state* state;
 

@@ -5,8 +5,8 @@
 //! The hierarchy: what a step does within a node. Its ranks average their gradients densely, each
 //! syncs one node part sparsely with the other nodes, and they all-gather the new weights.
 //!
-//! A node_cut says which elements are whose. `Node` moves them between the node's ranks:
-//! node_collectives over a communicator, or framework_node over a framework's own collectives.
+//! A node_cut assigns the elements to the node's ranks. The template parameter `Node` supplies the
+//! collectives: node_collectives uses a communicator, and framework_node a framework's callbacks.
 
 #include <algorithm>
 #include <cstddef>
@@ -32,11 +32,12 @@ class node_topology {
 
  public:
   static constexpr bool is_flat = false;
-  //! Whether a collective must end before one on the other level starts. The node's then run on a
-  //! stream of their own while gradients arrive.
+  //! Whether collectives within the node and collectives between nodes must never run at the same
+  //! time. If so, those within the node run on a separate stream while gradients are being added.
   static constexpr bool takes_turns = Node::takes_turns;
 
-  //! What Node::staging() and Node::rows() are asked for, at most. The latter may give less.
+  //! Returns the most bytes that this class requests from Node::staging() or Node::rows().
+  //! Node::rows() may return fewer bytes than requested.
   [[nodiscard]] static std::size_t staging_bytes(node_cut const& cut) {
     std::size_t most = 0;
     for (auto const& batch : cut.batches)
@@ -44,7 +45,7 @@ class node_topology {
     return most;
   }
 
-  //! Refers to `model`, which has the whole tensors.
+  //! `model` is the layout of the whole, unsplit tensors, and must outlive this object.
   node_topology(Node node, layout const& model, node_cut cut)
       : node_(std::move(node)), model_(&model), cut_(std::move(cut)) {}
 
@@ -54,19 +55,22 @@ class node_topology {
   [[nodiscard]] std::size_t batches() const noexcept { return cut_.batches.size(); }
   [[nodiscard]] node_batch const& batch(std::size_t b) const noexcept { return cut_.batches[b]; }
   [[nodiscard]] int draw() const noexcept { return cut_.draw; }
-  //! The bucket that has an element of the model, where each bucket is a batch.
+  //! Returns the index of the bucket that contains an element of the model. This assumes that the
+  //! buckets coincide with the batches in which the node averages its gradients.
   [[nodiscard]] std::size_t bucket_of(auto const&, std::int64_t element) const noexcept {
     auto const after = std::ranges::upper_bound(cut_.batches, element, {}, &node_batch::begin);
     return at(after - cut_.batches.begin() - 1);
   }
 
-  //! A delayed step's thread holds this lock, since it adds up the node's norms.
+  //! Returns the lock of the node's communicator. A delayed step's background thread holds it,
+  //! because that thread all-reduces the norms within the node.
   [[nodiscard]] comm_lock* node_lock(caller op) { return node_.lock(op); }
 
-  // Before the exchange.
+  // The following functions run before the update.
 
-  //! Reduce-scatters a whole gradient, for a cut with one batch. Returns this rank's part of the
-  //! node's mean, which it takes from the scratch memory of `ctx`.
+  //! Reduce-scatters a whole gradient within the node, and returns this rank's part of the mean.
+  //! The result is allocated from `ctx.scratch`, which shrinks accordingly. The cut must have one
+  //! batch.
   template <class Gradient>
   [[nodiscard]] auto mean_of(caller op, context_type& ctx, Gradient const& gradient) {
     using T = typename Gradient::value_type;
@@ -87,7 +91,8 @@ class node_topology {
     return std::span<mean_type<T> const>(mean, at(parts[node_.rank()].size()));
   }
 
-  //! Adds gradient number `draw` of a tensor to the node's sums, unless it lies there already.
+  //! Adds a tensor's gradient to the buffer that the node later averages, unless the trainer wrote
+  //! it directly into that buffer. `draw` counts the tensor's earlier gradients in this step.
   template <class Adder, class T>
   void add(Adder& adder, std::size_t tensor, std::span<T const> gradient, int draw) {
     for (auto const& run : cut_.runs[tensor]) {
@@ -105,8 +110,9 @@ class node_topology {
       runtime::enqueue_clear(op, ctx, {sums.data, sums.bytes(run.length)});
     }
   }
-  //! Reduce-scatters a batch's sums, and calls f(a context with scratch memory for norms, this
-  //! rank's part of the mean).
+  //! Reduce-scatters the accumulated gradients of batch `b` within the node. Then calls f(ctx,
+  //! mean) with this rank's part of the mean, and a context that has scratch memory for computing
+  //! norms.
   template <class F>
   void with_mean(caller op, context_type ctx, std::size_t b, F const& f) {
     auto const parts = batch(b).parts;
@@ -120,17 +126,19 @@ class node_topology {
     node_.release(b);
   }
 
-  //! Runs `sum`, which is over the nodes, and adds up a share_check or share_norm within the node.
+  //! Runs `sum`, which adds up the terms of all nodes, and then all-reduces the result within this
+  //! node. `share` is a share_check or a share_norm. Returns an add_terms that does nothing.
   [[nodiscard]] add_terms add_up(caller op, context_type const& ctx, add_terms sum, auto share) {
     if (sum.total != nullptr) runtime::run(op, ctx, sum);
     node_.all_reduce(op, ctx, share);
     return {};
   }
 
-  // After the update.
+  // The following functions run after the update, or before the first step.
 
-  //! Fills in the other ranks' parts of a batch. `weights` is in the order of the cut.
-  //! A flat vector is gathered in place, unless what arrives has to be checked first.
+  //! All-gathers the weights of batch `b` within the node. `weights` must be in the node_cut's
+  //! element order. A flat vector is gathered in place, unless the received data must first pass a
+  //! checksum.
   template <class Weights>
   void all_gather(caller op, context_type const& ctx, std::size_t b, Weights weights) {
     using T = pointee<Weights>;
@@ -160,11 +168,12 @@ class node_topology {
     for (std::size_t b = 0; b < batches(); ++b) all_gather(op, ctx, b, weights);
   }
 
-  //! Compares all ranks of the job, and gives them one id; those of one part are only one of each
-  //! node.
+  //! Checks that all ranks of the job start alike, and gives them one id. The optimizer's own check
+  //! is not enough, because its communicator contains only one rank of each node.
   void expect_alike(caller op, context_type const& ctx, start_record& own, int gradient_type) {
     auto shared = own;
-    shared.hashes[start_record::masks] = 0;  // each part has its own
+    // The masks are not compared, because each rank of a node has different ones.
+    shared.hashes[start_record::masks] = 0;
     own.id = node_.expect_alike(op, ctx, shared, gradient_type);
   }
 
@@ -185,8 +194,9 @@ class node_topology {
     return node_.sums(run.batch, batch(run.batch)) + (run.position - batch(run.batch).begin);
   }
 
-  //! A table of tensors travels through Node::rows(), as many columns of every part at a time as
-  //! fit `copies` times. Calls f(the context with the rest, rows, their parts, the first column).
+  //! Splits a collective into chunks that fit the staging buffer, Node::rows(), `copies` times. A
+  //! chunk has one row per rank, which holds a slice of that rank's part. For each chunk it calls
+  //! f(context with the remaining memory, buffer, the rows' ranges, offset of the slices).
   template <class T, class F>
   void in_rows(caller op, context_type ctx, node_parts const& parts, int copies, F const& f) {
     ctx.scratch = node_.rows(ctx, rows_bytes<T>(parts));
@@ -204,7 +214,7 @@ class node_topology {
     auto const begin = std::min(part.begin + first, part.end);
     return {begin, std::min(begin + chunk.block, part.end)};
   }
-  //! Out of a table of const elements, and into any other.
+  //! Copies `range` of the tensors into `row` if T is const, and in the other direction otherwise.
   template <class T>
   static void copy(caller op, context_type const& ctx, tensor_view<T> const& tensors,
                    index_range range, std::remove_const_t<T>* row, bool const* skip = nullptr) {

@@ -4,9 +4,10 @@
 //! @file
 //! The top-k of each bucket's shard, and when masks are selected, sent and awaited.
 //!
-//! The mask of call t is selected in call t - lag: after the update, or for a rule that scores
-//! before sending, at its start. With lag 0 it is selected and gathered at the start of call t.
-//! `scores(bucket, selection&, f)` must call f(score).
+//! The mask of step t is selected in step t - lag. That happens after the update, or at the start
+//! of the step if the rule has scores_before_send. With lag 0 the mask is selected and all-gathered
+//! at the start of step t. In all functions here, the callback `scores(bucket, selection&, f)` must
+//! call f with the bucket's score function.
 
 #include <algorithm>
 #include <cstddef>
@@ -19,14 +20,15 @@
 
 namespace scape::detail {
 
-//! The top-k of one bucket. Its scores may take scratch memory, and exclude coordinates.
+//! The arguments of one bucket's top-k. The callback that supplies the scores may allocate from
+//! `scratch`, and may exclude coordinates through `options`.
 struct selection {
-  std::int64_t steps_ahead;  //!< of the mask
+  std::int64_t steps_ahead;  //!< The number of steps until the selected mask is used.
   arena scratch;
   topk_options options;
 };
 
-//! Selects this rank's bits of the mask of `call`.
+//! Runs the top-k on this rank's shard of each bucket, to select the mask for step number `call`.
 template <communicator C, class Scores>
 void select_mask(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                  std::int64_t call, Scores const& scores) {
@@ -46,7 +48,8 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
     auto const words = mask_words(b.layout->shard_size(s.rank()));
     selection wanted{call - now, {ctx.scratch, op}, {.hints = b.hints, .nan = s.options().nan}};
     arena& scratch = wanted.scratch;
-    if (s.options().lag > 1) {  // not what the masks under way have
+    // Exclude the coordinates that are already selected for the steps in between.
+    if (s.options().lag > 1) {
       auto const pending = scratch.take<mask_word>(b.layout->words_per_shard());
       for (auto step = now + 1; step < now + s.options().lag; ++step) {
         runtime::for_each_index(op, ctx, words,
@@ -54,7 +57,8 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
       }
       wanted.options.exclude = pending;
     }
-    // The top-k fills the words of the longest shard, which would reach into the next bucket's.
+    // The top-k writes as many mask words as the longest shard has. With several buckets that could
+    // overwrite the next bucket's words, so it writes to a temporary buffer.
     bool const in_place = s.buckets.size() == 1;
     auto const selected =
         in_place ? bits_of(call) : scratch.take<mask_word>(b.layout->words_per_shard());
@@ -68,8 +72,8 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
   }
 }
 
-//! The mask of a step that cannot wait for a selection: the first k elements of every group. In a
-//! flush, and in the first steps without damping, these are all.
+//! Returns the mask for a step that has no top-k result to use: the first k elements of every top-k
+//! group. In a flush, and in the first steps of an undamped run, k covers all elements.
 template <communicator C>
 [[nodiscard]] SCAPE_COLD std::vector<mask_word> leading_mask(optimizer_state<C>& s) {
   std::vector<mask_word> mask(at(s.sharded().mask_words()));
@@ -91,7 +95,8 @@ template <communicator C>
   return mask;
 }
 
-//! The global mask of this call, once the earlier call that selected it has sent it.
+//! Returns the current step's global mask, after waiting for its all-gather. The first `lag` steps
+//! and a flush get leading_mask() instead.
 template <communicator C>
 std::span<mask_word const> complete_mask(caller op, typename C::context_type const& ctx,
                                          optimizer_state<C>& s) {
@@ -104,7 +109,8 @@ std::span<mask_word const> complete_mask(caller op, typename C::context_type con
   return s.masks.assign(op, ctx, call, leading_mask(s));
 }
 
-//! Returns this call's mask, and selects those due at its start. `scores` include the gradient.
+//! Returns the current step's mask, and runs any top-k that is due at the start of the step.
+//! `scores` must take the current gradient into account.
 template <communicator C, class Scores>
 std::span<mask_word const> acquire_mask(caller op, typename C::context_type const& ctx,
                                         optimizer_state<C>& s, Scores const& scores) {
@@ -121,7 +127,8 @@ std::span<mask_word const> acquire_mask(caller op, typename C::context_type cons
   return mask;
 }
 
-//! After the update: starts the all-gather of the mask for `lag` calls later.
+//! Selects the mask for `lag` steps later, unless that is already done, and starts its all-gather.
+//! Also sends the damping bases that are due. Call it after the update.
 template <communicator C, class Scores>
 void send_next_mask(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                     Scores const& scores) {

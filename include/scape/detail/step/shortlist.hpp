@@ -2,12 +2,14 @@
 #pragma once
 
 //! @file
-//! A delayed step's top-k follows its update, and by then the next backward pass is adding to the
-//! residual that the scores read. A copy of the whole shard would take 4 bytes per element.
+//! A delayed step runs its top-k after its update. By then the next backward pass is already adding
+//! to the error-feedback residual, from which the scores are computed, so the top-k needs a copy.
+//! Copying the whole shard would take 4 bytes per element.
 //!
-//! But the update changes only the scores of the coordinates that were sent. So the top k are among
-//! these and the best k of the others, which are known before anything arrives. Copying those 2 k
-//! residuals gives the mask of a step without delay.
+//! However, the update changes only the scores of the k coordinates that were sent. The next top k
+//! are therefore among those k and the best k of the unsent ones, which are known before any
+//! message arrives. These 2 k candidates are the shortlist. Copying only their residuals gives the
+//! same mask as a step without delay.
 
 #include <cstddef>
 #include <cstdint>
@@ -25,7 +27,8 @@ struct neither_bit {
   SCAPE_HOST_DEVICE void operator()(std::int64_t w) const { to[w] = ~(first[w] | second[w]); }
 };
 
-//! The score of a bucket's shard, whose residual is at `unsent`.
+//! Returns the top-k score function for this rank's shard of a bucket. `unsent` points to the
+//! shard's error-feedback residual.
 template <class Rule, communicator C, class T>
 [[nodiscard]] coordinate_score<Rule, kept<T>> score_of(optimizer_state<C> const& s,
                                                        bucket<C> const& b, T* unsent) {
@@ -33,12 +36,14 @@ template <class Rule, communicator C, class T>
   return {&s.arrays.state->scalars, own.m, own.age, {unsent}};
 }
 
-//! Copies each bucket's 2 k residuals, once the buckets are packed.
+//! Finds each bucket's 2 k candidates for the next mask, and saves their residuals in `copies`. The
+//! buckets must have been packed.
 template <class Rule, communicator C>
 void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                      arena& copies, std::span<topk_hint> hints) {
   using index = mask_index<typename C::context_type>;
-  optimizer_state<C>::runtime::run(op, ctx, begin_step{s.arrays.state, s.ranks()});  // its scalars
+  // Computes the scalars of this step, which the scores read.
+  optimizer_state<C>::runtime::run(op, ctx, begin_step{s.arrays.state, s.ranks()});
   for (std::size_t number = 0; auto& b : s.buckets) {
     auto& list = b.flight.shortlist;
     auto const bits = copies.take<mask_word>(b.layout->words_per_shard());
@@ -63,7 +68,8 @@ void make_shortlists(caller op, typename C::context_type const& ctx, optimizer_s
   }
 }
 
-//! Spreads the copied residuals over a shard in `scratch`, and excludes all others from the top-k.
+//! Scatters the candidates' saved residuals into a shard-sized array in `scratch`, and returns that
+//! array. Sets `topk` to exclude all other coordinates.
 template <class T, class Context>
 [[nodiscard]] T* spread_shortlist(caller op, Context const& ctx, bucket_in_flight const& flight,
                                   arena& scratch, topk_options& topk) {

@@ -12,19 +12,22 @@
 //!     apply        every rank adds them to its weights                                   apply.hpp
 //!     select       top-k per bucket; one all-gather of a later step's mask              select.hpp
 //!
-//! It has two front ends: run() takes the whole gradient (whole_gradient.hpp), and tensors().add()
-//! one tensor at a time (by_tensor.hpp). A topology adds the dense collectives within a node:
-//! before accumulate, in decide and after apply. That of a flat job does nothing.
+//! The step has two front ends: run() takes the whole gradient (whole_gradient.hpp), and
+//! tensors().add() takes one tensor at a time (by_tensor.hpp). In a hierarchy, the Topology adds
+//! dense collectives within a node: before accumulate, in decide and after apply. In a flat job it
+//! does nothing.
 //!
-//! With options.delay the phases are the same, and the call ends earlier. It applies the last
-//! step's changes, accumulates, and leaves exchange to select to a thread or a stream: see
-//! delay.hpp.
+//! With options.delay the phases are the same, but the trainer's call returns earlier. The call
+//! applies the previous step's weight update and accumulates the gradient. A background thread or
+//! stream then runs exchange, decide, update, gather and select: see delay.hpp.
 //!
-//! With options.damping, accumulate and apply damp what they add: see damping.hpp.
+//! With options.damping, accumulate damps the gradient and apply damps the weight update: see
+//! damping.hpp.
 //!
-//! It is examples/compose with fused passes: the messages stay encoded between the collectives and
-//! the rule. On CUDA every line enqueues work, and none waits for it in a steady step. Weights and
-//! gradient arrive as a std::span or a tensor_list, and the passes take their data().
+//! The step computes the same as examples/compose, but fuses its passes: the update rule reads and
+//! writes encoded messages directly. On CUDA the functions only enqueue work, and in steady state
+//! none waits for the device. Weights and gradient arrive as a std::span or a tensor_list, whose
+//! data() goes to the passes.
 
 #include <cstdint>
 
@@ -59,7 +62,7 @@ struct optimizer_step {
   Policy& policy;
   Topology& topology;
 
-  // The first front end: step(), and its three parts.
+  // The front end for a whole gradient. run() is a full step, whose parts are also callable.
 
   template <class Weights, class Gradient>
   step_report const& run(Weights const& weights, Gradient const& gradient) const {
@@ -82,7 +85,8 @@ struct optimizer_step {
     s.begin_exchange();
     subtract_loaded_weights(op, s, weights);
   }
-  //! Returns the sum that counts the ranks with a non-finite gradient: see whole_gradient::check().
+  //! Computes the norm of this rank's gradient. Returns a function object that counts the ranks
+  //! whose gradient has an Inf or a NaN. For `may_send` see whole_gradient::check().
   template <class Gradient>
   [[nodiscard]] add_terms check(Gradient const& gradient, bool may_send) const {
     abandon_on_failure const guard{s};
@@ -94,7 +98,8 @@ struct optimizer_step {
     s.order.end_check();
     return nonfinite;
   }
-  //! Returns the sum that gives the squared norm of the mean gradient.
+  //! Adds the gradient to the residual and runs the sparse reduce-scatter. Returns a function
+  //! object that adds up the squared norm of the mean gradient over the ranks.
   template <class Gradient>
   [[nodiscard]] add_terms exchange(Gradient const& gradient, add_terms const& nonfinite) const {
     s.order.begin(op, step_phase::exchange);
@@ -118,9 +123,11 @@ struct optimizer_step {
                   [&](context_type const& work) { send_next_mask(op, work, s, sent.scores()); });
   }
 
-  // The second front end: add_gradient(), then finish_step() or its three parts.
+  // The front end for single tensors. tensors() adds the gradients. Then comes either finish(), or
+  // exchange(), update() and select() in this order.
 
-  //! Throws argument_error without options.buckets.
+  //! Returns the object that adds gradients one tensor at a time. Throws argument_error if
+  //! options.buckets is not set.
   [[nodiscard]] by_tensor<C, Topology> tensors() const { return {op, ctx, s, topology}; }
 
   template <class Weights>
@@ -132,7 +139,8 @@ struct optimizer_step {
     return select(true);
   }
 
-  //! Leaves the squared norm and the count of ranks with a non-finite gradient in the state.
+  //! Completes the sparse reduce-scatter of all buckets. Writes the mean gradient's squared norm
+  //! and the number of ranks with a non-finite gradient to the step_state.
   void exchange() const {
     tensors().finish();
     auto const sums = buckets(ctx).finish_exchanges(&s.intake->scalars->nonfinite);
@@ -150,7 +158,9 @@ struct optimizer_step {
 
     in.marked = s.options().overlap_forward && !runtime::is_capturing(op, ctx);
     auto const* groups = s.arguments.stored().data();
-    if (in.marked) {  // set_arguments() may come before the update has run
+    // Copy the arguments if the update overlaps with the next forward pass, because the trainer may
+    // call set_arguments() again before the update has run.
+    if (in.marked) {
       runtime::enqueue_copy(op, ctx, in.arguments.data(), groups, in.arguments.size_bytes());
       groups = in.arguments.data();
     }
@@ -169,7 +179,8 @@ struct optimizer_step {
     s.report = end_transfers(s);
     s.order.end_update();
   }
-  //! Ends the step, unless it has ended. On CUDA it runs on a stream of its own, if `beside`.
+  //! Selects and sends the next mask, which ends the step. Does nothing if the step has already
+  //! ended. On CUDA the work runs on a separate stream if `beside` is true.
   step_report const& select(bool beside) const {
     if (!s.order.is_at(step_phase::select)) return s.report;
     s.order.begin(op, step_phase::select);
@@ -182,8 +193,8 @@ struct optimizer_step {
     });
   }
 
-  // With a delay, either front end ends in hand_over(), which returns the delayed_step that is left
-  // to run. The next step calls deliver().
+  // With a delay, both front ends finish with hand_over(), which returns the remaining work as a
+  // delayed_step. The next step calls deliver() to apply the resulting weight update.
 
   template <class Weights, class Gradient>
   [[nodiscard]] auto hand_over(Weights const& weights, Gradient const& gradient,
@@ -202,8 +213,9 @@ struct optimizer_step {
     tensors().finish();
     return leave_in_flight(buckets(ctx), weights, read_only(weights.data()));
   }
-  //! Collective, before deliver(). The pieces of a delayed flush change the weights, so they run in
-  //! the trainer's call.
+  //! Completes a delayed flush that is sent bucket by bucket. Such a flush writes the weights as it
+  //! goes, so it must run in the trainer's call and not in the background. Collective; call it
+  //! before deliver().
   template <class Weights>
   void finish_pieces(Weights const& weights) const {
     if (!s.in_flight() || !s.awaits_pieces()) return;
@@ -217,8 +229,8 @@ struct optimizer_step {
       end_delayed(op, ctx, s);
     });
   }
-  //! Applies the changes in flight, of this optimizer or of a loaded one. Returns whether there
-  //! were any. Only with `Buckets` is their code compiled.
+  //! Applies the pending weight update of a delayed step or of a loaded checkpoint, and returns
+  //! whether there was one. The code for buckets is compiled only if `Buckets` is true.
   template <bool Buckets, class Weights>
   bool deliver(Weights const& weights) const {
     if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
@@ -246,7 +258,7 @@ struct optimizer_step {
     s.warn_of_skips();
     return true;
   }
-  //! Delivers between two steps, at the trainer's request.
+  //! Applies a delayed step's pending weight update when the trainer asks for it between steps.
   template <bool Buckets = true, class Weights>
   step_report const& deliver_now(Weights const& weights) const {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
@@ -258,13 +270,15 @@ struct optimizer_step {
   void wait_for_weights(std::int64_t tensor) const {
     auto const& in = s.expect_intake(op);
     auto const& span = expect_tensor(op, s.model(), tensor);
-    // A capture follows a synchronize(), and cannot wait for an event from outside.
+    // A CUDA graph capture cannot wait for an event recorded outside it. It does not need to,
+    // because synchronize() precedes every capture.
     if (!in.marked || span.length == 0 || runtime::is_capturing(op, ctx)) return;
     in.memory[topology.bucket_of(s, span.offset + span.length - 1)].weights_ready.wait(op, ctx);
   }
 
  private:
-  //! The messages of step() lie in scratch memory, which the caller may free after an exception.
+  //! A scope guard that ends the running transfer if the step fails. The messages of step() lie in
+  //! scratch memory, which the caller may free after an exception.
   struct abandon_on_failure {
     optimizer_state<C>& s;
     ~abandon_on_failure() {
@@ -310,7 +324,8 @@ struct optimizer_step {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
   }
 
-  //! Compares the ranks' weights in the first step. With buckets they come only at its end.
+  //! In the first step, checks that all ranks have the same weights. With buckets this cannot
+  //! happen earlier, because the trainer passes the weights only at the end of a step.
   template <class Weights>
   void check_weights(Weights const& weights) const {
     if (!s.slots.started()) {
@@ -333,7 +348,8 @@ struct optimizer_step {
     rest.hand_over();
     return rest;
   }
-  //! Starts the rest of a delayed step. A flush delivers its own changes too.
+  //! Starts the remaining phases of a delayed step on the background thread or stream. If the step
+  //! is a flush, also waits for them and applies the weight update.
   template <class Rest, class Weights>
   step_report const& run_beside(Rest const& rest, Weights const& weights) const {
     auto const job = [rest](context_type const& work) {
@@ -352,7 +368,7 @@ struct optimizer_step {
     return flushes ? deliver_now<Rest::has_buckets>(weights) : s.report;
   }
 
-  //! Calls send_mask(context), and counts the step.
+  //! Calls send_mask(context) to select and send the next mask, and then ends and reports the step.
   template <class F>
   step_report const& select(context_type const& stream, F const& send_mask) const {
     bool const capturing = runtime::is_capturing(op, ctx);
@@ -360,7 +376,7 @@ struct optimizer_step {
       phase<context_type> const selecting("scape::select", s.report.milliseconds.select);
       auto const work = s.for_masks(stream);
       send_mask(work);
-      if (capturing) {  // a capture must join every stream that it forks
+      if (capturing) {  // A CUDA graph capture must join every stream that it forks.
         s.masks.ring().wait_all(work);
         s.join(ctx);
       }

@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The way back: the owner updates its shard of each bucket, the changes of the weights are
-//! all-gathered, and every rank applies them.
+//! The second half of a step: each rank runs the update rule on its shard of each bucket, the
+//! weight updates are all-gathered, and every rank applies them.
 
 #include <cstddef>
 #include <cstdint>
@@ -17,8 +17,9 @@
 
 namespace scape::detail {
 
-//! Weights and Gradient are pointers or tensor_views: to the model's first weight, and to the first
-//! element of the optimizer's vector. Only a rule that observes reads the gradient.
+//! Computes, all-gathers and applies a step's weight update. Weights and Gradient are pointers or
+//! tensor_views. `weights` starts at the model's first element, and `gradient` at the first element
+//! of the optimizer's vector. Only a rule with observe() reads the gradient.
 template <communicator C, class Policy, class Weights, class Gradient>
 struct weight_update {
   using context_type = typename C::context_type;
@@ -29,12 +30,14 @@ struct weight_update {
   context_type ctx;
   optimizer_state<C>& s;
   Policy& policy;
-  Weights weights, weight_runs;  //!< see runs_of()
+  //! The weights as kernels address them, and as host code does: see runs_of().
+  Weights weights, weight_runs;
   Gradient gradient;
   group_arguments const* groups;
 
-  //! One bucket's changes travel while the next is updated and the one before is applied. In a
-  //! hierarchy, the node's all-gather of a bucket lies between two of them.
+  //! Pipelines the buckets: one bucket's weight update is all-gathered while the next bucket's is
+  //! computed and the previous one's is applied. In a hierarchy, the all-gathers within the node
+  //! alternate with those between nodes.
   template <class Topology>
   void in_turn(Topology& topology) const {
     auto const count = s.buckets.size();
@@ -51,8 +54,8 @@ struct weight_update {
     }
   }
 
-  //! A flush in pieces: each bucket is exchanged, updated and applied before the next takes its
-  //! memory. `sender` is a bucket_exchange.
+  //! Runs a flush one bucket at a time. Each bucket is sent, updated and applied before the next
+  //! one reuses the message memory. `sender` is a bucket_exchange.
   template <class Topology, class Sender>
   SCAPE_COLD void in_pieces(Topology& topology, Sender const& sender) const {
     for (std::size_t b = 0; b < s.buckets.size(); ++b) {
@@ -69,8 +72,8 @@ struct weight_update {
     s.intake->pieces = flush_pieces::applied;
   }
 
-  //! Each collective takes a trip, so all buckets share one all-gather if the pool holds that.
-  //! Returns its memory, or none.
+  //! Returns the buffer for one all-gather that all buckets share, which pays the network's latency
+  //! only once. Returns an empty span if the buffer does not fit, or needs too much padding.
   [[nodiscard]] std::span<std::byte> joint_blocks() const {
     std::int64_t total = 0;
     for (auto& b : s.buckets) total += b.exchange().sizes().total;
@@ -90,7 +93,8 @@ struct weight_update {
     apply_changes<codes>(op, ctx, s, topology, 0, s.buckets.size(), weights, weight_runs, s.call());
   }
 
-  //! Calls meanwhile() during the all-gather, and applies nothing. Buckets share `blocks`.
+  //! Computes and all-gathers the weight update, but does not apply it. Calls meanwhile() while the
+  //! all-gather runs. With buckets, `blocks` is the buffer of their shared all-gather.
   template <class F>
   void gather_only(std::span<std::byte> blocks, F const& meanwhile) const {
     auto& first = s.buckets[0];
@@ -113,7 +117,7 @@ struct weight_update {
     auto const block = std::ssize(blocks) / s.ranks();
     for (auto* first = blocks.data(); auto& b : s.buckets) {
       rebuild(b, first + s.rank() * block);
-      // Not with designators, which nvcc 13.0 drops from this assignment.
+      // Avoid designated initializers here, because nvcc 13.0 drops them from this assignment.
       b.flight.changes = {s.options().format, first, 0, s.rank(), nullptr, false, block};
       first += b.exchange().sizes().longest;
     }
@@ -122,7 +126,7 @@ struct weight_update {
   void rebuild(bucket<C>& b) const {
     rebuild(b, b.exchange().own_block(b.flight.buffers.gathered).data());
   }
-  //! Runs the rule on the shard, and encodes how its weights change into `message`.
+  //! Runs the update rule on this rank's shard, and encodes the weight update into `message`.
   void rebuild(bucket<C>& b, std::byte* message) const {
     b.flight.own_changes = message;
     timed const rebuilding("scape::rebuild", s.running.milliseconds.rebuild);

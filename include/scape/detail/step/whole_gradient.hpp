@@ -14,7 +14,8 @@
 
 namespace scape::detail {
 
-//! Gradient is a pointer or a tensor_view, to the optimizer's vector.
+//! Checks, accumulates and sends a whole gradient. Gradient is a pointer or a tensor_view that
+//! starts at the first element of the optimizer's vector.
 template <communicator C, class Policy, class Gradient>
 struct whole_gradient {
   using context_type = typename C::context_type;
@@ -26,13 +27,15 @@ struct whole_gradient {
   context_type ctx;
   optimizer_state<C>& s;
   Policy& policy;
-  Gradient gradient, gradient_runs;  //!< see runs_of()
+  //! The gradient as kernels address it, and as host code does: see runs_of().
+  Gradient gradient, gradient_runs;
   std::span<std::byte> message_memory;
   partial_sums<C> sums{s};
 
-  //! Takes the gradient's norm. Returns the sum that counts the ranks with an Inf or a NaN; unless
-  //! it `gathers`, only this one. `may_send` promises that exchange() is the next to use the
-  //! communicator and the scratch memory, and that the gradient's clip factor stays.
+  //! Computes the gradient's norm. Returns a function object that counts the ranks whose gradient
+  //! has an Inf or a NaN; if `gathers` is false, it counts only this rank. `may_send` allows the
+  //! all-to-all to start early. The caller then promises to use neither the communicator nor the
+  //! scratch memory before exchange(), and not to change this rank's clip factor.
   [[nodiscard]] add_terms check(bool gathers, bool may_send) const {
     timed const checking("scape::check", s.running.milliseconds.check);
     auto* const state = s.arrays.state;
@@ -51,14 +54,15 @@ struct whole_gradient {
     stopwatch waiting;
     flags.wait(work);
     s.flag_wait_ms += (waiting.lap() - s.flag_wait_ms) / 4;
-    // The mask and the early messages count in their own phases.
+    // The mask and the early all-to-all have their own timers, so do not count their time twice.
     auto& times = s.running.milliseconds;
     if (early) times.check -= times.mask + times.reduce_scatter;
     return sums.totals(&state->nonfinite);
   }
 
-  //! Adds the gradient to the residual, packs, and runs the all-to-all, which check() may have
-  //! started. Returns the sum that gives the squared norm of the mean gradient.
+  //! Adds the gradient to the residual, packs the selected values, and runs the all-to-all, which
+  //! check() may have started. Returns a function object that adds up the squared norm of the mean
+  //! gradient over the ranks.
   [[nodiscard]] add_terms exchange(add_terms const& nonfinite) const {
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
@@ -78,9 +82,9 @@ struct whole_gradient {
     return sums.totals(&state->squared_norm);
   }
 
-  //! In place of exchange(): sends without the other ranks' flags, and does not wait. The two
-  //! functions below follow, as in bucket_exchange; in a skipped step each rank takes back what it
-  //! has sent.
+  //! Replaces exchange() in a delayed step. Starts the all-to-all without knowing whether the other
+  //! ranks' gradients are finite, and does not wait for it. Call finish_exchanges() next, and then
+  //! take_back_if_skipped(), which returns the sent values to the residual if the step is skipped.
   void send_ahead(add_terms const& nonfinite) const {
     prepare(nonfinite, true);
     start(false, {1, &s.comm_stream, true});
@@ -100,7 +104,8 @@ struct whole_gradient {
                   apply_to<float*>{s.arrays.float_residual(), false});
   }
 
-  //! The scores for select_mask(). `adds_gradient` is false once the residual contains it.
+  //! Returns the callback that gives select_mask() the top-k score function. Set `adds_gradient` if
+  //! the current gradient is not yet in the residual, so that the scores add it themselves.
   template <class = typename Policy::rule>
   [[nodiscard]] auto scores(bool adds_gradient = false) const {
     return [this, adds_gradient](bucket<C> const& b, selection const& wanted, auto const& f) {
@@ -114,10 +119,11 @@ struct whole_gradient {
   }
 
  private:
-  //! Values that wait for the flags cost a trip. Where that takes longer than a pass over the
-  //! gradient, they are packed twice: first to travel beside the flags, and then into the residual.
-  //! The messages are the same, so each rank decides for itself. A damped gradient exists only in
-  //! the residual, so it waits.
+  //! Whether to send the values concurrently with the all-gather of the non-finite flags. That
+  //! saves a one-way latency, but costs a second pass over the gradient, since the residual may
+  //! change only once the flags are known. The messages are the same either way, so each rank
+  //! decides from its own timings. A damped gradient exists only in the residual, and cannot be
+  //! sent early.
   [[nodiscard]] bool sends_early() const noexcept {
     constexpr double least_ms = 2, ms_per_element = 0.5e-6;
     bool const mask_is_known =
@@ -135,7 +141,8 @@ struct whole_gradient {
     auto mask = acquire_mask(op, ctx, s, scores(!s.damping));
     adopt_bases(op, ctx, s);
     arena memory(message_memory, op);
-    if (copies_mask) {  // the next mask takes its slot before the changes are applied
+    // In a delayed step, the next mask overwrites this one before the weight update is applied.
+    if (copies_mask) {
       auto const copy = memory.take<mask_word>(std::ssize(mask));
       runtime::enqueue_copy(op, ctx, copy.data(), mask.data(), mask.size_bytes());
       mask = copy;
@@ -156,7 +163,8 @@ struct whole_gradient {
   void start(bool only_messages, exchange_overlap<context_type> const& overlap) const {
     timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
     auto& b = s.buckets[0];
-    // add_damped() has taken the gradient in. Only ages without a bound would need it again.
+    // add_damped() has already added the gradient to the residual. Only a rule with unbounded
+    // staleness reads the gradient again, to count the staleness.
     if (s.damping && s.config.bounds_staleness) {
       b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, s.arrays.residual,
                                   overlap);

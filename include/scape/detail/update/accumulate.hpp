@@ -27,8 +27,8 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::uint32_t scrambled(std::uint32_t x) n
 struct rounding_noise {
   step_state const* state;
   int rank;
-  int draw;            //!< tells the additions to an element within a step apart
-  std::int64_t first;  //!< the element that has index 0
+  int draw;            //!< Distinguishes several additions to the same element within one step.
+  std::int64_t first;  //!< The offset in the model of the first element that is rounded.
 
   [[nodiscard]] SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE std::uint32_t seed() const noexcept {
     auto const call = static_cast<std::uint32_t>(state->steps + state->skipped_steps);
@@ -38,13 +38,15 @@ struct rounding_noise {
   }
 };
 
-//! `counter` is rounding_noise::seed() plus the element's index.
+//! Converts `sum` to T, with stochastic rounding if T is bfloat16. `counter` is
+//! rounding_noise::seed() plus the element's index.
 template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T rounded_sum(float sum, std::uint32_t counter) noexcept {
   if constexpr (std::is_same_v<T, float>) {
     return sum;
   } else {
-    constexpr std::uint32_t largest = 0x7f7f0000U;  // beyond it, noise could make an infinity
+    // The largest finite bfloat16. Values from here on get no noise, which could round them to Inf.
+    constexpr std::uint32_t largest = 0x7f7f0000U;
     auto const noise = magnitude_bits(sum) < largest ? scrambled(counter) >> 16 : 0U;
     T result;
     result.bits = static_cast<std::uint16_t>((bit_cast<std::uint32_t>(sum) + noise) >> 16);
@@ -58,18 +60,19 @@ struct addition {
   From const* terms;
   std::byte* sums;
   std::int64_t length;
-  std::uint32_t first;  //!< this and `draw`: see rounding_noise
+  std::uint32_t first;  //!< `first` and `draw` seed the stochastic rounding: see rounding_noise.
   int draw;
-  std::uint16_t verdict;    //!< its index
-  bool overwrites = false;  //!< the sums count as zeros
+  std::uint16_t verdict;    //!< The index of this gradient's entry in accumulation::verdicts.
+  bool overwrites = false;  //!< Whether to overwrite `sums` instead of adding to them.
 };
 
-//! What the additions of one accumulate() share.
+//! The settings that all additions in one call of accumulate() share.
 struct accumulation {
   step_state const* state;
   int rank;
-  gradient_verdict const* verdicts;  //!< null: all terms are added as they are
-  bool to_float;                     //!< or to bfloat16
+  //! Each gradient's scale factor and whether it is dropped. If null, all terms are added unscaled.
+  gradient_verdict const* verdicts;
+  bool to_float;  //!< Whether the sums are floats. Otherwise they are bfloat16.
 
   template <class From>
   [[nodiscard]] SCAPE_HOST_DEVICE gradient_verdict verdict(addition<From> const& a) const noexcept {
@@ -81,14 +84,14 @@ struct accumulation {
   }
 };
 
-//! sum + c * term. For `counter` see rounded_sum().
+//! Returns sum + c * term, rounded to `To` by rounded_sum() with the noise of `counter`.
 template <class From, class To>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE To add_scaled(float c, From term, To sum,
                                                     std::uint32_t counter) noexcept {
   return rounded_sum<To>(fmadd(c, static_cast<float>(term), static_cast<float>(sum)), counter);
 }
 
-//! For for_each_selected(): adds packed values to their elements.
+//! A callback for for_each_selected() that adds the r-th packed value to the r-th selected element.
 template <class To>
 struct add_selected {
   float const* packed;

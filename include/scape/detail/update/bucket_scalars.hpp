@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! What add_gradient() keeps in the context's memory besides step_state, and the small functions
-//! that a step runs there.
+//! The scalars that add_gradient() keeps in the context's memory in addition to step_state, and the
+//! small function objects that a step runs on them, as kernels on CUDA.
 
 #include <cstdint>
 
@@ -16,14 +16,19 @@
 namespace scape::detail {
 
 struct bucket_scalars {
-  tensor_norm norms[batch_tensors] = {};  //!< this and the next: of the gradients being added
+  //! The norms of the batch of gradients being added. `verdicts` says how each is scaled or
+  //! dropped.
+  tensor_norm norms[batch_tensors] = {};
   gradient_verdict verdicts[batch_tensors] = {};
-  bool nonfinite = false;  //!< this rank has dropped a gradient in this step
-  //! The state of a step that is taken and not clipped: the sums come before both are known.
+  //! Whether this rank dropped a gradient with an Inf or a NaN in this step.
+  bool nonfinite = false;
+  //! A step_state that assumes no skip and no clipping. The received messages are summed with it,
+  //! because both decisions are made only afterwards.
   step_state for_sums = {};
 };
 
-//! Decides whether gradient i is dropped or clipped, once its norm is known. Several run at once.
+//! Decides from its norm whether gradient i is dropped or clipped. Calls for different gradients
+//! may run concurrently.
 struct clip_or_drop {
   step_state const* state;
   bucket_scalars* scalars;
@@ -42,7 +47,7 @@ struct clip_or_drop {
 //! Writes this rank's two partial sums: of the squared norm, and of the count of non-finite
 //! gradients.
 struct write_norm_and_skip {
-  double const* squares;  //!< of the buckets
+  double const* squares;  //!< the squared norm of each bucket
   int count;
   bool* dropped;
   double* own;
@@ -54,10 +59,12 @@ struct write_norm_and_skip {
   }
 };
 
-//! Skips or clips the step, once the sums over the ranks are in the state.
+//! Decides whether the step is skipped, and computes its clip factor. `state` must already hold the
+//! squared norm and the non-finite count, summed over the ranks.
 struct decide_step {
   step_state* state;
-  bool skips;  //!< false if step() has decided on that before it sent
+  //! Whether to make the skip decision here. It is false if step() made it before sending.
+  bool skips;
   int ranks;
   double max_norm;
   bool counts;
@@ -73,11 +80,12 @@ struct decide_step {
   }
 };
 
-//! Frees the trainer's side of the state for the next gradient: see delay_state::trainer_state.
+//! Moves this rank's non-finite flag into the delayed step's state, and advances the trainer's step
+//! count, so that the trainer can add the next gradient. See delay_state::trainer_state.
 struct hand_over_step {
   step_state* state;
   step_state* trainer_state;
-  bucket_scalars* scalars;  //!< null for step()
+  bucket_scalars* scalars;  //!< null for an optimizer without buckets
   SCAPE_HOST_DEVICE void operator()() const {
     ++trainer_state->steps;
     state->dropped = state->unsent = scalars == nullptr && state->skipped;
@@ -100,7 +108,8 @@ struct show_outcome {
   }
 };
 
-//! Counts a step in the ages, or with -1 takes that back. The largest age stays.
+//! Adds `by` to the staleness of coordinate i: 1 counts a step, and -1 undoes that. A staleness
+//! that has saturated at largest_age does not change.
 struct change_age {
   std::uint16_t* age;
   int by;
@@ -113,12 +122,12 @@ struct change_age {
 struct bucket_mask_word {
   mask_word const* global;
   std::int64_t stride;
-  std::int64_t const* first;  //!< by rank: the bucket's first word in a block
+  std::int64_t const* first;  //!< For each rank, the bucket's first word in that rank's block.
   std::int64_t const* last;
   mask_word* mask;
-  std::int64_t words;  //!< of each shard of `mask`
+  std::int64_t words;  //!< The number of words per shard in `mask`.
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept { copy(i / words, i); }
-  //! Without a division per word.
+  //! Copies the words [i, end) on the host, without the division that operator() needs per word.
   void run_range(std::int64_t i, std::int64_t end) const noexcept {
     while (i < end) {
       for (auto const rank = i / words; i < end && i < (rank + 1) * words; ++i) copy(rank, i);

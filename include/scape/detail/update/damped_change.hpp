@@ -2,11 +2,13 @@
 #pragma once
 
 //! @file
-//! The arguments of apply_damped(), the one pass that applies a damped change. For a tile of rows
-//! it adds the sparse values, projects what they have changed, and corrects and decays the rows.
+//! The arguments of apply_damped(), which applies and damps a weight update in one pass. For each
+//! tile of rows it adds the sparse update, projects the difference onto the damping basis,
+//! subtracts the shrunk components, and applies weight decay.
 //!
-//! It projects new - old, since 16-bit weights round sent values away. Within a segment these terms
-//! are added in ascending order, so the bits depend neither on shards nor on buckets.
+//! The pass projects new minus old weights instead of the received values, because rounding to
+//! 16-bit weights can lose those values. Within a row segment the terms are added in column order,
+//! so the result is bitwise identical for any shards and buckets.
 
 #include <cstddef>
 #include <cstdint>
@@ -16,14 +18,15 @@
 
 namespace scape::detail {
 
-//! The messages of consecutive shards, small enough to be a kernel's parameter beside its jobs.
+//! Points to the weight update messages of consecutive shards. It is small enough to be passed as a
+//! kernel parameter together with the jobs.
 struct change_source {
   static constexpr int capacity = 256;
   wire format;
   int count = 0;
   std::int64_t begin[capacity + 1] = {};  //!< each shard's first element, and the last one's end
   std::byte const* message[capacity] = {};
-  std::int64_t scales[capacity] = {};  //!< their offset in the message
+  std::int64_t scales[capacity] = {};  //!< The byte offset of the block scales in each message.
 
   void add(shard_message const& m) noexcept {
     message[count] = m.data;
@@ -31,7 +34,7 @@ struct change_source {
     begin[count + 1] = begin[count] + m.shape.elements;
     ++count;
   }
-  //! Returns the shard that has `element`, which must not lie before shard `low`.
+  //! Returns the shard that contains `element`. The search starts at shard `low`.
   [[nodiscard]] SCAPE_HOST_DEVICE int shard_of(std::int64_t element, int low = 0) const noexcept {
     for (int high = count; high - low > 1;) {
       auto const middle = (low + high) / 2;
@@ -41,19 +44,24 @@ struct change_source {
   }
 };
 
-//! Row-major rows that get their values from a change_source. Elements outside such matrices form
-//! rows without directions.
+//! Rows of a row-major matrix to which the weight update in a change_source is applied. All other
+//! elements are treated as rows with no damping directions.
 template <class T>
 struct change_job : row_job<T> {
-  std::int64_t origin = 0;   //!< where `values` lies in the source; negative if it begins earlier
-  index_range changed = {};  //!< the elements of `values` that the source has
-  bool corrects = false;     //!< if false, only the selected elements are touched
-  // A row that lies in several sources passes its sums on, by segment and direction.
-  float const* carry_in = nullptr;  //!< for the first row, or null
-  float* carry_out = nullptr;       //!< for a job of one unfinished row, or null
+  //! The offset of `values` from the change_source's first element, which may be negative.
+  std::int64_t origin = 0;
+  index_range changed = {};  //!< The range of `values` that the change_source covers.
+  //! Whether to damp and decay whole rows. If false, only the elements in the mask are written.
+  bool corrects = false;
+  // A row that spans several change_sources passes its partial projections from one job to the
+  // next. There is one for each row segment and direction.
+  float const* carry_in = nullptr;  //!< The first row's partial projections so far, or null.
+  //! Receives the partial projections if the job is a single unfinished row. Otherwise it is null.
+  float* carry_out = nullptr;
 };
 
-//! For for_each_index(): writes a row's projections of values - before, with apply_damped()'s bits.
+//! A callback for for_each_index() that projects one row of job.values - before onto the damping
+//! basis. The result is bitwise identical to that of apply_damped().
 template <class T>
 struct project_difference {
   row_job<T> job;
@@ -67,7 +75,8 @@ struct project_difference {
       for (int j = 0; j < columns; ++j, u += direction_group) {
         auto const now = static_cast<float>(job.values[row * columns + j]);
         auto const old = static_cast<float>(before[row * columns + j]);
-        auto const gain = now == old ? 0 : now - old;  // an unchanged Inf gains nothing
+        // An infinite weight that is unchanged must give 0, and not Inf - Inf = NaN.
+        auto const gain = now == old ? 0 : now - old;
         for (int k = 0; k < direction_group; ++k) sums[k] = fmadd(gain, u[k], sums[k]);
         if (j + 1 < columns && (j + 1) % segment_columns != 0) continue;
         for (int k = 0; k < direction_group; ++k) totals[k] += sums[k];

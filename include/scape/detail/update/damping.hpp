@@ -2,17 +2,20 @@
 #pragma once
 
 //! @file
-//! The arithmetic of damping a matrix's rows: x - (x U) diag(shrink) U^T. host/damping.hpp and
-//! cuda/damping.cuh have the passes, which sum in the same order:
+//! The arithmetic of damping. Each row x of a matrix becomes x - (x U) diag(shrink) U^T, where the
+//! columns of the basis U are the directions to shrink. The passes in host/damping.hpp and
+//! cuda/damping.cuh both use the following order of operations:
 //!
-//! - A projection x U adds the sums of the row's segments in ascending order. Each of these is a
-//! sum
-//!   over projection_lanes lanes, as norm.hpp defines it; but see damped_change.hpp.
+//! - A projection x U splits the row into segments of segment_columns columns, and adds their sums
+//!   in ascending order. Each segment is summed over projection_lanes lanes, as norm.hpp defines.
+//!   Weight updates are an exception: see damped_change.hpp.
 //! - The directions are subtracted from x in ascending order.
-//! - A sketch gets one sum for every sketch_rows rows; rows and sums are added in ascending order.
+//! - A sketch (the gradient statistics from which U is estimated) receives one partial sum for
+//!   every sketch_rows rows. Rows and partial sums are added in ascending order.
 //! - Weight decay multiplies the damped element.
 //!
-//! A row runs over its layer's inputs. A transposed matrix is column-major, and has the same sums.
+//! A row has one element per input of its layer. A transposed matrix is stored column-major, and is
+//! summed in the same order.
 
 #include <cstddef>
 #include <cstdint>
@@ -25,23 +28,28 @@
 namespace scape::detail {
 
 inline constexpr int projection_lanes = 16, sketch_rows = 32, segment_columns = 1024;
-inline constexpr int direction_group = 8;  //!< directions whose sums are in registers together
+//! The number of directions whose sums a pass keeps in registers at the same time.
+inline constexpr int direction_group = 8;
 
-//! The floats of a basis: a row for each direction, padded with zeros, then their shrinks, the
-//! smaller shrinks of row_pass::is_update, and the directions again, by_column().
+//! The memory layout of a damping basis, in floats. It holds one zero-padded row per direction,
+//! then the shrink factors for gradients, then the smaller ones for weight updates, and finally a
+//! transposed copy of the directions: see by_column().
 struct basis_shape {
   static constexpr int column_unit = 32;
   int columns, directions;
 
-  //! Not a power of two, or all directions would share their sets in a cache.
+  //! Returns the distance in floats between two directions. It is never a power of two, because all
+  //! directions would then map to the same cache sets.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t stride() const noexcept {
     return ((columns + column_unit - 1) & -column_unit) + column_unit / 2;
   }
-  //! The passes take two directions at a time.
+  //! Returns the offset of the shrink factors. The number of directions before them is rounded up
+  //! to an even one, because the passes process two directions at a time.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t shrinks() const noexcept {
     return ((directions + 1) & -2) * stride();
   }
-  //! Where the group that begins with direction `first` has direction_group floats for each column.
+  //! Returns the offset of the transposed copy of the direction_group directions that start at
+  //! `first`. The copy stores their values for one column next to each other.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t by_column(std::int64_t first) const noexcept {
     return shrinks() + std::int64_t{2} * max_damping + first * columns;
   }
@@ -49,8 +57,9 @@ struct basis_shape {
     return by_column((directions + direction_group - 1) & -direction_group);
   }
   [[nodiscard]] int segments() const noexcept { return (columns - 1) / segment_columns + 1; }
-  //! A sketch has a row of G^T G U for each direction, then the diagonal of G^T G, and at this
-  //! offset the most rows with a gradient in one G.
+  //! Returns the offset of a sketch's last float, which is the largest number of nonzero rows in
+  //! any observed gradient G. Before it, a sketch holds G^T G u for each direction u, and then the
+  //! diagonal of G^T G.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t used_rows_offset() const noexcept {
     return (std::int64_t{directions} + 1) * columns;
   }
@@ -60,29 +69,33 @@ struct basis_shape {
 };
 
 enum class row_mode : std::uint8_t {
-  project,  //!< writes the projections
-  //! Adds the damped rows, times their verdict, to the residual in `out`. If the job has
-  //! projections, writes those of the rows that begin in its window.
+  project,  //!< Only writes the rows' projections onto the basis.
+  //! Scales the damped rows by their gradient_verdict's coefficient, and adds them to the residual
+  //! in `out`. If the job has `projections`, also writes them for the rows that begin in `window`.
   add,
-  //! Damps in place what the rows have gained since their projections, or without these all of
-  //! them, and decays them. Adds the rounding errors of 16-bit rows to the floats in `out`.
+  //! Damps, in place, the amount by which the rows have changed since `projections` was written, or
+  //! the whole rows if it is null. Then applies weight decay. For 16-bit rows, adds the rounding
+  //! errors to the floats in `out`.
   in_place
 };
 
-//! Consecutive rows of a matrix. Pointers are to the context's memory.
+//! The work of a damping pass on consecutive rows of a matrix. Pointers are to the context's
+//! memory.
 template <class T>
 struct row_job {
   T const* values;
   std::int64_t rows;
   basis_shape shape;
   float const* basis;
-  float* projections;        //!< rows x directions
-  std::byte* out = nullptr;  //!< see row_mode; for add_to_sketches(), the sketch
-  index_range window = {};   //!< the elements of `values` that `out` has
-  std::uint32_t first = 0;   //!< this and `draw`: see rounding_noise
+  float* projections;  //!< The rows' projections onto the basis, as rows x directions.
+  //! The output that row_mode describes. For add_to_sketches() it is the sketch.
+  std::byte* out = nullptr;
+  index_range window = {};  //!< The range of `values` that `out` covers.
+  //! `first` and `draw` seed the stochastic rounding: see rounding_noise.
+  std::uint32_t first = 0;
   int draw = 0;
-  int verdict = 0;                      //!< its index
-  bool transposed = false;              //!< the job is a whole column-major matrix
+  int verdict = 0;          //!< The index of this gradient's entry in accumulation::verdicts.
+  bool transposed = false;  //!< the job is a whole column-major matrix
   float const* decay_factor = nullptr;  //!< multiplies the rows in row_mode::in_place
 
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t element(std::int64_t row,
@@ -92,28 +105,31 @@ struct row_job {
   [[nodiscard]] SCAPE_HOST_DEVICE float decay() const noexcept {
     return decay_factor == nullptr ? 1 : *decay_factor;
   }
-  //! Whether a projected row has a gradient. Its first element or first projection shows that.
+  //! Whether a row of the gradient is nonzero, judged only by its first element and its first
+  //! projection. The projections must have been written.
   [[nodiscard]] SCAPE_HOST_DEVICE bool is_used(std::int64_t row) const noexcept {
     return projections[row * shape.directions] != 0 ||
            static_cast<float>(values[element(row, 0)]) != 0;
   }
-  //! Notes the number of such rows in the sketch.
+  //! Updates the sketch's maximum number of nonzero gradient rows with `count`.
   SCAPE_HOST_DEVICE void note_used_rows(std::int64_t count) const noexcept {
     auto& most = reinterpret_cast<float*>(out)[shape.used_rows_offset()];
     if (most < static_cast<float>(count)) most = static_cast<float>(count);
   }
 };
 
-//! What the jobs of one pass share.
+//! The settings that all jobs of one damping pass share.
 struct row_pass {
   row_mode mode = row_mode::project;
   accumulation how = {};
-  float scale = 1;             //!< in place of verdicts
-  bool const* skip = nullptr;  //!< likewise
-  std::int64_t step = 0;       //!< seeds row_mode::in_place, alike on all ranks
-  //! The rows have gained an optimizer's update, which is damped less than a gradient.
+  float scale = 1;             //!< The factor for all rows, used if how.verdicts is null.
+  bool const* skip = nullptr;  //!< If how.verdicts is null, this optional flag skips all jobs.
+  //! Seeds the stochastic rounding of row_mode::in_place, so that all ranks round alike.
+  std::int64_t step = 0;
+  //! Whether the pass damps a weight update, which is shrunk less than a gradient.
   bool is_update = false;
-  //! For row_mode::in_place: the projections of row-major jobs are those of the gain itself.
+  //! For row_mode::in_place: whether the `projections` of row-major jobs are those of the weight
+  //! update itself, instead of those of the old weights.
   bool has_gains = false;
 
   template <class T>
@@ -128,7 +144,8 @@ struct row_pass {
     return scrambled(~static_cast<std::uint32_t>(step)) + job.first;
   }
 
-  //! Takes a row's projection on direction k, and returns that direction's factor in the result.
+  //! Given a row's projection onto direction k, returns the multiple of that direction to add to
+  //! the row. Depending on the mode, it also reads or writes job.projections.
   template <class T>
   [[nodiscard]] SCAPE_HOST_DEVICE float factor(row_job<T> const& job, std::int64_t row, int k,
                                                float projection) const noexcept {
@@ -141,14 +158,15 @@ struct row_pass {
         kept = projection;
       }
     }
-    // A larger one could overflow a finite element, or spread a NaN over the row.
+    // Ignore a huge or NaN projection, which could overflow an element or fill the row with NaNs.
     if (magnitude_bits(projection) >= bit_cast<std::uint32_t>(0x1p100F)) return 0;
     return -projection * job.basis[job.shape.shrinks() + (is_update ? max_damping : 0) + k];
   }
 };
 
-//! The noise for rounding weights: c (multiplier c + 1) for the counter c. That is a permutation,
-//! so a hashed seed makes it uniform, and neighbours take only additions, unlike in scrambled().
+//! Generates the noise for the stochastic rounding of weights: c * (multiplier * c + 1) for the
+//! counter c. This permutes the 32-bit integers, so a hashed seed makes the noise uniform. Unlike
+//! with scrambled(), the noise of consecutive counters can be computed by additions alone.
 class weight_noise {
  public:
   static constexpr std::uint32_t multiplier = 0x9e3779baU;
@@ -184,8 +202,8 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T truncated(std::uint32_t bits) noexcept {
   }
 }
 
-//! Rounds a damped element stochastically, since the correction is mostly below one ulp of a 16-bit
-//! weight. Where it would leave the type's range, the element stays `old`.
+//! Converts the damped value `now` to T. It rounds stochastically, since damping's correction is
+//! usually below one ulp of a 16-bit weight. Returns `old` if `now` is outside a 16-bit T's range.
 template <class T>
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE T
 damped_element(float now, [[maybe_unused]] T old, [[maybe_unused]] std::uint32_t counter) noexcept {
@@ -199,8 +217,9 @@ damped_element(float now, [[maybe_unused]] T old, [[maybe_unused]] std::uint32_t
   }
 }
 
-//! What rounding has taken from `now`, for its owner to send later. It is 0 for a huge element,
-//! such as a score of -10000, since damping would spread so large a change over the row.
+//! Returns the rounding error now - stored, which the shard's owner adds to a later weight update.
+//! Returns 0 for an element of magnitude 16 or more, such as a masking score of -10000, because
+//! damping would spread its large error over the whole row.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float rounding_error(float now, float stored) noexcept {
   return select(magnitude_bits(now) < bit_cast<std::uint32_t>(16.0F), now - stored, 0.0F);
 }

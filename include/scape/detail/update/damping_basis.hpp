@@ -2,10 +2,13 @@
 #pragma once
 
 //! @file
-//! How a matrix's basis is estimated, encoded and decoded, once for the host and for CUDA.
+//! Estimates, encodes and decodes a matrix's damping basis, with the same code on the host and on
+//! CUDA. The basis approximates the leading eigenvectors of G^T G for the gradient G. One rank, the
+//! matrix's observer, estimates it from a sketch, which sums G^T G U for the current basis U.
 //!
-//! A Team runs each function: team.each(n, f) calls f(j) for j < n, and team.sum(n, f) adds these
-//! doubles over sum_lanes lanes, as norm.hpp defines it. Index j is always the same thread's.
+//! A Team is the group of threads that runs a function. team.each(n, f) calls f(j) for all j < n,
+//! and team.sum(n, f) adds the resulting doubles over sum_lanes lanes, as norm.hpp defines. The
+//! same thread always handles the same index j.
 
 #include <algorithm>
 #include <bit>
@@ -18,7 +21,8 @@
 
 namespace scape::detail {
 
-//! The sharp directions turn quickly at first. `age` counts the steps since the bases began.
+//! Returns the number of steps between two refreshes of a basis, `age` steps after damping began.
+//! It grows from 2 to 32, because the dominant directions change fastest early in training.
 [[nodiscard]] constexpr std::int64_t refresh_interval(std::int64_t age) noexcept {
   auto const eighth = std::clamp<std::int64_t>(age / 8, 2, 32);
   return static_cast<std::int64_t>(std::bit_floor(static_cast<std::uint64_t>(eighth)));
@@ -26,7 +30,8 @@ namespace scape::detail {
 [[nodiscard]] constexpr bool refreshes_at(std::int64_t age) noexcept {
   return age >= 0 && age % refresh_interval(age) == 0;
 }
-//! No observation follows a refresh directly, since that may still run beside the next step.
+//! Returns the number of steps between two gradients that are added to the sketches. It is at least
+//! 2, because a refresh may still be reading the sketches during the next step.
 [[nodiscard]] constexpr std::int64_t observation_interval(std::int64_t age) noexcept {
   return std::max<std::int64_t>(refresh_interval(age) / 8, 2);
 }
@@ -34,25 +39,30 @@ namespace scape::detail {
   return age >= 0 && age % observation_interval(age) == 0;
 }
 
-//! A matrix in a vector. One without directions only decays. Checkpoints store this struct: see
-//! docs/formats.md.
+//! Describes one matrix within the optimizer's flat vector. A matrix with no directions is not
+//! damped, and only gets weight decay. Checkpoints store this struct: see docs/formats.md.
 struct damped_matrix {
   std::int64_t begin = 0, rows = 0, columns = 0, directions = 0;
-  std::int64_t observer = 0;                //!< the rank whose gradients give its basis
-  std::int64_t message = 0;                 //!< a byte offset; the others count floats
-  std::int64_t sketch = 0, observed = 0;    //!< in the observer's arrays
-  std::int64_t basis = 0, projections = 0;  //!< in every rank's
-  std::int32_t transposed = 0;              //!< 1 if it is column-major
+  std::int64_t observer = 0;  //!< The rank that estimates the basis from its gradients.
+  //! The byte offset of the encoded basis. The offsets below count floats.
+  std::int64_t message = 0;
+  //! The offsets of the sketch and of the gradient's projections in the observer's arrays.
+  std::int64_t sketch = 0, observed = 0;
+  //! The offsets of the decoded basis and of the weights' projections in every rank's arrays.
+  std::int64_t basis = 0, projections = 0;
+  std::int32_t transposed = 0;  //!< 1 if the matrix is column-major
   std::int32_t group = 0;
   float decay_scale = 1;   //!< its span's lr_scale times decay_scale
-  float decay_factor = 1;  //!< 1 - lr * weight decay, for the step whose changes arrive next
+  float decay_factor = 1;  //!< 1 - lr * weight decay, for the next weight update to be applied
 
-  //! The rows that lie wholly before the vector's `element`. Column-major ones end together.
+  //! Returns the number of rows that end before the vector's `element`. In a column-major matrix,
+  //! all rows count as ending with the matrix.
   [[nodiscard]] std::int64_t rows_ended(std::int64_t element) const noexcept {
     if (element >= end()) return rows;
     return element <= begin || transposed != 0 ? 0 : (element - begin) / columns;
   }
-  //! The rows that begin before it. Column-major ones begin together.
+  //! Returns the number of rows that begin before the vector's `element`. In a column-major matrix,
+  //! all rows count as beginning with the matrix.
   [[nodiscard]] std::int64_t rows_begun(std::int64_t element) const noexcept {
     if (element <= begin) return 0;
     return element >= end() || transposed != 0 ? rows : (element - begin - 1) / columns + 1;
@@ -73,7 +83,7 @@ struct damped_matrix {
 struct set_decay_factor {
   damped_matrix* matrices;
   group_arguments const* groups;
-  bool const* paused;  //!< by group, or null
+  bool const* paused;  //!< If not null, a flag per parameter group that turns its weight decay off.
 
   SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
     auto& m = matrices[i];
@@ -82,8 +92,8 @@ struct set_decay_factor {
   }
 };
 
-//! A basis as it travels. A direction is proportional to code * |code|, which keeps its small
-//! elements beside an outlier.
+//! The wire format of a damping basis. Each element is an 8-bit code, and decodes to a multiple of
+//! code * |code|. This quadratic scale preserves small elements when a direction has an outlier.
 struct basis_message {
   float* shares;       //!< each direction's eigenvalue, over the sum of all eigenvalues
   std::int8_t* codes;  //!< directions x columns
@@ -92,12 +102,12 @@ struct basis_message {
       : shares(reinterpret_cast<float*>(messages + m.message)),
         codes(reinterpret_cast<std::int8_t*>(shares + m.directions)) {}
 
-  //! Of the pseudo-random first basis, whose shares are 0.
+  //! Returns code i of the pseudo-random initial basis. Its shares are 0, so it damps nothing.
   [[nodiscard]] SCAPE_HOST_DEVICE static std::int8_t first_code(std::int64_t i) noexcept {
     auto const hash = scrambled(scrambled(static_cast<std::uint32_t>(i) + 1));
     return static_cast<std::int8_t>(static_cast<int>((hash >> 24) | 1U) - 128);
   }
-  //! A file may have anything.
+  //! Returns direction k's share, or 0 if it is not in [0, 2], as in a corrupt checkpoint.
   [[nodiscard]] SCAPE_HOST_DEVICE float share(std::int64_t k) const noexcept {
     return bit_cast<std::uint32_t>(shares[k]) <= bit_cast<std::uint32_t>(2.0F) ? shares[k] : 0;
   }
@@ -105,12 +115,12 @@ struct basis_message {
 
 enum class basis_task : std::uint8_t {
   forget,   //!< clears this rank's sketches after a skipped step
-  refresh,  //!< from this rank's sketches to its messages in `next`
-  adopt,    //!< from `next` to `current` and the bases, where they differ
-  decode    //!< from `current` to the bases
+  refresh,  //!< estimates new bases from this rank's sketches, and encodes them into `next`
+  adopt,    //!< decodes the bases that differ in `next`, and copies them to `current`
+  decode    //!< decodes all bases from `current`
 };
 
-//! Pointers are to the context's memory.
+//! Runs a basis_task on one matrix per call. Pointers are to the context's memory.
 struct basis_job {
   basis_task task;
   damped_matrix const* matrices;
@@ -140,17 +150,20 @@ struct basis_job {
   }
 
  private:
-  //! A direction keeps at least this fraction, or a matrix with low-rank gradients would not learn.
+  //! Damping keeps at least this fraction of the component along each direction. Otherwise a matrix
+  //! with low-rank gradients would not learn.
   static constexpr double least_kept = 1.0 / 32;
-  //! The weight of the pseudo-random first basis in each estimate. It gives a sketch full rank.
+  //! Each estimate mixes in the pseudo-random initial basis with this weight, to ensure full rank.
   static constexpr double admixture = 0x1p-21;
   //! A matrix is a lookup table if at most this fraction of its rows has a gradient.
   static constexpr double table_share = 0.25;
-  //! A thinner matrix, such as LoRA's, has too few directions to afford less damping of its update.
+  //! Weight updates are normally damped less than gradients. A matrix with fewer rows or columns
+  //! than this, such as a LoRA factor, has too few directions for that, and damps both equally.
   static constexpr std::int64_t thin_side = 32;
 
   SCAPE_HOST_DEVICE static double product(float a, float b) noexcept {
-    return static_cast<double>(a) * static_cast<double>(b);  // exact
+    // The product of two floats is exact in double.
+    return static_cast<double>(a) * static_cast<double>(b);
   }
 
   template <class Team>
@@ -197,9 +210,9 @@ struct basis_job {
     });
   }
 
-  //! How many directions may shrink, given the rows and columns that had a gradient. A lookup
-  //! table, in which few rows have one at a time, gets none: its leading directions are what it
-  //! must learn.
+  //! Returns how many directions may be damped, given the numbers of rows and columns that had a
+  //! nonzero gradient. Returns 0 for a lookup table such as an embedding, where few rows have a
+  //! gradient in any step, because its leading directions are what it must learn.
   template <class Team>
   SCAPE_HOST_DEVICE std::int64_t most_directions(Team const& team, damped_matrix const& m) const {
     auto const* const energy = sketches + m.sketch + m.directions * m.columns;
@@ -210,8 +223,8 @@ struct basis_job {
     return static_cast<std::int64_t>(rows < columns ? rows : columns) / rank_per_direction;
   }
 
-  //! One step of subspace iteration on the mean of the last estimate and the sketch. Both have a
-  //! trace of 1, so a spike counts no more than other gradients do.
+  //! Estimates a new basis by one step of subspace iteration on the mean of the last estimate and
+  //! the sketch. Both are normalized to a trace of 1, so a gradient spike gets no extra weight.
   template <class Team>
   SCAPE_HOST_DEVICE void refresh(Team const& team, damped_matrix const& m) const {
     basis_message const last(current, m), made(next, m);
@@ -230,7 +243,9 @@ struct basis_job {
       team.each(n, [&](std::int64_t j) {
         v[j] = static_cast<float>(product(seen, v[j]) + product(known, u[j]) +
                                   product(mixed, basis_message::first_code(k * n + j)));
-        if (energy[j] == 0) v[j] = 0;  // or Adam would amplify what leaks into an unused column
+        // Keep columns without a gradient out of the basis. Otherwise damping would leak small
+        // values into them, which Adam would amplify.
+        if (energy[j] == 0) v[j] = 0;
       });
       auto const share = orthonormalize(team, sketch, k, n);
       team.each(1, [&](std::int64_t) { made.shares[k] = k < most ? share : 0; });
@@ -246,7 +261,8 @@ struct basis_job {
     team.each(1, [&](std::int64_t) { sketches[m.sketch + m.shape().used_rows_offset()] = 0; });
   }
 
-  //! Modified Gram-Schmidt for row k. Returns its length beyond the rows before it.
+  //! Orthonormalizes row k against the earlier rows by modified Gram-Schmidt. Returns the row's
+  //! length after orthogonalization and before normalization.
   template <class Team>
   SCAPE_HOST_DEVICE static float orthonormalize(Team const& team, float* rows, std::int64_t k,
                                                 std::int64_t n) {
@@ -267,7 +283,8 @@ struct basis_job {
     return static_cast<float>(exists ? length : 0);
   }
 
-  //! Scales by the 8-norm, which is a sum and little more than the largest element.
+  //! Quantizes a direction to 8-bit codes. The scale is the 8-norm, which is only slightly above
+  //! the largest magnitude and, unlike a maximum, can be computed with team.sum().
   template <class Team>
   SCAPE_HOST_DEVICE static void encode(Team const& team, float const* v, std::int64_t n,
                                        std::int8_t* codes) {

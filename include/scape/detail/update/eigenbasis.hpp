@@ -33,10 +33,10 @@ inline rotation_matrix eigenbasis(Eigen::MatrixXd const& s) {
 //! columns are first put in descending order of their Rayleigh quotients; returns that order.
 //! Each new column lies within a right angle of s times the old one.
 //!
-//! 1e-12 of the trace is added to all eigenvalues. That moves no eigenvector, but without it the
-//! images of the null space's columns would be rounding errors of this product, and every call
-//! would draw new ones. (Against those of a sum in float it does not help.) Where s is 0 nothing
-//! changes.
+//! The function adds 1e-12 times the trace to all eigenvalues, which changes no eigenvector.
+//! Without this shift, s would map the columns in its null space to rounding noise, and every call
+//! would give different ones. The shift is too small to cover the errors of an s that was summed in
+//! float. If s is 0, the basis is unchanged.
 inline std::vector<Eigen::Index> iterate_eigenbasis(Eigen::MatrixXd const& s,
                                                     rotation_matrix& basis) {
   std::vector<Eigen::Index> order(static_cast<std::size_t>(basis.cols()));

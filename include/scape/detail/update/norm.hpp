@@ -2,14 +2,14 @@
 #pragma once
 
 //! @file
-//! The order in which norms are summed, which gives the same bits on every backend.
+//! Defines the order in which norms are summed, so that all backends give bitwise identical
+//! results.
 //!
 //! A sum over L lanes adds term i to lane i mod L, in ascending order. Then it adds lane l + s to
 //! lane l for s = L/2, L/4, ..., 1. Norms nest three such sums, in double precision:
-//! 1. a window, over 32 lanes: its elements in squared_norm(), its selected values in
-//!    sum_and_measure();
-//! 2. a tile of tile_windows consecutive windows, one lane each;
-//! 3. the tiles, over sum_lanes lanes.
+//! 1. a window (a quantization block, or only its selected values) is summed over 32 lanes;
+//! 2. a tile of tile_windows consecutive windows is summed with one lane per window;
+//! 3. the tiles are summed over sum_lanes lanes.
 
 #include <cstdint>
 #include <span>
@@ -23,7 +23,7 @@
 
 namespace scape::detail {
 
-//! The vector of a norm: a layout's shards, or one tensor.
+//! The shard boundaries of a vector whose norm is computed. A single tensor counts as one shard.
 struct norm_shape {
   std::span<std::int64_t const> boundaries;
   std::int64_t longest;
@@ -35,9 +35,10 @@ struct norm_shape {
   [[nodiscard]] int shards() const noexcept { return static_cast<int>(boundaries.size()) - 1; }
 };
 
-//! What squared_norm() adds up first: windows of shards, or, where nothing is frozen, of the whole
-//! vector. Calls f(first element, elements, bits of what is trained, windows before it) for each
-//! and returns how many windows there are. Each shard counts as many as the longest one.
+//! Visits the ranges that squared_norm() splits into windows (quantization blocks): each shard, or
+//! the whole vector if nothing is frozen. For each range it calls f(offset, length, mask of trained
+//! elements, number of earlier windows). Returns the total number of windows, in which every shard
+//! counts as many as the longest shard.
 template <class F>
 std::int64_t for_each_range(norm_shape const& shape, mask_word const* trained, F const& f) {
   if (trained == nullptr) {
@@ -52,7 +53,7 @@ std::int64_t for_each_range(norm_shape const& shape, mask_word const* trained, F
   }
   return windows;
 }
-//! No fewer: a double in scratch memory for each.
+//! Returns an upper bound on the number of windows. A norm needs one double of scratch per window.
 [[nodiscard]] inline std::int64_t most_windows(norm_shape const& shape) noexcept {
   return window_count(shape.longest) * shape.shards();
 }
@@ -77,12 +78,13 @@ struct measure_job {
   double* square;  //!< receives the shard's part of the mean gradient's squared norm; may be null
 };
 
-//! The mean gradient of the tau steps that u sums up.
+//! Returns the mean gradient per step, given u, which is 1 - beta1 times the sum over tau steps.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float mean_gradient(float u, float tau,
                                                           rule_scalars const& c) noexcept {
   return u * c.inverse_one_minus_beta1 / tau;
 }
-//! Adds tau times the square of their mean gradient to the squared norm.
+//! Returns sum + tau * gradient^2. This adds to the squared norm the term of a coordinate whose
+//! mean gradient over tau steps is `gradient`.
 SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE double add_square(double sum, float gradient,
                                                         float tau) noexcept {
   auto const g = static_cast<double>(gradient);

@@ -19,10 +19,11 @@ concept stages_words = requires(F const& f, std::int64_t first) {
   f.for_word(first);
 };
 
-//! A coordinate's score, for the selection of a mask. E gives what its owner has not sent.
+//! Computes a coordinate's top-k score. `unsent(i)` returns the owner's error-feedback residual.
 template <class Rule, class E>
 struct coordinate_score {
-  static constexpr bool shares_selection = true;  //!< see host/topk.hpp
+  //! Makes the host's top-k share its selection code among score types: see host/topk.hpp.
+  static constexpr bool shares_selection = true;
   static_assert(!(bounded_rule<Rule> && Rule::scores_before_send),
                 "bounds_staleness needs the ages after sending: set scores_before_send to false");
 
@@ -41,7 +42,8 @@ struct coordinate_score {
     auto const value = Rule::score(*scalars, m[i], unsent(i), static_cast<float>(age[i]));
     return bounded_rule<Rule> ? overdue_first(value, age[i], overdue) : value;
   }
-  //! See topk::for_word().
+  //! Returns an equivalent score function for the mask word that starts at element `first`. It
+  //! reads a contiguous copy of those gradient elements. See topk::for_word().
   [[nodiscard]] auto for_word(std::int64_t first) const noexcept requires stages_words<E> {
     using staged = coordinate_score<Rule, decltype(unsent.for_word(first))>;
     return staged{scalars, m, age, unsent.for_word(first), overdue};
@@ -53,7 +55,7 @@ struct coordinate_score {
   }
 };
 
-//! The residual as it is, and with this step's gradient in it.
+//! Reads the residual as it is stored. `accumulated`, below, also adds the current gradient.
 template <class T>
 struct kept {
   T const* residual;
@@ -61,7 +63,7 @@ struct kept {
     return static_cast<float>(residual[i]);
   }
 };
-//! A copy of the elements of one mask word, indexed as they were.
+//! A copy of the elements that one mask word covers, accessed by their original indices.
 template <class T>
 struct word_copy {
   std::int64_t first;
@@ -84,7 +86,8 @@ struct accumulated {
   }
 };
 
-//! What an optimizer's score reads. The arrays start at the shard's first element.
+//! The inputs from which a shard's top-k scores are computed. The arrays start at its first
+//! element.
 template <class Gradient>
 struct shard_view {
   step_state const* state;
@@ -92,12 +95,14 @@ struct shard_view {
   std::uint16_t const* age;
   float const* residual;
   Gradient gradient;   //!< a pointer or a tensor_view
-  bool adds_gradient;  //!< false if the residual already contains it
+  bool adds_gradient;  //!< Whether scores must add the gradient, because the residual lacks it.
   std::int64_t begin;
-  std::int64_t steps_ahead;  //!< of the mask; the step itself is read from `state`, for graphs
+  //! The number of steps until the mask is used. It is relative to the step number in `state`, so
+  //! that it stays valid when a CUDA graph is replayed.
+  std::int64_t steps_ahead;
 };
 
-//! Calls f(the rule's score).
+//! Calls f with the function that computes the rule's top-k score for each element of the shard.
 template <class Rule, class Gradient, class F>
 void with_rule_score(shard_view<Gradient> const& s, F const& f) {
   auto const with = [&](auto unsent) {

@@ -15,16 +15,16 @@
 
 namespace scape::detail {
 
-//! What the owner of a shard keeps; element 0 is the shard's first.
+//! The optimizer state that only a shard's owner keeps. Index 0 is the shard's first element.
 struct owned_state {
   float* m;
-  float* v;            //!< null for a rule without one
+  float* v;            //!< the second moment, or null if the rule has none
   std::uint16_t* age;  //!< steps since the coordinate was last sent, at most 65535
-  float* rest;         //!< what the model's weights leave out of the owner's; null if nothing
+  float* rest;         //!< the owner's exact weights minus the model's weights, or null if not kept
 };
 
-//! Pointers are to the context's memory; vectors start at the shard's first element. Gradient and
-//! Weights are pointers or tensor_views.
+//! The arguments for updating one shard. Pointers are to the context's memory, and vectors start at
+//! the shard's first element. Gradient and Weights are pointers or tensor_views.
 template <class Gradient, class Weights>
 struct update_job {
   step_state const* state;
@@ -33,21 +33,26 @@ struct update_job {
   owned_state own;
   Gradient gradient;
   Weights weights;
-  rule_scalars const* group_scalars = nullptr;  //!< one per group, in place of the state's
-  //! A delayed step changes no weight, and may read the selected ones from this packed copy.
+  //! If not null, one set of scalars per parameter group, which replaces state->scalars.
+  rule_scalars const* group_scalars = nullptr;
+  //! Whether the pass writes the shard's new weights, which a delayed or damped step does not. If
+  //! `old_weights` is not null, the pass reads the selected weights from that packed copy.
   bool writes_weights = true;
   pointee<Weights> const* old_weights = nullptr;
 
   [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {
     return group_scalars == nullptr ? state->scalars : group_scalars[group];
   }
-  //! The rule gets no weight decay where damping's pass applies it.
+  //! Returns a range's learning rate and weight decay. The decay is 0 for damped matrices, because
+  //! the damping pass decays them.
   [[nodiscard]] SCAPE_HOST_DEVICE group_arguments
   arguments(layout::group_range const& range) const noexcept {
     auto const given = groups[range.group];
     return {given.lr, range.matrices && state->scalars.damped ? 0 : given.weight_decay};
   }
-  //! Turns a sum over the ranks into the rule's u. Sums carry the state's factor 1 - beta1.
+  //! Returns the factor that turns a gradient sum over the ranks into the rule's input u. The sums
+  //! already contain the global factor 1 - beta1, which is corrected for a group with its own
+  //! beta1.
   [[nodiscard]] SCAPE_HOST_DEVICE float mean(int group) const noexcept {
     if (group_scalars == nullptr) return state->mean;
     return state->mean *
@@ -55,15 +60,19 @@ struct update_job {
   }
 };
 
-//! Fused: sums the ranks' messages, and encodes the change of the weights into `message`.
+//! The input and output of the optimizer's fused update pass, which sums the `received` messages
+//! and encodes the weight update into `message`.
 struct encoded_values {
   received_messages received;
   wire format;
   std::byte* message;
-  float const* sums = nullptr;  //!< of the messages, if sum_and_measure() kept them
+  //! The sums of the received messages, if sum_and_measure() has cached them.
+  float const* sums = nullptr;
 };
 
-//! Standalone: reads packed sums and writes packed new weights, or the weights in place if null.
+//! The input and output of the standalone update pass, which reads packed gradient `sums`. It
+//! writes the packed new weights to `updated`, or updates the weights in place if `updated` is
+//! null.
 struct packed_values {
   float const* sums;
   float* updated;

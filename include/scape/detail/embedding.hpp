@@ -63,8 +63,8 @@ class embedded_optimizer {
   //! Makes the next step a flush, which sends every coordinate. This replaces step_arguments::flush
   //! for a caller that writes the other arguments directly to memory.
   void flush_next() {
-    state().expect_flush_settable(state().who(), true);
-    state().set_flush(true);
+    state().expect_flush_settable(state().who(), /*wanted=*/true);
+    state().set_flush(/*wanted=*/true);
   }
 
   //! Calls f with the by_tensor object that adds gradients. That object takes the gradients of
@@ -143,7 +143,9 @@ class embedded_optimizer {
     auto const step = on("sparse_optimizer::update", ctx);
     step.update(state().tables.weights(step.op, ctx, weights));
   }
-  void select(context_type const& ctx) { on("sparse_optimizer::update", ctx).select(false); }
+  void select(context_type const& ctx) {
+    on("sparse_optimizer::update", ctx).select(/*beside=*/false);
+  }
 
   // The following functions let a caller regroup several optimizers together: see detail/regroup/.
 

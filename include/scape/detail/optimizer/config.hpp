@@ -99,7 +99,7 @@ inline void expect_fit_for_buckets(caller op, step_config const& config) {
 //! its gradient is gone, and the residual may already contain the next gradient.
 SCAPE_COLD inline void expect_fit_for_delay(caller op, step_config const& config) {
   auto const& o = config.options;
-  expect(o.lag == 1, op, "delay needs a lag of 1: the mask travels with the changes");
+  expect(o.lag == 1, op, "delay needs a lag of 1: the mask is sent with the weight update");
   expect(config.fingerprint == 0 && !config.counts_step_last, op,
          "delay does not work with deprecated options");
   expect(config.bounds_staleness && !config.observes, op,

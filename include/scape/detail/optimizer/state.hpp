@@ -99,7 +99,7 @@ struct optimizer_state : optimizer_shape {
                  "a layout has one shard per rank");
     expect_valid(op, l, config.options);
     expect(on_host || !config.options.check_agreement, op,
-           "check_agreement is for the host; on streams the ranks are compared before the first "
+           "check_agreement is for the host; on CUDA the ranks are compared before the first "
            "step");
     if (config.options.buckets > 0) expect_fit_for_buckets(op, config);
     if (config.options.delay > 0) expect_fit_for_delay(op, config);
@@ -206,7 +206,7 @@ struct optimizer_state : optimizer_shape {
     std::vector<std::int64_t> most;
     most.reserve(buckets.size());
     for (auto const& b : buckets) most.push_back(largest_count(b.plan));
-    message_sizes<C> const sizes(bucket_layouts(), config, most, true);
+    message_sizes<C> const sizes(bucket_layouts(), config, most, /*sends_each=*/true);
     in.place_messages(op, sizes, resize_extra(op, ctx, sizes.bytes()));
   }
   //! Returns the memory for the current step's messages in an optimizer without buckets: `given` if

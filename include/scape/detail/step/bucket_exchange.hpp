@@ -32,7 +32,7 @@ struct bucket_exchange {
 
   //! Copies and indexes a bucket's part of the step's mask.
   void prepare(std::size_t number) const {
-    prepare(number, s.intake->memory[number].incoming, true);
+    prepare(number, s.intake->memory[number].incoming, /*with_inbox=*/true);
   }
   //! Prepares and packs a bucket. Buckets may be grouped to share an all-to-all, which starts when
   //! the whole group is packed. If `beside` is true, the all-to-all runs on a separate stream.
@@ -45,19 +45,19 @@ struct bucket_exchange {
     }
     auto const own =
         s.intake->memory[number].incoming.size() - at((s.ranks() - 1) * longest_message(number));
-    prepare(number, group.free.first(own), false);
+    prepare(number, group.free.first(own), /*with_inbox=*/false);
     group.free = group.free.subspan(own);
     send_in_group(number, beside);
   }
   //! Packs all buckets, and sends each in its own all-to-all. They must have been prepared.
   void send_each() const {
-    for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, false);
+    for (auto number = s.buckets.size(); number-- > 0;) send_alone(number, /*beside=*/false);
   }
   //! Packs all prepared buckets into `out`, and starts one all-to-all for them. The receive buffer
   //! `in` must hold joint_block() bytes for each peer.
   void send_together(std::span<std::byte> out, std::span<std::byte> in) const {
     s.intake->group = {0, s.buckets.size() - 1, s.joint_block(), 0, out.first(in.size()), in};
-    for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, true);
+    for (auto number = s.buckets.size(); number-- > 0;) send_in_group(number, /*beside=*/true);
   }
 
   //! On the host, polls the running all-to-alls and sums the buckets that have arrived. Polling

@@ -97,7 +97,7 @@ class by_tensor {
   //! Declares that the step has all its gradients. Every bucket has then been sent, or is ready to
   //! be sent if the step is delayed. The previous step must no longer be in flight.
   void finish() const {
-    complete_from(0, false);
+    complete_from(0, /*polls=*/false);
     s_.order.begin(op_, step_phase::accumulate);
     if (s_.sends_late()) {
       wait_for_mask();
@@ -184,7 +184,7 @@ class by_tensor {
         wait_for_mask();
       timed const sending("scape::reduce_scatter", in_.milliseconds.reduce_scatter);
       if constexpr (Topology::is_flat) {
-        buckets(ctx_).send(--in_.unsent, true);
+        buckets(ctx_).send(--in_.unsent, /*beside=*/true);
       } else {
         send_batch(--in_.unreduced);
       }

@@ -82,7 +82,7 @@ struct delayed_step {
       b.flight.old_weights = copy;
     }
     delay.in_flight = true;
-    s.slots.count_step(false);
+    s.slots.count_step(/*captured=*/false);
     s.order.end_step();
   }
   [[nodiscard]] delayed_step on(context_type work) const {
@@ -111,7 +111,7 @@ struct delayed_step {
     return topology.add_up(op, ctx, sender.finish_exchanges(&state->dropped), share_norm{state});
   }
   void finish(add_terms const& sums) const {
-    decide(op, ctx, s, sums, true);
+    decide(op, ctx, s, sums, /*may_skip=*/true);
     sender.take_back_if_skipped();
     // optimizer_step::finish_pieces() completes a flush that is sent bucket by bucket.
     if (s.in_pieces()) return;

@@ -79,13 +79,14 @@ class node_topology {
     auto* const mean = scratch.take<mean_type<T>>(parts.row()).data();
     ctx.scratch = scratch.rest();
     if constexpr (std::is_pointer_v<decltype(gradient.data())>) {
-      node_.reduce_scatter(op, ctx, gradient.data(), parts, mean, false);
+      node_.reduce_scatter(op, ctx, gradient.data(), parts, mean, /*at_once=*/false);
     } else {
-      auto const copies = Node::inbox_bytes(parts, true) == 0 ? 1 : 2;
+      auto const copies = Node::inbox_bytes(parts, /*at_once=*/true) == 0 ? 1 : 2;
       in_rows<T>(op, ctx, parts, copies, [&](auto const& rest, T* rows, auto chunk, auto first) {
         for (int p = 0; p < parts.count; ++p)
           copy(op, ctx, gradient.data(), columns(parts[p], first, chunk), rows + chunk[p].begin);
-        node_.reduce_scatter(op, rest, static_cast<T const*>(rows), chunk, mean + first, true);
+        node_.reduce_scatter(op, rest, static_cast<T const*>(rows), chunk, mean + first,
+                             /*at_once=*/true);
       });
     }
     return std::span<mean_type<T> const>(mean, at(parts[node_.rank()].size()));
@@ -120,7 +121,7 @@ class node_topology {
       arena staging(node_.staging(ctx, mean_bytes<mean_type<T>>(parts)), op);
       auto* const mean = staging.take<mean_type<T>>(parts.row()).data();
       ctx.scratch = staging.rest();
-      node_.reduce_scatter(op, ctx, static_cast<T const*>(sums), parts, mean, true);
+      node_.reduce_scatter(op, ctx, static_cast<T const*>(sums), parts, mean, /*at_once=*/true);
       f(ctx, static_cast<mean_type<T> const*>(mean));
     });
     node_.release(b);
@@ -183,7 +184,7 @@ class node_topology {
     workspace_size size;
     size.add<Mean>(parts.row());
     size.add<double>(window_count(parts.row()) + batch_tensors);
-    return size.add_bytes(Node::inbox_bytes(parts, true)).bytes();
+    return size.add_bytes(Node::inbox_bytes(parts, /*at_once=*/true)).bytes();
   }
   template <class T>
   static std::size_t rows_bytes(node_parts const& parts) {

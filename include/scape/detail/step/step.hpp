@@ -114,7 +114,7 @@ struct optimizer_step {
                             Then const& after_weights) const {
     s.order.begin(op, step_phase::update);
     abandon_on_failure const guard{s};
-    decide(op, ctx, s, norm, false);
+    decide(op, ctx, s, norm, /*may_skip=*/false);
     update_of(ctx, weights, gradient.data(), s.arguments.stored().data()).in_turn(topology);
     after_weights();
     s.report = end_transfers(s);
@@ -136,7 +136,7 @@ struct optimizer_step {
     if (s.delays()) return run_beside(hand_over(weights), weights);
     exchange();
     update(weights);
-    return select(true);
+    return select(/*beside=*/true);
   }
 
   //! Completes the sparse reduce-scatter of all buckets. Writes the mean gradient's squared norm
@@ -154,7 +154,7 @@ struct optimizer_step {
     s.order.begin(op, step_phase::update);
     check_weights(weights);
     apply_loaded_changes(op, ctx, s, weights.data(), runs_of(weights));
-    decide(op, ctx, s, {}, true);
+    decide(op, ctx, s, {}, /*may_skip=*/true);
 
     in.marked = s.options().overlap_forward && !runtime::is_capturing(op, ctx);
     auto const* groups = s.arguments.stored().data();
@@ -205,7 +205,7 @@ struct optimizer_step {
   }
   template <class Weights>
   [[nodiscard]] auto hand_over(Weights const& weights) const {
-    tensors().complete_from(0, false);
+    tensors().complete_from(0, /*polls=*/false);
     s.order.guarded([&] { check_weights(weights); });
     deliver<true>(weights);
     s.intake->marked = s.options().overlap_forward;

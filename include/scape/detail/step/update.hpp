@@ -101,7 +101,7 @@ struct weight_update {
     auto const work = first.beside_messages(ctx);
     if (s.intake) {
       rebuild_into(blocks);
-      auto all = gather_blocks(s, work, blocks, true);
+      auto all = gather_blocks(s, work, blocks, /*beside=*/true);
       meanwhile();
       all.wait(work);
     } else {

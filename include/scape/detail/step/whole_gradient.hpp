@@ -50,7 +50,7 @@ struct whole_gradient {
     if (early) prepare(own);
     auto const work = early ? s.buckets[0].beside_messages(ctx) : ctx;
     auto flags = sums.gather(work);
-    if (early) start(true, in_rounds());
+    if (early) start(/*only_messages=*/true, in_rounds());
     stopwatch waiting;
     flags.wait(work);
     s.flag_wait_ms += (waiting.lap() - s.flag_wait_ms) / 4;
@@ -69,11 +69,11 @@ struct whole_gradient {
     if (b.sent) {
       timed const packing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
       runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
-      b.exchange().template pack_again<codes>(b.beside_messages(ctx),
-                                              add_while_packing(s, gradient, false));
+      b.exchange().template pack_again<codes>(
+          b.beside_messages(ctx), add_while_packing(s, gradient, /*only_messages=*/false));
     } else {
       prepare(nonfinite);
-      start(false, in_rounds());
+      start(/*only_messages=*/false, in_rounds());
     }
     finish_exchange<codes>(op, ctx, s, b, state, sums.own());
     if (s.options().max_norm == 0) return {};
@@ -86,8 +86,8 @@ struct whole_gradient {
   //! ranks' gradients are finite, and does not wait for it. Call finish_exchanges() next, and then
   //! take_back_if_skipped(), which returns the sent values to the residual if the step is skipped.
   void send_ahead(add_terms const& nonfinite) const {
-    prepare(nonfinite, true);
-    start(false, {1, &s.comm_stream, true});
+    prepare(nonfinite, /*copies_mask=*/true);
+    start(/*only_messages=*/false, {1, &s.comm_stream, true});
   }
   [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
     auto* const square = &s.arrays.state->squared_norm;

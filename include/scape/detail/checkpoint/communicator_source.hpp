@@ -2,10 +2,10 @@
 #pragma once
 
 //! @file
-//! Gives the loaders of a new job the old states that the ranks of a communicator have in memory.
+//! Sends the optimizer states that ranks hold in memory to the checkpoint loaders of a new job.
 //!
-//! All ranks say what they have. Each loader then asks the holders for its runs, so a rank that
-//! only gives needs no plan.
+//! All ranks announce which old state they hold. Each loader then requests the ranges that it needs
+//! from their holders, so a rank that only sends does not need a reshard_plan.
 
 #include <algorithm>
 #include <array>
@@ -32,16 +32,18 @@ namespace scape::detail {
 template <communicator C>
 class communicator_source {
  public:
-  //! `own` is the state of an old rank, in memory that the context can copy, and null for a
-  //! newcomer. `loader` is that of a new rank, and null for one that leaves. Refers to both.
+  //! `own` is this rank's state from the old job, in memory that the context can copy, or null if
+  //! the rank is joining. `loader` receives its new state, and is null if the rank is leaving. Both
+  //! must outlive this object.
   communicator_source(caller who, typename C::context_type const& ctx, C& comm,
                       state_view const* own, checkpoint_loader* loader,
                       std::size_t round_bytes = exchange_round_bytes)
       : who_(who), ctx_(ctx), comm_(&comm), own_(own), loader_(loader), round_bytes_(round_bytes) {}
 
-  //! Collective, once. Old ranks that nobody has are lost: see checkpoint_loader::lost(). If one
-  //! rank refuses the states, all throw. Changes no optimizer; the caller commits the loader.
-  //! With `keeps_residuals`, a node that stays is its own heir, so its residual does not travel.
+  //! Fills the loaders of all ranks. This is collective and may be called only once. An old rank
+  //! whose state nobody holds counts as lost: see checkpoint_loader::lost(). If one rank rejects
+  //! the states, all ranks throw. The caller commits the loader afterwards. With `keeps_residuals`,
+  //! a node that stays in the job keeps its own error-feedback residual, which saves sending it.
   void load(bool keeps_residuals = false) {
     auto const header = own_header();
     offers_ = gather(own_offer(header));
@@ -56,7 +58,7 @@ class communicator_source {
     for (std::size_t i = 0; i < most_sections; ++i) move_section(i);
     on_all_loaders([&] { loader_->finish(); });
   }
-  //! After load(), on every rank: the old ranks that nobody has.
+  //! Returns the old ranks whose state no rank holds. Valid on every rank after load().
   [[nodiscard]] std::vector<int> lost() const {
     std::vector<int> result;
     for (int source = 0; source < std::ssize(holders_); ++source) {
@@ -70,9 +72,10 @@ class communicator_source {
  private:
   static constexpr std::size_t most_sections = 8;
   template <class T>
-  using by_section = std::array<T, most_sections>;  // of the old states
+  using by_section = std::array<T, most_sections>;  // one entry per section of a state
 
-  //! What each rank tells all. Headers grow with the job, so only one of each part travels.
+  //! What each rank announces in the first all-gather. It carries only the hash of the header:
+  //! headers grow with the job, so only one per node part is sent, in a later step.
   struct offer {
     int target = -1, targets = 0;
     int source = -1, sources = 0;
@@ -92,7 +95,7 @@ class communicator_source {
   [[nodiscard]] std::vector<T> gather(T const& own) const {
     return gather_values(who_, ctx_, *comm_, std::vector<T>(1, own));
   }
-  //! Collective. If f throws on one rank, all throw.
+  //! Calls f on every rank that has a loader. Collective: if f throws on one rank, all ranks throw.
   template <class F>
   void on_all_loaders(F const& f) const {
     std::exception_ptr failure;
@@ -110,8 +113,8 @@ class communicator_source {
       if (text[0] != 0) fail_checkpoint(who_, text.data());
     }
   }
-  //! Collective. Rank r gets `bytes` from first[r] on, and counts[s * size + r] is how many it gets
-  //! from rank s. Returns them by sender.
+  //! An all-to-all-v of host bytes. The message to rank r starts at bytes[first[r]], and rank s
+  //! sends counts[s * size + r] bytes to rank r. Returns the received messages, indexed by sender.
   [[nodiscard]] std::vector<std::string> send(std::string bytes,
                                               std::span<std::int64_t const> first,
                                               std::span<std::int64_t const> counts) const {
@@ -132,7 +135,8 @@ class communicator_source {
     return received;
   }
 
-  //! The header as a file has it, but without the rank, so that all of a part have the same.
+  //! Serializes this rank's header with the rank field set to 0, so that all ranks with the same
+  //! node part produce the same bytes.
   [[nodiscard]] std::string own_header() const {
     if (own_ == nullptr) return {};
     std::ostringstream out;
@@ -144,7 +148,8 @@ class communicator_source {
   }
   [[nodiscard]] offer own_offer(std::string const& header) const {
     offer result;
-    if (loader_ != nullptr && !loader_->has_map()) {  // a map's job is only one of the parts
+    // A loader with a tensor_map knows only one part of the new job, so it announces no target.
+    if (loader_ != nullptr && !loader_->has_map()) {
       result.target = loader_->rank();
       result.targets = loader_->target().ranks * loader_->target().part.count;
     }
@@ -167,7 +172,7 @@ class communicator_source {
     return result;
   }
 
-  // All ranks have the same offers, so they refuse alike.
+  // Every rank checks the same gathered offers, so all ranks throw the same error.
   void expect_of(int rank, bool ok, char const* what) const {
     if (!ok) fail_checkpoint(who_, "rank " + std::to_string(rank) + " " + what);
   }
@@ -207,7 +212,9 @@ class communicator_source {
       fail_checkpoint(who_, "no rank has the masks of one part of the model");
   }
 
-  //! The residual of a node that leaves goes to a new node that has none, if there is one.
+  //! Returns, for each old node, the new node that inherits its residual. A node that stays keeps
+  //! its own. The residual of a node that leaves goes to the new node with the fewest residuals so
+  //! far.
   [[nodiscard]] std::vector<int> heirs() const {
     auto const& to = loader_->target();
     std::vector<int> result(holders_.size() / speakers_.size(), -1);
@@ -223,7 +230,7 @@ class communicator_source {
       result[at(o.source / o.part.count)] = static_cast<int>(fewest - terms.begin());
       ++*fewest;
     }
-    return result;  // a lost node has none
+    return result;  // the entry of a lost node remains -1
   }
 
   [[nodiscard]] std::vector<std::string> share_headers(std::string const& own) const {
@@ -305,11 +312,13 @@ class communicator_source {
   state_view const* own_;
   checkpoint_loader* loader_;
   std::size_t round_bytes_;
-  std::vector<offer> offers_;  // by rank of the communicator
-  std::vector<int> holders_;   // by old rank; -1 if it is lost
-  std::vector<int> speakers_;  // by old part, the first rank that has a state of it
+  std::vector<offer> offers_;  // indexed by rank in the communicator
+  // For each old rank, the rank that holds its state now, or -1 if the state is lost.
+  std::vector<int> holders_;
+  // For each old node part, the first rank that holds a state of it. That rank sends the header.
+  std::vector<int> speakers_;
   by_section<std::size_t> elements_ = {};
-  std::vector<by_section<stored_array>> arrays_;  // by old rank
+  std::vector<by_section<stored_array>> arrays_;  // indexed by old rank
   by_section<std::vector<reshard_run>> in_, out_;
   std::int64_t received_bytes_ = 0;
 };

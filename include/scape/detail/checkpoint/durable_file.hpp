@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Files that are complete or not there. Failures are std::system_error.
+//! Writes files atomically, so that a crash never leaves a partial file under the final name.
+//! Failures throw std::system_error.
 
 #include <algorithm>
 #include <array>
@@ -22,7 +23,7 @@
 
 namespace scape::detail {
 
-//! Writes to a file descriptor and remembers why it could not.
+//! A stream buffer that writes to a file descriptor and records the errno of a failed write.
 class descriptor_buffer final : public std::streambuf {
  public:
   explicit descriptor_buffer(int file) noexcept : file_(file) { rewind(); }
@@ -68,7 +69,7 @@ class descriptor_buffer final : public std::streambuf {
   std::array<char, 1 << 14> buffer_;
 };
 
-//! An open file.
+//! Owns a file descriptor and closes it on destruction.
 class descriptor {
  public:
   explicit descriptor(int file) noexcept : file_(file) {}
@@ -88,31 +89,33 @@ class descriptor {
   throw std::system_error(error, std::generic_category());
 }
 
-//! Removes the temporary file of a process that is no more; leaves it where one may still write it.
+//! Deletes a temporary file whose writer has died. A live writer holds a lock on its file, so a
+//! file that cannot be locked is kept.
 inline void remove_abandoned(std::filesystem::path const& path) noexcept {
   descriptor const file(::open(path.c_str(), O_RDWR | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC));
-  bool abandoned = !file && errno == ELOOP;  // a link
+  bool abandoned = !file && errno == ELOOP;  // the path is a symbolic link
   struct ::stat opened = {}, there = {};
   if (file && ::flock(file.get(), LOCK_EX | LOCK_NB) == 0) {
     abandoned = ::fstat(file.get(), &opened) == 0 && ::lstat(path.c_str(), &there) == 0 &&
-                opened.st_ino == there.st_ino;  // and not another one by now
+                opened.st_ino == there.st_ino;  // the path still names the file that was locked
   }
   if (abandoned) ::unlink(path.c_str());
 }
 
-//! Makes an empty file in place of what is there, and returns its descriptor. It is locked for as
-//! long as that is open, so that remove_abandoned() leaves it alone.
+//! Replaces `path` with an empty file and returns its descriptor. The file stays locked until the
+//! descriptor is closed, so that remove_abandoned() does not delete it.
 [[nodiscard]] inline int create_locked(std::string const& path) {
   while (true) {
-    ::unlink(path.c_str());  // what is there, a link too, is not written to
+    ::unlink(path.c_str());  // never write into an existing file or through a symbolic link
     int const file = ::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0666);
     if (file < 0) throw_errno(errno);
-    // Where locks hold on one machine only, another one may remove the file: this save then fails.
+    // If the file system's locks are local to one machine, another machine may still delete the
+    // file. This save then fails.
     while (::flock(file, LOCK_EX) != 0 && errno == EINTR) {
     }
     struct ::stat status = {};
     if (::fstat(file, &status) != 0 || status.st_nlink > 0) return file;
-    ::close(file);  // removed between open and flock
+    ::close(file);  // the file was deleted between open() and flock(), so try again
   }
 }
 
@@ -122,8 +125,9 @@ inline void create_if_missing(std::filesystem::path const& path) {
   if (!file && errno != EEXIST) throw_errno(errno);
 }
 
-//! Makes `path` what write(std::ostream&) writes. After a crash at any moment, the file is the old
-//! one or the new one. By way of `path`.tmp, which is locked for as long as it is written.
+//! Replaces the file `path` with the output of write(std::ostream&). The output goes to the locked
+//! file `path`.tmp, which is then synced and renamed. A crash at any moment therefore leaves either
+//! the old file or the complete new one.
 template <class Write>
 void write_durably(std::filesystem::path const& path, Write const& write) {
   auto const parent = path.parent_path();

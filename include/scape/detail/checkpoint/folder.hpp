@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! What one rank does with a folder of checkpoints, without its peers or an optimizer.
+//! The operations on a checkpoint folder that need neither communication nor an optimizer. A "set"
+//! is one checkpoint, which consists of one file per rank.
 
 #include <algorithm>
 #include <cstddef>
@@ -62,7 +63,8 @@ struct checkpoint_folder {
     fail_checkpoint(who, "no checkpoint can be used in '" + path.string() + "': " + why +
                              "; restore the files, or empty the folder to start from step 0");
   }
-  //! Reports format 2 sets that have come further than the newer set that was loaded.
+  //! Adds a warning to `result` for each checkpoint in the old format 2 that has a later step than
+  //! the checkpoint that was loaded.
   void note_later_format2(checkpoint_listing const& there, std::int64_t last,
                           loaded_checkpoint& result) const {
     if (is_format2(result.set)) return;
@@ -73,7 +75,8 @@ struct checkpoint_folder {
           "' has a later step in an older format; move the run-* files away to continue from it";
     }
   }
-  //! What is wrong with a set that all ranks have tried to read; "" if nothing is.
+  //! Given every rank's report on reading `set`, returns why the set is unusable, or "" if it is
+  //! intact.
   [[nodiscard]] std::string why_unusable(checkpoint_set const& set,
                                          std::span<checkpoint_report const> ranks) const {
     std::uint64_t total = 0;
@@ -86,16 +89,17 @@ struct checkpoint_folder {
            "'; a copy of a file is corrupt, or the ranks' layouts or options differ";
   }
 
-  //! Removes the marker once there is a complete set.
+  //! Deletes the first_save_marker file once the folder holds a complete checkpoint.
   void end_first_save(caller who) const {
     if (list(who).complete().empty()) return;
     std::error_code ignored;  // the next save tries again
     std::filesystem::remove(path / first_save_marker, ignored);
   }
 
-  //! Of the complete sets that this run has loaded or written, and older ones, the newest `keep`
-  //! stay. Deletes this rank's files of what is older than they are, and as rank 0 those of ranks
-  //! that are no more; but nothing of a set to which others have added a file since load().
+  //! Deletes old checkpoints. Apart from `now`, it keeps the newest `keep` complete sets among
+  //! those that this run wrote, the one that it loaded, and earlier ones. Each rank deletes its own
+  //! files, and rank 0 also deletes the files of ranks that no longer exist. A set to which another
+  //! job has added a file since load() is never deleted.
   void discard(caller who, checkpoint_listing const& there, checkpoint_set const& now) const {
     std::vector<checkpoint_set> good;
     for (auto const& set : there.complete()) {
@@ -107,8 +111,9 @@ struct checkpoint_folder {
       if (set < oldest && run.may_delete(set, ranks)) remove_own_files(who, path, set, ranks);
     }
   }
-  //! Makes room: deletes the same rank's files of sets that no rank can complete any more, since
-  //! all have taken a step after they were to save them, or a new run has begun.
+  //! Frees disk space by deleting this rank's files of incomplete sets older than `now`. No rank
+  //! can still complete such a set, because all ranks have taken a step since, or a new run has
+  //! begun.
   void discard_incomplete(caller who, checkpoint_listing const& there,
                           checkpoint_set const& now) const {
     for (auto const& name : there.unfinished) remove_abandoned(name);
@@ -118,8 +123,9 @@ struct checkpoint_folder {
     }
   }
 
-  //! What a run has to know of the folder before it begins. `failure` gets the interrupted set to
-  //! continue from, if there is one.
+  //! Lists the folder into `there` before a run begins, and reports the highest run number and the
+  //! newest complete set up to step `last`. If training should instead resume from a set that was
+  //! saved after a failure, that set is stored in `*failure`.
   checkpoint_report scan(caller who, checkpoint_listing& there,
                          std::int64_t last = std::numeric_limits<std::int64_t>::max(),
                          interrupted_set* failure = nullptr) const {

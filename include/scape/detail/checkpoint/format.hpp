@@ -4,24 +4,25 @@
 //! @file
 //! Formats 6 to 17, in which an optimizer's state is saved, one file per rank.
 //!
-//! Little-endian, numbers of 64 bits but for the version: "scapeopt", the version (32 bits); rank,
-//! number of ranks P, lag, steps, skipped steps; the update rule's name; the number of tensors, and
-//! name and length of each; the P + 1 shard boundaries; beta1; a hash of all before. Then the
-//! sections, each with its size in bytes, and a hash of the whole. A text is its length and its
-//! bytes, a hash is XXH64. Nothing in a file is used before it was compared with the layout and its
-//! hash was right.
+//! A file is little-endian, and all numbers except the version have 64 bits. The header holds
+//! "scapeopt" and the version (32 bits); the rank, the number of ranks P, the lag, the steps and
+//! the skipped steps; the update rule's name; the number of tensors, and the name and length of
+//! each; the P + 1 shard boundaries; beta1; and a hash of all preceding bytes. The sections follow,
+//! each with its name and size in bytes, and then a hash of the whole. A string is stored as its
+//! length and its bytes, and hashes are XXH64. Data is used only after the layout and hash checks
+//! pass.
 //!
 //! Format 7 is written only for several buckets or a bfloat16 residual. The number of buckets B
 //! follows the skipped steps, and there are B P + 1 boundaries: see geometry/buckets.hpp.
 //!
-//! Format 8 has the header of format 7. In place of the residual it has the rank's shard of the
-//! residuals' mean, and of the masks only that shard's words.
+//! Format 8 has the header of format 7. Instead of the rank's error-feedback residual, it stores
+//! the rank's shard of the mean of all residuals. It also stores only that shard of each mask.
 //!
-//! Format 9 is the state after a failed step: format 7 with the masks of format 8, and nothing in
-//! flight. The ranks' steps may differ, and the files of lost ranks are missing.
+//! Format 9 stores the state after a failed step. It is format 7 with the sharded masks of format
+//! 8, and holds no delayed update. The ranks' step counts may differ, and lost ranks have no file.
 //!
-//! Formats 10 to 13 are formats 6 to 9 with a section that some release before 0.5 would skip, and
-//! so lose. Only the number differs, which those releases refuse.
+//! Formats 10 to 13 are formats 6 to 9 with a section that some release before 0.5 would silently
+//! skip. The higher version number makes those releases reject the file instead of losing data.
 //!
 //! Formats 14 to 17 are formats 6 to 9 with damping, whose section has grown since 0.5: see
 //! stored_damping.hpp.
@@ -50,18 +51,20 @@
 
 namespace scape::detail {
 
-//! What a state belongs to besides the layout, and how far it has come.
+//! The optimizer settings and step counts that are saved with a state.
 struct checkpoint_header {
-  std::string rule;  //!< its name
+  std::string rule;  //!< the name of the update rule
   std::int64_t lag = 0;
   std::int64_t step = 0;
   std::int64_t skipped = 0;
-  double beta1 = 0;  //!< the residual has gradients times 1 - beta1
-  //! rest_section holds whole master weights, as format 2 stored them: see master_weights.hpp.
+  double beta1 = 0;  //!< the residual stores gradients multiplied by 1 - beta1
+  //! Whether rest_section holds full master weights, as format 2 stored them, instead of their
+  //! difference from the model's weights. See master_weights.hpp.
   bool whole_master_weights = false;
 };
 
-//! The owner's weights minus the model's, and that section's name while it holds them whole.
+//! Section names. rest_section holds the weights' quantization error: the owner's exact weights
+//! minus the model's. It is saved as master_section while it holds full master weights instead.
 inline constexpr std::string_view rest_section = "rest of weights";
 inline constexpr std::string_view master_section = "master weights";
 
@@ -69,9 +72,9 @@ inline constexpr std::string_view residual_section = "residual", mean_section = 
 inline constexpr std::string_view masks_section = "masks", second_moment_section = "second moment";
 inline constexpr std::string_view damping_section = "damping";
 
-//! How a part of the state is spread over the ranks.
+//! How a section of the optimizer state is distributed over the ranks.
 enum class spread : std::uint8_t {
-  summed,   //!< every rank has n floats or bfloat16s of its own; their mean counts
+  summed,   //!< each rank has its own full-length array; only the mean over the ranks matters
   sharded,  //!< every rank has its shard's elements
   masks,    //!< every rank has the same global masks, one after the other
   bases     //!< every rank has the same bases of damping, and its own sketches
@@ -80,7 +83,7 @@ enum class spread : std::uint8_t {
 //! A backend's runtime::copy.
 using copy_function = void (*)(caller, void* to, void const* from, std::size_t bytes);
 
-//! Elements that pass through host memory at a time, on their way to or from a file.
+//! The number of elements that are staged in host memory at a time when a file is read or written.
 template <class T>
 inline constexpr std::size_t piece_length = (std::size_t{1} << 20) / sizeof(T);
 
@@ -95,14 +98,16 @@ void for_each_piece(caller who, copy_function copy, std::span<T const> values, F
   }
 }
 
-//! A part of an optimizer's state.
+//! One named array of an optimizer's state, such as the first moment.
 struct checkpoint_section {
   std::string_view name;
   spread kind;
-  std::size_t element;  //!< bytes
+  std::size_t element;  //!< bytes per element
   std::span<std::byte> bytes;
-  bool required = true;                              //!< or else all 0 where a file lacks it
-  copy_function copy = runtime<host_context>::copy;  //!< reaches `bytes`
+  //! If false, a file may lack the section, which is then loaded as zeros.
+  bool required = true;
+  //! Copies to or from `bytes`, which may be device memory.
+  copy_function copy = runtime<host_context>::copy;
 
   template <class T>
   checkpoint_section(std::string_view title, spread how, std::span<T> values)
@@ -114,10 +119,11 @@ inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version
 inline constexpr std::uint32_t mean_checkpoint_version = 8, nameless_checkpoint_version = 2;
 inline constexpr std::uint32_t interrupted_checkpoint_version = 9;
 inline constexpr std::uint32_t latest_checkpoint_version = 17;
-//! From formats 6 to 9 to formats 10 to 13, and from these to formats 14 to 17.
+//! Adding this offset to formats 6 to 9 gives formats 10 to 13, and adding it twice gives 14 to 17.
 inline constexpr std::uint32_t extended_version_offset = 4;
 
-//! What a section adds to the format's number, so that a release which would misread it refuses it.
+//! Returns how much the format version is raised when a file contains `section`, so that older
+//! releases reject the file instead of misreading it.
 [[nodiscard]] inline std::uint32_t version_offset_of(std::string_view section) noexcept {
   if (section == damping_section) return 2 * extended_version_offset;
   bool const is_original =
@@ -127,15 +133,15 @@ inline constexpr std::uint32_t extended_version_offset = 4;
 
 //! The header of one file. The loader validates it.
 struct stored_header {
-  std::uint32_t version = 0;  //!< formats 10 to 17 count as 6 to 9
+  std::uint32_t version = 0;  //!< read_header() maps formats 10 to 17 to their base formats 6 to 9
   std::int64_t rank = 0;
   std::int64_t lag = 0;
   std::int64_t step = 0;
   std::int64_t skipped = 0;
-  std::vector<std::int64_t> boundaries = {};  //!< of the shards that were saved
+  std::vector<std::int64_t> boundaries = {};  //!< the shard boundaries of the job that saved
   double beta1 = 0;
   std::int64_t ranks = 0;
-  // Not in format 2.
+  // Format 2 does not store the next three fields.
   std::string rule = {};
   std::vector<std::string> names = {};
   std::vector<std::int64_t> lengths = {};
@@ -143,7 +149,8 @@ struct stored_header {
   bool dense = false;
 };
 
-//! One rank's state as a file would have it. The sections refer to the optimizer's memory.
+//! One rank's state, organized like a checkpoint file. The sections point into the optimizer's
+//! memory.
 struct state_view {
   model_part part;
   stored_header header;
@@ -183,7 +190,8 @@ void write_header(Writer& to, std::uint32_t version, stored_header const& header
   to.hash();
 }
 
-//! Writes a record, in the format that version_for() chooses or in its counterpart from 10 on.
+//! Writes one rank's state to `out`. The format version is version_for() plus the largest
+//! version_offset_of() among the sections.
 template <class = void>
 void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
                      std::span<checkpoint_section const> sections) {
@@ -204,8 +212,9 @@ void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
   to.hash();
 }
 
-//! Reads the header after magic and version. `ranks` and `tensors` are the numbers to expect, where
-//! they are known; the latter only limits what is read.
+//! Reads the header that follows the magic and the version. If `ranks` is given, the file must have
+//! that many ranks. `tensors` is the expected tensor count, and serves only to bound how much a
+//! corrupt file can make this function read.
 template <class Reader>
 stored_header read_header(Reader& from, std::uint32_t version, std::optional<int> ranks = {},
                           std::optional<std::int64_t> tensors = {}) {
@@ -243,7 +252,8 @@ void expect_rule(Reader const& from, stored_header const& file, std::string_view
     from.fail("the update rule in the file is " + file.rule + ", expected " + std::string(rule));
 }
 
-//! Refuses another rule or model. The file must have `lengths` elements of the model's tensors.
+//! Throws unless the file has the update rule `rule` and the model's tensor names in order, with
+//! lengths[i] elements of tensor i.
 template <class Reader>
 void expect_model(Reader const& from, stored_header const& file, std::string_view rule,
                   layout const& model, std::span<std::int64_t const> lengths) {

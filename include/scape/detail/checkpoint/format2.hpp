@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Format 2, which release 0.2a wrote. It is only read.
+//! Reads checkpoint format 2, which release 0.2a wrote. scape no longer writes this format.
 //!
 //! Little-endian, 64-bit numbers except for the version: "scapeopt", the version (32 bits); layout
 //! fingerprint, model fingerprint, hash of the rule's name, rank, number of ranks P, lag, steps,
@@ -32,7 +32,8 @@ namespace scape::detail::format2 {
 
 inline constexpr std::uint32_t version = nameless_checkpoint_version;
 
-//! The hash pads each read to whole words, so a field may only be split at multiples of 8 bytes.
+//! Format 2's checksum pads each read to a multiple of 8 bytes, so a field that is read in pieces
+//! must be split at multiples of 8 bytes.
 using reader = basic_hashing_reader<fnv1a>;
 
 [[nodiscard]] inline std::uint64_t name_hash(std::string_view name) noexcept {
@@ -41,7 +42,7 @@ using reader = basic_hashing_reader<fnv1a>;
   return hash.value();
 }
 
-//! 0.2a's hash of the shards and their selection groups.
+//! Hashes the shard boundaries and top-k selection groups exactly as release 0.2a did.
 [[nodiscard]] inline std::uint64_t layout_fingerprint(layout const& layout) noexcept {
   fnv1a hash;
   hash.add(static_cast<std::uint64_t>(layout.size()));
@@ -67,7 +68,8 @@ using reader = basic_hashing_reader<fnv1a>;
   return {who, in, hash};
 }
 
-//! Reads the header after magic and version. Refuses another rule, model or number of ranks.
+//! Reads the header that follows the magic and the version. Throws if the update rule, the model or
+//! the number of ranks is not the expected one.
 template <class Reader>
 stored_header read_header(Reader& from, checkpoint_header const& expected, layout const& layout,
                           int ranks) {
@@ -78,7 +80,8 @@ stored_header read_header(Reader& from, checkpoint_header const& expected, layou
   if (!dense && rule != name_hash(expected.rule)) {
     from.fail("the update rule in the format 2 file is not " + expected.rule);
   }
-  // 0.2a compared the first when it loaded one file, and the second when it resharded.
+  // Either fingerprint may match: release 0.2a checked the layout's when it loaded a single file,
+  // and the model's when it resharded.
   if (shards != layout_fingerprint(layout) && model != model_hash(layout.size(), layout.spans())) {
     from.fail(
         "the model's fingerprint does not match; a format 2 file needs tensors with the lengths, "
@@ -93,7 +96,8 @@ stored_header read_header(Reader& from, checkpoint_header const& expected, layou
   return result;
 }
 
-//! Reads the number of sections and returns their names in format 6, in file order.
+//! Reads the number of sections. Format 2 stores no section names, so this returns the names that
+//! format 6 gives the same sections, in file order.
 template <class Reader>
 std::vector<std::string_view> read_section_names(Reader& from, bool dense, bool second_moment) {
   std::vector<std::string_view> names = {"first moment"};
@@ -104,7 +108,7 @@ std::vector<std::string_view> read_section_names(Reader& from, bool dense, bool 
     names.emplace_back(masks_section);
   }
   auto const count = from.number();
-  // Only the CUDA backend wrote these, and not for an empty shard.
+  // Only the CUDA backend wrote master weights, and only for a nonempty shard.
   if (!dense && count == std::ssize(names) + 1) names.push_back(master_section);
   from.expect_same("the number of sections", count, std::int64_t{std::ssize(names)});
   return names;
@@ -115,9 +119,10 @@ std::vector<std::string_view> read_section_names(Reader& from, bool dense, bool 
   return std::max<std::int64_t>(lag, 1) + 1;
 }
 
-//! Converts a file's ring of masks, which is indexed by steps taken, to that of format 6, which is
-//! indexed by calls and has one slot less. A step for which the file has no mask sends everything;
-//! `stored` is empty for a dense optimizer. `file` must have been validated.
+//! Converts format 2's ring buffer of masks to format 6's. The former is indexed by steps taken;
+//! the latter also counts skipped steps, and has one slot fewer. A step for which the file has no
+//! mask gets a mask of all ones. `stored` is empty for a dense optimizer. `file` must have been
+//! validated.
 template <class = void>
 [[nodiscard]] std::vector<mask_word> convert_masks(stored_header const& file,
                                                    std::int64_t words_per_shard,

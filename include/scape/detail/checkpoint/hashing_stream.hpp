@@ -24,7 +24,7 @@ namespace scape::detail {
   throw checkpoint_error(std::string(who.operation), what, who.rank, who.size);
 }
 
-//! Fails unless a number in a file is what it must be.
+//! Throws checkpoint_error unless the number `got`, read from a file, equals `want`.
 template <class Number>
 void expect_in_file(caller who, std::string_view what, Number got, Number want) {
   if (got == want) return;
@@ -32,12 +32,13 @@ void expect_in_file(caller who, std::string_view what, Number got, Number want) 
                            ", expected " + std::to_string(want));
 }
 
-//! Limits the texts in a file, so that a damaged length takes no memory to speak of.
+//! The maximum length of a string in a file, so that a corrupt length cannot cause a huge
+//! allocation.
 inline constexpr std::size_t longest_text = 1 << 16;
 
 using magic_bytes = std::array<char, 8>;
 
-//! Writes values and hashes of all before.
+//! Writes binary values to a stream. hash() appends a checksum of everything written so far.
 class hashing_writer {
  public:
   hashing_writer(caller who, std::ostream& out) : who_(who), out_(&out) {}
@@ -72,7 +73,8 @@ class hashing_writer {
   xxh64 hash_;
 };
 
-//! Reads them and compares the hashes.
+//! Reads binary values from a stream. hash() reads a stored checksum and verifies it against
+//! everything read so far.
 template <class Hash>
 class basic_hashing_reader {
  public:

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! What a delayed step has yet to deliver, as a checkpoint holds it: one more sharded section.
+//! The result of a delayed step that has not been applied yet. A checkpoint stores it as an
+//! additional sharded section.
 
 #include <array>
 #include <bit>
@@ -16,9 +17,9 @@ namespace scape::detail {
 struct stored_flight {
   enum kind_type : std::uint8_t {
     none,
-    changes,  //!< to add to the weights
-    weights,  //!< to replace them, as the float32 wire sends them
-    sums      //!< of a skipped step, to add to the owner's residual
+    changes,  //!< weight updates, to be added to the weights
+    weights,  //!< new values of the weights, which the float32 wire format sends instead
+    sums      //!< the gradient sums of a skipped step, to be added to the owner's residual
   };
   static constexpr std::array<std::string_view, 4> section_names = {
       "", "changes in flight", "weights in flight", "sums in flight"};
@@ -29,7 +30,8 @@ struct stored_flight {
     }
     return none;
   }
-  //! The complement of a float's bits, so that 0, which resharding fills in, stands for no value.
+  //! Encodes a float as the complement of its bits. The word 0, with which resharding fills gaps,
+  //! then means "no value" and differs from the encoding of 0.0.
   [[nodiscard]] static std::uint32_t word_of(float x) noexcept {
     return ~std::bit_cast<std::uint32_t>(x);
   }

@@ -2,11 +2,12 @@
 #pragma once
 
 //! @file
-//! The files that survivors write after a failure, in a subfolder of the checkpoints.
+//! The files that the surviving ranks write after a failure, in a subfolder of the checkpoint
+//! folder.
 //!
-//! They cannot talk, so each names its file with its own step and the id of its job. Nobody knows
-//! whose shard of the weights is missing, so each file has all shards of its part, and a load takes
-//! them from the furthest.
+//! The survivors cannot communicate, so each names its file after its own step and its job's id.
+//! They do not know which ranks were lost either, so each file holds all weights of its node part,
+//! not just one shard. Loading takes the weights from the file with the latest step.
 
 #include <algorithm>
 #include <cstdint>
@@ -29,16 +30,19 @@ namespace scape::detail {
 }
 
 struct interrupted_set {
-  checkpoint_set set;                   //!< with the largest run and step of its files
-  std::map<int, checkpoint_set> files;  //!< by rank, what each is named after
+  //! Identifies the set by the highest run number and step among its files.
+  checkpoint_set set;
+  //! For each surviving rank, the run and step in its file's name.
+  std::map<int, checkpoint_set> files;
 
-  //! Whether a training would continue from it rather than from `whole`.
+  //! Whether training should resume from this set rather than from the complete checkpoint `whole`.
   [[nodiscard]] bool follows(checkpoint_set const& whole) const noexcept {
     return set.run >= whole.run && set.step > whole.step;
   }
 };
 
-//! Oldest first. Throws checkpoint_error if the subfolder is there and cannot be read.
+//! Lists the sets that were saved after failures, oldest first. Throws checkpoint_error if their
+//! subfolder exists but cannot be read.
 [[nodiscard]] inline std::vector<interrupted_set> list_interrupted(
     caller who, std::filesystem::path const& folder) {
   std::map<std::pair<std::uint32_t, int>, interrupted_set> by_job;
@@ -54,7 +58,8 @@ struct interrupted_set {
   return all;
 }
 
-//! Deletes the sets that are `outdated`. What stays is tried again the next time.
+//! Deletes each interrupted set for which outdated(set) is true. Errors are ignored, because the
+//! next call tries again.
 template <class Outdated>
 void remove_interrupted(caller who, std::filesystem::path const& folder, Outdated const& outdated) {
   try {
@@ -73,7 +78,7 @@ void remove_interrupted(caller who, std::filesystem::path const& folder, Outdate
 //! Reads an interrupted set, as set_reader reads a complete one.
 class interrupted_reader {
  public:
-  //! Refers to `found` and `state`.
+  //! `found` and `state` must outlive the reader.
   interrupted_reader(caller who, std::filesystem::path const& folder, interrupted_set const& found,
                      checkpoint_loader& state)
       : who_(who), folder_(interrupted_folder(folder)), found_(&found), state_(&state) {}
@@ -87,7 +92,8 @@ class interrupted_reader {
     }
     state_->set_interrupted();
     state_->set_lost(std::move(lost));
-    std::map<int, std::pair<int, checkpoint_set>> furthest;  // by part
+    // For each node part, the file with the latest step.
+    std::map<int, std::pair<int, checkpoint_set>> furthest;
     int parts = 1;
     for (auto const& entry : found_->files) {
       with_file(entry, [&](std::istream& in, model_part part) {
@@ -109,7 +115,8 @@ class interrupted_reader {
     state_->finish();
     return weights;
   }
-  //! See shared_reading. The terms add up to 0 only if all ranks have seen the same files.
+  //! Returns this rank's term of the cross-rank checksum of shared_reading.hpp. It also covers the
+  //! file names, so the ranks' terms add up to 0 only if all ranks have seen the same files.
   [[nodiscard]] std::uint64_t balance() const {
     xxh64 hash;
     for (auto const& [rank, named] : found_->files) {
@@ -127,7 +134,8 @@ class interrupted_reader {
   void with_file(file const& which, F const& f) const {
     with_rank_file(who_, folder_, which.second, which.first, f);
   }
-  //! Passes over them, but for those that `into` takes.
+  //! Advances `in` past the file's weights. If `into` is not null, it receives the weights of its
+  //! slice.
   void read_weights(std::istream& in, file const& which, model_part part,
                     staged_weights* into) const {
     auto const n = node_parts{state_->model().size(), part.count}[part.index].size();

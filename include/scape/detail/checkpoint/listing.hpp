@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The names of checkpoint files, which of them a folder holds, and which a training may delete.
+//! Names and lists checkpoint files, and decides which of them a training run may delete.
 
 #include <algorithm>
 #include <charconv>
@@ -36,17 +36,18 @@ using checkpoint_files = std::map<checkpoint_set, std::set<int>>;
 struct checkpoint_run {
   std::int64_t number = 0;  //!< 0 until the run begins
   std::uint32_t id = 0;
-  checkpoint_set loaded = {};  //!< the set that it began with
-  checkpoint_files seen = {};  //!< the folder's content at that time
+  checkpoint_set loaded = {};  //!< the checkpoint from which the run resumed
+  checkpoint_files seen = {};  //!< the files that were in the folder when the run began
   bool migrated = false;       //!< the training has loaded a format 2 set
-  std::int64_t saved = 0;      //!< the last step that it saved
+  std::int64_t saved = 0;      //!< the last step that the run saved
 
   [[nodiscard]] bool owns(checkpoint_set const& set) const noexcept {
     return number > 0 && set.run == number && set.id == id;
   }
-  //! True for this run's sets, and for those that have gained no file since it began. Format 2 sets
-  //! count only if the training continues one: 0.2b started from step 0 beside them, so they
-  //! may be the only copy of a longer training.
+  //! Whether this run may delete `set`: either the run wrote it, or it has gained no file since the
+  //! run began. A format 2 set may be deleted only if this training resumed from format 2. Release
+  //! 0.2b ignored such sets and restarted at step 0, so they may be the only copy of a longer
+  //! training.
   [[nodiscard]] bool may_delete(checkpoint_set const& set, std::set<int> const& ranks) const {
     if (is_format2(set) && !migrated) return false;
     auto const before = seen.find(set);
@@ -54,12 +55,13 @@ struct checkpoint_run {
   }
 };
 
-//! An optimizer keeps these, so that a new checkpoint_directory continues its run.
+//! An optimizer's run in each checkpoint folder. The optimizer stores this record, so that a newly
+//! constructed checkpoint_directory continues the same run.
 struct checkpoint_runs {
   std::map<std::string, checkpoint_run> by_folder;
 };
 
-//! The optimizer's run in a folder.
+//! Returns the record of the optimizer's run in `folder`, and creates it on first use.
 [[nodiscard]] inline checkpoint_run& run_in(std::shared_ptr<checkpoint_runs>& runs,
                                             std::string const& folder) {
   if (!runs) runs = std::make_shared<checkpoint_runs>();
@@ -122,8 +124,8 @@ struct checkpoint_listing {
     return result;
   }
 
-  //! The newest set that a `{step, ranks}` pair stands for, by preference a complete one. Without
-  //! any, the format 2 set that it names.
+  //! Returns the newest set that matches a `{step, ranks}` pair, and prefers a complete set. If no
+  //! set matches, returns the format 2 set with that step and number of ranks.
   [[nodiscard]] checkpoint_set resolve(checkpoint_set const& pair) const {
     checkpoint_set found{.step = pair.run, .ranks = static_cast<int>(pair.step)};
     for (auto const& [set, ranks] : sets) {
@@ -135,7 +137,8 @@ struct checkpoint_listing {
     return found;
   }
 
-  //! Why a folder without a complete set must not be taken for empty; "" if it may.
+  //! For a folder without a complete set, describes the sign that it once held a checkpoint, such
+  //! as a set with a missing file. Returns "" if it is safe to start from step 0.
   [[nodiscard]] std::string why_not_empty() const {
     if (!unusable.empty()) {
       return "'" + *unusable.begin() + "' has an unknown name or is not a regular file";
@@ -151,7 +154,8 @@ struct checkpoint_listing {
   }
 };
 
-//! Throws checkpoint_error unless it has seen the whole folder; one that does not exist is empty.
+//! Lists the checkpoint files in `folder`. A folder that does not exist counts as empty. Throws
+//! checkpoint_error if the folder cannot be listed completely.
 [[nodiscard]] inline checkpoint_listing list_checkpoints(caller who,
                                                          std::filesystem::path const& folder,
                                                          checkpoint_run const& run) {
@@ -164,7 +168,8 @@ struct checkpoint_listing {
     auto const file = entry->path().filename();
     auto const name = file.string(), stem = file.stem().string();
     if (name == first_save_marker) result.first_save = true;
-    auto const suffixed = parse_checkpoint_file_name(stem);  // temporary or, say, compressed
+    // Recognizes a checkpoint's name followed by an extra suffix, such as .tmp or .gz.
+    auto const suffixed = parse_checkpoint_file_name(stem);
     if (file.extension() == ".tmp") {
       // Release 0.2a did not lock its temporary files, so nobody can tell that one is abandoned.
       if (suffixed && !is_format2(suffixed->first) && !run.owns(suffixed->first)) {
@@ -189,7 +194,7 @@ struct checkpoint_listing {
   return result;
 }
 
-//! Deletes this rank's file of a set, and as rank 0 the files of ranks that no longer exist.
+//! Deletes this rank's file of a set. Rank 0 also deletes the files of ranks that no longer exist.
 inline void remove_own_files(caller who, std::filesystem::path const& folder,
                              checkpoint_set const& set, std::set<int> const& ranks) {
   for (auto const rank : ranks) {

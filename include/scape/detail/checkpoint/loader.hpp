@@ -2,15 +2,17 @@
 #pragma once
 
 //! @file
-//! Assembles one rank's optimizer state by a reshard_plan, from the state of any earlier job.
+//! Assembles one rank's optimizer state from the states of an earlier job, which may have had other
+//! ranks and shards. "Old" refers to that job, and "new" to the one that loads. A "run" is a
+//! contiguous range of elements that the reshard_plan moves from an old rank to a new one.
 //!
 //! A source (stream_source.hpp, communicator_source.hpp, or a binding's) drives the loader:
 //!
-//!     describe()  an old rank's header, which is checked against the optimizer and the others
-//!     open()      one of its sections, whose size is checked
-//!     runs()      what this rank takes of that section
-//!     take()      these runs' bytes, in pieces; those of one element by ascending old rank
-//!     finish()    once all that needs() names is there
+//!     describe()  checks an old rank's header against the optimizer and the other headers
+//!     open()      checks the size of one section of that rank
+//!     runs()      returns the ranges of that section that this rank needs
+//!     take()      stages their bytes in pieces; an element's terms must come by ascending old rank
+//!     finish()    completes the state, once every rank for which needs() is true has been read
 
 #include <algorithm>
 #include <bit>
@@ -39,19 +41,21 @@
 
 namespace scape::detail {
 
-//! A section of an old rank.
+//! Describes one section (array) of the state that the old rank `source` saved.
 struct stored_array {
   int source = 0;
-  std::size_t section = 0;  //!< the optimizer's, which it goes to; their number for a stored_flight
+  //! The index of the optimizer's section that receives the array. For a stored_flight it is the
+  //! number of sections, and for damping one more.
+  std::size_t section = 0;
   route how = route::sharded;
-  bool masks = false;       //!< they are taken whole or not at all
-  std::size_t element = 0;  //!< bytes
+  bool masks = false;       //!< the array holds masks, which are read whole or not at all
+  std::size_t element = 0;  //!< bytes per element
   std::int64_t length = 0;
-  bool bases = false;  //!< of damping; they too are taken whole
+  bool bases = false;  //!< the array holds the damping state, which is read whole
 };
 
-//! `bytes` are an array's elements from `first` on. Calls f(piece, its bytes) for what each of the
-//! runs has of them.
+//! `bytes` holds an array's elements from index `first` on. For each run that overlaps them, calls
+//! f(the overlapping piece of the run, the bytes of that piece).
 template <class F>
 void for_each_cut(std::span<reshard_run const> runs, std::size_t element, std::int64_t first,
                   std::span<std::byte const> bytes, F const& f) {
@@ -63,7 +67,8 @@ void for_each_cut(std::span<reshard_run const> runs, std::size_t element, std::i
   }
 }
 
-//! Both jobs' arrays, from a caller that has matched their tensors itself, as by name.
+//! Maps the old job's arrays to the new job's. A caller supplies this map when it has matched the
+//! two jobs' tensors itself, for example by name.
 struct tensor_map {
   using visitor = std::function<void(reshard_run const&)>;
 
@@ -73,14 +78,14 @@ struct tensor_map {
   std::function<void(route, reshard_run const&, visitor const&)> scatter;
 };
 
-//! Ranks are numbered node by node, as a checkpoint's files are. The optimizer stays as it is until
-//! commit(). Every refusal is a checkpoint_error. A template so that only a program that loads
-//! compiles it.
+//! Validates and stages a saved state. Unless set_in_place() is used, the optimizer is unchanged
+//! until commit(). Invalid input throws checkpoint_error. Ranks are numbered node by node, like a
+//! checkpoint's files. The class is a template so that only programs that load compile it.
 template <class Unused = void>
 class basic_checkpoint_loader {
  public:
-  //! `sections` are what commit() replaces. `expected` says nothing of the steps. Refers to
-  //! `model`, `to` and `damping`.
+  //! `sections` are the optimizer's arrays, which commit() overwrites. The step counts in
+  //! `expected` are ignored. `model`, `to` and `damping` must outlive the loader.
   basic_checkpoint_loader(caller who, checkpoint_header expected, layout const& model,
                           geometry const& to, std::vector<checkpoint_section> sections,
                           damping_plan const* damping = nullptr)
@@ -91,7 +96,7 @@ class basic_checkpoint_loader {
         damping_(damping),
         sections_(std::move(sections)),
         new_job_(with_part({}, to)) {
-    header_.whole_master_weights = false;  // the files decide
+    header_.whole_master_weights = false;  // set later if the files hold master weights
     for (int i = 0; i < to.part.count; ++i) {
       if (i == to.part.index) continue;
       new_job_.parts[at(i)] =
@@ -99,22 +104,25 @@ class basic_checkpoint_loader {
     }
   }
 
-  // Before describe().
-  //! Old ranks whose state no source has: see lost_shard.hpp.
+  // Call these setters before describe().
+  //! Declares the old ranks whose state is unavailable. lost_shard.hpp says how their shards
+  //! restart.
   void set_lost(std::vector<int> sources) { lost_ = std::move(sources); }
-  //! The new node that takes each old node's residual.
+  //! Sets, for each old node, the new node that inherits its error-feedback residual.
   void set_heirs(std::vector<int> nodes) { heirs_ = std::move(nodes); }
-  //! Some of the states are of a failed step. The furthest then gives the step, each gives the
-  //! masks of its own shard, and what is in flight is dropped.
+  //! Declares that some states were saved after a failed step. The loader then uses the latest step
+  //! count among them, takes each shard's masks from its owner, and drops any delayed update.
   void set_interrupted() noexcept { interrupted_ = true; }
-  //! Loads without a copy into a new optimizer on the host, which is of no use if the load fails.
+  //! Loads directly into the memory of a newly constructed host optimizer, without a staging copy.
+  //! If the load fails, that optimizer is unusable.
   void set_in_place() noexcept { in_place_ = true; }
-  //! The map replaces the comparison of the headers with the model, and must fit them. The source
-  //! must cut all terms of the residual into the same pieces.
+  //! Uses the caller's tensor mapping instead of checking the headers against the model. The map
+  //! must agree with the headers, and the caller must split every old residual into the same pieces
+  //! for take().
   void set_map(tensor_map map) { map_ = std::move(map); }
 
-  //! The header of old rank `source` of so many, which has `part` of the model. A source may be
-  //! described more than once.
+  //! Validates and records the header of old rank `source`, one of `sources` ranks, which held
+  //! `part` of the model. It may be called more than once for the same rank.
   void describe(int source, int sources, model_part part, stored_header const& file) {
     auto const nodes = sources / part.count;
     expect_same("the rank within the node", part.index, source % part.count);
@@ -136,7 +144,8 @@ class basic_checkpoint_loader {
            std::to_string(file.skipped) + " skipped ones, which cannot be");
     }
     if (!there.is_consistent()) fail("the shards in the file do not cover the tensors");
-    if (std::bit_cast<std::uint64_t>(file.beta1) >= std::bit_cast<std::uint64_t>(1.0))  // or NaN
+    // Comparing the bits also rejects negative values and NaN.
+    if (std::bit_cast<std::uint64_t>(file.beta1) >= std::bit_cast<std::uint64_t>(1.0))
       fail("beta1 in the file is outside [0, 1)");
     if (!plan_) begin(file, there);
     accept_progress(file);
@@ -144,7 +153,8 @@ class basic_checkpoint_loader {
     ranks_[at(source)].version = file.version;
     ranks_[at(source)].unit = static_cast<float>((1 - header_.beta1) / (1 - file.beta1));
   }
-  //! Whether this rank takes anything of an old one, whose part was described.
+  //! Whether this rank needs any data from old rank `source`. describe() must have seen a rank with
+  //! the same node part as `source`.
   [[nodiscard]] bool needs(int source) const {
     auto const takes = [&](route how) { return plan().count(how, source, rank()) > 0; };
     if (takes_bases(source, rank())) return true;
@@ -153,15 +163,18 @@ class basic_checkpoint_loader {
     return takes(route::sharded) || takes(route::summed) || takes(route::replicated);
   }
 
-  //! A new rank takes the section of the old one in its place. After a failed step the old ranks'
-  //! bases may differ, so all take those that the first node takes too.
+  //! Whether new rank `target` reads the damping section of old rank `source`. Normally it reads
+  //! the section of the replica that the plan assigns to it. After a failed step the old replicas'
+  //! bases may differ, so every node also reads the sections assigned to the first node.
   [[nodiscard]] bool takes_bases(int source, int target) const {
     auto const gives = [&](int to) { return plan().count(route::replicated, source, to) > 0; };
     return damping_ != nullptr &&
            (gives(target) || (interrupted_ && gives(target % plan().to().ranks_per_node())));
   }
 
-  //! A section of `size` bytes of a described rank. Nothing if the optimizer has no use for it.
+  //! Checks that the section `name` of old rank `source` has the right `size` in bytes, and returns
+  //! its description, or nullopt if the optimizer does not use it. Call describe() for that rank
+  //! first.
   [[nodiscard]] std::optional<stored_array> open(int source, std::string_view name,
                                                  std::uint64_t size) {
     auto const found = array_of(source, name, size);
@@ -183,10 +196,12 @@ class basic_checkpoint_loader {
     if (array.masks && !result.empty()) result = {{array.source, rank(), 0, 0, array.length}};
     return result;
   }
-  //! `piece` is a part of one of this rank's runs. Masks come in order, and may come unasked, to be
-  //! compared with those of the other ranks.
+  //! Stages `bytes`, the data of `piece`, which is a part of a run from runs(). Pieces of masks
+  //! must arrive in order. Masks that runs() did not request may be passed too, and are then
+  //! compared with the other ranks' masks.
   void take(stored_array const& array, reshard_run const& piece, std::span<std::byte const> bytes) {
-    if (array.bases) {  // they grow with what is there, whatever a file says
+    // The buffer grows as data arrives, because the size that a file states may be corrupt.
+    if (array.bases) {
       auto& all = ranks_[at(array.source)].bases;
       all.insert(all.end(), bytes.begin(), bytes.end());
       return;
@@ -206,7 +221,8 @@ class basic_checkpoint_loader {
     for (int source = 0; source < plan().from().ranks(); ++source) {
       if (!plan().is_lost(source)) expect_sections(source);
     }
-    // Not earlier, since the checksum of a corrupt file is the better explanation.
+    // Mask errors are reported only now, so that a corrupt file fails with the clearer checksum
+    // error.
     if (other_masks_) fail("the masks are not those of the other ranks");
     if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
     staged_.finish(*model_);
@@ -220,7 +236,8 @@ class basic_checkpoint_loader {
     hash.add(std::as_bytes(masks()));
     masks_hash_ = hash.value();
   }
-  //! Replaces the state and returns how far it has come.
+  //! Copies the staged state into the optimizer, and returns the header with the loaded step
+  //! counts.
   checkpoint_header const& commit() {
     for (std::size_t s = 0; s < sections_.size(); ++s) {
       auto const bytes = staged_.bytes(s);
@@ -229,7 +246,7 @@ class basic_checkpoint_loader {
     return header_;
   }
 
-  // What is loaded into.
+  // These accessors describe the optimizer that receives the state.
   [[nodiscard]] caller who() const noexcept { return who_; }
   [[nodiscard]] int rank() const noexcept { return to_->part.file_of(who_.rank); }
   [[nodiscard]] layout const& model() const noexcept { return *model_; }
@@ -241,8 +258,9 @@ class basic_checkpoint_loader {
   }
   [[noreturn]] void fail(std::string const& what) const { fail_checkpoint(who_, what); }
 
-  // After describe().
-  //! The plan knows the old parts that were described, and the shards of this rank's part.
+  // These accessors are valid after describe().
+  //! The resharding plan. It covers only the old node parts that describe() has seen so far, and
+  //! the new shards of this rank's node part.
   [[nodiscard]] reshard_plan const& plan() const noexcept {
     return *plan_;  // NOLINT(bugprone-unchecked-optional-access)
   }
@@ -250,11 +268,12 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<int> const& lost_ranks() const noexcept { return lost_; }
   [[nodiscard]] bool has_mean() const noexcept { return version_ == mean_checkpoint_version; }
   [[nodiscard]] geometry const& old_part(int source) const { return part_of(source).where; }
-  //! The model's elements in an old part, which need not have been described.
+  //! Returns the ranges of the model that `part` covered in the old job, even if describe() has not
+  //! seen that part.
   [[nodiscard]] run_list old_runs(model_part part) const {
     return part_runs(model_->size(), part, buckets_);
   }
-  //! Steps taken and skipped.
+  //! The number of steps in the loaded state, including skipped ones.
   [[nodiscard]] std::int64_t calls() const noexcept { return header_.step + header_.skipped; }
   //! The runs that this rank would have taken from lost ranks.
   [[nodiscard]] std::vector<reshard_run> lost(route how) const {
@@ -264,13 +283,15 @@ class basic_checkpoint_loader {
     return result;
   }
 
-  // After finish().
-  //! Overrides the step counts, since other optimizers of a failed job may have come further.
+  // Call these functions after finish().
+  //! Overrides the step counts, since other optimizers of a failed job may have reached a later
+  //! step.
   void set_progress(std::int64_t steps, std::int64_t skipped) noexcept {
     header_.step = steps;
     header_.skipped = skipped;
   }
-  //! The masks as the optimizer has them, and their hash, which is the same on all its ranks.
+  //! The loaded masks in the optimizer's memory layout, and their hash, which is equal on all
+  //! replicas.
   [[nodiscard]] std::span<mask_word const> masks() const noexcept { return staged_.masks(); }
   [[nodiscard]] std::uint64_t masks_hash() const noexcept { return masks_hash_; }
   [[nodiscard]] std::vector<std::byte> const& damping_state() const noexcept {
@@ -281,12 +302,12 @@ class basic_checkpoint_loader {
  private:
   struct old_rank {
     std::uint32_t version = 0;
-    unsigned opened = 0;                // a bit for each of the optimizer's sections
-    float unit = 1;                     // of its residual
-    std::vector<mask_word> masks = {};  // until they are whole
+    unsigned opened = 0;  // bit s is set once section s has been opened
+    float unit = 1;       // rescales this rank's residual from the saved beta1 to the new one
+    std::vector<mask_word> masks = {};  // collects the pieces until all have arrived
     std::vector<std::byte> bases = {};
   };
-  //! What the ranks of one part have in common.
+  //! The geometry and masks that all old ranks with the same node part must agree on.
   struct known_part {
     geometry where;
     std::int64_t words_per_rank = 0;
@@ -411,14 +432,15 @@ class basic_checkpoint_loader {
         ranks_[at(source)].version >= bucket_checkpoint_version && size == 2 * at(n);
     return {{source, s, route::summed, false, halves ? sizeof(bfloat16) : sizeof(float), n}};
   }
-  //! rest_section or master_section. The file of an empty shard may have either or none.
+  //! Describes a stored rest_section or master_section, or returns nullopt if there is nothing to
+  //! load from it. The file of an empty shard may have either section or neither.
   [[nodiscard]] std::optional<stored_array> owned_weights(int source, std::string_view name,
                                                           std::uint64_t size) {
     stored_array const array{source, index_of(rest_section), route::sharded,
                              false,  sizeof(float),          shard_length(source)};
     expect_size(size, array);
     bool const whole = name == master_section;
-    // 0.2a filled its master weights in the first step.
+    // Release 0.2a initialized its master weights in the first step, so at step 0 they are invalid.
     if (size == 0 || (whole && header_.step == 0)) return {};
     if (array.section == sections_.size()) {
       if (whole) fail("the file has master weights; set options.master_weights");
@@ -462,7 +484,8 @@ class basic_checkpoint_loader {
       bool const first = has_mean() || plan().from().node_of(array.source) == first_term_;
       return staged_.add(array.section, piece.to, bytes, array.element, scale, first);
     }
-    // Summing piece by piece spares a bfloat16 residual its copy in floats.
+    // The old residuals are summed one piece at a time, so that a bfloat16 residual needs no
+    // full-length FP32 copy.
     auto const [sum, first] = open_sums_.try_emplace(piece.to, at(piece.length) * sizeof(float));
     add_residual<float>(bytes, array.element, scale, first, sum->second.data());
     if (!has_mean() && !plan().is_last_term(array.source)) return;
@@ -487,7 +510,8 @@ class basic_checkpoint_loader {
       auto const section = std::exchange(ranks_[at(source)].bases, {});
       if (section.empty()) continue;
       bool const gives_bases = plan().replica_for(source, first) == source;
-      std::vector<reshard_run> common;  // those of a map's transposed tensors lie beyond the vector
+      // With a tensor_map, the runs of transposed tensors have offsets past the end of the vector.
+      std::vector<reshard_run> common;
       plan().for_each_run(route::replicated, source, gives_bases ? first : rank(),
                           [&](reshard_run const& run) { common.push_back(run); });
       state.add(section, common, plan().from().node_of(source), gives_bases);
@@ -496,7 +520,8 @@ class basic_checkpoint_loader {
   }
 
   void take_masks(stored_array const& array, std::span<std::byte const> bytes) {
-    auto& words = ranks_[at(array.source)].masks;  // grow with what is there, whatever a file says
+    // The buffer grows as data arrives, because the size that a file states may be corrupt.
+    auto& words = ranks_[at(array.source)].masks;
     auto const before = words.size();
     words.resize(before + bytes.size() / sizeof(mask_word));
     std::memcpy(words.data() + before, bytes.data(), bytes.size());
@@ -519,7 +544,8 @@ class basic_checkpoint_loader {
     for (int node = 0; node < part.where.ranks; ++node)
       add_mask_blocks(part.where.part.file_of(node), all, at(node) * block, block);
   }
-  //! In each slot of `masks`, the `words` from `first` on are for the shard of `owner`.
+  //! Stages the mask bits of old rank `owner`'s shard. `masks` holds slots() masks, and in each of
+  //! them the shard occupies `words` words from offset `first`.
   void add_mask_blocks(int owner, std::span<mask_word const> masks, std::size_t first,
                        std::size_t words) {
     for (std::size_t slot = 0; slot < at(slots()); ++slot) {
@@ -533,7 +559,7 @@ class basic_checkpoint_loader {
     }
   }
 
-  caller who_;  // its rank is this rank's node
+  caller who_;  // who_.rank is the index of this rank's node, not its global rank
   checkpoint_header header_;
   layout const* model_;
   geometry const* to_;
@@ -544,12 +570,13 @@ class basic_checkpoint_loader {
   std::vector<int> lost_, heirs_;
   bool interrupted_ = false, in_place_ = false;
 
-  // From the first header on.
+  // The members below are valid once describe() has seen the first header.
   std::optional<reshard_plan> plan_;
   staged_state<Unused> staged_;
   stored_flight flight_;
   std::vector<std::byte> damping_state_;
-  std::map<std::int64_t, std::vector<std::byte>> open_sums_;  // floats, by their piece's offset
+  // The FP32 sums of residual pieces that still await a term, keyed by the piece's offset.
+  std::map<std::int64_t, std::vector<std::byte>> open_sums_;
   std::vector<known_part> parts_;
   std::vector<old_rank> ranks_;
   std::uint32_t version_ = 0;

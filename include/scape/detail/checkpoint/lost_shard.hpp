@@ -2,9 +2,10 @@
 #pragma once
 
 //! @file
-//! How the shard of a lost rank restarts. Its first moment, ages, masks and the weights'
-//! quantization error are zeros. Its second moment is -0, which a rule can tell from the +0 of a
-//! run's start: under an old step count, bias correction no longer makes up for a zero.
+//! Reinitializes the shard of a lost rank. Its first moment, staleness counters, masks and the
+//! weights' quantization error become zero. Its second moment becomes -0, so that an update rule
+//! can distinguish it from the +0 at the start of training. The rule needs to know, because at a
+//! high step count bias correction no longer compensates for a moment that starts at zero.
 
 #include <cstddef>
 #include <cstdint>
@@ -17,17 +18,18 @@
 
 namespace scape::detail {
 
-//! A failure leaves the ranks at most so far apart: one step, and one more that is delayed.
+//! The most by which the ranks' step counts can differ after a failure: one step, plus one if
+//! updates are delayed.
 inline constexpr std::int64_t most_steps_apart = 2;
 
-//! `lost` is a run into the floats of `v`.
+//! Sets the FP32 second moment `v` to -0 in the target range of `lost`, to mark it as restarted.
 inline void restart_second_moment(std::span<std::byte> v, reshard_run const& lost) noexcept {
   constexpr std::uint32_t negative_zero = 0x8000'0000U;
   for (auto i = lost.to; i < lost.to + lost.length; ++i)
     std::memcpy(&v[static_cast<std::size_t>(i) * sizeof(float)], &negative_zero, sizeof(float));
 }
 
-//! The warning that loading a failed step's state gives.
+//! Returns the warning for a user who loads a state that was saved after a failure.
 [[nodiscard]] inline std::string describe_interruption(std::int64_t step,
                                                        std::span<int const> lost) {
   auto text = concat({"this state was saved after a failure, and continues at step ", step});

@@ -2,8 +2,9 @@
 #pragma once
 
 //! @file
-//! Format 2 stored whole master weights; the optimizer keeps their difference from the model's
-//! weights. load() sees neither those nor their type, so the first step after it converts.
+//! Format 2 stored full master weights, whereas the optimizer keeps only their difference from the
+//! model's weights. load() has no access to the model's weights, so the first step after loading
+//! does the conversion.
 
 #include <cstddef>
 #include <cstdint>

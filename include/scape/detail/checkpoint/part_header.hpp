@@ -27,7 +27,8 @@ void write_part(caller who, std::ostream& out, model_part part) {
   to.hash();
 }
 
-//! Reads the header after its magic, in one of so many files.
+//! Reads and validates the part header that follows the magic. `files` is the number of files in
+//! the checkpoint.
 template <class Reader>
 model_part read_part(Reader& from, int files) {
   auto const [count, index] = from.value(std::array<std::int64_t, 2>{});

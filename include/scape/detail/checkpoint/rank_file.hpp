@@ -45,13 +45,14 @@ struct saved_share {
   model_part part;
 };
 
-//! What a file of weights belongs to.
+//! Returns the header fields that tie saved weights to their checkpoint, rank and shard.
 inline std::array<std::int64_t, 7> weights_identity(checkpoint_set const& set, int rank,
                                                     std::int64_t n, std::int64_t begin) noexcept {
   return {set.run, set.id, set.step, set.ranks, rank, n, begin};
 }
 
-//! The model's elements in a range of an optimizer's vector, which consists of `runs`.
+//! Translates `range` of an optimizer's vector into ranges of the model. The vector is the
+//! concatenation of the model's ranges `runs`.
 [[nodiscard]] inline run_list runs_within(run_list const& runs, index_range range) {
   run_list result;
   for (std::int64_t first = 0; auto const& run : runs) {
@@ -62,9 +63,9 @@ inline std::array<std::int64_t, 7> weights_identity(checkpoint_set const& set, i
   return result;
 }
 
-//! Files hold floats, which represent 16-bit weights exactly. `weights`, the model's, is an
-//! argument of for_each_run(); an absent tensor is written as zeros. `l` is the layout of the
-//! optimizer's vector, which consists of `runs`.
+//! Writes one shard of the model's `weights` as FP32, which represents 16-bit weights exactly.
+//! `weights` is a pointer or a tensor table, as for_each_run() accepts; an absent tensor is written
+//! as zeros. `l` is the layout of the optimizer's vector, which concatenates the model's `runs`.
 template <class Weights>
 void write_weights(caller who, std::ostream& out, checkpoint_set const& set, layout const& l,
                    run_list const& runs, int shard, Weights const& weights, copy_function copy) {
@@ -104,7 +105,8 @@ index_range checked_weights_range(Reader const& from, std::int64_t n, std::int64
   return {begin, begin + count};
 }
 
-//! Reads the header of rank p's weights. Returns their range in a vector of n.
+//! Reads and validates the header of rank p's saved weights. Returns the range that they occupy in
+//! the vector of n weights.
 inline index_range read_weights_header(hashing_reader& from, checkpoint_set const& set, int p,
                                        std::int64_t n) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
@@ -117,7 +119,8 @@ inline index_range read_weights_header(hashing_reader& from, checkpoint_set cons
     from.fail("the file is another one than its name says");
   return checked_weights_range(from, n, begin, count);
 }
-//! The same for format 2, whose header has only the magic, n, the shard's offset and its length.
+//! Reads the weights' header in format 2, which holds only the magic, the total length n, and the
+//! shard's offset and length. Returns the shard's range.
 inline index_range read_weights_header(format2::reader& from, checkpoint_set const& /*set*/,
                                        int /*p*/, std::int64_t n) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
@@ -126,7 +129,8 @@ inline index_range read_weights_header(format2::reader& from, checkpoint_set con
   return checked_weights_range(from, n, begin, count);
 }
 
-//! Reads the weights of the model's `runs` and their checksum. `weights` are those of `wanted`.
+//! Reads saved weights that cover the model's ranges `runs`, and verifies their checksum. Values
+//! within the ranges `wanted` go to `weights`, which holds those ranges back to back.
 template <class Reader, class Weight>
 void read_weight_values(Reader& from, run_list const& runs, run_list const& wanted,
                         std::span<Weight> weights) {

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! What the ranks of a checkpoint_directory tell each other, so that all go on or fail alike.
+//! The reports that the ranks of a checkpoint_directory exchange, so that either all of them
+//! continue or all of them fail.
 
 #include <array>
 #include <cstdint>
@@ -17,21 +18,22 @@ namespace scape::detail {
 enum class checkpoint_outcome : std::int64_t {
   good,
   damaged,  //!< the set cannot be used
-  failed    //!< nothing is known of it
+  failed    //!< the attempt failed, for example on I/O, but the set may be intact
 };
-//! What a rank tells the others.
+//! One rank's result of a checkpoint operation, which is all-gathered.
 struct checkpoint_report {
   checkpoint_outcome result = checkpoint_outcome::good;
-  std::int64_t runs = 0;      // the greatest number of one in the folder
-  std::uint64_t id = 0;       // for the new one; that of rank 0 counts
-  checkpoint_set next;        // the newest complete set that is untried
-  std::uint64_t balance = 0;  // see shared_reading.hpp
-  bool interrupted = false;   // such a set comes before `next`
+  std::int64_t runs = 0;      // the highest run number in the folder
+  std::uint64_t id = 0;       // a random id for the new run; all ranks use rank 0's
+  checkpoint_set next;        // the newest complete set that has not been tried yet
+  std::uint64_t balance = 0;  // this rank's term of the checksum in shared_reading.hpp
+  bool interrupted = false;   // a set saved after a failure should be tried before `next`
   saved_residuals residuals = saved_residuals::per_rank;
   std::array<char, 512> why = {};
 };
 
-//! Calls f(checkpoint_report&) and reports what it throws; a checkpoint_error as `refused`.
+//! Calls f(report) and returns the report, with any exception recorded in it. A checkpoint_error
+//! gives the outcome `refused`, and other exceptions give `failed`.
 template <class F>
 checkpoint_report attempt(checkpoint_outcome refused, F const& f) {
   checkpoint_report result;

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The state that format 8 stores: of the residuals' mean and of the masks, only the rank's shard.
+//! Builds the state for format 8, in which a rank stores only its shard of the masks and of the
+//! mean of all ranks' error-feedback residuals.
 
 #include <cstddef>
 #include <cstdint>
@@ -20,8 +21,9 @@
 
 namespace scape::detail {
 
-//! Returns this rank's shard of the residuals' mean. Collective over the ranks that share the part
-//! `where`. The mean is the residual of a job of one node, whose parts are the shards.
+//! Returns this rank's shard of the mean of all residuals. Collective over the ranks that share the
+//! node part `where`. Resharding averages residuals, so the mean is computed by resharding to an
+//! imaginary one-node job whose node parts are the current shards.
 template <communicator C>
 [[nodiscard]] std::vector<float> residual_mean(caller who, typename C::context_type const& ctx,
                                                C& comm, geometry where,
@@ -44,10 +46,12 @@ template <communicator C>
   return mean;
 }
 
-//! Keeps the shards of the mean and the masks on the host, and refers to the rest of the state.
+//! A state to be saved in format 8. It owns host copies of this rank's shard of the mean residual
+//! and of the masks. Its other sections point into the optimizer's memory.
 class mean_state {
  public:
-  //! Collective, as residual_mean() is. The residual is the state's first section.
+  //! Averages the residuals over `comm`, so it is collective. The residual must be the first
+  //! section of `state`.
   template <communicator C>
   mean_state(caller who, typename C::context_type const& ctx, C& comm, geometry const& where,
              state_view const& state, std::size_t round_bytes = exchange_round_bytes)

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Moves a plan's runs of one array over a communicator, in rounds of bounded size.
+//! Sends the ranges ("runs") of one array between ranks as a reshard_plan prescribes, in rounds of
+//! bounded size.
 
 #include <algorithm>
 #include <concepts>
@@ -24,7 +25,7 @@
 
 namespace scape::detail {
 
-//! The most that a rank sends in one round, and the most that it receives.
+//! The maximum number of bytes that a rank sends, or receives, in one round.
 inline constexpr std::size_t exchange_round_bytes = std::size_t{8} << 20;
 
 //! Calls take(piece, bytes on the host) for consecutive pieces of a run of `from`.
@@ -43,26 +44,31 @@ void copy_run(caller who, checkpoint_section const& from, reshard_run run, Take 
 
 //! What one rank sends and receives. Targets are ranks of the communicator.
 struct run_traffic {
-  std::vector<int> holders;                 //!< by source, the rank that has it; no rank has two
-  std::size_t element = 1;                  //!< bytes, alike on all ranks
-  checkpoint_section const* own = nullptr;  //!< the array of this rank's source
-  std::vector<reshard_run> out = {};        //!< of `own`, by ascending target
-  std::vector<reshard_run> in = {};         //!< to this rank, by ascending source
-  bool is_sum = true;  //!< several sources may have the same element; alike on all ranks
-  //! In place of `own`, if no run stays on its rank: enqueues the copy of a piece.
+  //! For each source (old rank), the rank that holds its data. A rank holds at most one source.
+  std::vector<int> holders;
+  //! Bytes per element, equal on all ranks.
+  std::size_t element = 1;
+  checkpoint_section const* own = nullptr;  //!< the array that this rank sends from
+  std::vector<reshard_run> out = {};        //!< the runs to send, sorted by target
+  std::vector<reshard_run> in = {};         //!< the runs to receive, sorted by source
+  //! Whether several sources may contribute to one element. Must be equal on all ranks.
+  bool is_sum = true;
+  //! An alternative to `own` that enqueues the copy of a piece into the send buffer. It may be used
+  //! only if no rank sends a run to itself.
   std::function<void(reshard_run const&, std::byte* to)> read = nullptr;
 };
 
-//! For a sum, round r moves what falls into window r of the targets' arrays, so that the terms
-//! arrive together. Otherwise it moves window r of what each pair of ranks exchanges, so that no
-//! link idles. What stays on its rank takes no round.
+//! Transfers a run_traffic in all-to-all rounds. If the data is summed, round r moves the r-th
+//! window of each target's array, so that all terms of an element arrive together. Otherwise it
+//! moves the r-th window of each pair of ranks' traffic, so that no link idles. Data that stays on
+//! its rank is copied locally.
 template <communicator C>
 class run_exchange {
  public:
   using context_type = typename C::context_type;
 
-  //! Collective. Refers to `comm` and `traffic`. The messages are in the context's
-  //! scratch memory, or in a new buffer if that is too small.
+  //! The constructor is collective. `comm` and `traffic` must outlive the object. Messages use the
+  //! context's scratch memory, or a new buffer if the scratch memory is too small.
   run_exchange(caller who, context_type const& ctx, C& comm, run_traffic const& traffic,
                std::size_t round_bytes)
       : who_(who),
@@ -89,14 +95,16 @@ class run_exchange {
     if (in_scratch) ctx_ = with_scratch(ctx, memory);
   }
 
-  //! Collective, and blocks. Calls take(piece, bytes on the host) for all of `in`; for each element
-  //! by ascending source, and for each run in order.
+  //! Runs all rounds; collective and blocking. Calls take(piece, its bytes on the host) for every
+  //! incoming piece. The terms of an element come in ascending source order, and a run's pieces in
+  //! order.
   template <class Take>
   void run(Take const& take) {
     auto last = end_;
     for (auto const& [run, position] : in_) last = std::max(last, position + run.length);
     for (std::int64_t first = 0; first < last; first += window_) {
-      auto const take_own = [&] {  // during the transfer
+      // On the host, these local copies overlap with the transfer.
+      auto const take_own = [&] {
         for_each_in_window(in_, first, [&](reshard_run const& piece) {
           if (stays(piece) && !traffic_->is_sum) copy_run(who_, *traffic_->own, piece, take);
         });
@@ -124,13 +132,13 @@ class run_exchange {
   static constexpr bool on_host = std::same_as<context_type, host_context>;
   //! Bounds on the runs that travel between ranks.
   struct extent {
-    std::int64_t end = 0;    // of the positions
-    std::int64_t peers = 1;  // that one rank sends to, or receives from
+    std::int64_t end = 0;    // the largest position + length of any run
+    std::int64_t peers = 1;  // the most peers that one rank sends to or receives from
   };
 
   struct placed_run {
     reshard_run run;
-    std::int64_t position = 0;  // decides its rounds
+    std::int64_t position = 0;  // element i of the run is sent in round (position + i) / window_
   };
 
   [[nodiscard]] std::size_t bytes_of(std::int64_t n) const { return at(n) * traffic_->element; }
@@ -171,7 +179,8 @@ class run_exchange {
     }
   }
 
-  //! Returns where each rank's message begins on the host.
+  //! Runs the round whose window starts at `first`, and calls meanwhile() for local work. Returns a
+  //! host pointer to the message received from each rank.
   template <class F>
   std::vector<std::byte const*> exchange(std::int64_t first, F const& meanwhile) {
     std::vector<std::int64_t> sent(at(comm_->size())), received(sent);
@@ -210,7 +219,8 @@ class run_exchange {
     std::byte const* bytes = receive_.data();
     if constexpr (!on_host) {
       backend::synchronize(who_, ctx_, *comm_);
-      meanwhile();  // not earlier, since its copies have no timeout
+      // This call follows the wait because its blocking device copies have no timeout.
+      meanwhile();
       copied_.resize(in);
       backend::copy(who_, copied_.data(), bytes, in);
       bytes = copied_.data();

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Gives a loader the files of a checkpoint folder, and reads their weights.
+//! Reads a complete checkpoint from a folder: it passes the optimizer states to a checkpoint_loader
+//! and stages the weights.
 
 #include <cerrno>
 #include <cstddef>
@@ -26,7 +27,8 @@
 
 namespace scape::detail {
 
-//! Calls f(stream after the header of its part, that part).
+//! Opens the file of rank `number`, reads its part header if it has one, and calls f(stream, node
+//! part). Adds the file's name to checkpoint errors.
 template <class F>
 void with_rank_file(caller who, std::filesystem::path const& folder, checkpoint_set const& set,
                     int number, F const& f) {
@@ -43,7 +45,7 @@ void with_rank_file(caller who, std::filesystem::path const& folder, checkpoint_
     if (!in_hierarchy) in.seekg(0);
     f(in, in_hierarchy ? read_part(from, set.ranks) : model_part{});
   } catch (checkpoint_error const& e) {
-    if (in.bad()) throw unreadable(e.what());  // which says nothing of the file
+    if (in.bad()) throw unreadable(e.what());  // an I/O error does not prove the file corrupt
     fail_checkpoint(who, "'" + name + "': " + e.what());
   }
   if (in.bad()) throw unreadable("its end does not come");
@@ -54,16 +56,17 @@ inline void skip_weights(std::istream& in, index_range range) {
   in.seekg(range.size() * weight + checksum, std::ios::cur);
 }
 
-//! Reads the files of one set. Throws checkpoint_error if a file is damaged or another than its
-//! name says, std::runtime_error if it cannot be read.
+//! Reads the files of one checkpoint. Throws checkpoint_error if a file is corrupt or its header
+//! does not match its filename, and std::runtime_error if it cannot be read.
 struct set_reader {
   caller who;
   std::filesystem::path const& folder;
   checkpoint_set const& set;
   checkpoint_loader& state;
-  shared_reading reading{state};  //!< the set is whole only if the ranks' balances add up to 0
+  //! The set is intact only if the values of balance() add up to 0 over all ranks.
+  shared_reading reading{state};
 
-  //! Returns this rank's slice of the weights, and gives `state` what the rank needs.
+  //! Returns this rank's slice of the weights, and loads its optimizer state into `state`.
   [[nodiscard]] staged_weights read() {
     auto const first = describe(who.rank % set.ranks);
     auto const& to = state.target();
@@ -79,7 +82,7 @@ struct set_reader {
   [[nodiscard]] std::uint64_t balance() const noexcept { return reading.balance(); }
 
  private:
-  //! Calls f(reader after the header of the weights, their range in the part's vector).
+  //! Reads the weights' header, then calls f(reader, the weights' range within the node part).
   template <class F>
   void with_weights(std::istream& in, int number, model_part part, F const& f) const {
     auto const n = node_parts{state.model().size(), part.count}[part.index].size();
@@ -87,7 +90,9 @@ struct set_reader {
     is_format2(set) ? read(format2::reader(who, in)) : read(hashing_reader(who, in));
   }
 
-  //! Where the weights belong depends on the buckets, which the header after them has.
+  //! Passes the optimizer header of file `number` to the loader, and returns the file's node part.
+  //! The header follows the weights but is needed first, because its buckets determine where they
+  //! belong.
   [[nodiscard]] model_part describe(int number) const {
     model_part result;
     with_rank_file(who, folder, set, number, [&](std::istream& in, model_part part) {
@@ -111,7 +116,7 @@ struct set_reader {
           if (stored.empty() || overlap_of(stored, weights.runs()) > 0) {
             read_weight_values(from, stored, weights.runs(), weights.values());
           } else {
-            skip_weights(in, range);  // the ranks that take them check them
+            skip_weights(in, range);  // the ranks that need these weights verify them
           }
         });
         stream_source file(state, in, p, set.ranks, part);

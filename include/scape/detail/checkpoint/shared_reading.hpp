@@ -2,12 +2,13 @@
 #pragma once
 
 //! @file
-//! How ranks that load together divide the checking of the files.
+//! Divides the verification of checkpoint files among the ranks that load them together.
 //!
-//! A checksum covers a whole state, so one rank reads each to its end: the one that takes most of
-//! its residual. The others seek to their runs. Their bytes might still differ from the checked
-//! ones, through a bad copy or a bad read. So the checking rank adds up a hash of each element,
-//! once for each rank that takes it, and these subtract what they took. The total must be 0.
+//! A checksum covers a whole state, so one rank reads each file to its end, normally the rank that
+//! needs most of its residual. The other ranks read only the ranges that they need. A bad copy or a
+//! bad read could give them other bytes than were verified. To detect that, the verifying rank adds
+//! each element's hash to its "balance" once per rank that needs the element, and each such rank
+//! subtracts the hash of what it read. The balances of all ranks must add up to 0.
 
 #include <cstddef>
 #include <cstdint>
@@ -19,7 +20,8 @@
 
 namespace scape::detail {
 
-//! The sum of a hash of each word and its offset, so where an array is cut makes no difference.
+//! Hashes each word together with its offset, and sums the hashes. An array's total therefore does
+//! not depend on how the array is split into pieces.
 template <class Word>
 [[nodiscard]] std::uint64_t sum_of_hashes(std::uint64_t offset,
                                           std::span<std::byte const> bytes) noexcept {
@@ -39,7 +41,8 @@ class shared_reading {
  public:
   explicit shared_reading(checkpoint_loader& loader) : loader_(&loader) {}
 
-  //! Reads what this rank is to read of a file after its header. Returns whether that was all.
+  //! Reads the sections of a file: all of them if this rank verifies the file, and otherwise only
+  //! the ranges that it needs. Returns true if it read to the end.
   bool read(stream_source<checkpoint_loader>& file, int source) {
     if (file.is_format2() || checker_of(source) == loader_->rank()) {
       file.read_all([&](auto const&... piece) { add_checked(piece...); });
@@ -49,7 +52,8 @@ class shared_reading {
       file.read_runs([&](auto const&... piece) { balance_ -= hash_of(piece...); });
     return false;
   }
-  //! This rank's term of the total.
+  //! This rank's term of the cross-rank checksum. The terms add up to 0 if all ranks read the same
+  //! bytes.
   [[nodiscard]] std::uint64_t balance() const noexcept { return balance_; }
 
  private:
@@ -72,11 +76,12 @@ class shared_reading {
       best = i;
       most = count;
     }
-    // Without residuals, most of a file goes to the node whose shard is at the same place.
+    // A file with the mean residual holds only sharded data, so most of it goes to the new node
+    // whose shard is at the same offset.
     auto const owner = std::int64_t{node} * plan.to().nodes() / plan.from().nodes();
     return (loader_->has_mean() ? static_cast<int>(owner) : reader) * width + best;
   }
-  //! How many ranks take each element.
+  //! Returns the number of new ranks that read each element of `array`.
   [[nodiscard]] std::uint64_t readers_of(stored_array const& array) const {
     auto const& plan = loader_->plan();
     if (!array.masks && !array.bases)

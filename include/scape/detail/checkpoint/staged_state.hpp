@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! A rank's state in host memory while it is loaded: a copy, or that of a new optimizer itself.
+//! Holds a rank's state in host memory during a load, either in a staging copy or directly in the
+//! arrays of a newly constructed optimizer.
 
 #include <algorithm>
 #include <cstddef>
@@ -19,7 +20,7 @@
 
 namespace scape::detail {
 
-//! Sets `count` bits from `to_bit` on where those from `from_bit` on are set.
+//! ORs `count` bits of `from`, starting at `from_bit`, into `to`, starting at `to_bit`.
 inline void add_bit_run(mask_word const* from, std::int64_t from_bit, mask_word* to,
                         std::int64_t to_bit, std::int64_t count) noexcept {
   for (std::int64_t done = 0; done < count;) {
@@ -39,12 +40,13 @@ template <class T>
   return static_cast<float>(value);
 }
 
-//! Adds a piece of a residual, whose floats or bfloat16s have `element` bytes, times `scale` to
-//! `sums`. The `first` term replaces them.
+//! Computes sums += scale * values, or sums = scale * values if `first` is set. `values` holds
+//! floats or bfloat16s, as the element size `element` indicates.
 template <class Sum>
 void add_residual(std::span<std::byte const> values, std::size_t element, float scale, bool first,
                   std::byte* sums) noexcept {
-  if (first && element == sizeof(float) && std::is_same_v<Sum, float>) {  // a loop of vectors
+  // The common case has its own loop, which the compiler can vectorize.
+  if (first && element == sizeof(float) && std::is_same_v<Sum, float>) {
     for (std::size_t i = 0; i < values.size(); i += sizeof(float)) {
       auto const term = float_at<float>(&values[i]) * scale;
       std::memcpy(sums + i, &term, sizeof(float));
@@ -54,20 +56,22 @@ void add_residual(std::span<std::byte const> values, std::size_t element, float 
   for (std::size_t i = 0; i < values.size(); i += element, sums += sizeof(Sum)) {
     auto const x =
         element == sizeof(float) ? float_at<float>(&values[i]) : float_at<bfloat16>(&values[i]);
-    float const volatile rounded = x * scale;  // or some compiler flags would fuse it with the sum
+    float const volatile rounded = x * scale;  // volatile prevents fusing into an FMA
     float const term = rounded;
     Sum const sum(first ? term : term + float_at<Sum>(sums));
     std::memcpy(sums, &sum, sizeof(Sum));
   }
 }
 
-//! All of it starts as zeros. A template so that only a program that loads compiles it.
+//! The arrays into which a state is loaded, initially all zero. The class is a template so that
+//! only programs that load compile it.
 template <class = void>
 class staged_state {
  public:
   staged_state() = default;
-  //! Refers to `to`. If the residual has `several_terms`, it is staged as floats, so that it is
-  //! rounded once. `in_place` uses the sections' own memory, which must be zeros on the host.
+  //! `to` must outlive this object. `several_terms` means that several old residuals are summed;
+  //! the sum is then staged in FP32 and rounded only once. `in_place` writes directly to the
+  //! sections' memory, which must be zeroed host memory.
   staged_state(geometry const& to, std::span<checkpoint_section const> sections, bool several_terms,
                bool in_place)
       : to_(&to), sections_(sections.begin(), sections.end()) {
@@ -99,13 +103,15 @@ class staged_state {
       add_residual<bfloat16>(values, element, scale, first, &sums[at(offset) * sizeof(bfloat16)]);
     }
   }
-  //! `offset` is in the optimizer's vector.
+  //! ORs `count` bits, from bit `first` of `bits`, into mask `slot` at element `offset` of the
+  //! optimizer's vector.
   void add_mask_bits(std::size_t slot, std::int64_t offset, mask_word const* bits,
                      std::int64_t first, std::int64_t count) noexcept {
     add_bit_run(bits, first, masks_[slot].data(), offset, count);
   }
 
-  //! Brings the sections into their final form. The masks lose what is frozen by now.
+  //! Converts the staged sections to the optimizer's types and memory layout. Clears the mask bits
+  //! of tensors that are frozen in `model`.
   void finish(layout const& model) {
     place_masks(model);
     for (std::size_t s = 0; s < sections_.size(); ++s) {
@@ -115,7 +121,8 @@ class staged_state {
     }
   }
   [[nodiscard]] std::span<mask_word const> masks() const noexcept { return placed_; }
-  //! What is to be copied into a section; nothing if it was staged in place.
+  //! Returns the bytes to copy into the optimizer's section, or an empty span if it was loaded in
+  //! place.
   [[nodiscard]] std::span<std::byte const> bytes(std::size_t section) const noexcept {
     if (sections_[section].kind == spread::masks) return std::as_bytes(masks());
     return copies_[section];
@@ -151,9 +158,9 @@ class staged_state {
 
   geometry const* to_ = nullptr;
   std::vector<checkpoint_section> sections_;
-  std::vector<std::vector<std::byte>> copies_;  // by section
-  std::vector<std::vector<mask_word>> masks_;   // by slot, in the order of the optimizer's vector
-  std::vector<mask_word> placed_;               // as the optimizer has them
+  std::vector<std::vector<std::byte>> copies_;  // one staging buffer per section
+  std::vector<std::vector<mask_word>> masks_;   // one mask per slot, in the vector's element order
+  std::vector<mask_word> placed_;               // the masks in the optimizer's per-shard layout
 };
 
 }  // namespace scape::detail

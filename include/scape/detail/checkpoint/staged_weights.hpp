@@ -20,7 +20,8 @@
 
 namespace scape::detail {
 
-//! Slices are equally long, whatever the shards; the last ones are padded.
+//! One replica's slice of the loaded weights. All slices have the same length, regardless of the
+//! shard boundaries, so the last ones are padded.
 class staged_weights {
  public:
   staged_weights() = default;
@@ -30,11 +31,12 @@ class staged_weights {
         own_(runs_within(all_, {replica * slice_, (replica + 1) * slice_})),
         values_(static_cast<std::size_t>(slice_)) {}
 
-  //! The model's elements in this replica's slice, and the room for them.
+  //! The ranges of the model that this replica's slice covers, and the buffer for their values.
   [[nodiscard]] run_list const& runs() const noexcept { return own_; }
   [[nodiscard]] std::span<float> values() noexcept { return values_; }
 
-  //! Collective over the replicas, and blocks. `weights` is an argument of for_each_run().
+  //! All-gathers the replicas' slices into the model's `weights`, a pointer or a tensor table.
+  //! Collective and blocking.
   template <communicator C, class Weights>
   void all_gather(caller who, typename C::context_type const& ctx, C& comm,
                   Weights const& weights) const {
@@ -56,7 +58,8 @@ class staged_weights {
   }
 
  private:
-  //! A slice's length in one round, which gathers a small part of the weights and up to 16 MiB.
+  //! Returns how many elements each replica sends per all-gather round. To limit temporary memory,
+  //! a round gathers about 1/32 of the weights, up to 16 MiB.
   [[nodiscard]] std::int64_t piece_for(int replicas) const noexcept {
     constexpr std::int64_t rounds = 32, shortest = 256, longest_round = 1 << 22;
     return std::max(std::min(slice_ / rounds, longest_round / replicas), shortest);

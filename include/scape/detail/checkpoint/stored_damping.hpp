@@ -2,14 +2,15 @@
 #pragma once
 
 //! @file
-//! Makes a rank's state of options.damping out of those of old ranks.
+//! Rebuilds a rank's damping state from the damping sections that an earlier job saved.
 //!
-//! Another job may cut a tensor into other matrices. Each takes the basis of the old matrix with
-//! the same columns that has most of its elements. If one finds none, the frequent refreshes of a
-//! run's first steps begin again.
+//! The new job may split a tensor into different matrices. Each new matrix inherits the basis of
+//! the old matrix that overlaps it most and has the same number of columns. If some matrix inherits
+//! no basis, the refresh schedule restarts with the frequent refreshes of the first training steps.
 //!
-//! Release 0.5 stored a damped_matrix without its fields from `transposed` on, and a sketch without
-//! its count of rows. Its changes in flight include their weight decay, so the defaults fit.
+//! Release 0.5 stored a damped_matrix without the fields from `transposed` on, and a sketch without
+//! its row count. Its delayed weight updates already include weight decay, so the default values of
+//! the missing fields are correct.
 
 #include <algorithm>
 #include <cstddef>
@@ -27,7 +28,7 @@ namespace scape::detail {
 template <class = void>
 class stored_damping {
  public:
-  //! `step` is the next one. Refers to `plan`.
+  //! `step` is the step at which training resumes. `plan` must outlive this object.
   stored_damping(caller who, damping_plan const& plan, std::int64_t step)
       : who_(who),
         plan_(&plan),
@@ -35,8 +36,9 @@ class stored_damping {
         state_(plan.first_state()),
         shared_(plan.matrices.size()) {}
 
-  //! Takes the section of a rank of the old `node`. `runs` lead from its vector to this one. All
-  //! ranks of a part must get the same bases in the same order.
+  //! Merges the damping section saved by a rank of the old node `node`. `runs` map that rank's
+  //! vector to this rank's. Without `gives_bases`, only sketches are taken. All replicas must be
+  //! given the same bases in the same order.
   SCAPE_COLD void add(std::span<std::byte const> section, std::span<reshard_run const> runs,
                       int node, bool gives_bases) {
     auto const from = parts_of(section);
@@ -125,7 +127,8 @@ class stored_damping {
                  is_finite(m.decay_factor));
   }
 
-  //! The weight decay of a step in flight is due with its changes.
+  //! Copies the saved weight decay factor, which is applied together with the pending delayed
+  //! update.
   void take_decay(damped_matrix const& old, damped_matrix const& m) {
     auto const record = sizeof(damping_header) + number_of(m) * sizeof(damped_matrix);
     std::memcpy(&state_[record + offsetof(damped_matrix, decay_factor)], &old.decay_factor,
@@ -154,7 +157,8 @@ class stored_damping {
   damping_plan const* plan_;
   std::int64_t step_, start_ = 0;
   std::vector<std::byte> state_;
-  std::vector<std::int64_t> shared_;  // by matrix: its elements in the one whose basis it has
+  // For each matrix, how many elements it shares with the old matrix whose basis it has inherited.
+  std::vector<std::int64_t> shared_;
 };
 
 }  // namespace scape::detail

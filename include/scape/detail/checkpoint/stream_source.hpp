@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Gives a loader the saved states in streams, of any released format.
+//! Reads saved optimizer states of any released format from streams into a checkpoint_loader.
 
 #include <algorithm>
 #include <cstddef>
@@ -22,12 +22,12 @@
 
 namespace scape::detail {
 
-//! One old rank's state. Refers to the loader and the stream.
+//! Reads the state that one rank saved. The loader and the stream must outlive this object.
 template <class Loader>
 class stream_source {
  public:
-  //! Reads the header of file `number` of so many. `part` is the file's, if the caller has read
-  //! that header.
+  //! Reads the header of file `number` out of `files`. Pass `part` if the file's part header has
+  //! already been consumed.
   stream_source(Loader& loader, std::istream& in, int number, int files,
                 std::optional<model_part> part = {})
       : loader_(&loader), in_(&in), number_(number), files_(files), from_(loader.who(), in) {
@@ -55,10 +55,11 @@ class stream_source {
   [[nodiscard]] bool is_interrupted() const noexcept {
     return header_.version == interrupted_checkpoint_version;
   }
-  //! Steps taken and skipped.
+  //! The number of steps in the saved state, including skipped ones.
   [[nodiscard]] std::int64_t calls() const noexcept { return header_.step + header_.skipped; }
 
-  //! Only the checksum at its end guards the header of such a file.
+  //! Whether the file has format 2. Its header has no checksum of its own, so it must be read to
+  //! the end.
   [[nodiscard]] bool is_format2() const noexcept { return old_.has_value(); }
 
   //! Reads to the end of the state, and compares its checksum. Except in format 2, calls
@@ -98,7 +99,8 @@ class stream_source {
   }
 
  private:
-  //! Calls f(offset, bytes). The pieces are whole words, as format 2's hash needs them.
+  //! Reads `count` elements in pieces and calls f(offset, bytes) for each. Pieces are split at
+  //! multiples of 8 bytes, as format 2's checksum requires.
   template <class Reader, class F>
   void read_pieces(Reader& from, stored_array const& array, std::int64_t first, std::int64_t count,
                    F const& f) {
@@ -130,7 +132,8 @@ class stream_source {
 
   void read_format2(format2::reader& from) {
     auto const block = loader_->old_part(number_).words_per_rank();
-    std::vector<mask_word> stored;  // grows with what is there, whatever the file says
+    // The buffer grows as data arrives, because the size that a file states may be corrupt.
+    std::vector<mask_word> stored;
     for (auto const name :
          format2::read_section_names(from, header_.dense, loader_->has(second_moment_section))) {
       if (name != masks_section) {
@@ -158,12 +161,13 @@ class stream_source {
   int number_, files_;
   model_part part_;
   hashing_reader from_;
-  std::optional<format2::reader> old_;  // in its place
+  std::optional<format2::reader> old_;  // replaces from_ for a format 2 file
   stored_header header_;
   std::vector<std::byte> buffer_;
 };
 
-//! Loads this rank's own file alone, which must have the same shards.
+//! Loads a rank's state from its own file only. The file must have the optimizer's shard
+//! boundaries.
 template <class Loader>
 void load_own_stream(Loader& loader, std::istream& in) {
   auto const& to = loader.target();
@@ -179,16 +183,17 @@ void load_own_stream(Loader& loader, std::istream& in) {
   loader.finish();
 }
 
-//! Loads the files of all old ranks, one after the other. No peer checks any for this rank, so it
-//! reads to the checksum of each that it needs. A flat job reads all, so its ranks refuse alike.
-//! After a failed step, those of lost ranks are null.
+//! Loads a rank's state from the files of all old ranks, without communication. The rank therefore
+//! verifies the checksum of every file that it needs. Without hierarchical sync it reads all files,
+//! so that all ranks reject the same input. After a failed step, lost ranks' entries are null.
 template <class Loader>
 void load_streams(Loader& loader, std::span<std::istream* const> files) {
   if (files.empty()) loader.fail("there are no files");
   auto const count = static_cast<int>(files.size());
   std::vector<int> lost;
   std::vector<std::optional<stream_source<Loader>>> ahead(files.size());
-  // Any header may tell of a failed step, so they come first, unless a stream has several files.
+  // Read the headers first, because any of them may show that the state is from a failed step. If
+  // one stream holds several files, only its first header can be read ahead.
   for (auto next = files.begin(); next != files.end(); ++next) {
     auto const number = static_cast<int>(next - files.begin());
     if (*next == nullptr) {

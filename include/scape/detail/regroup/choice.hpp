@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Whose states a new job continues from. It only computes, so all members that know the same
-//! claims choose alike.
+//! Decides which members' optimizer states a regrouped job continues from. The decision is a pure
+//! function of the claims, so all members reach the same result without communication.
 
 #include <algorithm>
 #include <cstddef>
@@ -19,38 +19,47 @@
 
 namespace scape::detail {
 
-//! A state that a member has.
+//! Describes an optimizer state that a member of the new group can contribute.
 struct state_claim {
   lineage of;
-  int rank = 0, size = 0;  //!< in that job
+  int rank = 0, size = 0;  //!< the state's rank and world size in the job that produced it
   progress reached;
-  bool has_stepped = false;  //!< since it was made or loaded; until then it may join any run
-  bool is_pending = false;   //!< made by a regrouping that failed here, but perhaps not elsewhere
-  bool is_initial = false;   //!< as constructed, so that only its weights matter
+  //! Whether the state has taken a step since it was constructed or loaded. Until it has, its
+  //! holder may join any training run.
+  bool has_stepped = false;
+  //! The state comes from a regrouping that failed on this rank but may have succeeded on others.
+  bool is_pending = false;
+  //! The optimizer is newly constructed, so only its weights matter.
+  bool is_initial = false;
 };
 
 struct state_choice {
-  //! Why a member contributes nothing. The caller decides which of these it refuses.
-  static constexpr int none = -1;          //!< it has no state, or an outdated one
-  static constexpr int other_run = -2;     //!< it has trained in another run than the leader
-  static constexpr int loaded_ahead = -3;  //!< it has loaded a later step than the leader's
+  //! The reasons why a member contributes no state. The caller decides which of them are errors.
+  static constexpr int none = -1;       //!< the member has no state, or an outdated one
+  static constexpr int other_run = -2;  //!< the member trained in a different run than the leader
+  static constexpr int loaded_ahead = -3;  //!< the member loaded a later step than the leader's
 
-  int leader = none;        //!< is furthest in the run that most members have
-  std::vector<int> chosen;  //!< by member: the index of the claim that it contributes, or the above
+  //! The member with the most recent state of the training run to which most members belong.
+  int leader = none;
+  //! For each member, the index of the claim that it contributes, or one of the negative reasons
+  //! above.
+  std::vector<int> chosen;
 };
 
-//! Whether two states are of ranks that took their steps together.
+//! Whether two states come from ranks of the same job, at steps close enough to be combined.
 [[nodiscard]] inline bool is_same_job(state_claim const& leader, state_claim const& other) {
   auto const apart = leader.reached.calls() - other.reached.calls();
   if (other.size != leader.size || other.rank < 0 || other.rank >= other.size) return false;
-  // A rank learns the id in its first step, which no other can finish without it.
+  // A rank learns the job's id during its first step. If it has no id yet, no peer can have
+  // finished that step, so their step counts must be equal.
   if (other.of.job == 0) return leader.of.generation == 0 && apart == 0;
   return other.of.job == leader.of.job && apart <= most_steps_apart;
 }
 
-//! A member claims its current state, if it has one, and then perhaps a pending one. A pending
-//! state is used if it fits the leader's, and leads only if no member has a current state.
-//! If the leader's state is initial, no other member contributes.
+//! Picks a leader, and each member's state that matches the leader's. A member lists its current
+//! state first, if it has one, and then any pending state left by a failed regrouping. A pending
+//! state is used if it matches the leader's, but can lead only if no member has a current state. If
+//! the leader's optimizer is newly constructed, no other member contributes.
 [[nodiscard]] inline state_choice choose_states(std::span<std::vector<state_claim> const> members) {
   std::set<std::uint64_t> running;
   bool any_current = false;

@@ -17,20 +17,21 @@
 
 namespace scape::detail {
 
-//! With so much scratch memory, a move on a stream takes no other device memory for its messages.
+//! With this much scratch memory, move_state() on the CUDA backend allocates no device memory for
+//! its messages.
 inline constexpr std::size_t move_scratch_bytes = 2 * exchange_round_bytes + (1U << 20);
 
 struct moved_state {
-  std::vector<int> lost;  //!< old ranks
+  std::vector<int> lost;  //!< the old ranks whose state no member had
   std::int64_t received_bytes = 0;
 };
 
-//! One member's side of a move. Each may be null.
+//! One member's inputs and outputs for move_state(). Each pointer may be null.
 template <communicator C>
 struct move_ends {
-  state_view* given = nullptr;         //!< the state that it contributes, in format 9
-  optimizer_state<C>* next = nullptr;  //!< as it was constructed
-  optimizer_state<C>* last = nullptr;  //!< can take no more steps once the weights may change
+  state_view* given = nullptr;  //!< the state that the member contributes, in checkpoint format 9
+  optimizer_state<C>* next = nullptr;  //!< the newly constructed optimizer that receives the state
+  optimizer_state<C>* last = nullptr;  //!< the old optimizer; marked failed before weights change
 };
 
 template <communicator C>
@@ -39,7 +40,7 @@ void expect_new(caller op, optimizer_state<C> const& next) {
          "the next optimizer has been used; make a new one for each attempt");
 }
 
-//! The weights of `n` that a state vouches for.
+//! Returns the ranges of the model's `n` weights that the holder of `state` can supply to others.
 [[nodiscard]] inline weight_offer weights_of(state_view const& state, std::int64_t n) {
   auto const& h = state.header;
   auto const ranks = static_cast<int>(h.ranks);
@@ -48,10 +49,11 @@ void expect_new(caller op, optimizer_state<C> const& next) {
   return {where.owned(static_cast<int>(h.rank)), where.runs, h.step + h.skipped};
 }
 
-//! Collective over all who give or get, and blocks. `next` continues at `reached`, and gets the
-//! weights of its part. The scratch memory must suffice for `next`, which is failed if this throws.
-//! Without `reached`, one member gives all weights and no state moves.
-//! The given state stays as it is; a checkpoint_error also leaves `last` and the weights alone.
+//! Moves the old states and weights into the new optimizers. It blocks, and is collective over all
+//! members that send or receive. `own.next` resumes at `reached` and gets the weights of its node
+//! part. It needs its usual scratch memory, and is left failed if this call throws. Without
+//! `reached`, one member supplies all weights and no state moves. `own.given` is never modified;
+//! after a checkpoint_error, `own.last` and the weights are unchanged too.
 template <communicator C>
 moved_state move_state(caller op, typename C::context_type const& ctx, C& comm,
                        move_ends<C> const& own, weight_bytes const& weights,

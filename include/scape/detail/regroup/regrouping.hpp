@@ -2,15 +2,15 @@
 #pragma once
 
 //! @file
-//! scape::regroup(), whatever the rule, the topology and the weights' type:
+//! Implements scape::regroup() for any update rule, topology and weight type, in four phases:
 //!
 //!     halt      each old optimizer ends what it has in flight
-//!     meet      one all-gather of what the members have and want; all choose and refuse alike
-//!     move      states and weights
-//!     confirm   a barrier, after which the old state may go
+//!     meet      the members all-gather their claims, and all reach the same choice or error
+//!     move      the states and weights are sent to the new optimizers
+//!     confirm   a barrier, after which the old state may be discarded
 //!
-//! A failure may let only some members pass that barrier. The others then keep a copy of their new
-//! state beside the old one, and the next attempt uses whichever fits those that have passed.
+//! After a failure, only some members may have passed the barrier. The others therefore keep both
+//! their old state and a copy of the new one. The next attempt uses whichever matches its peers.
 
 #include <algorithm>
 #include <array>
@@ -35,17 +35,20 @@ struct kept_state {
   state_claim claim;
   held_state state;
 };
-//! What a failed regrouping leaves. `current` replaces the optimizer's own state.
+//! The states that a failed regrouping keeps for the next attempt. `pending` is the unconfirmed new
+//! state. `current`, if set, is used instead of the optimizer's own state.
 struct kept_states {
   std::optional<kept_state> current, pending;
 };
 
-//! An optimizer, or none, and what only its own class can do to the weights.
+//! The old or the new optimizer of a regrouping, with its type erased. `state` is null if this rank
+//! has no such optimizer.
 template <communicator C>
 struct regrouped_side {
   optimizer_state<C>* state = nullptr;
   std::size_t scratch_bytes = 0;
-  //! The last one delivers what is in flight; the next one all-gathers within its node.
+  //! Brings the weights up to date. The old optimizer applies its pending delayed update; the new
+  //! optimizer all-gathers the weights within its node.
   std::function<void(typename C::context_type const&)> complete_weights = nullptr;
 };
 
@@ -54,11 +57,12 @@ class regrouping {
  public:
   using context_type = typename C::context_type;
 
-  //! Halts the last optimizer.
+  //! Halts the old optimizer `last`, if this rank has one.
   regrouping(caller op, context_type const& ctx, C& comm, regrouped_side<C> next,
              regrouped_side<C> last)
       : op_(op), ctx_(ctx), comm_(&comm), next_(std::move(next)), last_(std::move(last)) {
-    // On a device, freeing memory between two collectives may wait for a peer that is in the next.
+    // Allocate all scratch memory now. Freeing device memory between two collectives could block on
+    // a peer that has already entered the second one.
     auto const needed = std::max({next_.scratch_bytes, last_.scratch_bytes,
                                   optimizer_state<C>::on_host ? 0 : move_scratch_bytes});
     if (ctx_.scratch.size() < needed) ctx_.scratch = scratch_.emplace(needed).bytes();
@@ -66,7 +70,8 @@ class regrouping {
     if (last_.state != nullptr) reached_ = halt(op_, *last_.state, ctx_);
   }
 
-  //! `weight_type` tells types of the same size apart.
+  //! Runs the collective phases. `weight_type` identifies the weights' dtype, so that ranks with
+  //! different dtypes of the same size are detected.
   std::pair<progress, moved_state> run(weight_bytes const& weights, int weight_type) {
     auto const members = gather_values(op_, ctx_, *comm_, std::vector{meet(weights, weight_type)});
     auto const choice = choose(members);
@@ -84,15 +89,15 @@ class regrouping {
   }
 
  private:
-  //! What each member tells all.
+  //! The record that each member contributes to the first all-gather.
   struct member {
     std::array<state_claim, 2> claims = {};
     int claim_count = 0;
     int stays = 0;
     int weight_type = 0;
-    std::uint64_t present_weights = 0;  // a hash
+    std::uint64_t present_weights = 0;  // a hash of the ranges for which the member has weights
     std::uint64_t nonce = 0;
-    start_record start = {};  // of its next optimizer
+    start_record start = {};  // the layout and options of the member's new optimizer
   };
 
   static state_claim claim_of(optimizer_state<C> const& s, progress reached) {
@@ -140,7 +145,8 @@ class regrouping {
     return choice;
   }
 
-  //! Compares all with one rank, by preference one that has been training.
+  //! Throws unless all members agree on the layout, the options and the weights' type and ranges.
+  //! The reference for the comparison is preferably a rank that contributes a state.
   void expect_alike(std::span<member const> members, state_choice const& choice) const {
     std::optional<std::size_t> found;
     for (auto m = members.size(); m-- > 0;) {
@@ -161,7 +167,8 @@ class regrouping {
     }
   }
 
-  //! The state of claim number `chosen`, which is in `room` or kept. Null if there is none.
+  //! Returns the state behind this member's claim number `chosen`, or null if `chosen` is negative.
+  //! The state is either one kept from a failed attempt, or is created in `room`.
   state_view* contribute(int chosen, std::optional<held_state>& room) const {
     if (chosen < 0) return nullptr;
     auto& [current, pending] = kept();
@@ -171,7 +178,7 @@ class regrouping {
       try {
         last_.complete_weights(ctx_);
       } catch (error const&) {
-        if (!last_.state->has_failed()) throw;  // or else that step is dropped
+        if (!last_.state->has_failed()) throw;  // if the delayed step itself failed, drop it
       }
       static_cast<void>(halt(op_, *last_.state, ctx_));
     }
@@ -204,7 +211,7 @@ class regrouping {
   context_type ctx_;
   C* comm_;
   regrouped_side<C> next_, last_;
-  progress reached_;  // by the last optimizer
+  progress reached_;  // the step counts of the old optimizer
   std::optional<typename runtime<context_type>::buffer> scratch_;
 };
 

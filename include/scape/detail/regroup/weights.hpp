@@ -4,9 +4,10 @@
 //! @file
 //! Gives the ranks of a new job the same weights.
 //!
-//! After a failed step the old ranks may differ in every shard. So each shard comes from its owner,
-//! whose moments fit it, and a lost one from the rank that is furthest. A rank compares hashes and
-//! fetches what differs. A source's own weights never change, so a failure can start over.
+//! After a failed step, the old ranks' weights may differ in every shard. Each shard is therefore
+//! taken from its owner, whose moments match it, and a lost owner's shard from the rank with the
+//! latest step. Ranks compare hashes and fetch only what differs. The weights that a rank supplies
+//! are never overwritten, so a failed transfer can be retried.
 
 #include <algorithm>
 #include <cstddef>
@@ -22,7 +23,7 @@
 
 namespace scape::detail {
 
-//! The elements that both lists have.
+//! Returns the intersection of two sorted lists of ranges.
 [[nodiscard]] inline run_list common_runs(std::span<index_range const> a,
                                           std::span<index_range const> b) {
   run_list result;
@@ -35,7 +36,7 @@ namespace scape::detail {
   return result;
 }
 
-//! The elements below n that no run has. The runs may have any order.
+//! Returns the ranges of [0, n) that `runs` does not cover. `runs` need not be sorted.
 [[nodiscard]] inline run_list other_runs(run_list runs, std::int64_t n) {
   std::ranges::sort(runs, {}, &index_range::begin);
   runs.push_back({n, n});
@@ -47,10 +48,11 @@ namespace scape::detail {
   return result;
 }
 
-//! Weights of any type, flat or a table, as bytes in the context's memory.
+//! A type-erased byte view of the weights in the context's memory, for a flat array or a tensor
+//! table.
 class weight_bytes {
  public:
-  //! `weights` is an argument of for_each_run(). Its elements are the model's.
+  //! `weights` is a pointer or a tensor table that covers the model's `n` elements.
   template <class Weights>
   weight_bytes(Weights const& weights, std::int64_t n)
       : size_(n), element_(sizeof(pointee<Weights>)) {
@@ -64,7 +66,7 @@ class weight_bytes {
 
   [[nodiscard]] std::int64_t size() const noexcept { return size_; }
   [[nodiscard]] std::size_t element() const noexcept { return element_; }
-  //! A table may leave frozen tensors out.
+  //! The ranges for which weights exist. A tensor table may omit frozen tensors.
   [[nodiscard]] run_list const& present() const noexcept { return present_; }
 
   template <class F>
@@ -98,11 +100,11 @@ class weight_bytes {
   run_list present_;
 };
 
-//! What a member can give.
+//! The ranges of the weights that a member can supply to the others.
 struct weight_offer {
-  run_list owned;          //!< its old shard
-  run_list valid;          //!< its old part
-  std::int64_t calls = 0;  //!< how far these have come
+  run_list owned;          //!< the shard that the member owned in the old job
+  run_list valid;          //!< the member's whole node part in the old job
+  std::int64_t calls = 0;  //!< the step count of these weights, including skipped steps
 };
 
 template <communicator C>
@@ -110,12 +112,12 @@ class weight_transfer {
  public:
   using context_type = typename C::context_type;
 
-  //! Refers to `comm` and `weights`.
+  //! `comm` and `weights` must outlive this object.
   weight_transfer(caller who, context_type const& ctx, C& comm, weight_bytes const& weights)
       : who_(who), ctx_(ctx), comm_(&comm), weights_(&weights) {}
 
-  //! Collective, and blocks. Makes the runs that this rank `wants` those of their sources, and
-  //! returns the bytes that it has received.
+  //! Makes this rank's weights in the ranges `wants` equal to those of the members that supply
+  //! them. Returns the number of bytes received. Collective and blocking.
   std::int64_t run(weight_offer const& own, run_list const& wants) {
     auto const members = gather_members(own, wants);
     auto const source_ranges = source_ranges_of(members);
@@ -160,7 +162,7 @@ class weight_transfer {
     weight_offer offer;
     run_list wants;
   };
-  //! A member gives its own shard, and lost ones.
+  //! Each member supplies two lists of ranges: its own shard, and the shards of lost ranks.
   static constexpr std::size_t ranges_per_member = 2;
 
   template <class T>
@@ -190,7 +192,8 @@ class weight_transfer {
     return members;
   }
 
-  //! The weights that each member is the source of: its own shard, and then lost ones.
+  //! Returns the ranges that each member m supplies: entry 2 m is its own shard, and entry 2 m + 1
+  //! is what it supplies on behalf of lost ranks.
   [[nodiscard]] std::vector<run_list> source_ranges_of(std::span<member const> members) const {
     std::vector<run_list> source_ranges(members.size() * ranges_per_member);
     run_list given;

@@ -19,7 +19,7 @@ namespace cuda {
 
 inline constexpr int addition_threads = 256;
 
-//! Elements per thread and load.
+//! The number of elements that a thread reads with one vector load.
 template <class From, class To>
 inline constexpr int addition_width = sizeof(From) == 2 && sizeof(To) == 2 ? 8 : 4;
 
@@ -42,7 +42,7 @@ __device__ void add_packs(addition<From> const& a, float c, std::uint32_t seed, 
   }
 }
 
-//! Takes vector loads for the tensors whose arrays are both aligned for them.
+//! Adds a batch of gradients to the residual, with vector loads where both arrays are aligned.
 template <class From, class To>
 __global__ void __launch_bounds__(addition_threads)
     add_tensors(tensor_batch<addition<From>> const __grid_constant__ batch, accumulation how) {
@@ -63,7 +63,7 @@ __global__ void __launch_bounds__(addition_threads)
 
 }  // namespace cuda
 
-//! One launch, for at most batch_tensors additions. See host/accumulate.hpp.
+//! Adds up to batch_tensors gradients to the residual in one launch. See host/accumulate.hpp.
 template <class From>
 void accumulate(caller who, cuda_context const& ctx, std::span<addition<From> const> additions,
                 accumulation const& how) {

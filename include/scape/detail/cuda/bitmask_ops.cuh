@@ -30,7 +30,8 @@ struct set_indexed_bit {
   std::int64_t size;
 
   __device__ void operator()(std::int64_t i) const {
-    auto const element = static_cast<std::uint64_t>(indices[i]);  // huge if negative
+    // A negative index wraps to a huge value, which the bounds check rejects.
+    auto const element = static_cast<std::uint64_t>(indices[i]);
     if (element >= static_cast<std::uint64_t>(size)) return;
     atomicOr(reinterpret_cast<unsigned long long*>(mask) + element / mask_word_bits,
              1ULL << element % mask_word_bits);

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The scores of blocks on a stream. See host/block_scores.hpp.
+//! Computes the per-block scores for block top-k selection on CUDA. See host/block_scores.hpp.
 
 #include <cstdint>
 #include <span>
@@ -15,7 +15,7 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! A warp takes the 64 elements of a mask word.
+//! Computes the block scores. Each warp handles the 64 elements of one mask word at a time.
 template <class F>
 __global__ void block_scores(range_table const __grid_constant__ table, int block_length,
                              F statistic, float* scores) {
@@ -31,7 +31,8 @@ __global__ void block_scores(range_table const __grid_constant__ table, int bloc
     auto const first = table.word(r, v) * mask_word_bits + lane;
     float sums[rows];
 #pragma unroll
-    for (std::int64_t row = 0; row < rows; ++row) {  // clamped, so that no branch parts the loads
+    // The index is clamped instead of tested, so that no branch separates the loads.
+    for (std::int64_t row = 0; row < rows; ++row) {
       auto const i = max(range.begin, min(first + row * warp_size, range.end - 1));
       sums[row] = block_term(statistic(i), weight);
     }

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Applies a damped change in one pass on a stream. See update/damped_change.hpp.
+//! Applies and damps a weight update in one pass on CUDA. See update/damped_change.hpp.
 
 #include <cstdint>
 #include <span>
@@ -16,20 +16,21 @@
 namespace scape::detail {
 namespace cuda {
 
-//! The lanes that serve one row. They take a window's mask words, then its values, and then a group
-//! of directions, one each.
+//! The number of lanes that cooperate on one matrix row. In successive phases, each lane handles
+//! one mask word of a window, one update value, and one basis direction.
 inline constexpr int row_lanes = warp_size / block_rows;
 static_assert(row_lanes == window_words && row_lanes == direction_group);
 
 template <class T>
 struct change_room : tile_room<T> {
   std::uint8_t lists[block_rows][window_length];  //!< the low bytes of the set bits' offsets
-  float gains[block_rows][row_lanes];             //!< of the values that the lanes have applied
-  std::uint32_t columns[block_rows][row_lanes];   //!< in the segment
+  float gains[block_rows][row_lanes];  //!< the amount by which each lane changed its weight
+  std::uint32_t columns[block_rows][row_lanes];  //!< each lane's column within the segment
 };
 
-//! Applies the values of a warp's current segment, and writes their projections to its room. The
-//! rows advance together, a window at a time.
+//! Applies the sparse weight update to a warp's current segment of columns, and writes the update's
+//! projections onto the basis to shared memory. The tile's rows advance in lockstep, one window at
+//! a time.
 template <class T>
 class segment_change {
  public:
@@ -68,13 +69,14 @@ class segment_change {
   }
 
  private:
-  //! What a row has of a window. Ranks count the window's set bits.
+  //! The part of a mask window that lies in one row's segment. A "rank" here is an index among the
+  //! window's set bits.
   struct piece {
     int window;
-    int column;       //!< in the segment, of the window's first element
-    int first, last;  //!< ranks
-    int upper;        //!< the first rank whose offset is 256 or more
-    int longest;      //!< the most values that any row has
+    int column;       //!< the column of the window's first element, relative to the segment
+    int first, last;  //!< the piece covers the set bits [first, last) of the window
+    int upper;        //!< the index of the first set bit whose offset in the window is 256 or more
+    int longest;      //!< the largest value count among the current pieces of the tile's rows
   };
 
   [[nodiscard]] __device__ float& sum(int k) const { return tile_.room().sums[k][row_]; }
@@ -83,7 +85,8 @@ class segment_change {
     return __shfl_sync(~0U, x, lane, row_lanes);
   }
 
-  //! Finds the shard of the row's next element, and where its window's values begin.
+  //! Finds the shard that holds the row's next element, and the offset in its message of that
+  //! element's window.
   __device__ void seek() {
     std::int64_t sums = 0;
     if (next_ < end_) {
@@ -149,7 +152,8 @@ class segment_change {
 
   __device__ void apply_window() {
     auto const p = list();
-    switch (source_.format) {  // a kernel per format would repeat all the other code
+    // Dispatch at run time, because one kernel per wire format would duplicate all the other code.
+    switch (source_.format) {
       case wire::float32:
         apply<float32_code>(p);
         break;
@@ -221,10 +225,10 @@ class segment_change {
   float const* basis_ =
       job_.basis + job_.shape.by_column(0) + std::int64_t{tile_.column} * direction_group + lane_;
   T* weights_ = nullptr;     // the row's segment, staged or in global memory
-  std::int64_t origin_ = 0;  // where that begins in the source
-  int next_ = 0, end_ = 0;   // its columns that are left
+  std::int64_t origin_ = 0;  // the index of the segment's first element in the source's vector
+  int next_ = 0, end_ = 0;   // the columns [next_, end_) of the segment remain to be updated
   int shard_ = 0;
-  std::int64_t pair_ = 0;  // the window's first code_pair
+  std::int64_t pair_ = 0;  // the index in the message of the current window's first code_pair
 };
 
 template <class T>
@@ -245,7 +249,8 @@ __global__ void __launch_bounds__(most_tile_warps* warp_size, 1)
 
 }  // namespace cuda
 
-//! For at most batch_tensors jobs. Needs mask_index::build. See host/damped_change.hpp.
+//! Applies and damps the weight update of up to batch_tensors matrices. Call mask_index::build() on
+//! `shards` first. See host/damped_change.hpp.
 template <class T>
 void apply_damped(caller who, cuda_context const& ctx, masked_shards const& shards,
                   change_source const& source, std::span<change_job<T> const> jobs,

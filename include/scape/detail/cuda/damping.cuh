@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Damps and observes the rows of matrices on a stream, many per launch. See host/damping.hpp.
+//! Damps and sketches the rows of matrices on CUDA, many matrices per launch. See host/damping.hpp.
 
 #include <cstdint>
 #include <span>
@@ -14,8 +14,8 @@
 namespace scape::detail {
 namespace cuda {
 
-//! Adds up 2 Half sums over as many lanes, and returns total l on lane l. Each exchange halves the
-//! sums that a lane keeps.
+//! A reduce-scatter among 2 * Half lanes: each lane passes 2 * Half values, and lane l gets the
+//! total of all lanes' sums[l]. Each round of shuffles halves the values that a lane keeps.
 template <int Half>
 __device__ float scatter_sums(float* sums) {
   if constexpr (Half == 0) {
@@ -90,11 +90,13 @@ __global__ void __launch_bounds__(most_tile_warps* warp_size, 1)
   });
 }
 
-//! As many as a thread has sums: one for each direction of a group, and one of squares.
+//! Warps per block of sketch_matrices(). There is one for each sum that a thread accumulates: a sum
+//! per direction of a group, and the sum of squares.
 inline constexpr int sketch_warps = direction_group + 1;
 
-//! Finds those sums of column j over up to sketch_rows rows, for the directions from `first` on.
-//! All lanes call it, since each scales the projections of one row.
+//! Accumulates column j's sketch terms over up to sketch_rows rows: value times projection for each
+//! direction of the group at `first`, and the squared value. All lanes of the warp must call it,
+//! because each lane stages the projections of one row.
 template <class T>
 __device__ void sum_column(row_job<T> const& job, float scale, std::int64_t row, int j, int first,
                            float* sums) {
@@ -123,7 +125,8 @@ __device__ void sum_column(row_job<T> const& job, float scale, std::int64_t row,
   }
 }
 
-//! All threads of one block call it.
+//! Counts the rows for which job.is_used() holds, and records the count in the sketch. All threads
+//! of one block must call it.
 template <class T>
 __device__ void count_used_rows(row_job<T> const& job) {
   std::int64_t used = 0;
@@ -135,8 +138,9 @@ __device__ void count_used_rows(row_job<T> const& job) {
   if (threadIdx.x == 0) job.note_used_rows(used);
 }
 
-//! A block has 32 columns and a group of directions. Each warp sums rows of its own, and then adds
-//! up one of all warps' sums in their order.
+//! Adds matrices' rows to their sketches. A block handles 32 columns and one group of directions.
+//! Each warp first sums its own rows. Warp s then adds up the s-th sum of all warps in a fixed
+//! order.
 template <class T>
 __global__ void __launch_bounds__(sketch_warps* warp_size)
     sketch_matrices(tensor_batch<row_job<T>> const __grid_constant__ batch,
@@ -168,9 +172,9 @@ __global__ void __launch_bounds__(sketch_warps* warp_size)
   if (own.block == 0 && first == 0) count_used_rows(job);
 }
 
-//! See update/damping_basis.hpp.
+//! Runs the loops and sums of update/damping_basis.hpp with all threads of a block.
 struct block_team {
-  double* lanes;  //!< in shared memory
+  double* lanes;  //!< one partial sum per thread, in shared memory
 
   template <class F>
   __device__ void each(std::int64_t n, F const& f) const {
@@ -181,7 +185,7 @@ struct block_team {
   [[nodiscard]] __device__ double sum(std::int64_t n, F const& f) const {
     double own = 0;
     each(n, [&](std::int64_t j) { own += f(j); });
-    __syncthreads();  // all have read the last sum
+    __syncthreads();  // wait until all threads have read the previous call's result
     lanes[threadIdx.x] = own;
 #pragma unroll 1
     for (unsigned half = sum_lanes / 2; half > 0; half /= 2) {
@@ -201,7 +205,7 @@ __global__ void __launch_bounds__(sum_lanes) visit_bases(Job job) {
 
 }  // namespace cuda
 
-//! For at most batch_tensors jobs.
+//! Projects or damps the rows of up to batch_tensors matrices, as pass.mode says.
 template <class T>
 void damp_rows(caller who, cuda_context const& ctx, std::span<row_job<T> const> jobs,
                row_pass const& pass) {
@@ -210,7 +214,7 @@ void damp_rows(caller who, cuda_context const& ctx, std::span<row_job<T> const> 
                                                    pass);
 }
 
-//! One launch, for at most batch_tensors jobs.
+//! Adds the rows of up to batch_tensors matrices to their sketches in one launch.
 template <class T>
 void add_to_sketches(caller who, cuda_context const& ctx, std::span<row_job<T> const> jobs,
                      row_pass const& pass) {

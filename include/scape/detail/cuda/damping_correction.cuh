@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The last stage of a tile: a warp adds the directions to its staged segment, and stores the
-//! result.
+//! The last stage of damping a tile of rows. Each warp adds multiples of the basis directions to
+//! its segment of the rows, which is staged in shared memory, and stores the result.
 
 #include <cstdint>
 #include <type_traits>
@@ -12,18 +12,18 @@
 
 namespace scape::detail::cuda {
 
-//! A lane's vector of each of the tile's rows, as floats.
+//! The N consecutive elements that one lane holds of each row of the tile, as floats.
 template <int N>
 struct lane_rows {
   float x[block_rows][N];
 
-  //! Calls f(row, column).
+  //! Calls f(row, column) for every element of x.
   template <class F>
   __device__ static void each(F const& f) {
 #pragma unroll
     for (int e = 0; e < block_rows * N; ++e) f(e / N, e % N);
   }
-  //! Adds one direction, times each row's factor.
+  //! Adds factors[i] * direction to each row i.
   __device__ void add(float const* direction, float const* factors) {
     element_run<float, N> u;
     element_run<float, block_rows> f;
@@ -38,7 +38,8 @@ struct lane_rows {
     each([&](int i, int c) { square = fmadd(x[i][c], x[i][c], square); });
     return __all_sync(~0U, square < (has_half_range<T> ? 0x1p30F : 0x1p120F));
   }
-  //! Rounds row i, which must fit(), stochastically by the upper bits of noise(column).
+  //! Rounds row i to T stochastically, with the upper bits of noise(column) as random bits.
+  //! fit<T>() must be true.
   template <class T, class Noise>
   [[nodiscard]] __device__ element_run<T, N> rounded(int i, Noise const& noise) const {
     element_run<T, N> result;
@@ -59,8 +60,9 @@ struct lane_rows {
   }
 };
 
-//! Corrects the leading columns of a whole, aligned tile with 128-bit accesses, and returns how
-//! many it has done. It stops before huge values. Out is the type of job.out.
+//! The fast path of correct(), with 128-bit accesses, for a full and aligned tile. Returns the
+//! number of leading columns that it has corrected; it stops before values whose rounding might
+//! overflow. Out is the element type of job.out.
 template <row_mode Mode, class Out, class T, class Room>
 __device__ int correct_vectors(warp_tile<T, Room> const& tile, float scale) {
   constexpr int n = vector_length<T>;
@@ -92,7 +94,8 @@ __device__ int correct_vectors(warp_tile<T, Room> const& tile, float scale) {
     element_run<Out, n> sums[block_rows];
 #pragma unroll
     for (int i = 0; i < block_rows; ++i) {
-      if (Mode == row_mode::add) sums[i].load(out_row(i));  // in flight during the arithmetic
+      // Load the residual early, so that the load overlaps with the arithmetic.
+      if (Mode == row_mode::add) sums[i].load(out_row(i));
       old[i].load(&tile.room().values[i][done + j]);
     }
     lane_rows<n> rows;
@@ -100,7 +103,7 @@ __device__ int correct_vectors(warp_tile<T, Room> const& tile, float scale) {
     auto const *u = basis, *factors = tile.factors(0);
     auto left = job.shape.directions;
 #pragma unroll 1
-    do {  // an odd basis has one row more
+    do {  // two directions at a time; a basis with an odd count has a padding row
       rows.add(u, factors);
       rows.add(u + stride, factors + block_rows);
       u += 2 * stride;
@@ -137,7 +140,8 @@ __device__ int correct_vectors(warp_tile<T, Room> const& tile, float scale) {
   return done;
 }
 
-//! Corrects the segment of any tile from column `first` on, one element per lane at a time.
+//! The scalar fallback of correct(). It handles the segment's columns from `first` on, for any tile
+//! shape and alignment.
 template <row_mode Mode, class Out, class T, class Room>
 __device__ void correct_elements(warp_tile<T, Room> const& tile, float scale, int first) {
   auto const& job = tile.job;

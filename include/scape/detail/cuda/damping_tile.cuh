@@ -2,9 +2,10 @@
 #pragma once
 
 //! @file
-//! How a thread block damps a tile of rows. Each warp copies one segment of the rows to shared
-//! memory and finds its sums. The block adds these up, and each warp corrects its segment, so the
-//! rows are read once. If they do not fit, warps take several segments and read all but the last
+//! How a thread block damps a tile of rows. Each warp copies one segment (a range of columns) to
+//! shared memory and projects it onto the basis. The block sums these partial projections, and each
+//! warp then corrects its segment, so the rows are read from global memory only once. If the rows
+//! do not fit in shared memory, each warp handles several segments and reads all but its last
 //! twice.
 
 #include <cuda_pipeline_primitives.h>
@@ -23,15 +24,18 @@
 
 namespace scape::detail::cuda {
 
-inline constexpr int block_rows = 4;  //!< they share each load of the basis
+//! The rows per tile, which share each load of the basis.
+inline constexpr int block_rows = 4;
 inline constexpr int most_tile_warps = 16;
 
-//! One type per format, so that its kernels compile once, with the cheapest conversions.
+//! Maps equivalent 16-bit float types to the one with the cheapest conversions, so that kernels are
+//! compiled only once per format.
 template <class T>
 using format_of =
     std::conditional_t<has_half_range<T>, __half, std::conditional_t<sizeof(T) == 2, bfloat16, T>>;
 
-//! N = 4 or 8 neighbouring elements in registers. It moves them with the widest accesses.
+//! Holds N = 4 or 8 consecutive elements in registers, and loads and stores them with the widest
+//! possible accesses.
 template <class T, int N>
 class element_run {
  public:
@@ -62,7 +66,8 @@ template <class T>
 struct alignas(vector_bytes) tile_room {
   T values[block_rows][segment_columns + projection_lanes];  //!< padded against bank conflicts
   float sums[max_damping][block_rows];
-  float factors[max_damping * block_rows];  //!< the block uses those of its first warp
+  //! The correction factors. The whole block uses the array of its first warp.
+  float factors[max_damping * block_rows];
 };
 
 //! One warp's view of its block's tile. Room is a tile_room<T>, or derived from it.
@@ -72,7 +77,7 @@ struct warp_tile {
   row_pass const& pass;
   std::int64_t row;
   int rows = static_cast<int>(min(job.rows - row, std::int64_t{block_rows}));
-  int column = 0;  //!< the first of the warp's current segment
+  int column = 0;  //!< the first column of the warp's current segment
 
   [[nodiscard]] __device__ static Room& room(int warp = warp_index()) {
     extern __shared__ uint4 tile_rooms[];
@@ -86,7 +91,8 @@ struct warp_tile {
     return job.shape.columns - column <= block_columns();
   }
 
-  //! Copies the current segment to the room. Rows past the tile's end keep whatever it held.
+  //! Copies the current segment to the warp's shared memory. In a partial tile, the unused rows
+  //! there keep stale data.
   __device__ void stage() const {
     auto& to = room().values;
     __syncwarp();
@@ -113,8 +119,9 @@ struct warp_tile {
     __syncwarp();
   }
 
-  //! Calls sum() for each of the warp's segments, which writes room().sums. Turns the block's
-  //! totals into factors(). All threads of the block call it.
+  //! Computes the tile's correction factors(). It calls sum() for each of the warp's segments,
+  //! which must write the segment's projections to room().sums, and adds these up across the block.
+  //! All threads of the block must call it.
   template <class Sum>
   __device__ void find_factors(Sum const& sum) {
 #pragma unroll 1
@@ -135,13 +142,15 @@ struct warp_tile {
         for (int warp = 0; warp < warps; ++warp) total += room(warp).sums[k][i];
         factors(k)[i] =
             left <= block_columns() && i < rows ? pass.factor(job, row + i, k, total) : total;
-        if (k + 1 == job.shape.directions && k % 2 == 0) factors(k + 1)[i] = -0.0F;  // adds nothing
+        // With an odd number of directions, the padding direction gets -0, so that it adds nothing.
+        if (k + 1 == job.shape.directions && k % 2 == 0) factors(k + 1)[i] = -0.0F;
       }
       __syncthreads();
     }
   }
 
-  //! Calls f() for each of the warp's segments while that is staged. The last one must be already.
+  //! Stages each of the warp's segments in shared memory, from last to first, and calls f() for it.
+  //! The last segment must already be staged.
   template <class F>
   __device__ void for_each_staged(F const& f) {
 #pragma unroll 1
@@ -156,7 +165,8 @@ struct warp_tile {
   }
   //! Direction k's factor for each row.
   [[nodiscard]] __device__ static float* factors(int k) { return room(0).factors + k * block_rows; }
-  //! Whether the tile is whole, and its rows are aligned vectors.
+  //! Whether the tile has all block_rows rows, and they are contiguous and aligned for vector
+  //! accesses.
   [[nodiscard]] __device__ bool has_vectors() const {
     return rows == block_rows && !job.transposed && job.shape.columns % wide == 0 &&
            are_vector_aligned(job.values);
@@ -165,13 +175,14 @@ struct warp_tile {
  private:
   static constexpr int wide = vector_length<T>;
 
-  //! The columns that the block's warps have at a time.
+  //! The number of columns that the block's warps together process at a time.
   [[nodiscard]] __device__ static int block_columns() {
     return static_cast<int>(blockDim.x / warp_size) * segment_columns;
   }
 };
 
-//! Lets a kernel have as many rooms as the device's shared memory holds, and returns their number.
+//! Raises the kernel's dynamic shared memory limit to fit as many warps as possible, at `room`
+//! bytes each and up to most_tile_warps. Returns that number of warps.
 inline int allow_rooms(caller who, void const* kernel, int room) {
   int device = 0, bytes = 0;
   check_cuda(cudaGetDevice(&device), who, "cudaGetDevice");
@@ -184,8 +195,8 @@ inline int allow_rooms(caller who, void const* kernel, int room) {
   return rooms;
 }
 
-//! Enqueues kernel(batch, arguments...) with a block per tile, once for each number of warps that
-//! the jobs' widths need. Entry is Job with format_of its elements.
+//! Enqueues kernel(batch, arguments...) with one block per tile. Jobs whose widths need the same
+//! number of warps share a launch. Entry is Job with its element type mapped by format_of.
 template <class Room, class Job, class Entry, class... Arguments>
 void launch_over_tiles(caller who, cuda_context const& ctx, std::span<Job const> jobs,
                        void (*kernel)(tensor_batch<Entry>, Arguments...),

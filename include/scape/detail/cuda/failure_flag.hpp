@@ -20,11 +20,12 @@ namespace scape::detail {
 
 //! An int in mapped host memory, initially 0.
 //!
-//! Its 4 bytes are never freed. That would wait for all devices, and so forever for a rank thread
-//! that has begun its next collective with this one. Nor are they reused: kernels may be pending.
+//! Its 4 bytes are never freed. Freeing would synchronize all devices, and would deadlock if
+//! another rank in this process had already begun its next collective with this rank. The bytes are
+//! not reused either, because pending kernels may still access them.
 class mapped_int {
  public:
-  //! For the current device. Does not disturb a graph capture.
+  //! Allocates the int and maps it for the current device. This is safe during CUDA graph capture.
   explicit mapped_int(caller who) {
     static pool all;
     std::lock_guard const lock(all.mutex);
@@ -46,7 +47,8 @@ class mapped_int {
     std::size_t used = 0;
     mapped_memory<std::array<int, per_page>> memory = {};
   };
-  //! Its pages outlive it, as a static communicator may.
+  //! The pool never frees its pages, because a static communicator may use them after the pool is
+  //! destroyed.
   struct pool {
     std::mutex mutex;
     page* last = nullptr;
@@ -59,14 +61,14 @@ class mapped_int {
   int* device_;
 };
 
-//! Raising it takes no work on the device. Such work could queue behind a stuck collective even on
-//! another stream, because streams share hardware queues.
+//! A communicator's failure flag. The host sets it without any device work, because such work could
+//! queue behind a stuck collective even on another stream: streams share hardware queues.
 //!
-//! It also numbers its communicator's sealed collectives. The count is found by the flag's address,
-//! so that a wrapper of a communicator has to forward only failure_flag().
+//! The class also counts the communicator's checksummed ("sealed") collectives. The count is looked
+//! up by the flag's address, so that a communicator's wrapper needs to forward only failure_flag().
 class device_failure_flag {
  public:
-  //! The error for a flag that a kernel has raised.
+  //! The error message for the case that a kernel raised the flag after a checksum mismatch.
   static constexpr char const* bad_seal =
       "a message is not what its sender wrote: a rank has aborted, or has made another call";
 
@@ -87,7 +89,8 @@ class device_failure_flag {
   [[nodiscard]] bool is_raised() const noexcept { return flag_.on_host().load() != 0; }
   void raise() noexcept { flag_.on_host().store(1); }
 
-  //! Adds `started` to the count of a flag, and returns it. It stays 0 for any other int.
+  //! Adds `started` to the number of collectives counted for `flag`, and returns the new count.
+  //! Returns 0 if `flag` does not belong to a device_failure_flag.
   static std::uint64_t count_collectives(int const* flag, unsigned started) {
     std::lock_guard const lock(counts().mutex);
     auto const found = counts().by_flag.find(flag);
@@ -100,7 +103,8 @@ class device_failure_flag {
     std::map<int const*, std::uint64_t> by_flag;
   };
   static registry& counts() {
-    static auto* const all = new registry;  // never destroyed, for static communicators
+    // Never destroyed, because static communicators may still need the registry at exit.
+    static auto* const all = new registry;
     return *all;
   }
 

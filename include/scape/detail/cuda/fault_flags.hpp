@@ -40,7 +40,8 @@ class fault_flags {
     return code;
   }
 
-  //! Lowers the flag of a device, by default the current one, and throws its fault if it has one.
+  //! If a kernel has reported a fault on `device`, by default the current one, clears the flag and
+  //! throws the fault as an exception.
   void throw_if_raised(int device = -1) {
     if (holds() > 0 || std::ranges::none_of(flags_.value, is_raised)) return;
     if (device < 0) cudaGetDevice(&device);
@@ -49,7 +50,8 @@ class fault_flags {
     if (!is_raised(flag)) return;
     auto const raised = flag;
     std::atomic_ref(flag.raised).store(0);
-    // Faults of two streams may mix, so the name's length is taken from the literal itself.
+    // Two streams may write the flag at once, so the stored length may belong to another name. Take
+    // the length from the null-terminated literal instead.
     char const* const operation = raised.who.operation.data();
     throw_fault({operation, raised.who.rank, raised.who.size}, raised.what);
   }
@@ -60,7 +62,8 @@ class fault_flags {
     return notice.load() == 0 ? 0 : notice.exchange(0);
   }
 
-  //! Lowers a flag that only says that a communicator has failed, which that one reports itself.
+  //! Clears the device's flag if it only records a failed communicator, because the communicator
+  //! reports that failure itself.
   void forget_undelivered(int device) {
     std::lock_guard const lock(mutex_);
     auto& flag = flags_.value[slot(device)];
@@ -68,8 +71,8 @@ class fault_flags {
       std::atomic_ref(flag.raised).store(0);
   }
 
-  //! While one exists, this thread's synchronizations leave the flags raised. For callers that
-  //! would discard the exception.
+  //! While an instance exists, this thread's synchronizations neither throw nor clear faults.
+  //! Callers that would discard the exception use it, so that the fault is reported later.
   struct hold {
     hold() noexcept { ++holds(); }
     hold(hold const&) = delete;

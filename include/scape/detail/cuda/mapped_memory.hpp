@@ -15,7 +15,8 @@ namespace scape::detail {
 //! after exit(1) in an error handler, a device may be in a collective that never ends.
 inline std::atomic<int> live_failure_flags = 0;
 
-//! Unlike the memory of cudaHostAlloc, `value` stays readable after cudaDeviceReset.
+//! A T in host memory that is registered for access by kernels. Unlike memory from cudaHostAlloc,
+//! `value` stays readable after cudaDeviceReset.
 template <class T>
 class mapped_memory {
  public:
@@ -31,8 +32,8 @@ class mapped_memory {
     return code;
   }
 
-  //! Call it only at the end of the process, since it can wait for all devices. It does nothing if
-  //! that wait might never end.
+  //! Unregisters the memory. Call it only at process exit, since it can synchronize all devices. It
+  //! is skipped while a communicator is alive, because a stuck collective would block it forever.
   void unmap() noexcept {
     if (registered_ && live_failure_flags == 0) cudaHostUnregister(&value);
     registered_ = false;

@@ -25,8 +25,9 @@ struct copy_plain {
   __device__ void operator()(std::int64_t w) const { out[w] = is_skipped(refused) ? 0 : mask[w]; }
 };
 
-//! Collects one thread's bits for ascending words of zeroed memory and stores whole words. Only its
-//! first and its last word may be shared with other threads.
+//! Buffers the bits that one thread sets in zeroed memory, in ascending word order. The thread's
+//! first and last words may be shared with other threads and are written atomically; the rest use
+//! plain stores.
 class word_writer {
  public:
   __device__ explicit word_writer(mask_word* words) : words_(words) {}
@@ -54,8 +55,8 @@ class word_writer {
   bool first_ = true;
 };
 
-//! Calls f(word, its first bit's index, set bits before it) for the first `words` words of a shard,
-//! a thread for each.
+//! Calls f(word, index of its first bit, number of set bits before it) for the first `words` mask
+//! words of a shard, with one thread per word.
 template <class F>
 __device__ void for_each_word(ranked_mask const& mask, int shard, std::int64_t words, F const& f) {
   auto w = std::int64_t{blockIdx.x} * blockDim.x + threadIdx.x;
@@ -76,7 +77,7 @@ __device__ void for_each_word(ranked_mask const& mask, int shard, std::int64_t w
   return __ffsll(static_cast<long long>(word)) - 1;
 }
 
-//! Into zeros.
+//! Writes the Elias-Fano encoding of a shard's mask to `out`, which must be zeroed.
 template <int Threads>
 __global__ void __launch_bounds__(Threads)
     encode_mask(ranked_mask mask, mask_code code, mask_word* out, bool const* refused) {
@@ -96,14 +97,14 @@ __global__ void __launch_bounds__(Threads)
                 });
 }
 
-//! The codes of the shards from `first` on, as a kernel parameter.
+//! The encoding parameters of consecutive shards, starting at shard `first`, as a kernel parameter.
 struct mask_codes {
   int first = 0;
   int own = 0;
   mask_code of[shard_table::capacity];
 };
-//! Into the blocks of a global mask, which are zeros. What a peer sent is not judged: nothing here
-//! writes beyond its block, or more bits than it has.
+//! Decodes the peers' shards into the global `mask`, which must be zeroed. The input is not
+//! validated here, but even corrupt input cannot cause a write outside its shard's block.
 template <int Threads>
 __global__ void __launch_bounds__(Threads)
     decode_masks(mask_codes const __grid_constant__ codes, ranked_mask in, mask_word* mask,
@@ -138,7 +139,8 @@ inline constexpr int codec_threads = 128;
 
 }  // namespace cuda
 
-//! A mask that is `refused` travels without bits, which the check of every receiver notices.
+//! Enqueues the encoding of a shard's mask. If the device flag `*refused` is set, the encoding has
+//! no bits set, so that every receiver's mask check fails too.
 inline void encode_mask(caller who, cuda_context const& ctx, std::span<mask_word const> mask,
                         mask_code const& code, std::span<mask_word> out,
                         bool const* refused = nullptr) {

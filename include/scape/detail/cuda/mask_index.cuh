@@ -24,7 +24,7 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! Calls f(table) for as many shards at a time as a table holds.
+//! Splits the shards into batches that fit a shard_table, and calls f(table) for each batch.
 template <class F>
 void for_each_shard_table(masked_shards const& shards, message_set const& messages, F const& f) {
   shard_table table;
@@ -44,19 +44,19 @@ void for_each_shard_table(masked_shards const& shards, message_set const& messag
   });
 }
 
-//! Needs mask_index::build.
+//! Returns the shards' masks with their prefix sums. Call mask_index::build() first.
 [[nodiscard]] inline ranked_mask ranked(masked_shards const& shards) {
   return {shards.mask, shards.words(), true, shards.prefix};
 }
-//! For kernels that run over one shard.
+//! Describes the first of `shards`, for kernels that process a single shard.
 [[nodiscard]] inline shard_entry first_entry(masked_shards const& shards, wire format,
                                              std::byte* message = nullptr) {
   auto const length = shards.length(0);
   return {length, message, message_shape(format, length, shards.count(0)).code_bytes()};
 }
 
-//! Enqueues kernel(table, mask, skip, arguments...) with a warp per window. Needs
-//! mask_index::build.
+//! Enqueues kernel(table, mask, skip, arguments...) with one warp per window. Call
+//! mask_index::build() on `shards` first.
 template <class... Parameters, class... Arguments>
 void launch_over_shards(caller who, cuda_context const& ctx, masked_shards const& shards,
                         message_set const& messages,
@@ -88,7 +88,7 @@ struct trailer_table {
   int count = 0;
   std::byte* at[shard_table::capacity] = {};
 };
-//! One warp.
+//! Calls f(shard, address of the bytes after its message) for each shard. Launch it with one warp.
 template <class F>
 __global__ void visit_trailers(trailer_table const __grid_constant__ table, F f) {
 #pragma unroll 1
@@ -97,7 +97,8 @@ __global__ void visit_trailers(trailer_table const __grid_constant__ table, F f)
 
 using tally = unsigned long long;  //!< the type that atomicAdd takes
 
-//! Zeroes the tally of each shard and initializes the verdict.
+//! Begins a mask check: zeroes each shard's count of set bits, and initializes the result
+//! `*outcome`.
 struct begin_check {
   verdict initial;
   bool const* skip;
@@ -141,7 +142,8 @@ __global__ void __launch_bounds__(Threads)
   atomicAdd(&outcome->fingerprint, fingerprint);
 }
 
-//! One block.
+//! Reports a fault for each shard whose number of set bits is not the expected one. Launch it with
+//! one block.
 template <int Threads>
 __global__ void compare_counts(shard_table const __grid_constant__ shards, int first_shard,
                                bool gathered, tally const* bits, verdict* outcome) {
@@ -174,7 +176,8 @@ struct mask_index<cuda_context> {
     shards.prefix = cuda::rank_mask(who, ctx, mask, shards.words(), scratch, true).prefix;
   }
 
-  //! Enqueues the check. A wrong mask raises the device's flag, and passes over `shards` skip.
+  //! Enqueues the mask check. An invalid mask raises the device's fault flag, and later kernels
+  //! over `shards` then do nothing.
   static void check(caller who, cuda_context const& ctx, masked_shards& shards, arena& scratch,
                     verdict* outcome = nullptr) {
     if (outcome == nullptr) outcome = scratch.take<verdict>(1).data();
@@ -196,13 +199,14 @@ struct mask_index<cuda_context> {
     shards.skip = &outcome->refused;
   }
 
-  //! The device has raised its flag, which the next synchronization reports.
+  //! Does nothing on CUDA: a failed check raises the fault flag, and the next synchronization
+  //! throws.
   static void report(verdict const*) noexcept {}
 
   static void mark_trained(caller who, cuda_context const& ctx, masked_shards const& shards,
                            std::span<mask_word> trained) {
     runtime<cuda_context>::enqueue_clear(who, ctx, std::as_writable_bytes(trained));
-    constexpr int most_ranges = 1280;  // that fit into a kernel's parameters
+    constexpr int most_ranges = 1280;  // as many as fit in a kernel's parameters
     cuda::mask_fill<most_ranges> fill(who, ctx, trained.data());
     for_each_trained_range(shards, [&](index_range bits) { fill.add(bits, true); });
     fill.enqueue();

@@ -24,21 +24,22 @@ namespace scape::detail::cuda {
 
 struct window_start {
   std::int64_t packed;  //!< set bits of the shard before the window
-  std::int64_t place;   //!< of its first value in a message
+  std::int64_t place;   //!< the offset of the window's first value in a message, including padding
 };
 
 //! The masks of consecutive shards with their prefix sums.
 struct ranked_mask {
   mask_word const* words;
   std::int64_t words_per_shard;
-  bool paired;  //!< odd counts become even, as in messages
-  //! Per shard: the segments' totals, then the sum within its segment before each window and the
-  //! end.
+  bool paired;  //!< each window's count is rounded up to an even number, as in messages
+  //! For each shard, the total of every segment, followed by the exclusive prefix sums within the
+  //! segments: one for each window and one for the shard's end.
   std::int64_t const* prefix;
-  int windows;            //!< per shard
+  int windows;            //!< the number of windows per shard
   int segment_shift = 8;  //!< log2 of the windows per segment
 
-  //! If paired, one scan sums two counts: set bits below this bit, odd windows from it on.
+  //! If `paired`, each sum packs two counters so that one scan computes both. The low odd_shift
+  //! bits count set mask bits, and the high bits count windows with an odd number of them.
   static constexpr int odd_shift = 34;
 
   ranked_mask(mask_word const* mask, std::int64_t shard_words, bool in_pairs,
@@ -54,13 +55,14 @@ struct ranked_mask {
   [[nodiscard]] __device__ mask_word const* of_shard(int shard) const {
     return words + shard * words_per_shard;
   }
-  //! Takes the sum of `prefix` over all of a shard's windows before one.
+  //! Converts `sums`, the scan's total over all earlier windows of the shard, into a window's
+  //! offsets.
   [[nodiscard]] __device__ window_start start_of(std::int64_t sums) const {
     auto const odd = paired ? sums >> odd_shift : 0;
     auto const packed = sums - (odd << odd_shift);
     return {packed, packed + odd};
   }
-  //! Set bits of a window.
+  //! Returns the number of set bits in a window.
   [[nodiscard]] __device__ int count_bits(int shard, int window) const {
     auto const first = window * window_words;
     auto const count = static_cast<int>(min(window_words, words_per_shard - first));
@@ -120,7 +122,7 @@ class prefix_reader {
  private:
   ranked_mask const& mask_;
   std::int64_t const* prefix_;
-  std::int64_t before_segment_ = 0;  // lane l has segment l
+  std::int64_t before_segment_ = 0;  // lane l holds the total of all segments before segment l
 };
 
 [[nodiscard]] inline std::size_t rank_mask_bytes(std::int64_t words_per_shard,
@@ -129,7 +131,8 @@ class prefix_reader {
   return workspace_size().add<std::int64_t>(shards * entries).bytes();
 }
 
-//! Enqueues the scan of the shards in `mask`. The scratch memory stays in use while the result is.
+//! Enqueues the prefix sums of set bits for the shards in `mask`. The result points into `scratch`,
+//! so that memory must not be reused while the result is needed.
 [[nodiscard]] inline ranked_mask rank_mask(caller who, cuda_context const& ctx,
                                            std::span<mask_word const> mask,
                                            std::int64_t words_per_shard, arena& scratch,

@@ -20,7 +20,8 @@ namespace cuda {
 
 static_assert(tile_windows == warp_size && sum_lanes == window_threads);
 
-//! Not cub::WarpReduce, which does not promise the order of additions that the host repeats.
+//! Sums x over the warp into lane 0. cub::WarpReduce is not used because it does not guarantee an
+//! order of additions, and the host must reproduce that order.
 [[nodiscard]] __device__ inline double warp_sum(double x) {
   for (int step = warp_size / 2; step > 0; step /= 2) x += __shfl_down_sync(~0U, x, step);
   return x;
@@ -31,10 +32,11 @@ struct tile_sums {
   double* of_tile;
   std::int64_t tiles;
   unsigned* finished;
-  unsigned blocks;  //!< of all launches that contribute
+  unsigned blocks;  //!< the total number of blocks in all launches that contribute to the sum
   double* total;
 
-  //! All threads call it. True on the one that has written the total.
+  //! The last block to arrive adds up the tiles' sums. All threads must call this, and it returns
+  //! true only on the thread that wrote the total.
   __device__ bool finish() const {
     if (!is_last_block(finished, blocks)) return false;
     __shared__ double sums[sum_lanes];
@@ -59,14 +61,15 @@ struct norm_ranges {
   static constexpr int capacity = shard_table::capacity;
   static_assert(capacity % tile_windows == 0, "no tile may span two launches");
   int count = 0;
-  int windows = 0;         //!< per range
-  std::int64_t words = 0;  //!< of `trained`, per range
+  int windows = 0;         //!< the number of windows per range
+  std::int64_t words = 0;  //!< the number of words of `trained` per range
   mask_word const* trained = nullptr;
   std::int64_t first_tile = 0;
   std::int64_t begin[capacity + 1] = {};
 };
 
-//! Adds the squares of a window's elements to N of its 32 lane sums, those from `column` on.
+//! Adds the squares of a window's elements to N of the window's 32 partial sums, starting with sum
+//! number `column`. Element i belongs to partial sum i mod 32.
 template <class Window, int N>
 __device__ void add_columns(Window const& gradient, int length, mask_word const* trained,
                             int column, double (&sums)[N]) {
@@ -112,14 +115,14 @@ __device__ void add_columns(Window const& gradient, int length, mask_word const*
   }
 }
 
-//! A warp's sum over a tile, of which the first `windows` > 0 exist; lane 0 gets it. A thread holds
-//! as many of a window's lane sums as a vector has elements, so a team of 8 or 4 threads takes a
-//! window. add_window(window of the tile, column, sums) calls add_columns().
+//! Returns, on lane 0, the sum of squares of one tile of windows, of which only the first `windows`
+//! > 0 exist. Each thread holds one vector's worth of a window's 32 partial sums, so 8 or 4 threads
+//! share a window. add_window(window in the tile, column, sums) must call add_columns().
 template <class Element, class AddWindow>
 __device__ double square_of_tile(std::int64_t windows, AddWindow const& add_window) {
   constexpr int length = vector_length<Element>, team = warp_size / length, teams = length;
   auto const lane = lane_index();
-  double of_window = 0;  // lane l has window l of the tile
+  double of_window = 0;  // lane l holds the sum for window l of the tile
 #pragma unroll 1
   for (int first = 0; first < tile_windows && first < windows; first += teams) {
     double sums[length] = {};
@@ -142,7 +145,7 @@ __device__ double square_of_tile(std::int64_t windows, AddWindow const& add_wind
   return warp_sum(of_window);
 }
 
-//! A warp per tile.
+//! Computes the gradient's squared norm, with one warp per tile of windows.
 template <class Gradient, class Bound>
 __global__ void __launch_bounds__(window_threads, 3)
     squared_norm(norm_ranges const __grid_constant__ ranges, Gradient gradient, tile_sums out,
@@ -175,7 +178,7 @@ struct normed_tensor {
   double* of_tile;
 };
 
-//! A warp per tile, and at least one block per tensor.
+//! Computes each tensor's squared norm, with one warp per tile and at least one block per tensor.
 template <class T, class Then>
 __global__ void __launch_bounds__(window_threads, 3)
     squared_norms(tensor_batch<normed_tensor<T>> const __grid_constant__ batch, tensor_norm* norms,
@@ -199,7 +202,8 @@ __global__ void __launch_bounds__(window_threads, 3)
   if (out.finish()) then(own.entry);
 }
 
-//! A block per tile: sums the messages, into `stored` unless that is null, and takes their norm.
+//! Sums the ranks' messages and computes the squared norm of the mean gradient, with one block per
+//! tile. The sums are also written to `stored` unless it is null.
 template <class Code>
 __global__ void __launch_bounds__(window_threads, 4)
     measure(shard_entry shard, ranked_mask ranks, received_messages received, float* stored,
@@ -243,7 +247,8 @@ void own_norm(caller who, cuda_context const& ctx, norm_shape const& shape,
   auto const windows = window_count(trained == nullptr ? shape.size() : shape.longest);
   ranges.windows = static_cast<int>(windows);
   ranges.words = mask_words(shape.longest);
-  auto const blocks = [&](int count) {  // at least one, which writes the total
+  // At least one block is launched even for no elements, because a block must write the total.
+  auto const blocks = [&](int count) {
     return static_cast<unsigned>(cuda::tile_count(count * windows) / cuda::window_warps + 1);
   };
   auto const tiles = cuda::tile_count(left * windows);
@@ -267,7 +272,8 @@ void own_norm(caller who, cuda_context const& ctx, norm_shape const& shape,
       });
 }
 
-//! One launch, for at most batch_tensors tensors. Scratch: a double per tile of each.
+//! Computes the squared norms of up to batch_tensors tensors in one launch. Needs one double of
+//! scratch memory per tile of each tensor.
 template <class T, class Then>
 void own_norms(caller who, cuda_context const& ctx, std::span<std::span<T const> const> tensors,
                tensor_norm* norms, Then const& then) {
@@ -289,8 +295,9 @@ void own_norms(caller who, cuda_context const& ctx, std::span<std::span<T const>
                norms, then);
 }
 
-//! The sums are kept if they fit into what shorter messages leave of a dense step's scratch memory,
-//! so they never enlarge it.
+//! See host/norm.hpp. Scratch memory is sized for a dense step, so a sparse step leaves some
+//! unused. The gradient sums are cached there only if they fit, so caching never needs extra
+//! memory.
 template <class Codes = wire_codes>
 float const* sum_and_measure(caller who, cuda_context const& ctx, masked_shards const& shard,
                              measure_job const& job, arena& scratch) {

@@ -8,7 +8,7 @@
 #include <scape/context/cuda.hpp>
 #include <scape/detail/base/phase.hpp>
 
-// NVTX 3 refuses to follow the header of an older version.
+// The NVTX 3 header does not compile if an older NVTX header was included before it.
 #if __has_include(<nvtx3/nvToolsExt.h>) && !defined(SCAPE_NO_NVTX) && (!defined(NVTX_VERSION) || NVTX_VERSION >= 3)
 #include <nvtx3/nvToolsExt.h>
 

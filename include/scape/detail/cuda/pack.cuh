@@ -46,9 +46,9 @@ __device__ void visit_vector(Visitor const& visit, std::int64_t i,
   }
 }
 
-//! Writes u = coefficient * gradient + residual for a whole, aligned window without frozen
-//! elements. `in` starts at the shard, `gradient` at the window. All loads are issued before the
-//! first is used.
+//! Writes u = coefficient * gradient + residual for a full, aligned window without frozen elements.
+//! The pointers in `in` point to the start of the shard, and `gradient` to the start of the window.
+//! All loads are issued before the first result is used, to hide their latency.
 template <class Gradient, class Visitor>
 __device__ void add_vectors(warp_window const& w, error_feedback<Gradient, Visitor> const& in,
                             pointee<Gradient> const* gradient, bool owns, float* u) {
@@ -81,7 +81,8 @@ __device__ void add_vectors(warp_window const& w, error_feedback<Gradient, Visit
   for (int v = 0; v < vectors; ++v) visit_vector(in.visit_own, w.begin + offset(v, 0), g[v]);
 }
 
-//! The same for any window, four rows at a time. `trained` is its lane_bits().
+//! The fallback of add_vectors() for partial, unaligned or partly frozen windows. It handles four
+//! rows of 32 elements at a time. `trained` is the lane_bits() of the mask of non-frozen elements.
 template <class Gradient, class Visitor>
 __device__ void add_rows(warp_window const& w, error_feedback<Gradient, Visitor> const& in,
                          window_of<Gradient> const& gradient, bool owns, unsigned trained,
@@ -108,7 +109,8 @@ __device__ void add_rows(warp_window const& w, error_feedback<Gradient, Visitor>
   }
 }
 
-//! A window passes through shared memory, where full warps quantize its selected values.
+//! Adds the gradient to the residual and quantizes the selected values into messages. Each window
+//! is staged in shared memory, so that its selected values can be spread evenly over the lanes.
 template <class Code, class Gradient, class Visitor>
 __global__ void __launch_bounds__(window_threads, 3)
     accumulate(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,
@@ -157,7 +159,8 @@ __global__ void __launch_bounds__(window_threads, 3)
   });
 }
 
-//! Touches the selected elements alone.
+//! Quantizes the selected residuals into messages and leaves their quantization error in the
+//! residual. Unselected elements are neither read nor written.
 template <class Code, class T>
 __global__ void __launch_bounds__(window_threads, 4)
     send_selected(shard_table const __grid_constant__ shards, ranked_mask ranks, bool const* skip,

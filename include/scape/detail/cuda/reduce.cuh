@@ -14,7 +14,8 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! Sums a code_pair over the ranks, in their order, with the loads of `Batch` ranks in flight.
+//! Decodes the same two values from every rank's message and sums them in rank order. It loads from
+//! `Batch` ranks at a time to hide memory latency.
 template <class Code, int Batch>
 [[nodiscard]] __device__ float2 sum_pair(received_messages const& received, std::int64_t pair,
                                          std::int64_t scale) {
@@ -35,8 +36,9 @@ template <class Code, int Batch>
   return sum;
 }
 
-//! Writes the packed sums of the 32 windows from `first` on, with all threads of a block. Lanes run
-//! over pairs of codes and across windows, so that warps are full at low densities too.
+//! Sums the ranks' messages for the 32 windows from `first` on into `sums`, with all threads of a
+//! block. Each lane takes a pair of values from any of these windows, so warps stay busy at low
+//! density.
 template <class Code>
 __device__ void sum_tile(shard_entry const& shard, ranked_mask const& ranks, int first,
                          received_messages const& received, float* sums) {
@@ -67,8 +69,9 @@ __device__ void sum_tile(shard_entry const& shard, ranked_mask const& ranks, int
   }
 }
 
-//! The sums of a window: in `stored`, which sum_tile() wrote, or if that is null, computed into
-//! the warp's shared memory. Synchronize the warp before reading them.
+//! Returns a window's values summed over the ranks. They come from `stored`, which sum_tile()
+//! wrote; if that is null, they are computed into shared memory. Synchronize the warp before
+//! reading them.
 template <class Code>
 [[nodiscard]] __device__ float const* window_sums(warp_window const& w, shard_entry const& shard,
                                                   received_messages const& received,
@@ -83,7 +86,7 @@ template <class Code>
   return sums;
 }
 
-//! A block per 32 windows.
+//! Sums the ranks' messages for one shard, with one block per 32 windows.
 template <class Code>
 __global__ void __launch_bounds__(window_threads)
     sum_selected(shard_entry shard, ranked_mask ranks, bool const* skip, received_messages received,

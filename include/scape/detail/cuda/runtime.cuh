@@ -38,7 +38,7 @@ struct unless_skipped {
   }
 };
 
-//! Values as a kernel parameter, within the 4 KB that launch fastest.
+//! An array passed by value as a kernel parameter. It stays below 4 KB, where launches are fastest.
 template <class T>
 struct value_block {
   static constexpr int capacity = 3840 / sizeof(T);
@@ -69,7 +69,8 @@ struct runtime<cuda_context> {
       if (attributes.type != cudaMemoryTypeUnregistered) continue;
       int device = 0, pageable = 0;
       check_cuda(cudaGetDevice(&device), who, "cudaGetDevice");
-      cudaDeviceGetAttribute(&pageable, cudaDevAttrPageableMemoryAccess, device);  // unknown: no
+      // If the query fails, `pageable` stays 0 and the memory counts as inaccessible.
+      cudaDeviceGetAttribute(&pageable, cudaDevAttrPageableMemoryAccess, device);
       expect(pageable != 0, who, [&] {
         return std::string(memory.name) + " is host memory that the device cannot access";
       });
@@ -94,10 +95,12 @@ struct runtime<cuda_context> {
   static void copy(caller who, void* to, void const* from, std::size_t bytes) {
     if (bytes == 0) return;
     check_cuda(cudaMemcpy(to, from, bytes, cudaMemcpyDefault), who, "cudaMemcpy");
-    // A copy from pageable memory may return before it has arrived. Null is the stream it used.
+    // A cudaMemcpy from pageable memory may return before the data has reached the device, so wait
+    // for the default stream, on which it ran.
     check_cuda(cudaStreamSynchronize(nullptr), who, "cudaStreamSynchronize");
   }
-  //! Done after the next copy().
+  //! Zeroes device memory on the default stream. It is certain to be complete only after the next
+  //! copy().
   static void clear(caller who, std::span<std::byte> bytes) {
     if (bytes.empty()) return;
     check_cuda(cudaMemset(bytes.data(), 0, bytes.size()), who, "cudaMemset");
@@ -135,8 +138,8 @@ struct runtime<cuda_context> {
     check_cuda(cudaStreamSynchronize(ctx.stream), who, "cudaStreamSynchronize");
   }
 
-  //! Returns when nothing is under way on the stream any more, also because the communicator has
-  //! failed, which its next operation tells.
+  //! Waits until the stream is idle. A failure of the communicator is not thrown here, because its
+  //! next operation reports it.
   template <class C>
   static void drain(caller who, cuda_context const& ctx, C& comm) {
     expect_no_capture(who, ctx.stream);
@@ -154,13 +157,13 @@ struct runtime<cuda_context> {
   }
   class beside {
    public:
-    //! A stream whose work from now on runs after what is on ctx.stream now.
+    //! Returns a context on the side stream, ordered after the work enqueued on ctx.stream so far.
     cuda_context after(caller who, cuda_context const& ctx) const {
       ready_.order(who, ctx.stream, stream_.get());
       forked_ = true;
       return {stream_.get(), {}};
     }
-    //! Orders ctx.stream after that stream, if it has got work since the last join.
+    //! Makes ctx.stream wait for the side stream, if after() was called since the last join().
     void join(caller who, cuda_context const& ctx) const {
       if (std::exchange(forked_, false)) ready_.order(who, stream_.get(), ctx.stream);
     }
@@ -170,7 +173,8 @@ struct runtime<cuda_context> {
     cuda_event ready_{"sparse_optimizer"};
     mutable bool forked_ = false;
   };
-  //! All on one device share their number.
+  //! A number that kernels write and the host polls. All instances on one device share the same
+  //! number.
   class notice {
    public:
     [[nodiscard]] std::int64_t* address(caller who) {
@@ -198,7 +202,7 @@ struct runtime<cuda_context> {
    private:
     cuda_event event_{"sparse_optimizer"};
   };
-  //! See host/background.hpp.
+  //! Runs a job on a side stream, concurrently with the caller's stream. See host/background.hpp.
   class background {
    public:
     template <class Locks, class Job>

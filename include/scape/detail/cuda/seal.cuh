@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Writes and checks the seals of base/seal.hpp. Either takes one read of the messages, in one
-//! launch if they are short and in two otherwise.
+//! Writes and verifies the message checksums ("seals") of base/seal.hpp. Each operation reads the
+//! messages once, and takes one launch for short messages and two for long ones.
 
 #include <algorithm>
 #include <cstdint>
@@ -19,12 +19,13 @@ namespace scape::detail {
 namespace cuda {
 
 struct message_table {
-  static constexpr int capacity = 120;  //!< within the 4 KB that launch fastest
+  static constexpr int capacity = 120;  //!< keeps kernel parameters below 4 KB, for fast launches
   sealed_message of[capacity] = {};
 };
 
-//! What a block of threads does with its sum. Long messages take `write` and `add`, or `subtract`
-//! and `check`, of which only `add` and `subtract` read them.
+//! What a thread block does with the checksum that it has computed. A short message needs only
+//! `write` or `check`. A long one is sealed by `write` then `add`, and verified by `subtract` then
+//! `check`; only `add` and `subtract` then read its bytes.
 enum class seal_action : std::uint8_t { write, add, subtract, check };
 
 //! This thread's terms of the checksum, which does not depend on the message's alignment.
@@ -67,7 +68,7 @@ __device__ inline void use_checksum(sealed_message const& m, seal_key const& key
     return;
   }
   bool const intact = m.proof->checksum == sum && *failure == 0;
-  *m.proof = {0, intact ? 1U : 0U};  // a seal is good only once
+  *m.proof = {0, intact ? 1U : 0U};  // erase the checksum, so stale data cannot pass again
   if (intact) return;
   *failure = 1;
   if (alarm.broken != nullptr) *alarm.broken = true;
@@ -77,7 +78,8 @@ __device__ inline void use_checksum(sealed_message const& m, seal_key const& key
   }
 }
 
-//! Over the table's message blockIdx.y, with whole warps.
+//! Checksums message blockIdx.y of the table and applies `action`. The block size must be a
+//! multiple of the warp size.
 template <int MostThreads>
 __global__ void __launch_bounds__(MostThreads)
     sum_messages(message_table const __grid_constant__ messages, seal_key key, seal_action action,
@@ -94,7 +96,7 @@ __global__ void __launch_bounds__(MostThreads)
   use_checksum(message, key, action, sum);
 }
 
-//! Collects messages, and launches for a table of them at a time.
+//! Collects messages to seal or verify, and launches the kernels for one message_table at a time.
 template <int Threads = 256>
 class seal_pass {
  public:
@@ -141,13 +143,15 @@ __global__ void count_replay(Int* replays) {
 
 }  // namespace cuda
 
-//! Enqueues the seals of the communicator's next collective, for each message that each(add) adds.
+//! Enqueues the checksums for the communicator's next collective. each(add) must call add(message)
+//! for every outgoing message. Returns the key that check_seals() needs.
 template <class Each>
 [[nodiscard]] seal_key write_seals(caller who, cuda_context const& ctx, int const* failure_flag,
                                    seal_alarm const& alarm, Each const& each) {
   seal_key key{const_cast<int*>(failure_flag),
                device_failure_flag::count_collectives(failure_flag, 0), nullptr, alarm};
-  if (is_capturing(who, ctx.stream)) {  // a graph repeats the number
+  // Every replay of a graph has the same sequence number, so a replay counter is hashed in too.
+  if (is_capturing(who, ctx.stream)) {
     auto* const replays = mapped_int(who).on_device();
     cuda::launch(who, ctx, cuda::count_replay<int>, 1, 1, replays);
     key.replays = replays;
@@ -158,7 +162,8 @@ template <class Each>
   return key;
 }
 
-//! Once that collective has started. One that is refused on a single rank must not count.
+//! Advances the communicator's sequence number. Call it only once the collective has started: a
+//! call that is rejected on a single rank must not put that rank's number out of step.
 inline void count_sealed(cuda_context const&, seal_key const& key) {
   device_failure_flag::count_collectives(key.failure, 1);
 }

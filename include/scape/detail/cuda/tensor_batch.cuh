@@ -10,7 +10,8 @@
 
 namespace scape::detail::cuda {
 
-//! Each entry has consecutive thread blocks of its own. Declare it __grid_constant__.
+//! A batch of tensors for one launch, each with its own consecutive range of thread blocks. Declare
+//! the kernel parameter __grid_constant__, so that threads do not copy it.
 template <class Entry>
 struct tensor_batch {
   int count = 0;
@@ -26,9 +27,9 @@ struct tensor_batch {
 
   struct share {
     int entry;
-    unsigned block, blocks;  //!< within the entry
+    unsigned block, blocks;  //!< this block's index among the entry's blocks, and their number
   };
-  //! The share of this thread block.
+  //! Returns the entry that the calling thread block works on, and the block's position within it.
   [[nodiscard]] __device__ share current() const {
     int low = 0;
     for (int high = count; high - low > 1;) {

@@ -14,8 +14,9 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! Applies the values of a whole, aligned window and returns true; else returns false. Only vectors
-//! with a selected element are touched, and all are loaded before the message is.
+//! Applies a window's values with vector accesses. Returns false, having done nothing, unless the
+//! window is full and aligned. It touches only vectors with a selected element, and issues their
+//! loads before it decodes the message.
 template <class Code, class Dense>
 __device__ bool apply_vectors(warp_window const& w, shard_entry const& shard,
                               apply_to<Dense> const& sink) {
@@ -30,7 +31,8 @@ __device__ bool apply_vectors(warp_window const& w, shard_entry const& shard,
 #pragma unroll
   for (int v = 0; v < vectors; ++v) selected[v] = w.from<length>(offset(v));
 #pragma unroll
-  for (int v = 0; v < vectors; ++v) {  // apart: ptxas waits for a load between two shuffles
+  // The loads have their own loop, because ptxas would wait for a load placed between two shuffles.
+  for (int v = 0; v < vectors; ++v) {
     if (selected[v].bits != 0 && !overwrites) x[v].load(dense + offset(v));
   }
   auto const* const values = decode_window<Code>(w, shard);
@@ -46,7 +48,7 @@ __device__ bool apply_vectors(warp_window const& w, shard_entry const& shard,
   }
   return true;
 }
-//! Other sinks take one value at a time.
+//! Sinks other than apply_to have no vector path, so the caller passes them one value at a time.
 template <class Code, class Sink>
 __device__ bool apply_vectors(warp_window const&, shard_entry const&, Sink const&) {
   return false;

@@ -17,7 +17,7 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! The range that has element i of the shard.
+//! Finds the group range that contains element i of the shard, by binary search.
 [[nodiscard]] __device__ inline layout::group_range const* range_of(
     layout::group_range const* ranges, std::int64_t count, std::int64_t i) {
   std::int64_t first = 0;
@@ -32,13 +32,14 @@ namespace cuda {
   return ranges + first;
 }
 
-//! Updates the moments of one lane's coordinates of a window, in ascending order.
+//! Applies the update rule to the elements of a window that one lane handles. They must be visited
+//! in ascending order.
 template <class Rule, class Gradient, class Weights>
 struct lane_update {
   update_job<Gradient, Weights> const& job;
   mask_word const* trained;
   layout::group_range const* range;
-  std::int64_t begin;  //!< of the window
+  std::int64_t begin;  //!< the offset of the window in the shard
   window_of<Weights> weights;
 
   __device__ lane_update(update_job<Gradient, Weights> const& given, mask_word const* trained_bits,
@@ -49,7 +50,8 @@ struct lane_update {
         begin(w.begin),
         weights(window_at(job.weights, w.begin, w.length)) {}
 
-  //! Lets the rule observe all elements. Synchronize the warp before step().
+  //! Lets the rule update the second moment from this rank's local gradient, also for unselected
+  //! elements. Synchronize the warp before calling step().
   __device__ void observe(warp_window const& w) const {
     if constexpr (observing_rule<Rule>) {
       auto const gradient = window_at(job.gradient, w.begin, w.length);
@@ -67,7 +69,7 @@ struct lane_update {
       }
     }
   }
-  //! Returns the new weight of the window's element at `offset`.
+  //! Updates the moments of the window's element at `offset`, and returns its new weight in FP32.
   __device__ float step(int offset, pointee<Weights> weight, float sum) {
     auto const i = begin + offset;
     auto const& own = job.own;
@@ -104,7 +106,8 @@ __global__ void __launch_bounds__(window_threads, 3)
     if (w.count == 0) return;
     auto const* const sums = window_sums<Code>(w, shard, values.received, values.sums);
     auto const* const at = w.list();
-    auto* const now = window_room<float>();  // may replace the sums, one by one
+    // `now` may alias `sums`, which is safe because each sum is read before it is overwritten.
+    auto* const now = window_room<float>();
     auto const old = [&](int r) -> pointee<Weights> {
       return job.old_weights == nullptr ? lane.weights[at[r]] : job.old_weights[w.packed + r];
     };

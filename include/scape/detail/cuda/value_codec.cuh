@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Block quantization by a warp: the values of one window into a message and back.
+//! Block quantization by a warp: encodes the selected values of one window (quantization block)
+//! into a message, and decodes them.
 
 #include <cub/warp/warp_reduce.cuh>
 
@@ -37,8 +38,9 @@ template <class Value>
   return warp_max(largest);
 }
 
-//! Clips the outliers among value(r), a float&, on lane r mod 32. Takes and returns the largest
-//! magnitude_bits.
+//! Clips the outliers among a window's values in place. value(r) must return a float&, and is
+//! called on lane r mod 32. `largest` is the largest magnitude_bits before clipping; returns the
+//! one after.
 template <class Code, class Value>
 __device__ std::uint32_t clip_outliers(warp_window const& w, Value const& value,
                                        std::uint32_t largest) {
@@ -54,7 +56,8 @@ __device__ std::uint32_t clip_outliers(warp_window const& w, Value const& value,
   return limit;
 }
 
-//! The scale of ternary_code for value(r), on all lanes.
+//! Returns, on all lanes, the ternary quantization scale that best fits the window's values
+//! value(r).
 template <class Value>
 [[nodiscard]] __device__ std::uint32_t fitted_scale(warp_window const& w, Value const& value,
                                                     std::uint32_t top) {
@@ -67,8 +70,8 @@ template <class Value>
   return fit.best();
 }
 
-//! Stores the 2-bit code of the window's r-th value, with all lanes. A half warp's codes lie in up
-//! to two words, which others may share.
+//! Stores the 2-bit code of the window's r-th value; all lanes must call it. A half warp's 16 codes
+//! span up to two 32-bit words. Partly covered words are shared, and so are written atomically.
 __device__ inline void store_2_bits(warp_window const& w, int r, unsigned code,
                                     std::byte* message) {
   constexpr int per_word = 16;
@@ -130,7 +133,8 @@ __device__ std::uint32_t encode_window(warp_window const& w, shard_entry const& 
   return scale;
 }
 
-//! The codes at places 2 pair and 2 pair + 1 of a message, which are always of one window.
+//! Loads and decodes the quantized values at offsets 2 * pair and 2 * pair + 1 of a message. Both
+//! always belong to the same window, so they share a scale.
 template <class Code>
 class code_pair {
  public:

@@ -23,14 +23,15 @@ template <class... T>
   return (reinterpret_cast<std::uintptr_t>(pointers) | ...) % vector_bytes == 0;
 }
 
-//! Whether a window_at() is one aligned array.
+//! Whether a window from window_at() is contiguous and aligned, so that vector loads can be used.
 template <class Window>
 [[nodiscard]] __device__ bool takes_vectors(Window const& window) {
   return is_contiguous(window) && are_vector_aligned(address_of(window));
 }
 
-//! N neighbouring elements of 2 or 4 bytes, 8 or 16 bytes in all, in registers. They stay packed
-//! until they are used, so that nothing waits for a load. Addresses must be aligned to its size.
+//! Holds N consecutive elements of 2 or 4 bytes, 8 or 16 bytes in all, in registers. Elements are
+//! unpacked only on use, so load() does not stall the thread. Addresses must be aligned to the
+//! vector's size.
 template <class T, int N = vector_length<T>>
 class packed_vector {
  public:

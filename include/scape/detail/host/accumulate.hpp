@@ -27,7 +27,8 @@ void add_run(float c, From const* SCAPE_RESTRICT terms, To* SCAPE_RESTRICT sums,
     sums[i] = add_scaled(c, terms[i], sums[i], seed + static_cast<std::uint32_t>(i));
 }
 
-//! The sums of the additions must not overlap.
+//! Adds each gradient tensor, scaled as `how` prescribes, to its range of the error-feedback
+//! residual. The destination ranges must not overlap.
 template <class From>
 void accumulate(caller, host_context const& ctx, std::span<addition<From> const> additions,
                 accumulation const& how) {

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Runs one job at a time beside the caller: here on a thread, and in cuda/runtime.cuh on a stream.
+//! Runs one job at a time concurrently with the caller. The host backend uses a thread; its
+//! counterpart in cuda/runtime.cuh uses a stream.
 
 #include <array>
 #include <condition_variable>
@@ -20,10 +21,10 @@
 
 namespace scape::detail {
 
-//! The communicators that a job uses; either may be null.
+//! The locks of the communicators that a background job uses. Either may be null.
 using comm_locks = std::array<comm_lock*, 2>;
 
-//! The first job starts the thread, and the destructor waits for the last.
+//! A worker thread that is created for the first job. The destructor waits for any running job.
 class background_thread {
  public:
   background_thread() = default;
@@ -35,18 +36,18 @@ class background_thread {
     thread_.join();
   }
 
-  //! Calls a copy of job(a context without scratch memory), after the work of `ctx`. The last job
-  //! must have been joined.
+  //! Runs a copy of `job` on the worker thread, and passes it a context without scratch memory. The
+  //! previous job must have been joined.
   template <class Job>
   void start(caller, host_context const&, comm_locks const& locks, Job const& job) {
     static_assert(sizeof(Job) <= sizeof(job_) && std::is_trivially_destructible_v<Job>);
     auto const* const copy = new (job_.data()) Job(job);
     launch(locks, copy, [](void const* f) { (*static_cast<Job const*>(f))(host_context{}); });
   }
-  //! Within the job: lets await_release() return before the job ends.
+  //! The job calls this to unblock the caller's await_release() before the job has ended.
   void release(caller, host_context const&) { set(holding_, false); }
   void await_release(caller, host_context const&) { await_false(holding_); }
-  //! Orders the context's work after the job. Throws what that has thrown, once.
+  //! Waits for the job to end. If it threw, the first join() rethrows the exception.
   void join(caller, host_context const&) {
     await_false(running_);
     if (error_) std::rethrow_exception(std::exchange(error_, nullptr));
@@ -98,7 +99,8 @@ class background_thread {
     return running_;
   }
 
-  alignas(std::max_align_t) std::array<std::byte, 512> job_ = {};  // so that no start allocates
+  // Inline storage for the copy of the job, so that start() does not allocate.
+  alignas(std::max_align_t) std::array<std::byte, 512> job_ = {};
   void const* callee_ = nullptr;
   void (*call_)(void const*) = nullptr;
   comm_locks locks_ = {};

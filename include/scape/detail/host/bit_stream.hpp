@@ -11,13 +11,15 @@
 
 namespace scape::detail {
 
-//! Sets bits of zeroed words. Returning to an earlier word loses that word's bits.
+//! Sets bits in a zeroed array of words. Indices must ascend: going back to an earlier word would
+//! overwrite the bits already set in it.
 class ascending_bits {
  public:
   explicit ascending_bits(mask_word* words) noexcept : words_(words) {}
   SCAPE_ALWAYS_INLINE void set(std::uint64_t index) noexcept {
     auto const word = index / mask_word_bits;
-    bits_ &= mask_word{0} - mask_word{word == word_};  // a branch would be unpredictable
+    // Clear the cached bits on entering a new word, without a branch, which would be unpredictable.
+    bits_ &= mask_word{0} - mask_word{word == word_};
     bits_ |= mask_word{1} << index % mask_word_bits;
     words_[word] = bits_;
     word_ = word;
@@ -55,7 +57,7 @@ class field_writer {
   mask_word bits_ = 0;
 };
 
-//! Reads what a field_writer wrote, and touches no word after it.
+//! Reads the fields that a field_writer wrote, and never loads a word beyond the last field.
 class field_reader {
  public:
   field_reader(mask_word const* words, int width) noexcept : next_(words), width_(width) {}

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! The scores of blocks on the host; detail/block_topk.hpp defines them.
+//! Computes the per-block scores for block top-k selection on the host. mask/block_topk.hpp defines
+//! the scores.
 
 #include <algorithm>
 #include <cstdint>
@@ -41,7 +42,8 @@ void score_block_run(F const& statistic, index_range run, int block_length, floa
   }
 }
 
-//! Writes scores[b] for the blocks b of `ranges`, which count elements and hold whole blocks.
+//! Writes scores[b] for every block b in `ranges`. The ranges are element indices, and must begin
+//! and end on block boundaries.
 template <class F>
 void score_blocks(caller, host_context const& ctx, std::span<index_range const> ranges,
                   int block_length, F const& statistic, float* scores) {

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Applies a damped change in one pass on the host. See update/damped_change.hpp.
+//! Applies and damps a weight update in one pass on the host. See update/damped_change.hpp.
 
 #include <algorithm>
 #include <bit>
@@ -16,13 +16,14 @@
 
 namespace scape::detail {
 
-//! Reads the values of a change_source in ascending order, and decodes each window once.
+//! Reads the sparse weight update in a change_source in ascending element order, and decodes each
+//! window (quantization block) only once.
 template <class Codes = wire_codes>
 class change_reader {
  public:
   //! The selected elements of a range within one window.
   struct piece {
-    std::int64_t origin;  //!< the window's first element, from which `at` counts
+    std::int64_t origin;  //!< the window's first element; the offsets in `at` are relative to it
     std::int64_t end, count;
     std::uint16_t const* at;
     float const* values;
@@ -32,7 +33,8 @@ class change_reader {
       : shards_(shards), source_(source) {}
 
   [[nodiscard]] bool replaces() const noexcept { return source_.format == wire::float32; }
-  //! Returns the first piece of [begin, end). `begin` must not lie before an earlier piece's end.
+  //! Returns the selected elements from `begin` up to `end` or the end of the window, whichever
+  //! comes first. `begin` must not precede the end of a piece returned earlier.
   [[nodiscard]] SCAPE_NOINLINE piece read(std::int64_t begin, std::int64_t end) noexcept {
     if (begin >= origin_ + window_.length) advance_to(begin);
     end = std::min(end, origin_ + window_.length);
@@ -81,7 +83,7 @@ class change_reader {
   float const* values_ = room_;
 };
 
-//! Runs a change_job on tile_rows rows at a time.
+//! Applies and damps one matrix's weight update, tile_rows rows at a time.
 template <class T>
 class changed_tiles {
  public:
@@ -92,7 +94,7 @@ class changed_tiles {
     for (auto row = first_row; row < last_row; row += tile_rows) {
       auto const count = std::min<std::int64_t>(last_row - row, tile_rows);
       ahead_ = tiles_.start(row, count);
-      ahead_.step /= 2;  // change_piece() fetches the other half
+      ahead_.step /= 2;  // change_row() prefetches the other half of the next tile
       for (std::int64_t i = 0; i < count; ++i) change_row(row + i, tiles_.projections(i));
       if (job_.corrects) tiles_.correct(ahead_);
     }
@@ -122,8 +124,8 @@ class changed_tiles {
     }
   }
 
-  //! Applies a piece whose window begins at `column` of the row, and adds its projections to
-  //! `sums`.
+  //! Applies the updates in `p` to a row of weights, and adds their projections onto the damping
+  //! basis to `sums`. `column` is the column at which the piece's window begins.
   void change_piece(piece const p, T* row, std::int64_t column, float* sums) const noexcept {
     bool const replaces = reader_.replaces();
     window_values<> gains;
@@ -157,7 +159,8 @@ class changed_tiles {
   read_ahead ahead_;
 };
 
-//! `shards` has the source's mask. The jobs are in ascending order, and do not overlap.
+//! Applies the weight update in `source` to the jobs' matrices and damps it. `shards` holds the
+//! update's mask. The jobs must be sorted by offset and must not overlap.
 template <class T>
 void apply_damped(caller, host_context const& ctx, masked_shards const& shards,
                   change_source const& source, std::span<change_job<T> const> jobs,

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Damps and observes the rows of matrices on the host. See update/damping.hpp.
+//! Damps the rows of matrices on the host, and adds rows to the sketches from which the damping
+//! bases are estimated. See update/damping.hpp.
 
 #include <algorithm>
 #include <array>
@@ -22,7 +23,8 @@ namespace scape::detail {
   return (n + basis_shape::column_unit - 1) & -basis_shape::column_unit;
 }
 
-//! Writes n damped values, from element `first` of the job on.
+//! Stores the n damped values `now`, which start at element `first` of the job's matrix. Depending
+//! on the mode, they are added to the residual or overwrite the matrix.
 template <class T>
 void store_damped(row_job<T> const& job, row_pass const& pass, std::uint32_t job_seed,
                   float const* SCAPE_RESTRICT now, std::int64_t first, std::int64_t n) noexcept {
@@ -50,7 +52,8 @@ void store_damped(row_job<T> const& job, row_pass const& pass, std::uint32_t job
   }
 }
 
-//! Runs a job on tile_rows rows at a time, which stay in the cache between the two products.
+//! Damps a matrix tile_rows rows at a time, so that the rows stay in the cache between their
+//! projection onto the basis and their correction.
 template <class T>
 class row_tiles {
  public:
@@ -70,7 +73,8 @@ class row_tiles {
     }
   }
 
-  //! Moves to the tile of `count` rows from `row` on, and returns what fetches the next one.
+  //! Begins the tile of `count` rows that starts at `row`, and returns a prefetcher for the next
+  //! tile.
   read_ahead start(std::int64_t row, std::int64_t count) noexcept {
     row_ = row;
     count_ = count;
@@ -78,9 +82,10 @@ class row_tiles {
     for (auto& each : factors_) each = {};
     return ahead_of(job_.values, (row + tile_rows) * columns_, sizeof(T));
   }
-  //! The projections of the tile's row i. They begin as zeros.
+  //! The projections of the tile's row i onto the basis directions. start() resets them to zero.
   [[nodiscard]] float* projections(std::int64_t i) noexcept { return factors_[at(i)].data(); }
-  //! Ends a tile whose projections are complete.
+  //! Turns the tile's finished projections into correction factors, and corrects its rows unless
+  //! the pass only projects.
   SCAPE_NOINLINE void correct(read_ahead ahead) noexcept {
     for (std::int64_t i = 0; i < count_; ++i) {
       for (int k = 0; k < job_.shape.directions; ++k)
@@ -97,7 +102,8 @@ class row_tiles {
   [[nodiscard]] strided_rows basis(std::int64_t column) const noexcept {
     return {job_.basis + column, job_.shape.stride(), job_.shape.directions};
   }
-  //! Fetches a tile of an array during one product.
+  //! Returns a prefetcher that covers one tile of `array`, from element `first`, in the course of
+  //! one matrix product.
   [[nodiscard]] read_ahead ahead_of(void const* array, std::int64_t first,
                                     std::size_t element) const noexcept {
     return {
@@ -105,7 +111,8 @@ class row_tiles {
         element * tile_rows * basis_shape::column_unit / at(std::max(job_.shape.directions, 1))};
   }
 
-  //! Points x_ to n columns as padded floats. A short tile repeats its last row.
+  //! Makes x_ point to n columns of the tile's rows, as zero-padded floats. A tile with fewer than
+  //! tile_rows rows repeats its last row.
   void load(std::int64_t column, std::int64_t n) noexcept {
     if (std::exchange(loaded_, column) == column) return;
     for (std::int64_t i = 0; i < tile_rows; ++i) {
@@ -153,7 +160,7 @@ class row_tiles {
   tile_factors factors_ = {};
 };
 
-//! Runs a transposed job on `width` rows at a time, whose elements of one column are neighbours.
+//! Damps a matrix that is stored transposed (column-major), `width` rows at a time.
 template <class T>
 class transposed_tiles {
  public:
@@ -170,14 +177,15 @@ class transposed_tiles {
 
  private:
   static constexpr std::int64_t width = 64;
-  static constexpr int group = 9;   // directions per read of the rows
-  static constexpr int depth = 16;  // columns per product
+  static constexpr int group = 9;   // basis directions handled per pass over the rows
+  static constexpr int depth = 16;  // columns handled per call of combine_tile()
   static_assert(group % tile_rows == 0, "combine_tile() writes tile_rows sums at a time");
 
   [[nodiscard]] float basis(int k, std::int64_t column) const noexcept {
     return job_.basis[k * job_.shape.stride() + column];
   }
-  //! Copies a column to x_[slot] as floats, and fetches the one that is `ahead` columns later.
+  //! Copies a column of the tile into slot `slot` of x_ as floats, and prefetches column `column +
+  //! ahead`.
   void load(int slot, std::int64_t column, std::int64_t ahead) noexcept {
     auto const* const from = job_.values + job_.element(row_, column);
     read_ahead next{reinterpret_cast<std::uintptr_t>(from) + at(ahead * job_.rows) * sizeof(T) - 64,
@@ -186,7 +194,8 @@ class transposed_tiles {
     for (std::int64_t i = 0; i < count_; ++i) x_[slot * width + i] = static_cast<float>(from[i]);
   }
 
-  //! Adds one lane's terms of a segment to `sums`: every projection_lanes-th column of [j, end).
+  //! Adds to `sums` the projection terms of every projection_lanes-th column in [j, end). These are
+  //! the terms that one SIMD lane sums for a row-major matrix.
   void add_lane(int j, int end, int first, int directions, float (*sums)[width]) noexcept {
     tile_factors u = {};
     for (; j < end; j += depth * projection_lanes) {
@@ -202,7 +211,8 @@ class transposed_tiles {
       }
     }
   }
-  //! Adds a segment's sums for some directions to their projections, which factors_ holds.
+  //! Projects the segment that starts at `column` onto `directions` basis directions from index
+  //! `first`, and accumulates the results in factors_.
   void add_segment(int column, int first, int directions) noexcept {
     alignas(64) float sums[projection_lanes][group][width] = {};
     auto const end = std::min(column + segment_columns, job_.shape.columns);
@@ -218,7 +228,7 @@ class transposed_tiles {
       add(factors_ + (first + k) * width, sums[0][k]);
     }
   }
-  //! Finds the factors of a group of directions.
+  //! Computes each row's correction factors for the group of directions that starts at `first`.
   void project(int first) noexcept {
     auto const directions = std::min(job_.shape.directions - first, group);
     std::fill_n(factors_ + first * width, directions * width, 0.0F);
@@ -252,7 +262,8 @@ class transposed_tiles {
   std::int64_t row_ = 0, count_ = 0;
 };
 
-//! What the jobs write must not overlap.
+//! Projects or damps the rows of each job's matrix, as pass.mode says. The jobs' outputs must not
+//! overlap.
 template <class T>
 void damp_rows(caller, host_context const& ctx, std::span<row_job<T> const> jobs,
                row_pass const& pass) {
@@ -269,7 +280,8 @@ void damp_rows(caller, host_context const& ctx, std::span<row_job<T> const> jobs
 inline constexpr std::int64_t sketch_columns = 160;
 static_assert(sketch_rows <= max_damping, "tile_factors has one for each");
 
-//! Adds up to sketch_rows projected rows from `row` on, in n <= sketch_columns columns.
+//! Adds one block of the matrix to its sketch: up to sketch_rows rows from `row`, and n <=
+//! sketch_columns columns from `column`. The rows' projections must already be computed.
 template <class T>
 void sketch_block(row_job<T> const& job, float scale, std::int64_t row, std::int64_t column,
                   std::int64_t n) noexcept {
@@ -298,7 +310,7 @@ void sketch_block(row_job<T> const& job, float scale, std::int64_t row, std::int
   }
   add(directions, sums[0]);
   tile_factors factors = {};
-  // The blocks of these rows fetch the next ones, each its share.
+  // Each block of columns prefetches its share of the next sketch_rows rows.
   auto const next = (row + sketch_rows) * columns + column * sketch_rows;
   read_ahead ahead{reinterpret_cast<std::uintptr_t>(job.values) + at(next) * sizeof(T),
                    sizeof(T) * basis_shape::column_unit / at((directions - 1) / tile_rows + 1)};
@@ -314,7 +326,8 @@ void sketch_block(row_job<T> const& job, float scale, std::int64_t row, std::int
   }
 }
 
-//! Adds projected rows, times their verdict, to the sketches in `out`.
+//! Adds each job's rows, scaled by the coefficient from pass.verdict(), to the sketch in job.out.
+//! The rows' projections must already be computed.
 template <class T>
 void add_to_sketches(caller, host_context const& ctx, std::span<row_job<T> const> jobs,
                      row_pass const& pass) {
@@ -334,7 +347,8 @@ void add_to_sketches(caller, host_context const& ctx, std::span<row_job<T> const
   }
 }
 
-//! See update/damping_basis.hpp.
+//! Runs the loops of update/damping_basis.hpp on one thread. It sums in the same order as CUDA's
+//! block_team.
 struct serial_team {
   template <class F>
   SCAPE_HOST_DEVICE void each(std::int64_t n, F const& f) const {

@@ -3,8 +3,8 @@
 
 //! @file
 //! The two matrix products of damping, for tile_rows rows of floats at a time. Lengths are
-//! multiples of basis_shape::column_unit. Every instruction set with a fused multiply-add has the
-//! same bits.
+//! multiples of basis_shape::column_unit. Results are bitwise identical on all instruction sets
+//! that have a fused multiply-add.
 
 #include <array>
 #include <cstdint>
@@ -15,27 +15,30 @@
 
 namespace scape::detail {
 
-inline constexpr int tile_rows = 3;  //!< with four vectors each, their sums fill 12 of 16 registers
+//! Rows per tile. Each row needs four vector accumulators, so three rows use 12 of AVX2's 16
+//! registers.
+inline constexpr int tile_rows = 3;
 
 template <class T>
 using by_tile_row = std::array<T, tile_rows>;
 using tile_factors = by_tile_row<std::array<float, max_damping>>;
 
-//! Spreads the fetch of the next rows over the arithmetic on these, which would else wait for it.
+//! A prefetcher that advances by `step` bytes per call. Inner loops call it so that loading the
+//! next rows overlaps with the arithmetic on the current ones.
 struct read_ahead {
   std::uintptr_t address = 0, step = 0;
 
   SCAPE_ALWAYS_INLINE void operator()() noexcept {
     prefetch(reinterpret_cast<void const*>(address += step));  // NOLINT(*-no-int-to-ptr)
   }
-  //! Fetches the next bytes at once.
+  //! Prefetches the next `bytes` bytes all at once.
   SCAPE_ALWAYS_INLINE void fetch(std::size_t bytes) noexcept {
     read_ahead lines{address, 64};
     for (address += bytes; lines.address < address;) lines();
   }
 };
 
-//! Floats whose rows are `stride` apart.
+//! A view of `count` rows of floats that start `stride` elements apart.
 struct strided_rows {
   float const* data;
   std::int64_t stride;
@@ -50,7 +53,8 @@ struct float_lanes {
   SCAPE_ALWAYS_INLINE static float_lanes load(float const* from) noexcept {
     return {_mm256_loadu_ps(from), _mm256_loadu_ps(from + 8)};
   }
-  //! Eight floats in both halves, for several uses. GCC would otherwise load them for each.
+  //! Loads eight floats into both halves. The empty asm keeps them in a register; GCC would
+  //! otherwise reload them for every use.
   SCAPE_ALWAYS_INLINE static float_lanes load_half(float const* from) noexcept {
     auto half = _mm256_loadu_ps(from);
 #if defined(__GNUC__) && !defined(__CUDACC__)
@@ -124,7 +128,8 @@ struct float_lanes {
 #endif
 };
 
-//! A float_lanes for each row of a tile. They have names, since -O2 keeps no array in registers.
+//! One float_lanes per row of a tile. They are separate members because -O2 would not keep an array
+//! in registers.
 struct tile_lanes {
   float_lanes a, b, c;
 
@@ -154,7 +159,8 @@ struct tile_lanes {
     to[1][k] += b.sum();
     to[2][k] += c.sum();
   }
-  //! Adds half of the lanes' products, whose factors fit the registers that are left.
+  //! Accumulates x * shared in the low or the high eight lanes. Working on one half at a time lets
+  //! the operands fit in the registers that the accumulators leave free.
   template <bool High>
   SCAPE_ALWAYS_INLINE void add_half(tile_lanes const& x, float const* shared) noexcept {
     auto const u = float_lanes::load_half(shared + (High ? 8 : 0));
@@ -164,7 +170,8 @@ struct tile_lanes {
   }
 };
 
-//! sums[i][k] += the sum over j < n of x[i][j] * basis[k][j]. An odd basis has one row more.
+//! sums[i][k] += the sum over j < n of x[i][j] * basis[k][j]. Basis rows are read in pairs, so a
+//! basis with an odd count needs a padding row.
 SCAPE_NOINLINE inline read_ahead project_tile(by_tile_row<float const*> x, strided_rows basis,
                                               std::int64_t n, tile_factors& sums,
                                               read_ahead ahead) noexcept {
@@ -186,8 +193,8 @@ SCAPE_NOINLINE inline read_ahead project_tile(by_tile_row<float const*> x, strid
   return ahead;
 }
 
-//! out[i][j] = scale * (x[i][j] + the sum over k of factors[i][k] * terms[k][j]), for j < n. It
-//! works in place.
+//! out[i][j] = scale * (x[i][j] + the sum over k of factors[i][k] * terms[k][j]), for j < n. `out`
+//! may be the same as `x`.
 SCAPE_NOINLINE inline read_ahead combine_tile(by_tile_row<float const*> x,
                                               tile_factors const& factors, strided_rows terms,
                                               std::int64_t n, by_tile_row<float*> out,

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Elias-Fano coding of masks on the host; detail/mask_code.hpp describes the code.
+//! Elias-Fano coding of masks on the host; mask/mask_code.hpp describes the code.
 
 #include <algorithm>
 #include <cstddef>
@@ -34,7 +34,7 @@ SCAPE_ALWAYS_INLINE void for_each_bit(std::span<mask_word const> words, std::int
   }
 }
 
-//! A shard's mask as its code, in as many words as `out` has or fewer.
+//! Encodes a shard's mask into `out`, which may be longer than the encoding needs.
 inline void encode_mask(caller, host_context const&, std::span<mask_word const> mask,
                         mask_code const& code, std::span<mask_word> out,
                         bool const* /*refused*/ = nullptr) {
@@ -53,7 +53,8 @@ inline void encode_mask(caller, host_context const&, std::span<mask_word const> 
   });
   lower.flush();
 }
-//! The way back, for the mask that rank `from` sent.
+//! Decodes the mask that rank `from` sent. Throws peer_error if it has the wrong number of set
+//! bits, or a bit beyond the shard.
 inline void decode_mask(caller who, host_context const&, std::span<mask_word const> in,
                         mask_code const& code, std::span<mask_word> mask, int from) {
   std::ranges::fill(mask, mask_word{0});
@@ -78,7 +79,8 @@ inline void decode_mask(caller who, host_context const&, std::span<mask_word con
                    concat({"the mask that rank ", from, " sent is damaged"}), from, who.rank,
                    who.size);
 }
-//! The blocks of a global mask, but for this rank's, from as many codes in blocks of one length.
+//! Decodes every other rank's shard of the global mask. Both `in` and `mask` consist of one equally
+//! long block per rank.
 inline void decode_masks(caller who, host_context const& ctx, std::span<mask_word const> in,
                          std::span<mask_code const> codes, std::span<mask_word> mask) {
   auto const length = in.size() / codes.size(), words = mask.size() / codes.size();

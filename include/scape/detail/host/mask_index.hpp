@@ -24,14 +24,16 @@ namespace scape::detail {
 
 template <>
 struct mask_index<host_context> {
-  //! Scratch bytes of build() and check() together, for so many shards of the layout.
+  //! Returns the scratch bytes that build() and check() together need for the given number of
+  //! shards.
   static std::size_t bytes(layout const&, int) noexcept { return 0; }
 
-  //! Prepares `shards` for the passes. The host counts bits as it goes.
+  //! Builds the prefix sums of set bits that later passes over the shards use. The host needs none,
+  //! because its passes count bits as they go.
   static void build(caller, host_context const&, masked_shards&, arena&) noexcept {}
 
-  //! Throws argument_error unless each shard has its count of bits, all on trained elements.
-  //! Initializes `outcome` if that is given.
+  //! Throws argument_error unless each shard's mask has the expected number of set bits, none of
+  //! them on a frozen element or past the shard's end. Initializes `outcome` if it is not null.
   SCAPE_NOINLINE static void check(caller who, host_context const&, masked_shards& shards, arena&,
                                    verdict* outcome = nullptr) {
     std::uint64_t fingerprint = 0;
@@ -56,12 +58,12 @@ struct mask_index<host_context> {
     if (outcome != nullptr) *outcome = {.who = who, .fingerprint = fingerprint};
   }
 
-  //! Throws the verdict's fault, if it has one.
+  //! Throws the error recorded in `outcome`, if there is one.
   static void report(verdict const* outcome) {
     if (outcome->failed) throw_fault(outcome->who, outcome->first);
   }
 
-  //! Writes the bits of the elements of `shards` that are not frozen.
+  //! Fills `trained` with a bitmask of the elements of `shards` that are not frozen.
   static void mark_trained(caller, host_context const&, masked_shards const& shards,
                            std::span<mask_word> trained) {
     std::ranges::fill(trained, mask_word{0});
@@ -69,7 +71,7 @@ struct mask_index<host_context> {
   }
 };
 
-//! Calls f(first, last) for the runs of the window's elements that are trained.
+//! Calls f(first, last) for each contiguous range of the window's elements that are not frozen.
 template <class F>
 SCAPE_ALWAYS_INLINE void for_each_trained(window const& w, mask_word const* trained, F const& f) {
   auto const end = w.begin + w.length;
@@ -83,7 +85,8 @@ SCAPE_ALWAYS_INLINE void for_each_trained(window const& w, mask_word const* trai
   }
 }
 
-//! Calls f(window) for shard s. Prefetches the elements of `functor.dense`, if it has that member.
+//! Calls f(window) for each window of shard s. If `functor` has a member `dense`, the selected
+//! elements of that array are prefetched.
 template <class Functor, class F>
 void for_each_window(host_context const& ctx, masked_shards const& shards, int s,
                      Functor const& functor, F const& f) {
@@ -95,12 +98,14 @@ void for_each_window(host_context const& ctx, masked_shards const& shards, int s
   }
 }
 
-//! Whether simd::compress() and simd::expand_add() can serve a pointer or a tensor_view.
+//! Whether vectorized simd::compress() and simd::expand_add() are available for Dense, a pointer or
+//! a tensor_view.
 template <class Dense>
 concept permutable = (std::is_same_v<pointee<Dense>, float>)&&simd::permutes_lanes;
 
-//! Whether they should, for shard s: its mask touches most cache lines anyway, and a window within
-//! one array has no frozen element, which they would touch too.
+//! Whether to use simd::compress() and simd::expand_add() for shard s. They access every element of
+//! a window, so the mask must be dense enough to touch most cache lines anyway, and the windows
+//! that they handle must have no frozen element.
 template <permutable Dense>
 [[nodiscard]] bool pays_to_permute(masked_shards const& shards, int s) noexcept {
   auto const ranges = shards.layout->group_ranges(shards.first + s);
@@ -125,7 +130,8 @@ void for_each_selected(caller, host_context const& ctx, masked_shards const& sha
   });
 }
 
-//! Copies the selected elements of one shard, which is a pointer or a tensor_view, side by side.
+//! Copies the elements that one shard's mask selects from `dense`, a pointer or a tensor_view, into
+//! the contiguous array `packed`.
 template <class Dense>
 void gather_selected(caller, host_context const& ctx, masked_shards const& shard,
                      Dense const& dense, pointee<Dense>* packed) {

@@ -19,7 +19,8 @@
 
 namespace scape::detail {
 
-//! Sums that a warp, or a block, can make too: so many lanes, then these in pairs.
+//! A sum that is accumulated in `Lanes` partial sums and then reduced pairwise. A CUDA warp or
+//! block adds in the same order, so both backends give the same result.
 template <std::int64_t Lanes = 32>
 class lane_sum {
  public:
@@ -47,7 +48,8 @@ class lane_sum {
   std::array<double, lanes> sums_ = {};
 };
 
-//! The squared norm of the n elements of a window, at which both pointers start.
+//! Returns the sum of squares of a window's n elements, without the frozen ones. `g` and the
+//! optional bitmask `trained` both start at the window.
 template <class T>
 double square_of_window(T const* g, std::int64_t n, mask_word const* trained) noexcept {
   lane_sum sum;
@@ -68,7 +70,8 @@ double square_of_window(T const* g, std::int64_t n, mask_word const* trained) no
   }
   return sum.total();
 }
-//! Adds the sums of the windows, tile by tile.
+//! Sums per-window values in the CUDA kernels' order: first within each tile of windows, and then
+//! across tiles.
 inline double sum_of(std::span<double const> values) noexcept {
   lane_sum<sum_lanes> sum;
   for (std::int64_t first = 0; first < std::ssize(values); first += tile_windows) {
@@ -81,7 +84,8 @@ inline double sum_of(std::span<double const> values) noexcept {
   return sum.total();
 }
 
-//! Writes the squared norm of the trained elements, which is Inf or NaN if one of them is.
+//! Writes the squared norm of the gradient's non-frozen elements to `*square`. The result is
+//! non-finite if any of those elements is.
 template <class Gradient>
 void squared_norm(caller who, host_context const& ctx, norm_shape const& shape,
                   mask_word const* trained, Gradient const& gradient, double* square) {
@@ -105,7 +109,8 @@ void squared_norm(caller who, host_context const& ctx, norm_shape const& shape,
   *square = sum_of(squares.first(at(windows)));
 }
 
-//! A window's term of sum_and_measure(). The arrays hold padded_lanes(count) values.
+//! Returns one window's contribution to the squared norm that sum_and_measure() computes. The
+//! arrays hold padded_lanes(count) values.
 inline double square_of_sums(float const* sums, std::uint16_t const* steps, int count, float mean,
                              rule_scalars const& c) noexcept {
   lane_sum sum;
@@ -140,8 +145,9 @@ void own_norms(caller who, host_context const& ctx, std::span<std::span<T const>
   }
 }
 
-//! Takes the norm of what arrived for the one shard. Returns encoded_values::sums, which a backend
-//! may keep in `scratch`; the host keeps none.
+//! Sums the ranks' gradient messages for this rank's shard, and writes the squared norm of the mean
+//! gradient to job.square. A backend may cache the sums in `scratch` and return them for the update
+//! to reuse. The host does not, and returns null.
 template <class Codes = wire_codes>
 float const* sum_and_measure(caller, host_context const& ctx, masked_shards const& shard,
                              measure_job const& job, arena& scratch) {

@@ -19,7 +19,8 @@
 
 namespace scape::detail {
 
-//! `g` starts at the window, `residual` at the shard.
+//! Adds coefficient * g to the residual for the non-frozen elements of one window. `g` points to
+//! the start of the window, and `residual` to the start of the shard.
 template <class T>
 void add_gradient(window const& w, mask_word const* trained, float coefficient,
                   T const* SCAPE_RESTRICT g, float* SCAPE_RESTRICT residual) noexcept {
@@ -52,7 +53,8 @@ SCAPE_ALWAYS_INLINE float const* as_floats(T const* values, [[maybe_unused]] std
   }
 }
 
-//! For outlier_limit(). nvcc would refuse a lambda of the host there.
+//! The callback with which outlier_limit() surveys an array. It is a struct because nvcc rejects a
+//! host lambda in that host-device function.
 struct census_of_array {
   float const* values;
   std::int64_t count;
@@ -74,7 +76,9 @@ SCAPE_COLD void clip_outliers(window const& w, wire format, float const* values,
   for (std::int64_t i = 0; i < w.lanes(); ++i) to[i] = clipped(values[i], limit);
 }
 
-//! Also prefetches the residual, which keeps the memory busy between calls of add_gradient().
+//! Quantizes a window's selected residuals into `message`, and leaves their quantization error in
+//! the residual. It also prefetches the next window, so that memory loads overlap with
+//! quantization.
 template <class Codes, class T>
 void send_window(window const& w, T* residual, message_shape const& shape, std::byte* message,
                  bool clips_outliers) noexcept {
@@ -133,7 +137,8 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
   });
 }
 
-//! Packs an optimizer's residual that has the gradient already. It clips outliers.
+//! Quantizes the selected elements of a residual into messages, and clips outliers. The gradient
+//! must already have been added to the residual.
 template <class T>
 void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
                    message_set const& messages, T* residual) {

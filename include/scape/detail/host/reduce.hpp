@@ -14,7 +14,8 @@
 
 namespace scape::detail {
 
-//! In rank order. Returns the sums, which are in `room` unless there is one rank.
+//! Decodes one window of every rank's message and sums the values in rank order. Returns the sums,
+//! which are in `room`; with a single rank the result may point into its message instead.
 template <class Codes = wire_codes>
 float const* sum_messages(window const& w, message_shape const& shape,
                           received_messages const& received, float* SCAPE_RESTRICT room) noexcept {
@@ -30,7 +31,8 @@ float const* sum_messages(window const& w, message_shape const& shape,
   return room;
 }
 
-//! Writes one sum for each selected element of the one shard.
+//! Sums the ranks' messages for a single shard, and writes one value per selected element to
+//! `sums`.
 template <class Codes = wire_codes>
 void reduce_messages(caller, host_context const& ctx, masked_shards const& shard, wire format,
                      received_messages const& received, float* sums) {

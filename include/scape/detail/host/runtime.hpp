@@ -21,7 +21,8 @@
 
 namespace scape::detail {
 
-//! A functor of for_each_index() that has a faster way through consecutive indices.
+//! A functor whose run_range(first, last) for_each_index() calls instead of looping over the
+//! indices.
 template <class F>
 concept runs_ranges = requires(F const& f, std::int64_t i) {
   f.run_range(i, i);
@@ -32,9 +33,11 @@ struct runtime<host_context> {
   using buffer = host_buffer;
   using host_side_buffer = host_buffer;
   using background = background_thread;
-  //! Whether all-gathers of equal blocks are so much faster that padding pays.
+  //! Whether to pad all-gather messages to equal length, because the backend gathers those much
+  //! faster.
   static constexpr bool pads_all_gather = false;
-  //! While one exists, synchronize() leaves the faults of a device to a later call.
+  //! While an instance exists, synchronize() defers errors that kernels have reported to a later
+  //! call. It has no effect on the host.
   struct hold_faults {};
 
   //! Checks that the context's processor can access the buffers.
@@ -65,7 +68,7 @@ struct runtime<host_context> {
   static void run(caller, host_context const&, F const& f) {
     f();
   }
-  //! Copies between the context's memory and the host's, done when it returns.
+  //! Copies between the context's memory and host memory, and blocks until the copy is complete.
   static void copy(caller, void* to, void const* from, std::size_t bytes) {
     if (bytes > 0) std::memcpy(to, from, bytes);
   }
@@ -73,13 +76,15 @@ struct runtime<host_context> {
   static void enqueue_clear(caller who, host_context const&, std::span<std::byte> bytes) {
     clear(who, bytes);
   }
-  //! Copies from the host on, in the order of the context's work.
+  //! Copies bytes after the context's earlier work. On CUDA this is an asynchronous copy on the
+  //! stream.
   static void enqueue_copy(caller, host_context const&, void* to, void const* from,
                            std::size_t bytes) {
     if (bytes > 0) std::memcpy(to, from, bytes);
   }
 
-  //! Waits for the context's work, and, as long as it thinks fit, for the communicator.
+  //! Waits for the context's work, subject to the communicator's timeout. Host work is synchronous,
+  //! so there is nothing to wait for.
   template <class C>
   static void synchronize(caller, host_context const&, C&) noexcept {}
   template <class C>
@@ -87,7 +92,7 @@ struct runtime<host_context> {
   static void finish(caller, host_context const&) noexcept {}
 
   static bool is_capturing(caller, host_context const&) noexcept { return false; }
-  //! Where work can go on beside the context's.
+  //! A side stream for work that may run concurrently with the context's. The host runs it inline.
   struct beside {
     host_context after(caller, host_context const& ctx) const noexcept { return ctx; }
     void join(caller, host_context const&) const noexcept {}
@@ -96,7 +101,7 @@ struct runtime<host_context> {
   class notice {
    public:
     [[nodiscard]] std::int64_t* address(caller) noexcept { return &value_; }
-    //! 0 if nothing was written since the last call.
+    //! Returns the number and resets it. Returns 0 if nothing was written since the last call.
     [[nodiscard]] std::int64_t take() noexcept { return std::exchange(value_, 0); }
 
    private:

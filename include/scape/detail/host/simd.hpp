@@ -23,12 +23,12 @@ namespace scape::detail::simd {
 
 #if defined(__SSE2__)
 
-//! `values` is aligned to 32 bytes.
+//! Returns a word whose bit l is values[l] > least, for 64 values that are aligned to 32 bytes.
 SCAPE_ALWAYS_INLINE mask_word bits_above(std::int32_t const* values, std::int32_t least) noexcept {
   mask_word bits = 0;
 #if defined(__AVX512F__) && !defined(__clang__)
-  // They may have been stored 32 bytes at a time, and a wider load would wait for such stores.
-  // Clang would join the two loads again.
+  // Load 32 bytes at a time: the values may just have been stored at that width, and a wider load
+  // would stall on those stores. Clang merges the two loads, so it takes the AVX2 path.
   auto const t = _mm512_set1_epi32(least);
   auto const half = [&](int l) {
     return _mm256_load_si256(reinterpret_cast<__m256i const*>(values + l));
@@ -44,7 +44,8 @@ SCAPE_ALWAYS_INLINE mask_word bits_above(std::int32_t const* values, std::int32_
     auto const* const x = reinterpret_cast<__m256i const*>(values + l);
     return _mm256_cmpgt_epi32(_mm256_load_si256(x), t);
   };
-  auto const order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);  // packs work on halves
+  // The pack instructions work within 128-bit halves, and this permutation restores the order.
+  auto const order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
   for (int l = 0; l < 64; l += 32) {
     auto const low = _mm256_packs_epi32(above(l), above(l + 8));
     auto const high = _mm256_packs_epi32(above(l + 16), above(l + 24));
@@ -73,13 +74,14 @@ using portable::bits_above;
 
 #if defined(__AVX2__)
 
-//! Whether compress() and expand_add() are faster than a list of the bits.
+//! Whether compress() and expand_add() are vectorized, and so can beat a loop over the set bits.
 inline constexpr bool permutes_lanes = true;
 
-//! The positions of the set bits of every byte.
+//! A lookup table of the positions of the set bits in each of the 256 byte values.
 struct byte_positions {
   alignas(16) std::uint16_t of[256][8] = {};
-  //! The inverse: for a set bit, the number of those below it, minus 8; otherwise 0.
+  //! ranks[byte][bit] is the number of set bits below `bit`, minus 8, if that bit is set, and
+  //! otherwise 0. A negative entry thus marks a set bit.
   alignas(8) std::int8_t ranks[256][8] = {};
   constexpr byte_positions() noexcept {
     for (int byte = 0; byte < 256; ++byte) {
@@ -107,12 +109,13 @@ inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noe
   }
 }
 
-//! Calls f(byte of the mask, its first float) for a whole window, and prefetches a later one.
+//! Calls f(mask byte, pointer to its eight floats) for each mask byte of a full window, and
+//! prefetches the window after the next.
 template <class Float, class F>
 SCAPE_ALWAYS_INLINE void for_each_octet(mask_word const* words, Float* dense, F const& f) noexcept {
   auto const* const bytes = reinterpret_cast<unsigned char const*>(words);
   auto const ahead = reinterpret_cast<std::uintptr_t>(dense) + 2 * window_length * sizeof(float);
-  for (std::size_t b = 0; b < window_length / 8; b += 2) {  // a cache line
+  for (std::size_t b = 0; b < window_length / 8; b += 2) {  // one cache line per iteration
     prefetch(reinterpret_cast<void const*>(ahead + 8 * b * sizeof(float)));
     f(bytes[b], dense + 8 * b);
     f(bytes[b + 1], dense + 8 * b + 8);
@@ -130,7 +133,7 @@ inline void compress(mask_word const* words, float const* dense, float* packed) 
 
 inline void expand_add(mask_word const* words, float const* packed, float* dense) noexcept {
   for_each_octet(words, dense, [&packed](unsigned byte, float* to) {
-    // The permutation reads the low three bits of a rank, and the blend its sign.
+    // The permutation uses the low three bits of each table entry, and the blend uses its sign.
     auto const ranks = _mm256_cvtepi8_epi32(_mm_loadu_si64(positions.ranks[byte]));
     auto const old = _mm256_loadu_ps(to);
     auto const sums = _mm256_add_ps(old, _mm256_permutevar8x32_ps(_mm256_loadu_ps(packed), ranks));
@@ -153,7 +156,7 @@ SCAPE_ALWAYS_INLINE __m256i broadcast(Integer x) noexcept {
   return _mm256_set1_epi32(static_cast<int>(x));
 }
 
-//! values[i] ... values[i + 7] as integers, with 0 from values[count] on.
+//! Loads the bit patterns of values[i] to values[i + 7]. Lanes at index `count` or above become 0.
 SCAPE_ALWAYS_INLINE __m256i load_bits(float const* values, std::int64_t i,
                                       std::int64_t count) noexcept {
   auto const valid =
@@ -162,7 +165,8 @@ SCAPE_ALWAYS_INLINE __m256i load_bits(float const* values, std::int64_t i,
 }
 
 inline std::uint32_t largest_magnitude(float const* values, std::int64_t count) noexcept {
-  auto most = _mm256_setzero_si256();  // shifted left, which drops the signs
+  // The maximum is taken over bit patterns shifted left by one, which drops the signs.
+  auto most = _mm256_setzero_si256();
   for (std::int64_t i = 0; i < count; i += vector_lanes) {
     most = _mm256_max_epu32(most, _mm256_slli_epi32(load_bits(values, i, count), 1));
     most = _mm256_max_epu32(most, _mm256_slli_epi32(load_bits(values, i + 8, count), 1));
@@ -173,8 +177,8 @@ inline std::uint32_t largest_magnitude(float const* values, std::int64_t count) 
   return static_cast<std::uint32_t>(_mm_cvtsi128_si32(half)) >> 1;
 }
 
-//! Stores the values of eight codes with a finite scale, and returns their bits. Only the top bit
-//! of `sign` counts.
+//! Dequantizes eight codes whose scale is finite into `to`, and returns the floats' bit patterns.
+//! Only the top bit of each lane of `sign` is used.
 template <class Code>
 SCAPE_ALWAYS_INLINE __m256i store_decoded(__m256i magnitude, __m256i sign, __m256i zero,
                                           float* to) noexcept {

@@ -29,10 +29,11 @@ inline void add_neighbours(float const* SCAPE_RESTRICT in, std::int64_t pairs,
 
 namespace portable {
 
-//! Lists the set bits of up to a window of words, and may overwrite vector_lanes more entries.
-//! Takes four bits at a time, so that few branches depend on the mask.
+//! Writes the positions of the set bits in `words`, at most one window, to `list`. It may overwrite
+//! vector_lanes more entries. It handles four bits per iteration, so that few branches depend on
+//! the mask.
 inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noexcept {
-  constexpr auto top = mask_word{1} << 63;  // spares countr_zero its test for 0
+  constexpr auto top = mask_word{1} << 63;  // a sentinel bit, so countr_zero needs no test for 0
   int first = 0;
   for (auto word : words) {
     auto* const end = list + std::popcount(word);
@@ -46,16 +47,16 @@ inline void list_bits(std::span<mask_word const> words, std::uint16_t* list) noe
   }
 }
 
-//! Copies those of a whole window of floats whose bits are set to `packed`, side by side. May
-//! overwrite vector_lanes more entries.
+//! Copies the floats that the mask selects from a full window into the contiguous array `packed`.
+//! May overwrite vector_lanes more entries.
 inline void compress(mask_word const* words, float const* dense, float* packed) noexcept {
   for (std::int64_t i = 0; i < window_length; ++i) {
     if ((words[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0) *packed++ = dense[i];
   }
 }
 
-//! Adds packed values to those floats. May read vector_lanes more entries, and store the other
-//! floats of the window unchanged.
+//! Adds the `packed` values to the floats that the mask selects in a full window. May read
+//! vector_lanes more entries of `packed`, and may rewrite unselected floats with their old values.
 inline void expand_add(mask_word const* words, float const* packed, float* dense) noexcept {
   for (std::int64_t i = 0; i < window_length; ++i) {
     if ((words[i / mask_word_bits] >> (i % mask_word_bits) & 1) != 0) dense[i] += *packed++;
@@ -69,7 +70,8 @@ inline mask_word bits_above(std::int32_t const* values, std::int32_t least) noex
   return bits;
 }
 
-//! sums[b] is the sum of the b-th 8 of 64 terms, added in pairs of neighbours.
+//! Splits 64 terms into eight consecutive groups, and writes the pairwise sum of group b to
+//! sums[b].
 inline void sum_octets(float const* SCAPE_RESTRICT terms, float* SCAPE_RESTRICT sums) noexcept {
   float twos[32], fours[16];
   add_neighbours(terms, 32, twos);
@@ -84,7 +86,8 @@ inline std::uint32_t largest_magnitude(float const* values, std::int64_t count) 
   return largest;
 }
 
-//! The scale of a window whose largest magnitude_bits are known.
+//! Returns the quantization scale for a window of values. `largest` is their largest
+//! magnitude_bits.
 template <class Code>
 std::uint32_t scale_of(float const* values, std::int64_t count, std::uint32_t largest) noexcept {
   if constexpr (Code::bits == 2) {

@@ -13,9 +13,10 @@
 
 namespace scape::detail::simd {
 
-//! If it Adds, sets to[i] = add_scaled(c, values[i], to[i], counter + i), and else to the
-//! damped_element() of values[i]. Returns how many leading elements of n it has done. It leaves a
-//! tail to the caller, and stops before huge or non-finite values.
+//! Stochastically rounds a prefix of the n values to bfloat16, and returns its length. With `Adds`,
+//! to[i] becomes add_scaled(c, values[i], to[i], counter + i), and otherwise the damped_element()
+//! of values[i]. It stops before a partial vector or a huge or non-finite value; the caller handles
+//! the rest.
 template <bool Adds>
 std::int64_t round_leading([[maybe_unused]] float c, [[maybe_unused]] float const* values,
                            [[maybe_unused]] bfloat16* to, [[maybe_unused]] std::int64_t n,

@@ -14,13 +14,14 @@
 
 namespace scape::detail {
 
-//! `begin` is the shard's first element, `packed` the number of values before the window.
+//! Passes each decoded value of a window to `sink`. `begin` is the index of the shard's first
+//! element, and `packed` is the number of selected values before the window.
 template <class Sink>
 void apply_window(window const& w, std::int64_t begin, std::int64_t packed, float const* values,
                   Sink const& sink) {
   w.for_each_set([=](std::int64_t i, std::int64_t r) { sink(begin + i, packed + r, values[r]); });
 }
-//! Looks for the tensor once per window.
+//! This overload for tensor tables looks up the tensor once per window instead of once per element.
 template <class T>
 void apply_window(window const& w, std::int64_t begin, std::int64_t packed, float const* values,
                   apply_to<tensor_view<T>> const& sink) {
@@ -29,12 +30,14 @@ void apply_window(window const& w, std::int64_t begin, std::int64_t packed, floa
   apply_window(w.from_zero(), 0, packed, values, within);
 }
 
-//! Adds a message to floats with vector instructions, if that pays, and returns whether it did.
-//! listed(window) takes the windows that span several tensors, and a shorter last one.
+//! Adds a message's values to FP32 data with vector instructions, or returns false without doing
+//! anything if that would not be faster. Windows that are partial or span several tensors go to the
+//! fallback listed(window).
 template <class Codes, permutable Dense, class Listed>
 bool add_by_vectors(host_context const& ctx, masked_shards const& shards, shard_message const& m,
                     apply_to<Dense> const& sink, Listed const& listed) {
-  // decode() may leave floats in the message, past whose end nothing must be read.
+  // For float32, decode() may return a pointer into the message, and expand_add() would read past
+  // its end.
   if (sink.whole || m.shape.format == wire::float32) return false;
   if (!pays_to_permute<Dense>(shards, m.shard)) return false;
   auto const add = [&](window const& w, float* to) {

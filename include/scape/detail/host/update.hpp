@@ -18,7 +18,8 @@
 
 namespace scape::detail {
 
-//! The elements under the mask, side by side, to be written to.
+//! Returns the window's selected elements as a contiguous, writable array: within `in` if all are
+//! selected, and otherwise copied to `room`.
 inline float* copied(window const& w, float* in, float* room) noexcept {
   if (w.dense()) return in + w.begin;
   w.load<float>(in, room);
@@ -34,7 +35,8 @@ T const* padded(window const& w, T const* packed, T* room) noexcept {
   return room;
 }
 
-//! Calls f(range, first, last) for the runs of the window's values that are of one group.
+//! Splits the window's selected values by the layout's groups, and calls f(group range, first,
+//! last) for each part. `first` and `last` index the selected values.
 template <class F>
 void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
   auto range = std::partition_point(ranges.begin(), ranges.end(),
@@ -47,7 +49,8 @@ void for_each_group(window const& w, std::span<layout::group_range const> ranges
   }
 }
 
-//! `gradient` starts at the window.
+//! Lets the rule update the second moment `v` from this rank's local gradient, for one window.
+//! `gradient` points to the start of the window, and the other arrays to the start of the shard.
 template <class Rule, class T>
 void observe(window const& w, step_state const& state, mask_word const* trained,
              T const* SCAPE_RESTRICT gradient, std::uint16_t const* SCAPE_RESTRICT age,
@@ -72,8 +75,9 @@ void update_run(rule_scalars const& SCAPE_RESTRICT c, group_arguments const& SCA
                 std::uint16_t const* SCAPE_RESTRICT tau, float* SCAPE_RESTRICT m,
                 float* SCAPE_RESTRICT v, float* SCAPE_RESTRICT w) noexcept {
   auto const most = c.largest_sum;
-  if (all_one(tau, n)) {  // dense, or always sent: what depends on tau alone leaves the loop
-    auto const one = static_cast<float>(tau[0]);  // as a constant it would keep gcc from vectors
+  // If every staleness is 1, as in a dense step, the terms that depend only on it can be hoisted.
+  if (all_one(tau, n)) {
+    auto const one = static_cast<float>(tau[0]);  // a literal 1 would stop GCC from vectorizing
     for (std::int64_t i = 0; i < n; ++i) {
       Rule::update(c, group, within(sums[i] * mean, most), one, m[i], v[i], w[i]);
     }
@@ -90,8 +94,9 @@ inline void clear_ages(window const& w, std::uint16_t* ages) noexcept {
   w.store(zeros, ages);
 }
 
-//! Moves a window's weights from `replica` by `sent`; `rest` keeps what they then lack of `now`.
-//! `weights` is null if they move later.
+//! Applies the quantized update `sent` to the old weights `replica`, and stores the result in
+//! `weights`, which is null if the update is applied later. `rest` receives the quantization error:
+//! the exact new weights `now` minus that result.
 template <class Weight, class Weights>
 void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent,
                    float const* SCAPE_RESTRICT now, Weight const* replica, Weights const* weights,
@@ -107,7 +112,8 @@ void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent
   w.store<float>(lacking, rest);
 }
 
-//! Reads the sums of a window and writes its new weights.
+//! Reads a window's summed gradients and writes its new weights, for encoded messages or plain
+//! floats.
 template <class Values, class Codes>
 struct window_io;
 
@@ -157,14 +163,16 @@ struct window_io<packed_values, Codes> {
   }
 };
 
-//! One of the eight parts in which update_shard() prefetches.
+//! Prefetches one eighth of the next window's optimizer state and weights. update_shard() spreads
+//! the eight calls between its stages.
 template <int Part, class Weights>
 SCAPE_ALWAYS_INLINE void prefetch_state(window const& w, owned_state const& own,
                                         Weights const& weights) noexcept {
   w.prefetch<Part, 8>(own.m, own.v, own.age, own.rest, weights);
 }
 
-//! Updates the one shard. Its ages already count this step; those under the mask become 0.
+//! Applies the update rule to the selected elements of this rank's shard, and resets their
+//! staleness to 0. The staleness counters must already include this step.
 template <class Rule, class Codes = wire_codes, class Gradient, class Weights, class Values>
 void update_shard(caller, host_context const& ctx, masked_shards const& shard,
                   update_job<Gradient, Weights> const& job, Values const& values) {
@@ -199,7 +207,8 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     prefetch_state<2>(w, own, weights);
     auto const* const tau = w.load(own.age, ages);
     for (std::int64_t i = 0; observes && i < n; ++i) {
-      v[i] = tau[i] == 1 ? unobserved[i] : v[i];  // what arrives now is all there is to see
+      // At staleness 1 the update sees the whole gradient, so undo observe()'s change to v.
+      v[i] = tau[i] == 1 ? unobserved[i] : v[i];
     }
     auto const* const replica =
         job.old_weights == nullptr ? w.load<weight>(weights, old) : padded(w, job.old_weights, old);

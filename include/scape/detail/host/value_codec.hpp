@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Block quantization on the host: the values of one window into a message and back.
+//! Block quantization on the host: encodes the selected values of one window (quantization block)
+//! into a message, and decodes them.
 
 #include <algorithm>
 #include <cstddef>
@@ -15,7 +16,8 @@
 
 namespace scape::detail {
 
-//! Sets the bits `own` of a byte whose other bits are another window's, and so another thread's.
+//! Atomically stores `bits` in the positions `own` of a byte. The byte's other bits belong to a
+//! neighbouring window, which another thread may be writing.
 inline void store_shared(std::byte* to, unsigned own, unsigned bits) noexcept {
   auto* const byte = reinterpret_cast<unsigned char*>(to);
   auto const differ = (__atomic_load_n(byte, __ATOMIC_RELAXED) ^ bits) & own;
@@ -37,7 +39,8 @@ inline void store_2_bits(window const& w, std::uint8_t const* codes, std::byte* 
   if (nibbles % 2 != 0) store_shared(to + nibbles / 2, 0x0f, codes[nibbles / 2] >> 4U);
 }
 
-//! Writes the values of a window into a message; sent[i] becomes what values[i] is there.
+//! Quantizes a window's values into a message. sent[i] receives the value that a receiver will
+//! decode for values[i].
 template <class Codes = wire_codes>
 void encode(window const& w, float const* SCAPE_RESTRICT values, float* SCAPE_RESTRICT sent,
             message_shape const& shape, std::byte* message) noexcept {
@@ -68,14 +71,16 @@ void encode(window const& w, float const* SCAPE_RESTRICT values, float* SCAPE_RE
   });
 }
 
-//! After encode(): false if no value has reached the power of two with these magnitude_bits.
+//! A cheap test, valid after encode(), of whether a value of the window may be as large as the
+//! power of two whose magnitude_bits are `power`. False means that none is.
 [[nodiscard]] inline bool may_reach(std::uint32_t power, window const& w, float const* values,
                                     message_shape const& shape, std::byte const* message) noexcept {
   if (!shape.scaled || shape.bits == 2) return simd::largest_magnitude(values, w.count) >= power;
   return std::to_integer<std::uint32_t>(message[shape.code_bytes() + w.index]) >= power >> 23;
 }
 
-//! The way back: returns the values, which are in `room` or where the message has them.
+//! Decodes a window's values from a message. The result points to `room`, or for float32 possibly
+//! into the message itself.
 template <class Codes = wire_codes>
 float const* decode(window const& w, message_shape const& shape, std::byte const* message,
                     float* SCAPE_RESTRICT room) noexcept {

@@ -184,7 +184,8 @@ class communicator_source {
       auto const& o = offers_[at(rank)];
       if (o.target < 0) continue;
       expect_of(rank, o.targets == loaders && std::exchange(found[at(o.target)], 1) == 0,
-                "loads for another job than the ranks that load are");
+                "loads for another job: its optimizer's rank or world size does not match the "
+                "ranks that are loading");
     }
   }
   void find_holders() {
@@ -199,17 +200,17 @@ class communicator_source {
       expect_of(rank,
                 at(o.sources) == holders_.size() && at(o.part.count) == speakers_.size() &&
                     o.elements == elements_,
-                "has a state of other ranks, nodes or arrays than those before it");
+                "has a state whose world size, node size or arrays differ from the lower ranks'");
       expect_of(rank, std::exchange(holders_[at(o.source)], rank) < 0,
-                "has the state of the same old rank as one before it");
+                "has the state of the same old rank as a lower rank");
       auto& speaker = speakers_[at(o.part.index)];
       if (speaker < 0) speaker = rank;
       expect_of(rank, o.header_hash == offers_[at(speaker)].header_hash,
-                "has a state of another step, model, rule or shards than those before it");
+                "has a state of another step, model, rule or sharding than the lower ranks");
     }
     if (holders_.empty()) fail_checkpoint(who_, "no rank has a state");
     if (std::ranges::count(speakers_, -1) > 0)
-      fail_checkpoint(who_, "no rank has the masks of one part of the model");
+      fail_checkpoint(who_, "one part of the model is lost: no rank has the masks for it");
   }
 
   //! Returns, for each old node, the new node that inherits its residual. A node that stays keeps

@@ -136,8 +136,9 @@ struct checkpoint_folder {
       auto const interrupted = list_interrupted(who, path);
       if (!interrupted.empty()) r.runs = std::max(r.runs, interrupted.back().set.run);
       if (r.runs >= most_checkpoint_runs) {
-        fail_checkpoint(who, "'" + path.string() + "' has a file of run " + std::to_string(r.runs) +
-                                 ", after which none can come");
+        fail_checkpoint(
+            who, "'" + path.string() + "' has a file of run " + std::to_string(r.runs) +
+                     ", the highest run number, after which none can come; use a new folder");
       }
       if (auto const all = there.complete(last); !all.empty()) r.next = all.back();
       for (auto const& each : interrupted) {

@@ -229,7 +229,7 @@ stored_header read_header(Reader& from, std::uint32_t version, std::optional<int
   if (ranks) from.expect_same("the number of ranks", size, std::int64_t{*ranks});
   auto const buckets = version == checkpoint_version ? 1 : from.number();
   if (size < 1 || size > max_shards || buckets < 1 || buckets > max_buckets)
-    from.fail("the file's number of ranks or of buckets cannot be");
+    from.fail("the file's number of ranks or of buckets is out of range");
   stored_header header{version, rank, lag, step, skipped, {}, 0, size, from.text()};
   auto const count = from.number();
   if (count < 0 || (tensors && count > *tensors + 10'000)) {

@@ -105,7 +105,8 @@ class interrupted_reader {
       });
     }
     if (std::ssize(furthest) != parts)
-      fail_checkpoint(who_, "no file in '" + folder_.string() + "' has one part of the model");
+      fail_checkpoint(
+          who_, "one part of the model is missing from all files in '" + folder_.string() + "'");
     staged_weights weights(state_->target(), state_->who().rank);
     for (auto const& of_part : furthest) {
       with_file(of_part.second, [&](std::istream& in, model_part part) {
@@ -143,7 +144,8 @@ class interrupted_reader {
     for (int shard = 0; shard < found_->set.ranks / part.count; ++shard) {
       hashing_reader from(who_, in);
       auto const range = read_weights_header(from, which.second, which.first, n);
-      from.expect_same("the first weight", range.begin, std::exchange(begin, range.end));
+      from.expect_same("the offset of the first weight", range.begin,
+                       std::exchange(begin, range.end));
       auto const stored = into != nullptr ? runs_within(state_->old_runs(part), range) : run_list{};
       if (into != nullptr && overlap_of(stored, into->runs()) > 0) {
         read_weight_values(from, stored, into->runs(), into->values());
@@ -157,9 +159,9 @@ class interrupted_reader {
     stream_source source(*state_, in, which.first, found_->set.ranks, part);
     source.describe();
     if (!source.is_interrupted() || source.calls() != which.second.step)
-      fail_checkpoint(who_, "its parts do not fit");
+      fail_checkpoint(who_, "the optimizer state in the file is not from the step in the filename");
     if (reading_.read(source, which.first) && in.peek() != std::istream::traits_type::eof())
-      fail_checkpoint(who_, "the file goes on after its end");
+      fail_checkpoint(who_, "the file has extra data after its final checksum");
   }
 
   caller who_;

@@ -141,7 +141,7 @@ class basic_checkpoint_loader {
     constexpr auto most = std::int64_t{1} << 53;
     if (std::min(file.step, file.skipped) < 0 || std::max(file.step, file.skipped) > most) {
       fail("the file says " + std::to_string(file.step) + " steps and " +
-           std::to_string(file.skipped) + " skipped ones, which cannot be");
+           std::to_string(file.skipped) + " skipped ones, which cannot be valid counts");
     }
     if (!there.is_consistent()) fail("the shards in the file do not cover the tensors");
     // Comparing the bits also rejects negative values and NaN.
@@ -181,7 +181,8 @@ class basic_checkpoint_loader {
     if (!found) return {};
     expect_size(size, *found);
     auto& opened = ranks_[at(source)].opened;
-    if ((opened >> found->section & 1U) != 0) fail("a file has two of " + std::string(name));
+    if ((opened >> found->section & 1U) != 0)
+      fail("a file has a duplicate section: " + std::string(name));
     opened |= 1U << found->section;
     return found;
   }
@@ -217,13 +218,14 @@ class basic_checkpoint_loader {
   void finish() {
     std::int64_t covered = 0;
     for (auto const& part : parts_) covered += overlap_of(part.where.runs, to_->runs);
-    if (!plan_ || (!map_ && covered != to_->size())) fail("the files do not have the whole shard");
+    if (!plan_ || (!map_ && covered != to_->size()))
+      fail("the files do not cover all of this rank's parameters");
     for (int source = 0; source < plan().from().ranks(); ++source) {
       if (!plan().is_lost(source)) expect_sections(source);
     }
     // Mask errors are reported only now, so that a corrupt file fails with the clearer checksum
     // error.
-    if (other_masks_) fail("the masks are not those of the other ranks");
+    if (other_masks_) fail("the masks differ between the saved states");
     if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
     staged_.finish(*model_);
     if (damping_ != nullptr) assemble_damping();
@@ -314,13 +316,13 @@ class basic_checkpoint_loader {
     std::optional<std::uint64_t> masks_hash = {};
   };
 
-  static constexpr auto other_flights = "the files do not have the same step in flight";
+  static constexpr auto other_flights = "the files disagree about the pending delayed update";
 
   void expect_same(std::string_view what, std::int64_t got, std::int64_t want) const {
     expect_in_file(who_, what, got, want);
   }
   void expect_size(std::uint64_t size, stored_array const& array) const {
-    expect_in_file(who_, "the size of a part", size,
+    expect_in_file(who_, "the size of a part of the optimizer state", size,
                    std::uint64_t{array.element * at(array.length)});
   }
   [[nodiscard]] known_part const& part_of(int source) const {
@@ -366,7 +368,7 @@ class basic_checkpoint_loader {
                        file.version != mean_checkpoint_version;
     if (!mixes && (interrupted_ || file.version != version_))
       fail("the files have different format versions");
-    if (file.dense != dense_) fail("the files are of different optimizers");
+    if (file.dense != dense_) fail("the files were saved by different optimizers");
     if (!interrupted_) {
       expect_same("the step", file.step, header_.step);
       expect_same("the number of skipped steps", file.skipped, header_.skipped);
@@ -378,12 +380,12 @@ class basic_checkpoint_loader {
       header_.skipped = file.skipped;
     }
     if (calls() - *fewest_calls_ > most_steps_apart) {
-      fail(concat({"the files are of steps ", *fewest_calls_, " and ", calls(),
-                   ", so not of one failure"}));
+      fail(concat({"the files were saved at steps ", *fewest_calls_, " and ", calls(),
+                   ", too far apart to come from the same failure"}));
     }
   }
   void accept_part(geometry const& there) {
-    constexpr auto differ = "the files are of runs with different shards";
+    constexpr auto differ = "the files come from runs with different shards";
     if (at(there.part.count) != parts_.size()) fail(differ);
     if (!map_ && std::ssize(there.runs) != buckets_) fail(differ);
     auto& known = parts_[at(there.part.index)];
@@ -405,39 +407,42 @@ class basic_checkpoint_loader {
     if (name == master_section || name == rest_section) return owned_weights(source, name, size);
     if (name == damping_section && damping_ != nullptr) {
       auto const words = static_cast<std::int64_t>(size / sizeof(float));
-      return {{source, sections_.size() + 1, route::replicated, false, sizeof(float), words, true}};
+      return {{source, sections_.size() + 1, route::replicated, /*masks=*/false, sizeof(float),
+               words, /*bases=*/true}};
     }
     if (auto const kind = stored_flight::kind_of(name); kind != stored_flight::none) {
       if (interrupted_) return {};
       if (flight_.kind != stored_flight::none && flight_.kind != kind) fail(other_flights);
       flight_.kind = kind;
       flight_.words.resize(at(length_of(to_->owned(who_.rank))));
-      return {{source, sections_.size(), route::sharded, false, sizeof(std::uint32_t), shard}};
+      return {{source, sections_.size(), route::sharded, /*masks=*/false, sizeof(std::uint32_t),
+               shard}};
     }
     bool const mean = has_mean();
     auto const s = index_of(mean && name == mean_section ? residual_section : name);
     if (s == sections_.size()) return {};
     auto const& part = part_of(source);
     if (sections_[s].kind == spread::sharded)
-      return {{source, s, route::sharded, false, sections_[s].element, shard}};
+      return {{source, s, route::sharded, /*masks=*/false, sections_[s].element, shard}};
     if (sections_[s].kind == spread::masks) {
       auto const words =
           has_all_masks(source) ? part.where.ranks * part.words_per_rank : mask_words(shard);
-      return {{source, s, mean || interrupted_ ? route::gathered : route::replicated, true,
-               sizeof(mask_word), slots() * words}};
+      return {{source, s, mean || interrupted_ ? route::gathered : route::replicated,
+               /*masks=*/true, sizeof(mask_word), slots() * words}};
     }
-    if (mean) return {{source, s, route::gathered, false, sizeof(float), shard}};
+    if (mean) return {{source, s, route::gathered, /*masks=*/false, sizeof(float), shard}};
     auto const n = part.where.size();
     bool const halves =
         ranks_[at(source)].version >= bucket_checkpoint_version && size == 2 * at(n);
-    return {{source, s, route::summed, false, halves ? sizeof(bfloat16) : sizeof(float), n}};
+    return {
+        {source, s, route::summed, /*masks=*/false, halves ? sizeof(bfloat16) : sizeof(float), n}};
   }
   //! Describes a stored rest_section or master_section, or returns nullopt if there is nothing to
   //! load from it. The file of an empty shard may have either section or neither.
   [[nodiscard]] std::optional<stored_array> owned_weights(int source, std::string_view name,
                                                           std::uint64_t size) {
-    stored_array const array{source, index_of(rest_section), route::sharded,
-                             false,  sizeof(float),          shard_length(source)};
+    stored_array const array{source,          index_of(rest_section), route::sharded,
+                             /*masks=*/false, sizeof(float),          shard_length(source)};
     expect_size(size, array);
     bool const whole = name == master_section;
     // Release 0.2a initialized its master weights in the first step, so at step 0 they are invalid.
@@ -490,7 +495,7 @@ class basic_checkpoint_loader {
     add_residual<float>(bytes, array.element, scale, first, sum->second.data());
     if (!has_mean() && !plan().is_last_term(array.source)) return;
     scatter(array.how, piece, sizeof(float), sum->second, [&](std::int64_t to, auto values) {
-      staged_.add(array.section, to, values, sizeof(float), 1, true);
+      staged_.add(array.section, to, values, sizeof(float), 1, /*first=*/true);
     });
     open_sums_.erase(sum);
   }

@@ -101,7 +101,7 @@ template <class Reader>
 index_range checked_weights_range(Reader const& from, std::int64_t n, std::int64_t begin,
                                   std::int64_t count) {
   if (begin < 0 || count < 0 || begin > n || count > n - begin)
-    from.fail("the number of weights is wrong");
+    from.fail("the number of weights is wrong; the file is damaged");
   return {begin, begin + count};
 }
 
@@ -114,9 +114,11 @@ inline index_range read_weights_header(hashing_reader& from, checkpoint_set cons
   auto const got = from.value(std::array<std::int64_t, 7>{});
   auto const count = from.number(), begin = got[6];
   from.hash();
-  from.expect_same("n", got[5], n);
+  from.expect_same("the model size differs: the weight count n", got[5], n);
   if (got != weights_identity(set, p, n, begin))
-    from.fail("the file is another one than its name says");
+    from.fail(
+        "the header does not match the filename, so the file is another one than its name says; "
+        "was it renamed?");
   return checked_weights_range(from, n, begin, count);
 }
 //! Reads the weights' header in format 2, which holds only the magic, the total length n, and the
@@ -125,7 +127,7 @@ inline index_range read_weights_header(format2::reader& from, checkpoint_set con
                                        int /*p*/, std::int64_t n) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
   auto const [length, begin, count] = from.value(std::array<std::int64_t, 3>{});
-  from.expect_same("n", length, n);
+  from.expect_same("the model size differs: the weight count n", length, n);
   return checked_weights_range(from, n, begin, count);
 }
 

@@ -48,7 +48,7 @@ void with_rank_file(caller who, std::filesystem::path const& folder, checkpoint_
     if (in.bad()) throw unreadable(e.what());  // an I/O error does not prove the file corrupt
     fail_checkpoint(who, "'" + name + "': " + e.what());
   }
-  if (in.bad()) throw unreadable("its end does not come");
+  if (in.bad()) throw unreadable("an I/O error occurred before the end of the file");
 }
 
 inline void skip_weights(std::istream& in, index_range range) {
@@ -109,9 +109,11 @@ struct set_reader {
     for (int node = 0; node < set.ranks / part.count; ++node) {
       int const p = part.file_of(node);
       with_rank_file(who, folder, set, p, [&](std::istream& in, model_part found) {
-        if (found != part) fail_checkpoint(who, "the file is of another rank within the node");
+        if (found != part)
+          fail_checkpoint(who, "the file was saved by another rank within the node");
         with_weights(in, p, part, [&](auto& from, index_range range) {
-          from.expect_same("the first weight", range.begin, std::exchange(begin, range.end));
+          from.expect_same("the offset of the first weight", range.begin,
+                           std::exchange(begin, range.end));
           auto const stored = runs_within(runs, range);
           if (stored.empty() || overlap_of(stored, weights.runs()) > 0) {
             read_weight_values(from, stored, weights.runs(), weights.values());
@@ -122,9 +124,11 @@ struct set_reader {
         stream_source file(state, in, p, set.ranks, part);
         file.describe();
         if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())
-          fail_checkpoint(who, "the file goes on after its end");
+          fail_checkpoint(who, "the file has extra data after its final checksum");
         auto const step = is_format2(set) ? state.header().step : state.calls();
-        if (step != set.step) fail_checkpoint(who, "its parts do not fit");
+        if (step != set.step)
+          fail_checkpoint(who,
+                          "the optimizer state in the file is not from the step in the filename");
       });
     }
     if (begin != length_of(runs)) fail_checkpoint(who, "weights are missing");

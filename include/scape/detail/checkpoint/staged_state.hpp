@@ -116,7 +116,7 @@ class staged_state {
     place_masks(model);
     for (std::size_t s = 0; s < sections_.size(); ++s) {
       if (copies_[s].size() <= sections_[s].bytes.size()) continue;
-      add_residual<bfloat16>(copies_[s], sizeof(float), 1, true, copies_[s].data());
+      add_residual<bfloat16>(copies_[s], sizeof(float), 1, /*first=*/true, copies_[s].data());
       copies_[s].resize(sections_[s].bytes.size());
     }
   }

@@ -80,7 +80,7 @@ class stream_source {
     for (auto left = from_.number(); left > 0; --left) {
       auto const name = from_.text();
       auto const size = from_.value(std::uint64_t{});
-      if (size >> 60 != 0) from_.fail("a part is too long; the file is damaged");
+      if (size >> 60 != 0) from_.fail("a section is too long; the file is damaged");
       auto const start = in_->tellg();
       auto const seek = [&](std::uint64_t byte) {
         in_->seekg(start + static_cast<std::streamoff>(byte));
@@ -175,9 +175,12 @@ void load_own_stream(Loader& loader, std::istream& in) {
   file.describe();
   file.read_all();
   if (file.is_interrupted() && to.ranks * to.part.count > 1)
-    loader.fail("the file is of a failed step; load the files of all ranks that are left");
+    loader.fail(
+        "the file holds the state of a failed step; load the files of all ranks that are left");
   if (loader.old_part(loader.rank()) != to)
-    loader.fail("the shards in the file begin elsewhere; load the files of all ranks");
+    loader.fail(
+        "the shards in the file begin elsewhere than this optimizer's; load the files of all "
+        "ranks");
   if (loader.has_mean() && to.ranks > 1)
     loader.fail("the file has a shard of the residuals' mean; load the files of all ranks");
   loader.finish();

@@ -80,7 +80,7 @@ moved_state move_state(caller op, typename C::context_type const& ctx, C& comm,
     }
     communicator_source source(op, ctx, comm, state ? &*state : nullptr,
                                loader ? &*loader : nullptr);
-    source.load(true);
+    source.load(/*keeps_residuals=*/true);
     result = {source.lost(), source.received_bytes()};
   }
   if (own.last != nullptr) own.last->order.fail();

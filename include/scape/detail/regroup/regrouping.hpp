@@ -161,9 +161,9 @@ class regrouping {
     expect_same_records(who, model.start, records);
     for (std::size_t m = 0; m < members.size(); ++m) {
       if (members[m].weight_type != model.weight_type)
-        refuse_start(who, "element types of the weights", m, false, 0, 0);
+        refuse_start(who, "element types of the weights", m, /*tell=*/false, 0, 0);
       if (members[m].present_weights != model.present_weights)
-        refuse_start(who, "tensors that are left out of the weights", m, false, 0, 0);
+        refuse_start(who, "tensors that are left out of the weights", m, /*tell=*/false, 0, 0);
     }
   }
 

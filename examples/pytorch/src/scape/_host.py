@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""All that an integration may ask of an optimizer beyond its public methods.
+"""The optimizer's internal interface for the framework integrations.
 
-Integrations import only this module, public ones and their own `_shared`. Names that are imported
-as themselves are passed on to them.
+Integrations import only this module, public modules and their own `_shared`. Imports of the form `x
+as x` are re-exported for them.
 """
 
 from __future__ import annotations
@@ -83,13 +83,13 @@ def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
 
 
 def steps_taken(optimizer: SparseOptimizer) -> int:
-    """The largest of the parameters' counts. Waits for the device."""
+    """Returns the largest per-parameter step count. Waits for the device."""
     optimizer._replica.join()
     return int(optimizer._replica.parameter_sets[0].engine.steps.max())
 
 
 def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
-    """Collective. Keeps the state, and with it the count of steps."""
+    """Collective. Sets the sparsity warm-up's length, and keeps the state and step count."""
     optimizer._training.set_ramp_steps(steps)
 
 
@@ -107,7 +107,7 @@ def warn(optimizer: SparseOptimizer, text: str) -> None:
 
 
 def has_delay(optimizer: SparseOptimizer) -> bool:
-    """The argument `delay`."""
+    """Whether the optimizer was made with `delay=1`, even if the delay has not begun yet."""
     return optimizer._replica.delay is not None
 
 
@@ -117,13 +117,14 @@ def delays(optimizer: SparseOptimizer) -> bool:
 
 
 def set_run_length(optimizer: SparseOptimizer, steps: int) -> None:
-    """A delay without damping then warns if it begins in the first half of these steps."""
+    """Tells the optimizer the run's total number of steps. It then warns if a delay without damping
+    begins in the first half of the run."""
     optimizer._training.run_length = int(steps)
 
 
 def calls(optimizer: SparseOptimizer) -> int:
-    """The steps taken or skipped, also those of a loaded state of scape's, less those that
-    the script has yet to repeat."""
+    """Returns the script's position: the number of steps taken or skipped, including those in a
+    loaded scape checkpoint, minus the steps that the script has yet to replay."""
     return optimizer._replica.calls - optimizer._replica.repeats
 
 
@@ -133,14 +134,15 @@ def in_flight(optimizer: SparseOptimizer) -> bool:
 
 
 def skips_in_flight(optimizer: SparseOptimizer) -> bool:
-    """Whether a step in flight is skipped. Waits for it."""
+    """Waits for the delayed step in flight, if any, and returns whether it is skipped."""
     replica = optimizer._replica
     replica.join()
     return replica.in_flight and replica.delay is not None and bool(replica.delay.sent[0])
 
 
 def deliver_at_end(optimizer: SparseOptimizer) -> None:
-    """Collective. A run that has stopped between micro-batches cannot deliver, and warns."""
+    """Collective. Applies the pending delayed update at the end of training. If training stopped
+    between micro-batches, that is impossible, and this function warns instead."""
     if in_flight(optimizer) and in_step(optimizer):
         warn(optimizer, "training ended within a step, so the weights lack the delayed step before")
     else:
@@ -148,7 +150,8 @@ def deliver_at_end(optimizer: SparseOptimizer) -> None:
 
 
 def after_each_step(optimizer: SparseOptimizer, hook: Callable[..., None]) -> Any:
-    """Registers a hook that writes to no weight, and spares it the cost of being watched."""
+    """Registers a post-step hook that must not write to the weights. This avoids the cost of
+    monitoring the hook for such writes."""
     return torch.optim.Optimizer.register_step_post_hook(optimizer, hook)
 
 
@@ -159,8 +162,9 @@ def run_step_hook(optimizer: SparseOptimizer, hook: Callable[[], Any]) -> Any:
 
 
 def deliver_after_load(optimizer: SparseOptimizer) -> None:
-    """Collective, once model and optimizer are both loaded. Only a delayed step takes its gradient
-    without the changes that were in flight."""
+    """Collective. Applies a checkpoint's pending update, unless the next step is delayed, because
+    an undelayed step needs gradients at up-to-date weights. Call it once both the model and the
+    optimizer are loaded."""
     if not delays(optimizer):
         optimizer.deliver()
 
@@ -169,17 +173,19 @@ def deliver_after_load(optimizer: SparseOptimizer) -> None:
 
 
 def reading_gradients(kind: type[SparseOptimizer], attribute: str) -> type[SparseOptimizer]:
-    """A class like `kind` that finds each gradient in this attribute of its parameter."""
+    """Returns a subclass of `kind` that reads gradients from `attribute` instead of `grad`."""
     return type(kind.__name__, (kind,), {"_gradient_name": attribute})
 
 
 def add_gradient(optimizer: SparseOptimizer, parameter: torch.Tensor) -> None:
-    """With overlap_backward and reading_gradients(): the attribute has the step's whole sum."""
+    """Hands over a parameter's gradient once it is fully accumulated for this step. The optimizer
+    must use overlap_backward, and its class must come from reading_gradients()."""
     optimizer._training.add_gradient(parameter)
 
 
 def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tensor]) -> None:
-    """With overlap_backward: nothing more is added to these gradients in this step."""
+    """Declares that these parameters get no more gradients in this step, so that overlap_backward
+    can send their buckets."""
     queue = optimizer._replica.queue
     if queue is not None and queue.in_step:
         queue.close([queue.places[id(p)] for p in parameters])
@@ -200,7 +206,8 @@ class NormEstimate:
     """Estimates the mean gradient's norm before an undelayed step, from a count sketch."""
 
     def __init__(self, optimizer: SparseOptimizer, of_freed: bool) -> None:
-        """With overlap_backward, `of_freed` costs a pass over each gradient before it is freed."""
+        """`of_freed` also covers the gradients that overlap_backward frees during the backward
+        pass, at the cost of one extra pass over each."""
         self._optimizer = optimizer
         self._freed: Sketch | None = None
         if optimizer.overlap_backward and of_freed:
@@ -218,7 +225,7 @@ class NormEstimate:
             self._after_step = after_each_step(optimizer, lambda *_: sketch.clear())
 
     def __call__(self) -> torch.Tensor | None:
-        """Collective. None if the gradients have been freed unseen."""
+        """Collective. Returns the estimate, or None if the gradients were freed unsketched."""
         self._optimizer._training.follow_groups()
         replica = self._optimizer._replica
         own = replica.local.own_square() if replica.local.parameters else None
@@ -228,7 +235,7 @@ class NormEstimate:
             return sketch.mean_norm(replica.replicas.group, own)
         if self._freed is None:
             return None
-        replica.settle()  # the worker fills the sketch
+        replica.settle()  # Wait for the worker, which fills the sketch.
         return self._freed.mean_norm(replica.replicas.group, own, replica.queue.scale)
 
     def close(self) -> None:
@@ -242,7 +249,7 @@ class NormEstimate:
 
 
 def replica_ranks(optimizer: SparseOptimizer) -> tuple[int, ...]:
-    """The ranks of its process group, as numbered in the default group."""
+    """Returns the global ranks of the optimizer's process group."""
     return ranks_of(optimizer._replica.replicas.group)
 
 
@@ -261,7 +268,7 @@ def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
 
 
 def close_group(group: dist.ProcessGroup | None) -> None:
-    """Makes what waits on it, and the next step, raise PeerError on all ranks."""
+    """Closes `group`, so that its pending waits and the next step raise PeerError on all ranks."""
     standalone.close(group)
 
 
@@ -281,13 +288,14 @@ def regroup(
 
 
 def watch_membership(optimizer: SparseOptimizer, wants_change: Callable[[], bool]) -> None:
-    """Once the optimizer has regrouped, each step asks `wants_change` and sends the answer."""
+    """Registers a callback that says whether this rank wants a regroup. After the first regroup,
+    every step calls it and shares the answer with all ranks; see change_agreed()."""
     optimizer._replica.wants_change = wants_change
 
 
 def watch_health(optimizer: SparseOptimizer, width: int) -> None:
-    """Lets its steps ask for a change that repairs or drops a replica, which has `width` ranks of
-    the process group. change_agreed() must follow every step."""
+    """Lets steps request a regroup that repairs or removes a faulty replica. Each replica has
+    `width` ranks of the process group. Call change_agreed() after every step."""
     followers = [each.health for each in optimizer._training.followers]
     health(optimizer).watch(width, followers)
 
@@ -303,8 +311,8 @@ def health(optimizer: SparseOptimizer) -> Health:
 
 
 def change_agreed(optimizer: SparseOptimizer) -> bool:
-    """Whether any rank wanted a change in the last step that was delivered. The same on all ranks
-    of all replicas. Waits for the device."""
+    """Returns whether any rank requested a regroup in the last step that was applied. The result is
+    the same on all ranks of all replicas. Waits for the device."""
     replica = optimizer._replica
     if replica.change is None:
         return False
@@ -329,27 +337,30 @@ def failed(optimizer: SparseOptimizer) -> bool:
 
 
 def stepped_by(optimizer: SparseOptimizer) -> list[SparseOptimizer]:
-    """It and its `also_steps`."""
+    """Returns the optimizer, followed by the optimizers in its `also_steps`."""
     return [optimizer, *optimizer._followers]
 
 
 def run_of(optimizer: SparseOptimizer) -> int:
-    """An id that changes when it loads a state."""
+    """Returns the id of the current run, which changes when the optimizer loads a state."""
     return optimizer._training.lineage.run
 
 
 def updates(optimizer: SparseOptimizer) -> int:
-    """Like calls(), with the steps that the script has yet to repeat."""
+    """Returns the number of steps taken or skipped, including those the script has yet to
+    replay."""
     return optimizer._replica.calls
 
 
 def overflows(optimizer: SparseOptimizer) -> Overflows:
-    """Waits for the device. No step may be in flight."""
+    """Returns whether the last step reported an overflow to the loss scaler, and whether the next
+    must. Waits for the device. No delayed step may be in flight."""
     return repeat.overflows(optimizer._replica)
 
 
 def repeat_from(optimizer: SparseOptimizer, step: int, flags: Overflows) -> None:
-    """Takes calls() back to `step`. Until it is at updates() again, steps change nothing."""
+    """Rewinds calls() to `step`, so that the script replays steps. Until calls() reaches updates()
+    again, step() does not update the weights."""
     for each in stepped_by(optimizer):
         repeat.repeat_from(each._replica, step, flags)
 
@@ -358,7 +369,7 @@ def repeat_from(optimizer: SparseOptimizer, step: int, flags: Overflows) -> None
 
 
 def model_of(optimizer: SparseOptimizer) -> torch.nn.Module | None:
-    """The argument `model`."""
+    """Returns the `model` that was passed to the optimizer's constructor."""
     return optimizer._training.rank_local.model
 
 
@@ -368,12 +379,14 @@ def rank_local_tensors(optimizer: SparseOptimizer) -> local_state.Tensors:
 
 
 def warn_of_rank_local_shapes(optimizer: SparseOptimizer) -> None:
-    """Collective. Warns if they differ, since frameworks load rank 0's model on all ranks."""
+    """Collective. Warns if rank-local tensors differ in shape between ranks, because frameworks
+    load rank 0's model on all ranks."""
     optimizer._replica.audit.check_rank_local_shapes(rank_local_tensors(optimizer))
 
 
 def stop_broadcasting_buffers(optimizer: SparseOptimizer) -> bool:
-    """As broadcast_buffers=False, from now on. Returns whether any have been broadcast."""
+    """Switches to broadcast_buffers=False. Returns whether broadcasting was on and the model has
+    buffers."""
     rank_local = optimizer._training.rank_local
     if rank_local.model is None or rank_local.all_buffers:
         return False
@@ -400,7 +413,7 @@ def saved_residual_bytes(optimizer: SparseOptimizer) -> int:
 
 
 def gathered_parts(optimizer: SparseOptimizer) -> dict[str, Any] | None:
-    """Collective. On replica 0, the parts of all replicas of this rank's part of the model."""
+    """Collective. Gathers all replicas' state for this model partition on replica 0."""
     return optimizer._checkpointer.gathered_parts(0)
 
 
@@ -415,7 +428,7 @@ def expect_consolidation(optimizer: SparseOptimizer, to: int) -> None:
 
 
 def adamw_entries(optimizer: SparseOptimizer) -> adamw.Entries:
-    """Collective. Each parameter's entry in the state of a torch.optim.AdamW."""
+    """Collective. Exports each parameter's state in the format of torch.optim.AdamW."""
     return adamw.export_state(optimizer._replica)
 
 
@@ -427,5 +440,6 @@ def master_weights(optimizer: SparseOptimizer) -> dict[torch.Tensor, torch.Tenso
 def set_master_weights(
     optimizer: SparseOptimizer, weights: Mapping[torch.Tensor, torch.Tensor]
 ) -> None:
-    """By plain parameter. The model must have its weights: scape keeps the difference."""
+    """Sets the master weights of plain (non-DTensor) parameters. Load the model's weights first,
+    because scape stores only the difference from them."""
     adamw.set_master_weights(optimizer._replica, weights)

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the damped matrices that a script keeps masking, clamping or renormalizing.
 
-The gradient does not vanish at a constrained minimum. Damping mixes it into the free directions of
-each row, so training settles elsewhere. Lookahead, noise and single edits move no minimum.
+At a constrained minimum the gradient is not zero. Damping mixes that gradient into the
+unconstrained directions of each row, so training converges to a different point. Lookahead, weight
+noise and one-time edits do not shift the minimum, and should not be reported.
 """
 
 from __future__ import annotations
@@ -17,10 +18,14 @@ import torch
 from .parameter_set import ParameterSet
 from .weight_sample import Sampler, Slot
 
-TENSORS, ELEMENTS = 16, 256  # that one step samples
-PROJECTIONS, REVERSALS = 5, 10  # either count proves a constraint
-ROUNDING = 2.0**-19  # of the mean weight; adding and subtracting a perturbation leaves less
-CALM_STEPS, CALM_SHARE = 256, 1 / 8  # after so many steps without an edit, this share is sampled
+TENSORS, ELEMENTS = 16, 256  # Each step samples this many matrices, and this many elements of each.
+# A matrix counts as constrained once either statistic of _Evidence reaches its threshold here.
+PROJECTIONS, REVERSALS = 5, 10
+# Edits below this fraction of the mean absolute weight are ignored as rounding error, such as
+# remains after adding and subtracting a perturbation.
+ROUNDING = 2.0**-19
+# After CALM_STEPS steps without an edit, only the fraction CALM_SHARE of the steps is sampled.
+CALM_STEPS, CALM_SHARE = 256, 1 / 8
 _BEFORE, _STEPPED, _EDITED = range(3)
 
 
@@ -30,9 +35,9 @@ class _Evidence:
 
     Attributes:
         projections: the edits that looked like a mask, a clamp or a rescaling, less the others.
-        edits: the last samples in a row that had an edit.
-        reversals: a CUSUM statistic, up to 1 for each of those, of how clearly the edits take back
-            part of their steps. It stays near 0 for noise.
+        edits: the number of consecutive recent samples that showed an edit.
+        reversals: a CUSUM statistic of how clearly those edits undo part of the preceding weight
+            update. It grows by at most 1 per edit, and stays near 0 for noise.
     """
 
     projections: int = 0
@@ -62,18 +67,23 @@ class _Evidence:
         return self.projections >= PROJECTIONS or self.reversals >= REVERSALS
 
     def is_likely(self) -> bool:
-        return self.projections > 0 or self.edits >= REVERSALS - 1  # its turn may come later
+        # Allow one edit fewer, because this matrix may not have been sampled yet in this round.
+        return self.projections > 0 or self.edits >= REVERSALS - 1
 
 
 class ConstraintWatch:
-    """Samples a few matrices before a step, after it and before the next. They take turns in a
-    shuffled order, so that no period of edits escapes. Only constrained() waits for the device."""
+    """Detects constraints by sampling a few matrices before a step, after it, and before the next.
+
+    The matrices take turns in random order, so that periodic edits cannot always fall between
+    samples. Only constrained() waits for the device.
+    """
 
     def __init__(self, sets: Sequence[ParameterSet], steps: int) -> None:
-        """It has room for so many `steps` between two calls of constrained()."""
+        """Allocates room for the samples of `steps` steps between two calls of constrained()."""
         self._sampler = Sampler(sets, TENSORS, ELEMENTS)
         self._samples = self._sampler.new_samples(steps, 3)
-        self._complete: list[list[Slot]] = []  # whose samples these are
+        # For each fully sampled step, the matrices that it sampled.
+        self._complete: list[list[Slot]] = []
         self._waiting: list[Slot] = []
         self._current: list[Slot] = []
         self._random, self._shift, self._phase = random.Random(0), 0, _BEFORE
@@ -106,8 +116,8 @@ class ConstraintWatch:
         self._phase = _BEFORE
 
     def constrained(self) -> list[str]:
-        """Once one matrix is certain, returns the names of all likely ones. Call it between
-        after_script() and before_step()."""
+        """Returns the names of all matrices that are probably constrained, but only once one of
+        them certainly is. Call it between after_script() and before_step()."""
         complete, self._complete = self._complete, []
         if not complete:
             return []
@@ -127,7 +137,8 @@ class ConstraintWatch:
         return [s.parameter.name for s in suspects if found[s].is_likely()]
 
     def _take(self, phase: int) -> bool:
-        """Returns whether the step now has its samples up to this one."""
+        """Takes the step's sample for `phase`. Returns False if a weight is offloaded, or the
+        sample of an earlier phase is missing."""
         has_all = phase == self._phase and self._sampler.take(
             self._current, self._samples[len(self._complete), phase], self._shift
         )

@@ -28,7 +28,7 @@ from .._model.matrices import Matrices
 # The step of a state that has been validated, and the function that restores it.
 Validated = tuple[int, Callable[[], None]]
 
-RESIDUAL_SLACK = 512  # bytes, for its alignment
+RESIDUAL_SLACK = 512  # Extra bytes that allow an offloaded residual to be aligned.
 _ELEMENT_TYPES = {getattr(torch, element.name): element for element in ElementType}
 _VIEWS = (
     *("nonfinite", "skipped", "squared_norm", "arguments", "settings", "steps", "divisor"),
@@ -57,9 +57,9 @@ def first_delayed_step(options: Mapping[str, Any]) -> int | None:
 class Span(NamedTuple):
     name: str
     length: int
-    sparse: bool  # or always sent
+    sparse: bool  # If false, every step sends the whole tensor.
     density: float
-    matrices: Matrices = Matrices()  # of the whole tensor
+    matrices: Matrices = Matrices()  # How damping views the whole tensor as matrices.
 
 
 class Engine:
@@ -69,10 +69,10 @@ class Engine:
     those of this rank's pieces, concatenated.
 
     Attributes:
-        buckets: at most so many ranges of the layout are sent one by one; 0 sends all at once.
-        boundaries: of the pieces in the layout. Piece j belongs to rank j % P; without the
-            engine's buckets each rank has one, its shard.
-        has_moved: false while no change of a weight can be pending.
+        buckets: the maximum number of ranges that are sent separately; 0 sends all at once.
+        boundaries: the offsets that cut the flat vector into pieces. With P ranks, rank j % P owns
+            piece j. Without buckets, each rank has one piece, which is its shard.
+        has_moved: false as long as no weight update can be pending in error feedback.
     """
 
     def __init__(
@@ -83,9 +83,9 @@ class Engine:
         options: dict[str, Any],
         node: NodeGroup | None = None,
     ) -> None:
-        """`options` are make_optimizer's, "offload_residual", "residual_dtype" and optionally
-        "keep_weight_residual". In a `node`, `spans` are this rank's node part, and gradients and
-        weights are the whole tensors."""
+        """`options` holds the arguments of make_optimizer, plus "offload_residual",
+        "residual_dtype" and optionally "keep_weight_residual". With hierarchical sync (`node`),
+        `spans` describe only this rank's slices, but gradients and weights are passed whole."""
         self._node = node
         self._comm, self.spans, self._dtype, self._options = comm, spans, dtype, dict(options)
         self._length = sum(span.length for span in spans)
@@ -94,7 +94,8 @@ class Engine:
         self._residual_dtype: torch.dtype = getattr(torch, self._options.pop("residual_dtype"))
         self._residual_bytes = self._length * self._residual_dtype.itemsize
         size = self._residual_bytes + RESIDUAL_SLACK if self._options.pop("offload_residual") else 0
-        if comm.memory.is_cuda and size > 0:  # torch would pin the next power of two
+        # Avoid torch's pinned allocator, which rounds the size up to a power of two.
+        if comm.memory.is_cuda and size > 0:
             self._offloaded = pinned_bytes(size)
         else:
             self._offloaded = torch.empty(size, dtype=torch.uint8, device="cpu")
@@ -108,7 +109,8 @@ class Engine:
         return torch.cuda.current_stream(memory.device).cuda_stream if memory.is_cuda else 0
 
     def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
-        """Needs buckets. The gradients need not have the dtype of the weights."""
+        """Adds gradients, keyed by tensor index, to the error-feedback residual. The engine must
+        have buckets. The gradients' dtype may differ from that of the weights."""
         by_dtype: dict[torch.dtype, dict[int, int]] = defaultdict(dict)
         for i, gradient in gradients.items():
             by_dtype[gradient.dtype][i] = gradient.data_ptr()
@@ -117,7 +119,8 @@ class Engine:
             self.core.add_gradients([*addresses], [*addresses.values()], element, self.stream())
 
     def owned(self, begin: int, end: int) -> list[tuple[slice, slice]]:
-        """This rank's runs of a range of the layout: in the state, and counted from `begin`."""
+        """Returns the parts of the flat range [begin, end) that this rank owns. Each is a pair of
+        slices: one into this rank's sharded state, and one relative to `begin`."""
         runs = []
         for (first, last), start in zip(self._pieces, self._starts):
             low, high = max(first, begin), min(last, end)
@@ -127,7 +130,7 @@ class Engine:
         return runs
 
     def float_state(self) -> dict[str, torch.Tensor]:
-        """Views of it, by the names that messages use."""
+        """Returns views of the floating-point state, keyed by the names used in error messages."""
         return {
             "first moment": self.first_moment,
             "second moment": self.second_moment,
@@ -140,22 +143,25 @@ class Engine:
         return torch.cat([self.nonfinite, self.squared_norm])
 
     def is_intact(self) -> torch.Tensor:
-        """A device flag that is false after a broken seal, which leaves the outcome undefined."""
+        """Returns a device flag that is false once a message has failed its checksum. The skip flag
+        and the norm are then undefined."""
         return self._comm.at(self.core.intact(self.stream()), 1).view(torch.bool)
 
     def set_max_norm(self, max_norm: float) -> None:
-        """A delayed step in flight keeps its own."""
+        """Sets the clipping threshold. A delayed step in flight keeps the old threshold."""
         if max_norm != self._options["max_norm"]:
             self.core.set_max_norm(max_norm)
             self._options["max_norm"] = max_norm
 
     def set_spans(self, spans: list[Span]) -> None:
-        """Collective. Changes densities or matrices; the state passes through host memory."""
+        """Collective. Rebuilds the C++ optimizer with other densities or damped matrices. The state
+        is carried over through host memory."""
         self.spans = spans
         self.set_ramp_steps(max(self._options["ramp_steps"], 0))
 
     def set_ramp_steps(self, ramp_steps: int) -> None:
-        """The state passes through host memory; all ranks call it."""
+        """Collective. Rebuilds the C++ optimizer with this length of the sparsity warm-up. The
+        state is carried over through host memory."""
         state, steps = self.core.save(self.stream()), self.steps.clone()
         self._options["ramp_steps"] = ramp_steps
         self._adopt(self.boundaries, state)
@@ -168,21 +174,21 @@ class Engine:
 
     @property
     def stages_residual(self) -> bool:
-        """Whether a GPU's residual is in host memory."""
+        """Whether the error-feedback residual is offloaded from the GPU to host memory."""
         return bool(self._residual.device != self.steps.device)
 
     def clear_residual(self, elements: slice) -> None:
-        if self.stages_residual:  # a step may still be writing it
+        if self.stages_residual:  # A step on the GPU may still be writing the residual.
             torch.cuda.current_stream().synchronize()
         self._residual[elements] = 0
 
     def can_adopt(self, boundaries: Sequence[int]) -> bool:
-        """Whether these cut a vector of this length into as many pieces as the engine has."""
+        """Returns whether `boundaries` match this engine's vector length and number of pieces."""
         return len(boundaries) == len(self.boundaries) and boundaries[-1] == self._length
 
     def read_own(self, state: torch.Tensor) -> Validated:
-        """Validates this rank's state and changes nothing. Top-k is per shard, so an exact resume
-        has to adopt the saved shards."""
+        """Validates this rank's saved state without loading it. The returned function also restores
+        the saved shard boundaries, which an exact resume needs because the top-k is per shard."""
         saved = Record(lambda begin, end: state[begin:end], len(state)).header()
         boundaries = saved["boundaries"]
         if boundaries == self.boundaries or not self.can_adopt(boundaries):
@@ -203,7 +209,8 @@ class Engine:
         }
 
     def _make(self, comm: Communicator, boundaries: Sequence[int], residual: int) -> Optimizer:
-        shared = self._options["density"]  # spans without their own compete with each other
+        # Tensors with the optimizer's default density compete in one shared top-k.
+        shared = self._options["density"]
         group = ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, comm.exchange)
         group.allocate_extra = comm.allocate_extra
         return make_optimizer(
@@ -225,7 +232,7 @@ class Engine:
         )
 
     def _start(self, boundaries: Sequence[int]) -> None:
-        """Without `boundaries` the shards are balanced."""
+        """Makes the C++ optimizer and its views. Empty `boundaries` give balanced shards."""
         self.weight_residual_kept |= any(span.sparse and span.density < 1 for span in self.spans)
         self.first_delayed_step = first_delayed_step(self._options)
         self.core = self._make(self._comm, boundaries, self._offloaded.data_ptr())
@@ -258,7 +265,8 @@ class Engine:
             self._residual = view(residual[0], residual[1], self._residual_dtype)
 
     def _replace(self, boundaries: Sequence[int]) -> None:
-        self.core.wait_for_masks(self.stream())  # they arrive in the memory that is freed next
+        # The next masks are being received into the memory that is about to be freed.
+        self.core.wait_for_masks(self.stream())
         for name in ("core", *_VIEWS):
             delattr(self, name)
         self._start(boundaries)

@@ -10,32 +10,35 @@ from .._comm.node import NodeCommunicator
 from .._core import NodeGroup
 from .._model.tensor_table import TensorTable
 
-# Tensors travel through a buffer of so many bytes. On the host it fits a cache. On a GPU it grows
-# with the node part, which bounds the number of collectives.
+# The size of the staging buffer for collectives within a node. On the host it fits in a CPU cache.
+# On a GPU it grows with this rank's share of the parameters, to bound the number of collectives.
 HOST_ROWS_BYTES, LEAST_GPU_ROWS_BYTES, GPU_ROWS_FRACTION = 1 << 22, 1 << 25, 1 / 4
 
 
 class NodePart:
-    """What this rank of a node syncs with the other nodes.
+    """The slices of the parameters that this rank syncs with other nodes in hierarchical sync.
 
     Attributes:
-        core: for the engine.
-        slices: of each parameter, in the order of its memory.
-        begins: of the ranges of the set's elements that the node averages one by one.
-        in_rank_order: whether scape sums what an all-to-all delivers, or else NCCL does.
+        core: the C++ hierarchy, which is passed to the engine.
+        slices: this rank's range of each parameter, in memory order.
+        begins: the start offsets of the ranges that the node averages one at a time.
+        in_rank_order: true if scape sums in rank order after an all-to-all, and false if NCCL's
+            reduce-scatter sums.
     """
 
     def __init__(
         self, group: dist.ProcessGroup, table: TensorTable, batches: int, has_copies: bool
     ) -> None:
-        """`batches` is the number of the engine's buckets. With `has_copies`, other groups average
-        the same gradients and must get the same bits, which NCCL's order of a sum does not give."""
-        # A trainer's own buffer may be wider than the weights.
+        """`batches` is the number of the engine's buckets. `has_copies` says that other groups
+        average the same gradients and need bitwise identical results, which NCCL's summation order
+        does not guarantee."""
+        # A trainer's own gradient buffer may have a higher precision than the weights.
         has_buffers = any(p.gradient_name != "grad" for p in table.parameters)
         narrow = batches == 0 or (table.dtype == torch.bfloat16 and not has_buffers)
         sums = table.dtype if narrow else torch.float32
         self._comm = comm = NodeCommunicator(group, table.device, sums)
-        self.in_rank_order = has_copies or not comm.nccl  # gloo's reduce-scatter is slower
+        # On gloo, an all-to-all and a local sum are faster than a reduce-scatter.
+        self.in_rank_order = has_copies or not comm.nccl
         lengths = [p.length for p in table.parameters]
         part_bytes = sum(lengths) * sums.itemsize // comm.size
         on_gpu = max(LEAST_GPU_ROWS_BYTES, int(part_bytes * GPU_ROWS_FRACTION))
@@ -63,7 +66,8 @@ class NodePart:
         self._received, self._seconds = 0, dict[str, float]()
 
     def end_step(self, density: float) -> None:
-        """Collective. Averages the parts' densities, so that report() is local."""
+        """Collective. Averages the density over the node now, so that report() need not
+        communicate."""
         comm = self._comm
         comm.end_step(self._density.fill_(density * self._fraction))
         self._received, comm.received = comm.received, 0
@@ -71,11 +75,12 @@ class NodePart:
         comm.seconds.clear()
 
     def report(self, engine: dict[str, float], has_buckets: bool) -> dict[str, float]:
-        """Completes the report of the `engine`."""
+        """Adds the node's density, bytes and time to `engine`, the engine's report."""
         within_engine = 1e3 * self._seconds.get("reduce_scatter", 0) if has_buckets else 0
         return {
             **engine,
-            "density": round(self._density.item(), 14),  # the fractions add up to 1 only roughly
+            # Round, because the ranks' fractions do not add up to exactly 1.
+            "density": round(self._density.item(), 14),
             "reduce_scatter_ms": max(engine["reduce_scatter_ms"] - within_engine, 0.0),
             "node_bytes": self._received,
             "node_ms": 1e3 * sum(self._seconds.values()),

@@ -28,12 +28,13 @@ from .._torch import internals
 from .engine import Engine, Span
 from .node_part import NodePart
 
-# By default an engine has so many buckets, unless they would have fewer elements than that.
+# The default number of buckets, which is reduced to keep LEAST_BUCKET_LENGTH elements in each.
 DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH = 8, 1 << 19
 
 
 class Held(NamedTuple):
-    """The parameters that keep their bits in a step. The `still` ones include the `frozen` ones."""
+    """The indices of the parameters that a step must leave bitwise unchanged. `still` lists all of
+    them, and `frozen` those that also have no gradient on any rank."""
 
     frozen: Sequence[int] = ()
     still: Sequence[int] = ()
@@ -42,8 +43,11 @@ class Held(NamedTuple):
 def sort_into_sets(
     parameters: Sequence[Parameter], order: Sequence[Parameter] | None
 ) -> list[list[Parameter]]:
-    """A replicated tensor must not compete in a top-k with split ones: its copies would part.
-    Nor must a tied one, for the same reason. Each list is in the given `order`, if there is one."""
+    """Groups the parameters by dtype, sharding and tied group, each list in `order` if given.
+
+    A replicated or tied tensor must not share a top-k with tensors that differ between ranks,
+    because its copies would get different masks and diverge.
+    """
     parameter_sets: dict[object, list[Parameter]] = {}
     for p in parameters:
         parameter_sets.setdefault((p.tensor.dtype, p.split_ranks(), p.tied), []).append(p)
@@ -53,7 +57,7 @@ def sort_into_sets(
             sorted(parameter_set, key=places.__getitem__)
             for parameter_set in parameter_sets.values()
         ]
-    # What has an odd length is last, and all others are aligned in the layout.
+    # Tensors whose length is not a multiple of 64 go last, so that all others stay aligned.
     return [
         sorted(parameter_set, key=lambda p: p.length % 64 != 0)
         for parameter_set in parameter_sets.values()
@@ -61,12 +65,12 @@ def sort_into_sets(
 
 
 def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """A script may give two parameters one gradient."""
+    """Removes empty and duplicate tensors, since two parameters may share one gradient tensor."""
     return [*{tensor.data_ptr(): tensor for tensor in tensors if tensor.numel()}.values()]
 
 
 class ParameterSet:
-    """Methods take parameters by their index in `parameters`.
+    """Parameters that one engine trains. Methods identify them by their index in `parameters`.
 
     An engine with buckets gets its gradients from a GradientQueue, which calls begin(),
     add_gradients(), complete_from() and select(). One without them gets those that collect() finds.
@@ -74,7 +78,8 @@ class ParameterSet:
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
-        in_flight: None unless a step is yet to be delivered. Call it once its tail has ended.
+        in_flight: None unless a delayed update is pending. Otherwise a function that returns the
+            step's Held, and may be called once the step's background work has ended.
     """
 
     def __init__(
@@ -86,9 +91,10 @@ class ParameterSet:
         divisor: float,
         meshes: Iterable[Ranks] = (),
     ) -> None:
-        """`between` syncs sparsely. `within` is this rank's node, for hierarchical sync.
-        `engine_buckets` is 0 for none, and None for the default. The step takes the ranks' mean
-        gradient, divided by `divisor`. `meshes` are those of ModelParts."""
+        """`between` is the process group of the sparse sync, and `within` the group of this rank's
+        node under hierarchical sync. `engine_buckets` is 0 for no buckets, and None for the
+        default. The ranks' mean gradient is divided by `divisor`. `meshes` are the keys of
+        ModelParts.meshes."""
         self.parameters, self._divisor = parameters, divisor
         self.split, self.tied = parameters[0].split_ranks(), parameters[0].tied
         self.table = TensorTable(parameters)
@@ -108,9 +114,10 @@ class ParameterSet:
         self._synced = self.node.slices if self.node else [slice(0, p.length) for p in parameters]
         self._lengths = [own.stop - own.start for own in self._synced]
         self._offsets = [0, *accumulate(self._lengths)]
-        self._matrices = [Matrices()] * len(parameters)  # before any group switches damping off
+        # Each parameter's matrices for damping, even if its group has switched damping off.
+        self._matrices = [Matrices()] * len(parameters)
         self._negated: list[torch.Tensor] = []
-        self._received = 0  # bytes, in the last step that has ended
+        self._received = 0  # The bytes received in the last completed step.
 
     def start_engine(self, options: dict[str, Any], groups: Sequence[Settings]) -> None:
         options = {**options, "buckets": self._engine_buckets}
@@ -125,8 +132,11 @@ class ParameterSet:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def interrupt(self, deliver: bool) -> None:
-        """Without communication. The model gets what a step has written to copies of its weights,
-        and with `deliver` this rank's node part of the changes that have arrived."""
+        """Cuts the current step short, without communication.
+
+        If the step worked on copies of weights, they are written back to the model. With `deliver`,
+        a delayed update that has fully arrived is first applied to the slices that this rank syncs.
+        """
         if not self.started:
             return
         if deliver and self.in_flight is not None and not self.engine.core.awaits_pieces:
@@ -138,7 +148,7 @@ class ParameterSet:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def broadcast_weights(self, replicas: Communicator) -> None:
-        """Collective. From rank 0."""
+        """Collective. Copies rank 0's weights to all replicas."""
         weights = self.table.weights()
         replicas.broadcast_all(map(elements, weights))
         self.table.write_back(weights, after_step=False)
@@ -156,7 +166,8 @@ class ParameterSet:
         return spans
 
     def has_other_densities(self, groups: Sequence[Settings]) -> bool:
-        """Also true if a group has switched damping off or on, which changes messages too."""
+        """Returns whether a parameter group has changed its density, or switched damping on or off.
+        Both change the sizes of messages."""
         return any(
             groups[p.group].density != span.density
             or groups[p.group].damping * found.columns != span.matrices.columns
@@ -167,12 +178,13 @@ class ParameterSet:
         return self.engine.spans[i].matrices.columns > 0
 
     def begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
-        """Begins a step of an engine with buckets. `scale` is GradScaler's."""
+        """Begins a step of an engine with buckets. `scale` is the loss scale, if any."""
         self.engine.set_max_norm(max_norm)
         self._set_divisor(scale)
 
     def firsts(self) -> set[int]:
-        """The parameters that start a collective once they and all later ones are complete."""
+        """Returns the index of each bucket's first parameter. A bucket is sent once that parameter
+        and all later ones have their complete gradients."""
         begins = self.node.begins if self.node else self.engine.boundaries[: -1 : self.comm.size]
         offsets = [0, *accumulate(p.length for p in self.parameters[:-1])]
         return {0, *(bisect_right(offsets, begin) - 1 for begin in begins)}
@@ -181,11 +193,12 @@ class ParameterSet:
         self.engine.add_gradients(gradients)
 
     def complete_from(self, first: int) -> None:
-        """Collective. Call it for each of firsts(), from the last to the first."""
+        """Collective. Sends the buckets that are complete once all parameters from `first` on have
+        their gradients. Call it for each index of firsts(), in descending order."""
         self.engine.core.complete_from(first, self.engine.stream())
 
     def select(self) -> None:
-        """Collective. Ends a step of an engine with buckets."""
+        """Collective. Selects the next masks, which ends a step of an engine with buckets."""
         self.engine.core.select(self.engine.stream())
         self._count_bytes()
 
@@ -197,12 +210,14 @@ class ParameterSet:
         return used
 
     def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
-        """`scale` is GradScaler's."""
+        """Passes each parameter's hyperparameters to the engine. Without buckets, it also sees to
+        it that the gradients are divided by the loss scale `scale`."""
         engine = self.engine
-        if self.table.dtype == torch.float16 and not engine.buckets:  # in place it would underflow
+        # Let the engine unscale float16 gradients, because dividing them in place would underflow.
+        if self.table.dtype == torch.float16 and not engine.buckets:
             self._set_divisor(scale)
         elif not engine.buckets:
-            if self._divisor != 1:  # which an engine starts with
+            if self._divisor != 1:  # An engine's divisor is 1 initially.
                 self._set_divisor(None)
             if scale is not None and (scaled := _distinct(self.gradients)):
                 internals.foreach_div_(scaled, scale.reshape(()))
@@ -216,7 +231,11 @@ class ParameterSet:
         self._negated = _distinct(gradient for p, gradient in pairs if groups[p.group].maximize)
 
     def check(self, may_send: bool = False) -> None:
-        """`may_send` promises that reduce() is the next to use the group and the skip flag."""
+        """Passes the weights and gradients to the engine, which checks for Inf and NaN.
+
+        `may_send` lets the engine start sending early. The caller then promises that nothing uses
+        the process group or the skip flag before reduce().
+        """
         self._whole = self.table.weights()
         for gradient in self._negated:
             gradient.neg_()
@@ -251,18 +270,20 @@ class ParameterSet:
         self.release_tensors()
 
     def hand_over(self, held: Callable[[], Held]) -> bool:
-        """In a delayed step, after check(). Returns whether release_tensors() may follow at once,
-        and not only after the tail."""
+        """Hands a delayed step over for background work, after check(). Returns True if
+        release_tensors() may follow at once, and False if that work must end first."""
         self.in_flight = held
         return bool(self.engine.core.hand_over(self.engine.stream()))
 
     def release_tensors(self) -> None:
         for gradient in self._negated:
             gradient.neg_()
-        self.gradients, self._negated, self._whole = [], [], []  # frees them
+        # Drop the references, so that the tensors can be freed.
+        self.gradients, self._negated, self._whole = [], [], []
 
     def deliver(self, nonfinite: torch.Tensor) -> None:
-        """Collective. Applies the changes in flight, whose tail has ended with this skip flag."""
+        """Collective. Applies the pending delayed update, if any. The step's background work must
+        have ended, with the skip flag `nonfinite`."""
         if self.in_flight is None:
             return
         held = self.in_flight()
@@ -272,7 +293,8 @@ class ParameterSet:
         self._write_weights()
 
     def forget(self, i: int) -> None:
-        """Gives a parameter the state of a new optimizer."""
+        """Resets the moments, staleness, step count and error-feedback residual of parameter
+        `i`."""
         engine = self.engine
         for state, _ in self._owned(i):
             for values in (engine.first_moment, engine.second_moment, engine.ages):
@@ -284,17 +306,18 @@ class ParameterSet:
         self.engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
 
     def remove_gradient(self, i: int) -> None:
-        """Within a step that has sent nothing: removes every trace of a parameter's gradients."""
+        """Discards the gradients of parameter `i`, along with its error-feedback residual. The
+        current step must not have sent anything yet."""
         self.clear_residual(i)
         self.engine.core.forget_observed(*self._offsets[i : i + 2], self.engine.stream())
 
     def synced(self, i: int) -> slice:
-        """The elements of a parameter, in the order of its memory, that this rank's engine has."""
+        """Returns the range of parameter `i`, in memory order, that this rank's engine syncs."""
         return self._synced[i]
 
     def pieces(self, i: int) -> list[tuple[slice, slice]]:
-        """The runs of a parameter that this rank owns: in the engine's moments and ages, and in
-        the whole parameter, in the order of its memory."""
+        """Returns the ranges of parameter `i` that this rank owns. Each is a pair of slices: one
+        into the engine's sharded state, and one into the whole parameter in memory order."""
         first = self.synced(i).start
         runs = self._owned(i)
         return [(state, slice(first + own.start, first + own.stop)) for state, own in runs]
@@ -320,7 +343,8 @@ class ParameterSet:
         self._received, self.comm.received = self.comm.received, 0
 
     def _thaw(self, held: Held, nonfinite: torch.Tensor) -> None:
-        """Collective."""
+        """Collective. Sets newly unfrozen parameters to their master weights, unless the step is
+        skipped."""
         thawed = sorted(self.withheld.difference(held.still))
         if thawed and nonfinite.item() == 0:
             for i in thawed:
@@ -328,14 +352,16 @@ class ParameterSet:
 
     @contextmanager
     def _holding(self, held: Held) -> Iterator[None]:
-        """What error feedback delivers inside to these parameters goes to their master weights."""
+        """Keeps the `held` parameters unchanged across the block. Late updates that error feedback
+        delivers to them go to their master weights instead."""
         engine = self.engine
-        frozen, still = held if engine.weight_residual_kept else Held()  # nothing is ever late
+        # Without a weight residual the sync is lossless, so no update arrives late.
+        frozen, still = held if engine.weight_residual_kept else Held()
         self.withheld.update(i for i in frozen if engine.spans[i].sparse)
         before = {i: self._weights(i).clone() for i in still if engine.has_moved}
         try:
             yield
-        finally:  # a step that fails has changed some shards
+        finally:  # Even a step that fails may have updated some shards.
             engine.has_moved |= len(still) < len(self.parameters)
             for i, old in before.items():
                 for state, own in self._owned(i):
@@ -343,7 +369,8 @@ class ParameterSet:
                 self._weights(i).copy_(old)
 
     def _write_weights(self) -> None:
-        """Collective within a node."""
+        """Writes the updated weights to the model. With hierarchical sync, it first all-gathers
+        them within the node, which is collective."""
         if self.node:
             self.engine.core.all_gather(self.engine.stream())
             self.node.end_step(self.engine.core.density())
@@ -354,7 +381,7 @@ class ParameterSet:
         self.engine.divisor[:] = self._divisor if scale is None else scale * self._divisor
 
     def _owned(self, i: int) -> list[tuple[slice, slice]]:
-        """Like pieces(), but second in _weights(i)."""
+        """Like pieces(), except that the second slice of each pair indexes _weights(i)."""
         return self.engine.owned(self._offsets[i], self._offsets[i + 1])
 
     def _weights(self, i: int) -> torch.Tensor:

@@ -33,7 +33,7 @@ class Slot(NamedTuple):
 
 
 class Sampler:
-    """A sample has a row for each tensor, and is padded with zeros.
+    """Samples the weights. A sample has one row per tensor, and is padded with zeros.
 
     Attributes:
         slots: all parameters of which this rank has elements.
@@ -51,14 +51,16 @@ class Sampler:
         return self._padding.new_zeros(*counts, *self._shape)
 
     def take(self, slots: Sequence[Slot], out: torch.Tensor, shift: int = 0) -> bool:
-        """Returns False if a weight is offloaded. Another `shift` selects other elements."""
+        """Copies evenly spaced elements of the weights in `slots` into `out`, at an offset that
+        `shift` selects. Returns False if a weight is offloaded."""
         pieces, width = [], self._shape[1]
         for parameter_set, i in slots:
             if (weight := parameter_set.table.weight(i)) is None:
                 return False
             length = weight.numel()
             count = min(length, width)
-            stride = max(length // width - 1, 0) | 1  # an odd one reaches all columns
+            # An odd stride avoids hitting the same few columns of a matrix.
+            stride = max(length // width - 1, 0) | 1
             first = weight.storage_offset() + shift % (length - (count - 1) * stride)
             pieces.append(weight.as_strided((count,), (stride,), first))
             if count < width:

@@ -12,23 +12,25 @@ from .._model.parameters import Parameter
 from .parameter_set import ParameterSet
 from .weight_sample import Sampler, Slot
 
-TENSORS, ELEMENTS = 16, 512  # the sample has so many of each tensor
-HISTORY = 1 << 15  # hashes of earlier samples, two for each step
-LEAST_ELEMENTS = 64  # a clamp may return fewer to their earlier values
-UNUSUAL = 4  # times the size of the script's recent edits
+TENSORS, ELEMENTS = 16, 512  # A sample has this many tensors, and this many elements of each.
+HISTORY = 1 << 15  # The number of sample hashes that are kept. Each step adds two.
+# With fewer sampled elements than this, an edit never counts as loading earlier weights, because a
+# clamp could restore all their values too.
+LEAST_ELEMENTS = 64
+UNUSUAL = 4  # An edit is unusual if it is this many times larger than the script's recent edits.
 
 
 class _Change(NamedTuple):
     """What a script has done to the sample since the last step, as scalars on the device."""
 
     size: torch.Tensor
-    is_wide: torch.Tensor  # it reaches half of the tensors
-    is_whole: torch.Tensor  # and also every tensor that the optimizer moves
+    is_wide: torch.Tensor  # At least half of the sampled tensors have changed.
+    is_whole: torch.Tensor  # In addition, every sampled tensor that training moves has changed.
     is_load: torch.Tensor  # the values are those of an earlier step, or unrelated to the last ones
 
 
 def _spread(slots: Sequence[Slot], count: int) -> list[Slot]:
-    """Returns at most `count` of them, from the first to the last."""
+    """Returns at most `count` slots, evenly spaced from the first to the last."""
     count = min(count, len(slots))
     return [slots[j * (len(slots) - 1) // max(count - 1, 1)] for j in range(count)]
 
@@ -40,13 +42,13 @@ def _differing_rows(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
 class WeightWatch:
     """Compares a sample of the weights at the end of a step with one at the start of the next.
 
-    Only a change of the whole model is a replacement, and only values decide. So ranks with equal
-    weights decide alike without a message, and a rank's own edit of some tensors cannot make the
-    others differ. Version counters and hooks would miss writes through `data`.
+    Weights count as replaced only if the whole model has changed, judged by their values alone.
+    Ranks with equal weights therefore agree without communication, even if one rank edits a few
+    tensors. Version counters and hooks would not work, because they miss writes through `.data`.
 
-    An average of earlier weights may be Lookahead's or the final model. It counts as an edit if
-    training goes on, and as a replacement in deliver() unless the script has made such edits
-    before. The host does not wait.
+    An average of earlier weights is ambiguous: it may come from Lookahead, or be the final model.
+    It counts as an ordinary edit if training continues. In deliver() it counts as a replacement,
+    unless the script has made similar edits before. Only finds_replaced() waits for the device.
 
     Attributes:
         has_dropped: a device flag, set once a step in flight has met replaced weights.
@@ -54,37 +56,42 @@ class WeightWatch:
     """
 
     def __init__(self, sets: Sequence[ParameterSet], overwrites: bool) -> None:
-        """A step `overwrites` edits if it sends weights and not their changes."""
+        """`overwrites` says that steps send weights instead of weight updates, and thus overwrite a
+        script's edits."""
         self._sampler, self._overwrites = Sampler(sets, TENSORS, ELEMENTS), overwrites
         self._then, self._now = self._sampler.new_samples(2)
         device, shape = self._now.device, self._now.view(torch.int32).shape
         random = torch.Generator().manual_seed(0)
         self._factors = torch.randint(1 << 62, shape, generator=random, device="cpu").to(device)
         self._history, self._hashes = self._factors.new_zeros(HISTORY), 0
-        # The tensors that have moved in the last step which has moved any.
+        # Marks the sampled tensors that changed in the most recent step that changed any.
         self._moving = torch.zeros(len(self._now), dtype=torch.bool, device=device)
         flags = self._moving.new_zeros(4)
         self.has_dropped, self.has_mixed, self._has_moved, self._edits_each_step = flags
         self._usual_size = torch.zeros((), dtype=torch.float32, device=device)
         self._trained: list[Slot] = []
         self._chosen: list[Slot] = []
-        self._matrices = self._elements = 0  # of the chosen tensors; matrices come first
+        # The number of matrices in `_chosen`, where they come first, and its total element count.
+        self._matrices = self._elements = 0
         self.forget()
 
     def forget(self) -> None:
-        """For a loaded state, whose weights may be loaded after it."""
+        """Discards the samples after a state is loaded, so that loading the matching weights next
+        does not count as a replacement."""
         self._has_then = self._has_now = False
         self._edits_each_step.fill_(True)
 
     def compare(
         self, skips: Sequence[torch.Tensor], unequal: Collection[Parameter], is_last: bool
     ) -> None:
-        """Call it before the optimizer changes weights. If they are replaced, it sets the flags
-        `skips` of the step in flight. It ignores the parameters that are `unequal` among ranks."""
+        """If the script has replaced the weights, sets the flags `skips`, which cancel the pending
+        update. Call it before the optimizer updates the weights. The parameters in `unequal` differ
+        between ranks, and are ignored."""
         if self._has_now:
             return
         if self._has_then and self._sampler.take(self._chosen, self._now):
-            if self._now.is_cpu and self._now.equal(self._then):  # spares _judge() its many calls
+            # On the CPU, skip the many small operations of _judge() if nothing has changed.
+            if self._now.is_cpu and self._now.equal(self._then):
                 self._edits_each_step = self._edits_each_step > self._has_moved
             else:
                 self._judge(self._change(), skips, is_last)
@@ -95,7 +102,7 @@ class WeightWatch:
         self._remember(self._now)
 
     def record(self) -> None:
-        """Call it once the optimizer has changed them."""
+        """Samples the weights for the next compare(). Call it after the optimizer's update."""
         self._has_then = self._has_now and self._sampler.take(self._chosen, self._then)
         self._has_now = False
         if self._has_then:
@@ -111,7 +118,8 @@ class WeightWatch:
         return bool(self._is_replacement(self._change(), is_last=True) > self._edits_each_step)
 
     def _choose(self, unequal: Collection[Parameter]) -> bool:
-        """Returns whether the choice is new. It has vectors too, which most edits leave alone."""
+        """Chooses the tensors to sample, and returns whether the choice has changed. It includes
+        1-D tensors, because a replacement changes them whereas most edits do not."""
         trained = [s for s in self._sampler.slots if s.is_trained and s.parameter not in unequal]
         if trained == self._trained:
             return False

@@ -13,7 +13,7 @@ MESSAGE_OPTIONS = ("density", "damping")
 
 
 class Settings(NamedTuple):
-    """What a step follows of a group."""
+    """The hyperparameters of one parameter group, as a step uses them."""
 
     lr: float
     weight_decay: float
@@ -22,11 +22,12 @@ class Settings(NamedTuple):
     eps: float
     density: float
     maximize: bool
-    damping: bool = True  # unless the group switches it off
+    damping: bool = True  # False if the group sets "damping" to 0.
 
 
 def settings_of(group: dict[str, Any], density: float) -> Settings:
-    """`density` is the optimizer's. Raises ValueError for an invalid option."""
+    """Reads a group's options, with `density` as the default. Raises ValueError if one is
+    invalid."""
     for option in ("lr", "weight_decay"):
         # Rounding can end a schedule just below 0.
         if not -1e-12 <= group[option] < math.inf:
@@ -52,8 +53,8 @@ def settings_of(group: dict[str, Any], density: float) -> Settings:
 
 
 def unsupported(group: dict[str, Any], damping: int = 0) -> list[str]:
-    """The options that torch.optim.AdamW or scape knows and a step cannot follow, with reasons.
-    `damping` is the optimizer's."""
+    """Lists the options of `group` that a step will ignore, each with the reason. `damping` is the
+    value that was passed to the optimizer."""
     found = [
         f"{option}=True, which is not implemented"
         for option in ("amsgrad", "differentiable")

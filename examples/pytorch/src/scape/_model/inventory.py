@@ -17,12 +17,12 @@ from .storage import expect_present, has_backend
 
 
 class ModelInventory:
-    """Its constructor raises ValueError if a parameter cannot be trained.
+    """Classifies a model's tensors. The constructor raises ValueError for an untrainable one.
 
     Attributes:
-        entries: what the groups list and needs a gradient, as often as they list it.
-        synced: of these, each tensor that is not rank-local, once.
-        local: each rank-local one, once.
+        entries: the parameters in the groups that require a gradient, including duplicates.
+        synced: the entries that are synced between replicas, without duplicates.
+        local: the rank-local entries, without duplicates.
         others: the model's other tensors that all ranks share, by name. Those on the meta device
             have no values to share, and are left out.
     """
@@ -35,7 +35,8 @@ class ModelInventory:
         declared: PlainSharding,
         elsewhere: set[torch.Tensor],
     ) -> None:
-        """The tensors of `elsewhere` belong to optimizers with other replicas."""
+        """`elsewhere` holds the parameters of the optimizers in `also_steps`, which are left
+        out."""
         self.entries = trained(groups, rank_local.model)
         tensors = [p.tensor for p in self.entries]
         rank_local.note_replicas(tensors, replicas)

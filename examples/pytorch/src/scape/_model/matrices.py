@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds the matrices that damping sees in a parameter's memory."""
+"""Decides how damping interprets a parameter's memory as one or more matrices."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ from torch.nn.utils import parametrize
 
 from .._torch.internals import is_orthogonal_parametrization
 
-LEAST_DAMPED_SIDE = 4  # The engine damps at most a quarter of a matrix's rank.
-LEAST_STACKED_SIDE = 8  # Smaller matrices of a stack share one basis.
-LONGEST_KERNEL = 32  # A tensor of an unknown layer with a longer side there is no convolution.
+# A matrix with a shorter side is not damped, since damping uses at most a quarter of its rank.
+LEAST_DAMPED_SIDE = 4
+LEAST_STACKED_SIDE = 8  # Stacked matrices with fewer rows than this share one damping basis.
+# When the layer type is guessed, a tensor with a longer kernel dimension is not a convolution.
+LONGEST_KERNEL = 32
 
-# These layers of Hugging Face compute x @ weight. Its other such experts have a flag.
+# These Hugging Face layers compute x @ weight, so their weights are transposed relative to
+# nn.Linear. Other expert layers that do so have an `is_transposed` attribute.
 _TRANSPOSED_LAYERS = {"Conv1D", "GptOssExperts", "Llama4TextExperts"}
 
 
@@ -34,7 +37,7 @@ class Layer(Enum):
 
 
 class Matrices(NamedTuple):
-    """The fields of C++'s parameter_span. Without columns, a tensor is not damped."""
+    """A tensor's matrix shape, as in the C++ parameter_span. columns=0 disables damping."""
 
     columns: int = 0
     rows: int = 0
@@ -47,17 +50,20 @@ def _layer_of(module: nn.Module) -> Layer:
     if isinstance(module, (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)):
         return Layer.TRANSPOSED_CONVOLUTION
     if isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
-        # The engine knows a long table by its unused rows. A short one, such as a prompt, has none.
+        # The engine recognizes a long embedding table by its rows without a gradient. A short
+        # table, such as a soft prompt, uses all its rows, so it must be excluded here.
         is_short = module.num_embeddings <= module.embedding_dim
         return Layer.UNDAMPED if is_short or module.max_norm is not None else Layer.OTHER
-    names = {base.__name__ for base in type(module).__mro__}  # FSDP2 derives a class
+    # Look at base classes too, because FSDP2 replaces a module's class with a subclass.
+    names = {base.__name__ for base in type(module).__mro__}
     if names & _TRANSPOSED_LAYERS or getattr(module, "is_transposed", None) is True:
         return Layer.TRANSPOSED
     return Layer.OTHER
 
 
 def layers_of(model: nn.Module | None) -> dict[torch.Tensor, Layer]:
-    """A parameter that several modules share counts for the first, or for a linear layer."""
+    """Maps each parameter to its kind of layer. For a shared parameter, an nn.Linear takes
+    precedence, and otherwise the first module does."""
     found: dict[torch.Tensor, Layer] = {}
     for module in () if model is None else model.modules():
         layer = _layer_of(module)
@@ -83,7 +89,8 @@ def _is_convolution(like: torch.Tensor, layer: Layer) -> bool:
 
 
 def matrices_of(like: torch.Tensor, layer: Layer) -> Matrices:
-    """`like` has no gaps. A row is its innermost dimension, or one filter of a convolution."""
+    """Returns the matrix shape that damping uses for `like`, a tensor without gaps in memory. A row
+    is the tensor's innermost dimension, or one filter of a convolution."""
     dims = sorted((d for d in range(like.dim()) if like.shape[d] > 1), key=like.stride)
     if len(dims) < 2 or like.numel() == 0 or layer is Layer.UNDAMPED:
         return Matrices()
@@ -100,7 +107,8 @@ def matrices_of(like: torch.Tensor, layer: Layer) -> Matrices:
 
 
 def suspected_transposed_models(shapes: Sequence[torch.Size]) -> list[str]:
-    """Without a model, only the script's imports and these shapes hint at transposed matrices."""
+    """Guesses which Hugging Face models with transposed weights are being trained, from the
+    imported modules and the parameters' `shapes`. It is used when the optimizer has no `model`."""
     has_stack = any(len(shape) == 3 for shape in shapes)
     has_gpt2_attention = any(len(shape) == 2 and shape[1] == 3 * shape[0] for shape in shapes)
     models = ["gpt2"] * has_gpt2_attention + ["gpt_oss", "llama4"] * has_stack

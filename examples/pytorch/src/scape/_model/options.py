@@ -21,7 +21,7 @@ DEFAULT_DIRECTIONS = 8
 
 
 class _NotGiven(int):
-    """A default that equals the released one, and can be told from an explicit argument."""
+    """An integer default that can be distinguished from the same value passed explicitly."""
 
 
 DAMPING_NOT_GIVEN = _NotGiven(0)
@@ -33,7 +33,7 @@ class EngineOptions:
 
     rule: str
     density: float
-    ramp_steps: int  # -1 if neither it nor damping is given
+    ramp_steps: int  # -1 if neither ramp_steps nor damping is given
     ramp_power: float
     beta1: float
     beta2: float
@@ -50,22 +50,24 @@ class EngineOptions:
 
 @dataclass(frozen=True)
 class Options(EngineOptions):
-    """All replicas must have the same, except for those with compare=False."""
+    """All options of an optimizer. Replicas must agree on every field without compare=False."""
 
     overlap_backward: bool
-    buckets: int | None  # 0 for none, and None for a number that follows the size
+    buckets: int | None  # 0 means no buckets, and None chooses their number by the model's size.
     gradient_divide_factor: float | None
     save_mean_residual: bool
-    ranks_per_node: int | str = field(compare=False)  # a newcomer needs only the same node size
+    # Not compared, because a joining rank only needs to arrive at the same node size.
+    ranks_per_node: int | str = field(compare=False)
     overlap_masks: bool | None = field(compare=False)
     pipeline_group: dist.ProcessGroup | None = field(compare=False)
     node_pg_options: dist.ProcessGroupNCCL.Options | None = field(compare=False)
-    gradient_name: str = field(compare=False)  # the parameters' attribute with their gradient
+    # The attribute of a parameter that holds its gradient, usually "grad".
+    gradient_name: str = field(compare=False)
 
     @staticmethod
     def of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> Options:
-        """Takes each field from the constructor's argument of its name. Raises TypeError or
-        ValueError, on this rank only."""
+        """Validates the optimizer's constructor `arguments`, and converts them to Options. Raises
+        TypeError or ValueError, on this rank only."""
         given = {**arguments, "rule": rule, "gradient_name": gradient_name}
         given["damping"] = checked_damping(given["damping"])
         if given["damping"] and given["ramp_steps"] is None:
@@ -91,11 +93,13 @@ class Options(EngineOptions):
         return Options(**{f.name: given[f.name] for f in fields(Options)})
 
     def with_default_damping(self, groups: Sequence[Mapping[str, Any]]) -> Options:
-        """For a call with neither damping nor ramp_steps: damps unless everything is sent."""
+        """Returns the options to use if neither damping nor ramp_steps was passed. Damping is then
+        enabled, unless every parameter is sent densely."""
         for group in groups:
             is_sparse = (group.get("density") or self.density) != 1
             has_matrix = any(p.requires_grad and p.dim() > 1 for p in group["params"])
-            if is_sparse and (has_matrix or self.pipeline_group is not None):  # stages must agree
+            # A pipeline stage without matrices enables damping too, since all stages must agree.
+            if is_sparse and (has_matrix or self.pipeline_group is not None):
                 return replace(self, damping=DEFAULT_DIRECTIONS, ramp_steps=0)
         return self
 
@@ -112,7 +116,8 @@ class Options(EngineOptions):
         return {**options, "max_norm": max_norm or 0.0}
 
 
-_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name"  # fields that are no arguments
+# These fields of Options are not arguments of the optimizer's constructor.
+_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name"
 # The optimizers accept these keywords of torch.optim.AdamW, so that a script can keep its call.
 TORCH_FLAGS = "maximize", "amsgrad", "differentiable", "foreach", "fused", "capturable"
 # Arguments of the optimizer that a parameter group cannot have for itself.
@@ -129,7 +134,7 @@ def check_density(density: float) -> None:
 
 
 def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> None:
-    """Raises TypeError or ValueError, on this rank only."""
+    """Raises TypeError or ValueError, on this rank only, for an invalid option or a DDP model."""
     density, lag, block_length = options["density"], options["lag"], options["block_length"]
     check_density(density)
     for name in ("ramp_steps", "lag"):
@@ -148,7 +153,7 @@ def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> N
 
 
 def check_delay(delay: object, start: object, lag: int) -> None:
-    """Raises like check_arguments."""
+    """Raises TypeError or ValueError, on this rank only, for an invalid delay or delay_start."""
     if not isinstance(delay, Integral) or isinstance(delay, bool):
         raise TypeError(f"delay is {delay!r}, expected 0 or 1")
     if int(delay) not in (0, 1):
@@ -166,7 +171,7 @@ def check_delay(delay: object, start: object, lag: int) -> None:
 
 
 def checked_damping(damping: object) -> int:
-    """Raises like check_arguments."""
+    """Returns `damping` as an int. Raises TypeError or ValueError if it is invalid."""
     if not isinstance(damping, Integral) or isinstance(damping, bool):
         raise TypeError(f"damping is {damping!r}, expected a number of directions, such as 8")
     if not 0 <= int(damping) <= MOST_DIRECTIONS:
@@ -179,15 +184,16 @@ def check_divide_factor(factor: object) -> None:
         return
     if isinstance(factor, bool) or not isinstance(factor, Real):
         raise TypeError(f"gradient_divide_factor is {factor!r}, expected a number or None")
-    if not 1e-20 < float(factor) < 1e20:  # float32 must hold its product with a loss scale
+    # The product of the factor and a loss scale must fit in float32.
+    if not 1e-20 < float(factor) < 1e20:
         raise ValueError(f"gradient_divide_factor is {factor}, expected a positive number")
 
 
 def engine_buckets(
     buckets: int | None, overlap_backward: bool, options: dict[str, Any], always: bool
 ) -> int | None:
-    """Returns 0 where no buckets are used, and else `buckets`. They are `always` used for a
-    trainer's own gradient buffer. Raises like check_arguments."""
+    """Returns `buckets` if the options need buckets, and 0 otherwise. `always` forces buckets, as a
+    trainer's own gradient buffer requires. Raises TypeError or ValueError for invalid options."""
     if not isinstance(overlap_backward, bool):
         raise TypeError(f"overlap_backward is {overlap_backward!r}, expected True or False")
     if (dtype := options["residual_dtype"]) not in ("float32", "bfloat16"):

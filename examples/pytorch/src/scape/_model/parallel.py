@@ -19,7 +19,8 @@ def is_distributed(tensor: torch.Tensor) -> bool:
 
 
 def mesh_groups(tensor: torch.Tensor, replicated: bool) -> list[dist.ProcessGroup]:
-    """The groups over which a DTensor is replicated, or else split, in the order of its mesh."""
+    """Returns the process groups over which a DTensor is replicated, or with `replicated=False`
+    sharded, in the order of its mesh dimensions."""
     placements = enumerate(getattr(tensor, "placements", ()))
     return [
         tensor.device_mesh.get_group(i) for i, p in placements if p.is_replicate() == replicated
@@ -31,14 +32,15 @@ def split_ranks(tensor: torch.Tensor) -> tuple[Ranks, ...]:
 
 
 def placed_like(value: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
-    """Collective if the placements differ, as for the partial gradients of sequence parallelism."""
+    """Redistributes `value` to the placements of `parameter`. This is collective if they differ, as
+    for the partial gradients of sequence parallelism."""
     if is_distributed(value) and value.placements != parameter.placements:
         return value.redistribute(placements=parameter.placements)
     return value
 
 
 def describe(tensor: torch.Tensor) -> str:
-    """Which elements of which tensor this rank has."""
+    """Describes the tensor's global shape, and which shard of it this rank holds."""
     text = f"shape {tuple(tensor.shape)}"
     for i, placement in enumerate(getattr(tensor, "placements", ())):
         mesh = tensor.device_mesh
@@ -53,10 +55,10 @@ class ModelParts:
     """The ranks that hold the other parts of this rank's replica of the model.
 
     Attributes:
-        meshes: the groups that tensors are split over, and those of the DTensors' other mesh
-            dimensions, but for those between replicas.
+        meshes: the groups that tensors are sharded or replicated over, keyed by their ranks. Mesh
+            dimensions that run across replicas are left out.
         pipeline: the ranks of the other stages, if any.
-        stage: this rank's place in the pipeline and the length of that, if known.
+        stage: the index of this rank's pipeline stage and the number of stages, if known.
         tied: the groups to use in place of those that the argument `tied` names, if any.
     """
 
@@ -64,7 +66,8 @@ class ModelParts:
         self, replicas: dist.ProcessGroup | None, pipeline: dist.ProcessGroup | None
     ) -> None:
         self._replicas = set(ranks_of(replicas))
-        # Ranks of a standalone group that are in other jobs have numbers beyond the default group.
+        # Count only this job's ranks. A standalone group numbers the ranks of other jobs from the
+        # default group's size upwards.
         self._replicas_in_job = sum(rank < dist.get_world_size() for rank in self._replicas)
         self._job_size = dist.get_world_size()
         self._across: set[object] = set()  # device meshes with a dimension between the replicas
@@ -98,7 +101,7 @@ class ModelParts:
         return getattr(tensor, "device_mesh", None) in self._across
 
     def with_replicas(self, replicas: dist.ProcessGroup) -> ModelParts:
-        """The same replica of the model, among others."""
+        """Returns a copy with the same model-parallel groups, and a new group of replicas."""
         parts = copy.copy(self)
         parts._replicas = set(ranks_of(replicas))
         return parts
@@ -108,8 +111,11 @@ class ModelParts:
         return [*self.meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
 
     def linking(self, others: Sequence[ModelParts]) -> list[dist.ProcessGroup]:
-        """What reaches the rest of the replica after `groups`, if optimizers in `also_steps` have
-        these parts. The pipeline comes again, for the stages that have none."""
+        """Returns the groups to reduce over after `groups`, in order to reach the whole replica.
+
+        `others` belong to the optimizers in `also_steps`. The pipeline group is repeated, so that
+        the result also reaches stages without such optimizers.
+        """
         meshes = {r: g for each in others for r, g in each.meshes.items() if r not in self.meshes}
         return [*meshes.values(), *([] if self.pipeline is None else [self.pipeline])]
 
@@ -135,7 +141,7 @@ class ModelParts:
             sum_over(group, value)
 
     def add_over_stages(self, value: torch.Tensor) -> None:
-        """Collective, in place."""
+        """Collective. Sums `value` over the pipeline stages, in place."""
         if self.pipeline is not None:
             sum_over(self.pipeline, value)
 
@@ -144,8 +150,9 @@ class ModelParts:
     ) -> torch.Tensor:
         """Collective. Returns this stage's squared norm, the same on all its ranks.
 
-        Each of `squares` has one element and is of tensors that are split over its `splits`. The
-        other mesh dimensions hold copies, which count once.
+        `squares[i]` is a one-element tensor with the local squared norm of tensors that are sharded
+        over the groups `splits[i]`. Along other mesh dimensions they are replicated, and count
+        once.
         """
         total = torch.cat(list(squares))
         for ranks, group in self.meshes.items():

@@ -21,7 +21,8 @@ ByGroup = Mapping[dist.ProcessGroup, Union[Entry, Iterable[Entry]]]
 def _selections(
     value: ByGroup | None, model: torch.nn.Module | None, option: str
 ) -> dict[dist.ProcessGroup, Selection]:
-    """Resolves the argument. Leaves out the groups of this rank alone, which change nothing."""
+    """Resolves the argument `split` or `tied`. Single-rank groups have no effect and are
+    omitted."""
     if not isinstance(value, (Mapping, type(None))):
         raise TypeError(
             f"{option} is a {type(value).__name__}, expected a dict from process groups to tensors"
@@ -41,7 +42,8 @@ def _meet(first: dist.ProcessGroup | None, second: dist.ProcessGroup | None) -> 
 
 
 class PlainSharding:
-    """Its constructor and its methods raise TypeError or ValueError, on this rank only."""
+    """The declared sharding and tying of tensors that are not DTensors. The constructor and the
+    methods raise TypeError or ValueError for invalid declarations, on this rank only."""
 
     def __init__(
         self, split: ByGroup | None, tied: ByGroup | None, model: torch.nn.Module | None
@@ -60,7 +62,9 @@ class PlainSharding:
     def check_groups(
         self, replicas: dist.ProcessGroup | None, pipeline: dist.ProcessGroup | None
     ) -> None:
-        """The norm counts every element once only if the groups are dimensions of one mesh."""
+        """Raises ValueError unless the groups are orthogonal, like the dimensions of one mesh, as
+        the gradient norm needs to count each element once. Tied groups must lie within the
+        pipeline."""
         named = [("process_group", replicas), *(("a group of split", g) for g in self._split)]
         named += [] if pipeline is None else [("pipeline_group", pipeline)]
         for (name, group), (other_name, other) in combinations(named, 2):

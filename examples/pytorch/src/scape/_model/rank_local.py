@@ -13,8 +13,8 @@ from .selection import Entry, Selection, full_name, named_tensors, registered_na
 
 
 def _ignored_by_ddp(model: torch.nn.Module | None) -> dict[str, str]:
-    """The entries of DDP's lists, by their names in `model`. Also of the lists of submodules, since
-    frameworks and PEFT wrap the user's model."""
+    """Maps full tensor names to their entries in DDP's ignore list. The lists of submodules count
+    too, because frameworks and PEFT wrap the user's model."""
     return {
         full_name(prefix, name.lstrip(".")): name
         for prefix, module in (() if model is None else model.named_modules())
@@ -23,7 +23,7 @@ def _ignored_by_ddp(model: torch.nn.Module | None) -> dict[str, str]:
 
 
 class RankLocal:
-    """What the argument `rank_local` and DDP's list name.
+    """The tensors that are not synced, because `rank_local` or DDP's ignore list names them.
 
     Attributes:
         all_buffers: whether every buffer is rank-local.
@@ -35,24 +35,28 @@ class RankLocal:
         """Raises ValueError for an entry that `model` lacks."""
         self.model, self.all_buffers = model, all_buffers
         self._selection = Selection(model, entries, "rank_local")
-        self._replicated: set[torch.Tensor] = set()  # although DDP ignores them
+        # Tensors that are synced even though they are in DDP's ignore list.
+        self._replicated: set[torch.Tensor] = set()
 
     def note_replicas(self, trained: list[torch.Tensor], group: dist.ProcessGroup | None) -> None:
-        """DDP's list also marks experts that have replicas on some ranks. An optimizer for nothing
-        else, with a group of only some ranks, is there to sync them."""
+        """Overrides DDP's ignore list for experts that are replicated on a subset of the ranks.
+
+        If an optimizer trains only ignored tensors, and its `group` is smaller than the job, its
+        purpose must be to sync those tensors.
+        """
         some_ranks = dist.get_world_size(group) < dist.get_world_size()
         if some_ranks and self._marked(trained).issuperset(trained):
             self._replicated = set(trained)
 
     def tensors(self, listed: Iterable[torch.Tensor] = ()) -> set[torch.Tensor]:
-        """The rank-local ones of the model, and of an optimizer's `listed` parameters."""
+        """Returns the rank-local tensors among the model's tensors and the `listed` parameters."""
         found = self._marked(listed) - self._replicated
         if self.all_buffers and self.model is not None:
             found.update(self.model.buffers())
         return found | self._selection.tensors()
 
     def unknown_marks(self) -> list[str]:
-        """The entries of DDP's lists that name no parameter or buffer."""
+        """Returns the entries of DDP's ignore lists that name no parameter or buffer."""
         marks = _ignored_by_ddp(self.model)
         known = {marks[name].lstrip(".") for name in registered_names(self.model) if name in marks}
         return sorted({entry.lstrip(".") for entry in marks.values()} - known)

@@ -16,7 +16,7 @@ Entry = Union[str, torch.Tensor, torch.nn.Module]
 
 
 def entries_of(value: Entry | Iterable[Entry] | None, option: str = "rank_local") -> list[Entry]:
-    """The value of an argument as a list. Raises TypeError."""
+    """Converts one or several names, tensors or modules to a list. Raises TypeError otherwise."""
     if value is None:
         return []
     kinds = (str, torch.Tensor, torch.nn.Module)
@@ -29,19 +29,19 @@ def entries_of(value: Entry | Iterable[Entry] | None, option: str = "rank_local"
 
 
 def full_name(prefix: str, name: str) -> str:
-    """The name in the model of what the submodule `prefix` calls `name`."""
+    """Returns the fully qualified name of the attribute `name` of the submodule `prefix`."""
     return plain_name(f"{prefix}.{name}".lstrip("."))
 
 
 def named_tensors(model: torch.nn.Module | None) -> Iterator[tuple[str, torch.Tensor]]:
-    """Parameters and buffers. One that is tied comes under each of its names."""
+    """Yields the named parameters and buffers. A tied tensor appears under each of its names."""
     if model is not None:
         for named in (model.named_parameters, model.named_buffers):
             yield from ((plain_name(name), t) for name, t in named(remove_duplicate=False))
 
 
 def patterns_of(entry: Entry, model: torch.nn.Module | None) -> list[str]:
-    """What matches the entry's tensors by name; nothing if `model` has none of them."""
+    """Returns glob patterns for the names of the entry's tensors, or [] if `model` lacks them."""
     if isinstance(entry, str):
         entry = plain_name(entry)
         return [entry] if any(_matches(name, entry) for name in registered_names(model)) else []
@@ -63,7 +63,8 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 class Selection:
-    """Keeps names and not tensors, because moving a model or assigning a buffer replaces those."""
+    """The tensors that an argument selects. They are stored by name where possible, because moving
+    a model or assigning a buffer replaces the tensor objects."""
 
     def __init__(
         self, model: torch.nn.Module | None, entries: Sequence[Entry], option: str

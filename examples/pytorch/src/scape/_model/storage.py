@@ -21,8 +21,10 @@ _PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 def absence(tensor: torch.Tensor) -> str | None:
-    """Why the elements cannot be read, as the predicate of a sentence; None if they can."""
-    if type(tensor) not in _PLAIN and hasattr(tensor, "__tensor_flatten__"):  # as DTensor has
+    """Returns None if the tensor's elements can be read. Otherwise returns the reason, worded to
+    follow the tensor's name in an error message."""
+    # For a wrapper subclass such as DTensor, check the inner tensors.
+    if type(tensor) not in _PLAIN and hasattr(tensor, "__tensor_flatten__"):
         parts = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
         return next(filter(None, map(absence, filter(torch.is_tensor, parts))), None)
     if tensor.is_sparse:
@@ -43,7 +45,8 @@ def absence(tensor: torch.Tensor) -> str | None:
 
 
 def expect_present(tensor: torch.Tensor, what: str, error: type[Exception] = RuntimeError) -> None:
-    """`what` names the tensor. A ValueError is for expect_agreement(), which adds the prefix."""
+    """Raises `error` unless the tensor, which `what` names, is in memory. A ValueError gets no
+    "scape: " prefix, because expect_agreement() adds one."""
     if (problem := absence(tensor)) is not None:
         causes = [OFFLOADING]
         if isinstance(tensor, torch.nn.Parameter) and type(tensor) in _PLAIN and not tensor.is_meta:
@@ -53,7 +56,7 @@ def expect_present(tensor: torch.Tensor, what: str, error: type[Exception] = Run
 
 
 def expect_gradient(gradient: torch.Tensor, shape: torch.Size, parameter: str) -> None:
-    """Raises RuntimeError unless it can be read and has the `shape`."""
+    """Raises RuntimeError unless `gradient` is in memory and has the given `shape`."""
     what = f"the gradient of {parameter}"
     expect_present(gradient, what)
     if gradient.shape != shape:
@@ -64,7 +67,7 @@ def expect_gradient(gradient: torch.Tensor, shape: torch.Size, parameter: str) -
 
 
 def expect_like(tensor: torch.Tensor, like: torch.Tensor, parameter: str) -> None:
-    """Raises RuntimeError unless it can be read and has the dtype and the shape of `like`."""
+    """Raises RuntimeError unless `tensor` is in memory and has the dtype and shape of `like`."""
     if tensor.dtype != like.dtype or tensor.shape != like.shape:
         advice = "; change the model before making the optimizer"
         raise RuntimeError(
@@ -75,5 +78,5 @@ def expect_like(tensor: torch.Tensor, like: torch.Tensor, parameter: str) -> Non
 
 
 def has_backend(group: dist.ProcessGroup | None, tensor: torch.Tensor) -> bool:
-    """Whether the group's collectives take tensors of this one's device."""
+    """Returns whether the process group has a backend for the tensor's device type."""
     return f"{tensor.device.type}:" in dist.get_backend_config(group)

@@ -13,7 +13,8 @@ from .parallel import is_distributed, placed_like
 from .parameters import DTYPES, Parameter, local, mark_shared
 from .storage import expect_gradient, expect_like
 
-# The sizes of the allowed dtypes, the shape, the strides unless it is contiguous, and the length.
+# What a tensor must match to be used without a copy: the allowed dtypes with their item sizes, the
+# shape, the strides (None if contiguous), and the number of elements.
 _Form = tuple[dict[torch.dtype, int], torch.Size, Optional[tuple[int, ...]], int]
 
 
@@ -28,9 +29,10 @@ def _form(like: torch.Tensor, dtypes: Sequence[torch.dtype]) -> _Form:
 
 
 class TensorTable:
-    """The engine takes each tensor's elements in the order that its memory had at the start. A
-    tensor that has another order by now, has gaps, shares memory or is on another device is copied
-    for the step. One whose elements are not in memory is a RuntimeError.
+    """Provides weights and gradients in the memory order that each parameter had at the start.
+
+    A tensor is copied for the step if its strides have changed, or it has gaps, shares memory or is
+    on another device. A tensor whose elements are not in memory causes a RuntimeError.
 
     Attributes:
         packed: per parameter, its shape and strides at the start, as a tensor without memory.
@@ -38,23 +40,26 @@ class TensorTable:
 
     def __init__(self, parameters: list[Parameter]) -> None:
         self.parameters = parameters
-        # For collectives: unlike their order here, this one is the same on all ranks of a mesh.
+        # DTensor collectives are issued in name order, because the order of `parameters` may differ
+        # between the ranks of a mesh.
         self._by_name = sorted(range(len(parameters)), key=lambda i: parameters[i].name)
         self.dtype, self.device = parameters[0].tensor.dtype, parameters[0].tensor.device
         self.packed = [p.packed() for p in parameters]
-        # A trainer's own buffer may be wider than the weights, and the engine takes it as it is.
+        # A trainer's own gradient buffer may have a higher precision than the weights. The engine
+        # reads it without conversion.
         has_buffers = any(p.gradient_name != "grad" for p in parameters)
         self._gradient_types = DTYPES if has_buffers else (self.dtype,)
-        # Every step compares these for every tensor, while a GPU may be waiting for the host.
+        # Precomputed, because every step checks every tensor while the GPU may be idle.
         self._weight_forms = [_form(like, (self.dtype,)) for like in self.packed]
         self._gradient_forms = [_form(like, self._gradient_types) for like in self.packed]
-        self._fitting: list[bool] | None = None  # from expect_unchanged() to weights()
+        # Which weights need no copy. expect_unchanged() sets this, and weights() consumes it.
+        self._fitting: list[bool] | None = None
         self._addresses: list[int] = []
         self._has_dtensors = any(is_distributed(p.tensor) for p in parameters)
         self._absent = torch.empty(0, dtype=self.dtype, device=self.device)
 
     def keep_forms(self) -> None:
-        """Later tables of these parameters get this one's order of elements."""
+        """Stores the memory order in the parameters, so that later tables use the same order."""
         for p, like in zip(self.parameters, self.packed):
             p.form = like
 
@@ -77,13 +82,14 @@ class TensorTable:
                 self._expect_gradient(i, gradient)
 
     def expect_shapes(self) -> None:
-        """Suffices for saving the state, which describes the weights and does not read them."""
+        """Raises RuntimeError if a weight's shape has changed. Saving the state needs no further
+        check, because it does not read the weights."""
         for i, tensor in enumerate(self._local_tensors()):
             if tensor.shape != self.packed[i].shape:
                 self._expect_weight(i, tensor)
 
     def weights(self) -> list[torch.Tensor]:
-        """Pass them to write_back() once they are changed."""
+        """Returns the weights, or copies where needed. After updating them, call write_back()."""
         if self._fitting is None:
             self.expect_unchanged()
         fitting, self._fitting = self._fitting or [], None
@@ -97,7 +103,7 @@ class TensorTable:
         ]
 
     def weight(self, i: int) -> torch.Tensor | None:
-        """One of weights(), for reading. It is None if a step could not use it."""
+        """Returns weight `i` for reading, or None if it is offloaded or otherwise unusable."""
         tensor = self.parameters[i].tensor
         tensor = (local_tensor(tensor) if is_distributed(tensor) else tensor).detach()
         if self._fits(self._weight_forms[i], tensor):
@@ -109,7 +115,8 @@ class TensorTable:
         return self._copy(i, tensor, self.dtype)
 
     def write_back(self, weights: list[torch.Tensor], after_step: bool) -> None:
-        """Memory that parameters share gets the step of each, as with torch.optim."""
+        """Copies the result of weights() back to the model where needed. With `after_step`, memory
+        that several parameters share receives the sum of their updates, as with torch.optim."""
         copies = [
             (own, copy, p.shared and after_step)
             for p, own, copy in zip(self.parameters, self._local_tensors(), weights)
@@ -123,7 +130,8 @@ class TensorTable:
                 own.add_(copy)
             else:
                 own.copy_(copy)
-        for p in self.parameters:  # so that autograd refuses a graph with the old weights
+        # Increment the versions, so that autograd rejects a graph that saved the old weights.
+        for p in self.parameters:
             torch.autograd.graph.increment_version(p.tensor)
 
     def gradients(self) -> tuple[list[torch.Tensor], list[bool]]:
@@ -168,14 +176,15 @@ class TensorTable:
         return [*map(local, tensors)] if self._has_dtensors else tensors
 
     def _part(self, i: int, gradient: torch.Tensor) -> torch.Tensor:
-        """This rank's part of a DTensor that is placed like its parameter, or else the argument."""
+        """Returns the local shard if `gradient` is a DTensor with its parameter's placements, and
+        otherwise `gradient` itself."""
         placements = getattr(gradient, "placements", None)
         if placements is not None and placements == self.parameters[i].tensor.placements:
             return local_tensor(gradient)
         return gradient
 
     def _fits(self, form: _Form, tensor: torch.Tensor) -> bool:
-        """Whether the engine can take its address."""
+        """Returns whether the engine can use the tensor's memory directly, without a copy."""
         sizes, shape, strides, length = form
         size = sizes.get(tensor.dtype)
         if size is None or tensor.is_sparse or tensor.device != self.device:

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What an optimizer and those of its `also_steps` bring to a regroup, and what bars them."""
+"""What an optimizer and its `also_steps` report to the other ranks in a regroup, and the reasons
+why they may be unable to take part."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from .training import Training
 
 
 def refusal_of(trainings: Sequence[Training]) -> str | None:
-    """Why they cannot regroup, if so."""
+    """Returns the reason why these optimizers cannot regroup, or None if they can."""
     first, *others = replicas = [each.replica for each in trainings]
     if trainings[0].leader is not None:
         return "this optimizer is in another one's also_steps; regroup that one"
@@ -56,8 +57,12 @@ def _own_refusal(training: Training) -> str | None:
 
 
 def shared_facts(trainings: Sequence[Training]) -> dict[str, Any]:
-    """Collective within the replica. What a newcomer must have like the others, and does not get
-    from them. The ranks of one group may have different experts, so each lists those of all."""
+    """Collective within the replica. Returns the settings that a joining rank must already share
+    with the others, because a regroup does not transfer them.
+
+    Ranks of one group may hold different experts, so each rank lists the settings of all model
+    partitions of the optimizers in `also_steps`.
+    """
     facts = _own_facts(trainings[0])
     for i, other in enumerate(trainings[1:]):
         own = {what: str(value) for what, value in _own_facts(other).items()}
@@ -95,7 +100,7 @@ def offered_settings(training: Training) -> LeaderSettings:
 
 
 def trained_tensors(training: Training) -> dict[str, torch.Tensor]:
-    """By names that are unique, which those of a script need not be."""
+    """Returns the synced parameters by name. A duplicate name gets an index appended."""
     tensors: dict[str, torch.Tensor] = {}
     for i, p in enumerate(training.inventory.synced):
         is_taken = p.name in tensors or p.name in training.inventory.others
@@ -104,6 +109,7 @@ def trained_tensors(training: Training) -> dict[str, torch.Tensor]:
 
 
 def untrained_tensors(training: Training) -> dict[str, torch.Tensor]:
-    """The shared buffers and frozen parameters. A forward pass may have replaced some."""
+    """Returns the buffers and frozen parameters that all ranks share. They are looked up again by
+    name, because a forward pass may have replaced some."""
     present = dict(named_tensors(training.rank_local.model))
     return {name: present.get(name, first) for name, first in training.inventory.others.items()}

@@ -35,8 +35,11 @@ from .training import Training, on_own_device
 
 
 class Checkpointer:
-    """SparseOptimizer's methods of the same names document these. They pass in `inherited`, the
-    method of their base class, which handles the parameter groups and the hooks."""
+    """Implements SparseOptimizer's checkpoint methods, which are documented there.
+
+    The argument `inherited` is torch.optim.Optimizer's method of the same name. It handles the
+    parameter groups and the state-dict hooks.
+    """
 
     def __init__(self, training: Training, on_load: Callable[[], None]) -> None:
         self._training, self._on_load = training, on_load
@@ -54,12 +57,13 @@ class Checkpointer:
     def consolidate_state_dict(self, to: int) -> None:
         replica = self._training.settle("consolidate_state_dict()")
         self.expect_consolidation(to)
-        replica.saved.whole_state = None  # frees the last one before the next arrives
+        # Free the previous consolidated state before gathering the new one.
+        replica.saved.whole_state = None
         replica.saved.whole_state = gather_parts(self._own_parts(), replica.replicas, to)
 
     @on_own_device
     def gathered_parts(self, to: int) -> dict[str, Any] | None:
-        """Collective. On replica `to`, all replicas' parts of this rank's part of the model."""
+        """Collective. Gathers all replicas' state for this model partition on replica `to`."""
         replica = self._training.settle("saving a checkpoint")
         return gather_parts(self._own_parts(), replica.replicas, to)
 
@@ -95,7 +99,8 @@ class Checkpointer:
                 own = dict if self._replica.replicas.size == 1 else Part
                 whole = self._replica.saved.whole_state
                 return {**whole} if whole else own(self._own_parts())
-            except PeerError as error:  # of the masks or the step in flight, or of the mean
+            except PeerError as error:
+                # A peer can fail while we wait for the masks, a delayed step or the mean residual.
                 self._replica.interrupt(error)
                 warnings.warn(f"{error}; state_dict() gives a failed step's state", stacklevel=5)
         self._replica.settle()
@@ -103,7 +108,8 @@ class Checkpointer:
 
     def load_state_dict(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
         training = self._training
-        training.end_emptied_step(keep_weights=True)  # which may be loaded already
+        # Keep the weights as they are, because the script may have loaded them already.
+        training.end_emptied_step(keep_weights=True)
         replica = training.settle("load_state_dict()")
         group = replica.replicas.group
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
@@ -124,7 +130,8 @@ class Checkpointer:
     def _validate(
         self, state_dict: Any, inherited: Callable[[Any], None]
     ) -> tuple[SavedState | AdamWState, list[dict[str, Any]]]:
-        """Collective, and changes nothing. Also returns the options of the parameter groups."""
+        """Collective. Reads and validates a state without changing the optimizer. Returns the
+        state, and the options of its parameter groups."""
         optimizer, options = self._training.optimizer, self._training.options
         groups, state, error = optimizer.param_groups, optimizer.state, None
         facts: dict[str, Any] = {}
@@ -140,7 +147,7 @@ class Checkpointer:
             facts["the state"] = "AdamW's" if isinstance(saved, AdamWState) else "scape's"
             facts["whether the state is of a failed step"] = isinstance(saved, FailedState)
             facts["the step of the state"] = saved.step
-        except Exception as e:  # the others are to hear of it, whatever it is
+        except Exception as e:  # Catch every error, so that the other ranks learn of it.
             error = e
         optimizer.param_groups, optimizer.state = groups, state
         everyone = [self._replica.replicas.group, *self._replica.parts.groups]
@@ -164,7 +171,7 @@ class Checkpointer:
             adopt()
         for group, options in zip(training.optimizer.param_groups, loaded):
             group.update(options)
-        # `step` does not count for rank-local parameters, whose moments a rebuild would lose.
+        # Rank-local parameters can have moments even if `step` is 0, and a rebuild would lose them.
         training.has_state |= saved.step > 0 or bool(training.inventory.local)
         training.resets = 0
         self._replica.audit.restart()
@@ -188,8 +195,9 @@ class Checkpointer:
     def _own_groups(
         self, given: list[dict[str, Any]], own: list[dict[str, Any]] | None
     ) -> list[dict[str, Any]]:
-        """torch.distributed.checkpoint keeps one value per key, so `given` may mix the groups of
-        several pipeline stages. Those that this rank saved with its part are `own`."""
+        """Returns the parameter groups to load. torch.distributed.checkpoint keeps one value per
+        key, so `given` may mix the options of several pipeline stages. In that case `own`, the
+        options that this rank saved with its own state, take precedence."""
         if own is None or not self._replica.parts.has_other_stages():
             return given
         groups, present = [], self._training.optimizer.param_groups

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Makes optimizers that share a step by `also_steps` fail as one, on all ranks of a replica."""
+"""Makes the optimizers that `also_steps` links fail together, on all ranks of a replica."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from .training import Training
 
 
 def fail_together(trainings: Sequence[Training], error: Exception | None, close: bool) -> None:
-    """Call it before any of them stops: one's worker may be waiting in another's groups."""
+    """Marks all these optimizers as failed. Call it before stopping any of them, because one
+    optimizer's worker may be waiting in another's process groups."""
     replicas = [each.replica for each in trainings]
     for replica in replicas:
         if not replica.interrupted:
@@ -28,7 +29,8 @@ def _fail_living(
 
 
 def join_failures(trainings: Sequence[Training], has_followers: bool) -> None:
-    """Call it after a regroup. `has_followers` is true if any pipeline stage has."""
+    """Links the optimizers after a regroup, so that a failure of one fails all. `has_followers`
+    says whether any pipeline stage uses `also_steps`."""
     first, *others = copies = [*filter(None, (each.replica.groups.parts for each in trainings))]
     if has_followers:
         first.linking = first.parts.linking([each.parts for each in others])

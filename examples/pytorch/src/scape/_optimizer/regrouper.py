@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The optimizer's change of ranks. It builds a second Replica beside the first, moves the state,
-and takes it only once all ranks have theirs, so that a call that fails can be made again.
-The optimizers of `also_steps` change with it, all or none."""
+"""Implements regroup(), which moves an optimizer to a new set of ranks.
+
+It builds a second Replica, moves the state into it, and switches to it only once all ranks have
+succeeded, so a failed call can be retried. The optimizers in `also_steps` switch together.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +41,20 @@ from .training import Training, on_own_device
 
 
 class Regrouping(NamedTuple):
-    """What a change of ranks has come to.
+    """The result of a regroup.
 
     Attributes:
-        step: to go on from: the steps taken or skipped.
+        step: the step to continue from, which is the number of steps taken or skipped.
         lost: the ranks of the old group whose state is gone.
-        leader: the furthest sound rank in the given group. With ranks_per_node it is the first of
-            its node. It may have left.
+        leader: the healthy rank in the given group with the most recent state. With ranks_per_node,
+            it is the first rank of its node. It may have left.
         members: the ranks in the given group that go on.
-        group: theirs, which is the given one if that has no others. None on a rank that has left.
-        rank, size: in `group`. A rank that has left has -1.
-        received_bytes: of weights and state.
+        group: the members' process group, which is the given group if all its ranks continue. None
+            on a rank that has left.
+        rank, size: this rank's index in `group`, or -1 if it has left, and the size of `group`.
+        received_bytes: the bytes of weights and state that this rank has received.
         notes: what was wrong with ranks of the given group, as sentences without a subject.
-        loss_scale: the one from before those ranks made steps be skipped, or 0.
+        loss_scale: the loss scale from before those ranks caused skipped steps, or 0.
     """
 
     step: int
@@ -68,7 +71,8 @@ class Regrouping(NamedTuple):
 
 @dataclass
 class _Successor:
-    """A new state of each optimizer, with what it needs to take it. `made` end with them."""
+    """The new Replica of each optimizer, and the data needed to switch to it. `made` lists the
+    process groups that were made for these replicas, and are closed when they are replaced."""
 
     replicas: list[Replica]
     lineage: Lineage
@@ -79,7 +83,7 @@ class _Successor:
 
 @dataclass
 class _Attempt:
-    """What one call has to close if it fails."""
+    """The groups and replicas of one regroup() call, which must be closed if the call fails."""
 
     group: dist.ProcessGroup
     made: list[dist.ProcessGroup] = field(default_factory=list)
@@ -95,12 +99,12 @@ class _Attempt:
     def part(
         self, group: dist.ProcessGroup, partition: list[list[int]], device: torch.device
     ) -> dist.ProcessGroup:
-        """Collective on `group`. A group of the ranks that `partition` puts with this one."""
+        """Collective on `group`. Splits it by `partition`, and returns this rank's subgroup."""
         if len(partition) == 1:
             return group
         ranks = topology.ranks_of(group)
         own = topology.new_part(group, [tuple(ranks[i] for i in p) for p in partition], device)
-        if link_of(own) is None:  # else it ends with `group`
+        if link_of(own) is None:  # A standalone subgroup is closed together with `group`.
             self.made.append(own)
         return own
 
@@ -132,9 +136,11 @@ def _claim(replicas: list[Replica], lineage: Lineage, is_at_rest: bool) -> Claim
 class Regrouper:
     def __init__(self, training: Training) -> None:
         self._training, self._trainings = training, [training, *training.followers]
-        # A state that was whole when its call failed. Other ranks may have taken theirs.
+        # A new state that was complete when its regroup() failed. It is kept because other ranks
+        # may already have switched to theirs.
         self._pending: _Successor | None = None
-        self._has_failed_in_regroup = False  # which all ranks of a replica leave together
+        # After such a failure, no rank of the replica is left waiting in the model's groups.
+        self._has_failed_in_regroup = False
         self._made_groups: list[dist.ProcessGroup] = []
 
     @property
@@ -152,7 +158,7 @@ class Regrouper:
         return [*first.groups, *first.linking(others)]
 
     def note_loaded(self) -> None:
-        """A loaded state begins another run."""
+        """Starts a new run id after a load, so that no regroup mixes old and loaded states."""
         self._training.lineage = self._training.lineage.after_load(self._replica.calls)
         self._pending = None
 
@@ -170,7 +176,7 @@ class Regrouper:
         run: str | None,
         script: ScriptTransfer | None = None,
     ) -> Regrouping:
-        """Collective. `run` is a name that all must share."""
+        """Collective. Moves the optimizer to `group`. All ranks must pass the same `run` name."""
         attempt = _Attempt(self._expect_group(group, leave))
         try:
             return self._change_ranks(attempt, leave, run, script)
@@ -194,7 +200,8 @@ class Regrouper:
         roster = admit(group, self._within, own, facts, attempt.give_up)
         comm = Communicator(group, device)
         if comm.rank in roster.refused:
-            # A rank that ends resets its connections, and the others may still be reading.
+            # Wait for a signal before raising. If this rank exited now, it would reset connections
+            # from which the other ranks may still be reading.
             with suppress(PeerError):
                 if roster.staying:
                     comm.receive_state(roster.staying[0])
@@ -281,7 +288,8 @@ class Regrouper:
             replica.stop()
 
     def _come_to_rest(self) -> None:
-        """Delivers a delayed step, which a planned change must not lose."""
+        """Ends all work in progress before a regroup. A pending delayed update is applied, so that
+        a planned regroup does not lose it. An unfinished step counts as failed."""
         trainings = self._trainings
         if self._is_cut_short():
             fail_together(trainings, None, close=False)
@@ -321,7 +329,8 @@ class Regrouper:
             is_new=not self._training.has_state,
             claims=claims,
             settings=[settings for _, _, settings in states] or [own],
-            follows_furthest=replica.wants_change is not bool,  # a service watches
+            # True once a membership service has replaced the default callback.
+            follows_furthest=replica.wants_change is not bool,
             places=[*map(candidacy.place_of, usable)],
             conditions=[condition_of(*each, training.device) for each in tensors],
             symptoms=training.health.symptoms(),
@@ -330,10 +339,12 @@ class Regrouper:
     def _hand_over(
         self, attempt: _Attempt, peers: list[Peers], comm: Communicator
     ) -> tuple[_Successor | None, list[int], int]:
-        """Collective among the admitted. Also returns the lost ranks and the bytes received."""
+        """Collective among the admitted ranks. Moves the state, and returns the new state (None on
+        a leaving rank), the lost ranks and the bytes received."""
         within, roster = self._within, peers[0].roster
         first, stays = roster.staying[0], comm.rank in roster.staying
-        # Only here are all ranks of the replica sure to be in the same place.
+        # Duplicate the model-parallel groups now. This is collective, and only at this point are
+        # all ranks of the replica known to be in the same code.
         copies = [self._copy_parts(attempt, each) for each in self._trainings if stays]
         with all_or_none(within, attempt.give_up):
             new = self._make_successor(attempt, peers, comm, copies) if stays else None
@@ -353,13 +364,15 @@ class Regrouper:
             else:
                 for rank in roster.leaving if comm.rank == first else ():
                     comm.receive_state(rank)
-                new.replicas[0].replicas.same([None])  # all have the new state
+                # This is a barrier, after which all remaining ranks have the new state.
+                new.replicas[0].replicas.same([None])
                 _signal(comm, roster.leaving if comm.rank == first else [])
         _release([made for made in attempt.made if new is None or made not in new.made])
         return new, moved[0][0], sum(received for _, received in moved)
 
     def _copy_parts(self, attempt: _Attempt, training: Training) -> list[PrivateParts]:
-        """Collective within the replica. The step gets one, and a delayed step's tail another."""
+        """Collective within the replica. Duplicates the model-parallel groups once for step(), and
+        with a delay once more for the background work."""
         parts, device = training.replica.parts, training.device
         survives = link_of(attempt.group) is not None
         copies = [PrivateParts(parts, device, training.declared.tied_groups, survives)]
@@ -374,7 +387,7 @@ class Regrouper:
         comm: Communicator,
         copies: list[list[PrivateParts]],
     ) -> _Successor:
-        """Collective among those who stay. Its engines are fresh."""
+        """Collective among the remaining ranks. Builds the new replicas, still without state."""
         roster, device = peers[0].roster, self._training.device
         staying = attempt.subgroup(roster.staying, device)
         _signal(comm, sorted(roster.refused) if comm.rank == roster.staying[0] else [])
@@ -395,7 +408,8 @@ class Regrouper:
         old = training.replica
         device, size, options = training.device, training.node_size, training.options
         parts, private, tail = old.parts.with_replicas(group), None, None
-        if options.runs_beside_model or size > 1:  # a node's shared groups would outlive this state
+        # Hierarchical sync needs private groups too, since shared ones would outlive this replica.
+        if options.runs_beside_model or size > 1:
             private = PrivateGroups(group, size, device, options.node_pg_options)
             attempt.private.append(private)
         if options.delay:
@@ -406,7 +420,8 @@ class Regrouper:
         replica = training.make_replica(replicas, parts, old.local, groups, settings.placeholders)
         attempt.replicas.append(replica)
         if options.overlap_masks is None and not options.runs_beside_model:
-            # NCCL can deadlock beside another group, which a job of one process does not have.
+            # NCCL can deadlock if two groups run concurrently. A single-process job has no other
+            # group, so overlapping the masks is safe there.
             is_alone = dist.get_world_size() == 1 or group is dist.group.WORLD
             is_safe = (is_alone or device.type == "cpu") and not training.shares_step()
             replica.overlap_masks = is_safe and size == 1 and not parts.groups
@@ -419,7 +434,8 @@ class Regrouper:
     def _move(
         self, attempt: _Attempt, peers: Peers, new: _Successor | None
     ) -> tuple[list[int], int]:
-        """Collective among the movers of one optimizer."""
+        """Transfers one optimizer's weights and state. Collective among the ranks that send or
+        receive them. Returns the lost ranks and the bytes received."""
         training, roster, ranks = self._trainings[peers.optimizer], peers.roster, peers.movers
         device, size, rank = training.device, training.node_size, attempt.group.rank()
         if rank not in ranks:
@@ -444,7 +460,8 @@ class Regrouper:
             for parameter_set in replica.parameter_sets:
                 parameter_set.broadcast_weights(replica.replicas)
 
-        # Survivors have the same frozen parameters, but each forward pass may change buffers.
+        # Frozen parameters are copied only if new ranks join. Buffers are always copied, because
+        # any forward pass may change them.
         untrained = {
             name: tensor
             for name, tensor in untrained.items()

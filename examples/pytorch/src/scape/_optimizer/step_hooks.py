@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Repeats the hooks that edit weights after a step, once deliver() or flush() has changed those.
+"""Reruns the post-step hooks that edit weights, after deliver() or flush() has updated them.
 
-Other hooks may count steps or read gradients, and must not run again. Operations tell the two kinds
-apart: a clamp need not change a value, and writes through `data` leave the version counter alone.
+Other hooks may count steps or read gradients, and must not run twice. A hook is classified by the
+torch operations that it calls. Values and version counters would not suffice: a clamp may change no
+value, and a write through `.data` does not increment the version.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _KEEP_VALUES = {"requires_grad_", "share_memory_", "detach_"}
 
 
 def _storage(tensor: torch.Tensor) -> int:
-    """Returns its address, or 0 if it has none."""
+    """Returns the address of the tensor's storage, or 0 if it has none."""
     try:
         part = internals.local_tensor(tensor) if is_distributed(tensor) else tensor
         return int(part.untyped_storage().data_ptr())
@@ -63,7 +64,7 @@ class _Writes(TorchFunctionMode):  # type: ignore[misc]
 
 
 class StepHooks:
-    """Keeps the calls that have written to the weights since the last step."""
+    """Records which post-step hooks have written to the weights since the last step."""
 
     def __init__(self) -> None:
         self._editing: list[Callable[[Any], object]] = []
@@ -75,9 +76,11 @@ class StepHooks:
     def run(
         self, hook: Callable[[Any], Any], optimizer: object, parameters: Sequence[Parameter]
     ) -> Any:
-        """Returns hook(optimizer). The optimizer is not kept, so that `del` frees it."""
+        """Returns hook(optimizer), and records the hook if it writes to `parameters`. It keeps no
+        reference to the optimizer, so that `del optimizer` frees it."""
         tensors = [p.tensor for p in parameters]
-        versions = [*map(internals.version_of, tensors)]  # which show a compiled hook's writes
+        # Version counters reveal the writes of a compiled hook, which _Writes does not see.
+        versions = [*map(internals.version_of, tensors)]
         with _Writes(tensors) as writes:
             result = hook(optimizer)
         if writes.found or versions != [*map(internals.version_of, tensors)]:
@@ -85,7 +88,8 @@ class StepHooks:
         return result
 
     def repeat(self, optimizer: object) -> None:
-        """A hook may itself call deliver() or flush()."""
+        """Reruns the recorded hooks. The list is empty meanwhile, so that a hook which calls
+        deliver() or flush() does not recurse."""
         editing, self._editing = self._editing, []
         for hook in editing:
             hook(optimizer)

@@ -46,12 +46,16 @@ from .step_hooks import StepHooks
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
-EARLY_STEPS = 100  # of a run whose length is unknown
+# If the run's length is unknown, a delay without damping warns when it begins before this step.
+EARLY_STEPS = 100
 
 
 def on_own_device(method: Method) -> Method:
-    """For methods of a Training, or of an object that holds one. Kernels and NCCL use the current
-    GPU, which a script may have changed. A PeerError marks the replica as failed."""
+    """Decorates a method of Training, or of an object with a `_training` attribute.
+
+    The method runs with the optimizer's GPU as the current device, which kernels and NCCL use and a
+    script may have changed. If it raises PeerError, the replica is marked as failed.
+    """
 
     @wraps(method)
     def guarded(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -68,16 +72,17 @@ def on_own_device(method: Method) -> Method:
 
 
 class Training:
-    """What an optimizer trains, and the Replica that does it now. build() makes the first.
+    """Holds an optimizer's options, parameters and hooks, and its current Replica. build() makes
+    the first Replica.
 
     Attributes:
-        followers: those of the optimizers in `also_steps`.
-        has_state: false until a step or a load, so that a rebuild loses nothing.
+        followers: the Training objects of the optimizers in `also_steps`.
+        has_state: false until the first step or load. Until then, rebuilding loses nothing.
         resets: how many entries a script has removed from `opt.state` since the last step.
         found_inf: the flag of a GradScaler, if the next step has to write it.
         all_scale: false if only some replicas have scape's GradScaler, which then sends nothing.
         node: identifies this rank's node across changes of ranks.
-        run_length: the steps of the run, if a framework has told them.
+        run_length: the total number of training steps, if a framework has provided it.
     """
 
     replica: Replica
@@ -90,11 +95,13 @@ class Training:
         declared: PlainSharding,
         followers: list[Training],
     ) -> None:
-        self.owner = weakref.ref(optimizer)  # so that `del` frees its memory and its hooks
+        # The reference is weak, so that `del optimizer` frees its memory and removes its hooks.
+        self.owner = weakref.ref(optimizer)
         self.options, self.rank_local, self.declared = options, rank_local, declared
         self.followers, self.all_scale = followers, True
         self._leader: Callable[[], Training | None] = lambda: None
-        self._costly_drops = 0  # in the last steps, in a row
+        # The number of consecutive steps in which dropping gradients has lost information.
+        self._costly_drops = 0
         self.run_length: int | None = None
         self.health, self.step_hooks = Health(), StepHooks()
         self.observers: list[Observer] = []
@@ -104,12 +111,13 @@ class Training:
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
-        """Has what scripts may replace: `param_groups`, `state` and `max_grad_norm`."""
+        """The owning optimizer. Always read `param_groups`, `state` and `max_grad_norm` from it,
+        because scripts may replace them."""
         return self.owner()
 
     @property
     def leader(self) -> Training | None:
-        """That of the optimizer which has this one in `also_steps`."""
+        """The Training of the optimizer that lists this optimizer in `also_steps`, if any."""
         leader = self._leader()
         return leader if leader and leader.optimizer is not None else None
 
@@ -130,7 +138,7 @@ class Training:
         return {p for group in groups for p in group["params"]}
 
     def option_facts(self) -> dict[str, Any]:
-        """The constructor's arguments that all replicas must share for good."""
+        """Returns the constructor arguments that must always be equal on all replicas."""
         return {
             **self.options.shared(),
             "the number of optimizers in also_steps": len(self.followers),
@@ -169,9 +177,11 @@ class Training:
     # Making a replica
 
     def build(self, group: dist.ProcessGroup | None, old: Replica | None = None) -> None:
-        """Collective. Takes over what the groups list, or raises on all ranks if one cannot."""
+        """Collective. Builds a Replica for the parameters in `param_groups`. If any rank has
+        invalid parameters or options, all ranks raise."""
         inventory, parts = self._agree_between_replicas(group)
-        Communicator(group, inventory.device).tune()  # it idles while the other groups connect
+        # Enable TCP keepalive now, because this group is idle while the other groups connect.
+        Communicator(group, inventory.device).tune()
         self.node_size = size = self._agree_within_replica(group, inventory, parts)
         for other in self.followers:
             other._leader, other.replica.parts.stage = weakref.ref(self), parts.stage
@@ -228,7 +238,7 @@ class Training:
                     "their own"
                 )
             expect_backend(group, inventory.device)
-            tcp.bbr_from()  # refuses a bad switch
+            tcp.bbr_from()  # Raises if the environment variable for BBR is invalid.
             if inventory.device.type == "cuda":
                 expect_kernels()
             split = (p.tensor for p in inventory.synced if p.split_over())
@@ -247,7 +257,8 @@ class Training:
     def _agree_within_replica(
         self, group: dist.ProcessGroup | None, inventory: ModelInventory, parts: ModelParts
     ) -> int:
-        """Returns the number of replicas per node."""
+        """Checks that the model-parallel ranks of this replica have compatible options. Returns the
+        number of replicas per node."""
         declared, engine, error = self.declared, self.options.for_engine(), None
         stages = [] if parts.pipeline is None else [parts.pipeline]
         try:
@@ -256,7 +267,8 @@ class Training:
             error = e
         expect_agreement([*declared.split_groups, *stages], {}, error)
         expect_agreement(parts.groups, {"damping": self.options.damping})
-        nodes = {"the number of replicas per node": size}  # else copies would drift apart
+        # With different node sizes, the copies of replicated or tied tensors would drift apart.
+        nodes = {"the number of replicas per node": size}
         delayed = {"the first delayed step": first_delayed_step(engine)}
         expect_agreement(stages, {"max_grad_norm": self.optimizer.max_grad_norm, **delayed})
         expect_agreement(declared.split_groups, {**inventory.split_facts(), **nodes, **delayed})
@@ -273,7 +285,7 @@ class Training:
         groups: OwnGroups,
         placeholders: bool,
     ) -> Replica:
-        """Collective. The result has no engines yet, and is not in use."""
+        """Collective. Returns a new Replica, without starting its engines or switching to it."""
         synced = self.inventory.synced
         if placeholders:
             synced = with_placeholders(self.inventory.entries, synced)
@@ -284,14 +296,16 @@ class Training:
         return Replica(synced, own, replicas, parts, audit, options, groups, size, placeholders)
 
     def change_layout(self, placeholders: bool) -> None:
-        """Collective. The new replica has the state before the first step."""
+        """Collective. Switches to a new Replica with initial state, whose layout has or lacks the
+        placeholder parameters that checkpoints of earlier releases need."""
         old = self.replica
         new = self.make_replica(old.replicas, old.parts, old.local, old.groups, placeholders)
         self._start(new, old)
 
     def _start(self, new: Replica, old: Replica | None) -> None:
         if self.followers and self.options.overlap_masks is None and new.groups.private is None:
-            new.overlap_masks = False  # the followers' groups are used next
+            # The masks' all-gather would overlap with collectives of the `also_steps` optimizers.
+            new.overlap_masks = False
         if old is not None:
             old.settle("loading a state")
             new.succeed(old)
@@ -316,7 +330,7 @@ class Training:
         if self.hooks is not None and self.replica.queue is not None and not self.hooks.displaced:
             self.hooks.watch(self.replica.queue)
 
-    # Following the script
+    # Following a script's changes to `param_groups` and `state`
 
     def follow_groups(self) -> None:
         """Follows changes to the groups' lists of parameters."""
@@ -347,7 +361,8 @@ class Training:
                 replica.note_state_changed()
 
     def settle(self, call: str) -> Replica:
-        """Brings the state up to date for `call`, which needs a running replica between steps."""
+        """Waits for background work and adopts the script's changes, before the operation that
+        `call` names. Raises unless the replica is running and between steps."""
         self.replica.expect_working()
         self.end_emptied_step()
         self.replica.settle(call)
@@ -356,7 +371,7 @@ class Training:
 
     @on_own_device
     def set_ramp_steps(self, steps: int) -> None:
-        """Collective. Keeps the state, and with it the count of steps."""
+        """Collective. Sets the sparsity warm-up's length, and keeps the state and step count."""
         if steps != self.options.ramp_steps:
             self.end_emptied_step()
             self.replica.set_ramp_steps(steps)
@@ -384,7 +399,8 @@ class Training:
             )
 
     def _warn_of_early_delay(self) -> None:
-        """A step calls it, since a run that is resumed later has no reason to warn."""
+        """Warns if a delay without damping begins early in the run. This is checked in step(), not
+        in the constructor, because a run that resumes at a later step needs no warning."""
         first = self.replica.parameter_sets[0].engine.first_delayed_step
         if first is None or self.options.damping or self.leader is not None:
             return
@@ -399,14 +415,16 @@ class Training:
 
     @on_own_device
     def _queue_for(self, tensor: torch.Tensor) -> GradientQueue | None:
-        """Begins a step with the first gradient of a backward pass. None leaves it in `grad`."""
+        """Begins a step when its first gradient arrives, and returns the queue for the gradient.
+        Returns None if the hook should not take the gradient."""
         if (optimizer := self.optimizer) is None or self.replica.interrupted:
             return None
         if self.replica.repeats:
             free_gradient(tensor)
             return None
         if not self.has_state and self.tracker.follow(optimizer.param_groups) is not None:
-            return None  # step() builds the optimizer anew, which changes weights
+            # The optimizer must be rebuilt. Leave that to step(), because it changes the weights.
+            return None
         self.follow_changes()
         if not any(p.tensor is tensor and p.listed for p in self.parameters):
             return None
@@ -418,18 +436,21 @@ class Training:
 
     @on_own_device
     def _defers(self, error: PeerError) -> bool:
-        """Other ranks of the replica would wait for a backward pass that has raised."""
+        """Records a failure during the backward pass, and returns whether step() should raise it
+        instead. After a regroup it should, because the replica's other ranks would hang if this
+        rank left the backward pass early."""
         self.replica.note_failure(error)
         return self.replica.regrouped
 
     def add_gradient(self, tensor: torch.Tensor) -> None:
-        """For a trainer with a buffer of its own, once that has a parameter's whole gradient."""
+        """Takes a parameter's complete gradient from a trainer's own gradient buffer."""
         queue = self.replica.queue if self.replica.in_step else self._queue_for(tensor)
         if queue is not None and (k := queue.places.get(id(tensor))) is not None:
             queue.add(k, last=True)
 
     def request_step(self, scaled: bool, lr_scale: float) -> Request:
-        """Raises if a step cannot be taken. `scaled` says whether a GradScaler has called it."""
+        """Returns this optimizer's inputs to take_step(), or raises if it cannot step. `scaled`
+        says whether a GradScaler is calling the step."""
         self.replica.expect_working()
         expect_no_capture(self.device)
         self.follow_changes()
@@ -458,8 +479,12 @@ class Training:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def end_emptied_step(self, keep_weights: bool = False) -> None:
-        """Collective after zero_grad() within a step: skips that, for a call between steps. Like
-        any step it delivers the one in flight, whose changes `keep_weights` takes back."""
+        """If zero_grad() has dropped all gradients of the current step, ends that step as skipped,
+        so that an operation such as state_dict() can follow. The call is then collective.
+
+        Like any step, this applies a pending delayed update. `keep_weights` restores the weights
+        afterwards.
+        """
         first = self.leader or self
         every = [first, *first.followers]
         begun = [each.replica for each in every if each.replica.in_step]
@@ -475,7 +500,8 @@ class Training:
                 weight.copy_(old)
 
     def account_for(self, drop: Drop | None) -> None:
-        """Call it after each step. It raises only now, so that no other rank waits for this one."""
+        """Warns or raises if dropping gradients has lost information. Call it after each step, when
+        raising leaves no other rank waiting for this one."""
         cost = drop and drop.cost(self.is_lossless())
         self._costly_drops = self._costly_drops + 1 if cost else 0
         if drop is None or cost is None or (queue := self.replica.queue) is None:

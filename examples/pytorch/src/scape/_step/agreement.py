@@ -17,13 +17,14 @@ _SCALARS = ("max_grad_norm", "the number of entries removed from opt.state")
 class StepAgreement:
     """One step's flags and hyperparameters, as bytes for an all-reduce that takes their maximum.
 
-    The hyperparameters travel with their complement, whose maximum gives their minimum.
+    Each hyperparameter byte is also sent inverted. The one all-reduce then yields both its maximum
+    and its minimum, which shows whether the ranks differ.
 
     Attributes:
         message: what is all-reduced, in place.
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
-        moves: likewise, 1 unless it is frozen or its learning rate is 0.
-        change_request: nonzero if a rank wants other members. Empty until the first regroup().
+        moves: per parameter, 1 unless it is frozen or its learning rate is 0; reduced like `used`.
+        change_request: nonzero if a rank asks for a regroup. Empty until the first regroup().
         drop_votes: see GradientQueue.votes(). Empty without overlap_backward.
     """
 
@@ -57,13 +58,15 @@ class StepAgreement:
         return self._largest ^ ~self._complement
 
     def densities_agree(self) -> bool:
-        """Call it after the all-reduce. Waits for the device."""
+        """Returns whether all ranks have the same density and damping in every parameter group.
+        Call it after the all-reduce. Waits for the device."""
         options = {option for option, _ in differing(self.differences())}
         return options.isdisjoint(MESSAGE_OPTIONS)
 
 
 def differing(differences: torch.Tensor) -> list[tuple[str, int | None]]:
-    """The options that differences() marks, with their groups. Waits for the device."""
+    """Decodes StepAgreement.differences() into the options that differ between ranks, each with the
+    index of its parameter group, or None for a global one. Waits for the device."""
     found: list[tuple[str, int | None]] = []
     for i in differences.view(torch.int32).nonzero().flatten().tolist():
         group, option = divmod(i - len(_SCALARS), len(Settings._fields))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Looks for what would make a run differ from DistributedDataParallel without an error."""
+"""Detects mistakes that would silently make a run differ from DistributedDataParallel."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ from .finite import FiniteBroadcast, nonfinite_counts
 from .renormed_tables import RenormedTables
 
 PERIOD = 128  # steps between audits, once the first ones have passed
-OFFLOADED = -(1 << 64)  # for the checksum or fingerprint of a tensor that is not in memory
+OFFLOADED = -(1 << 64)  # Replaces the checksum or fingerprint of a tensor that is not in memory.
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
-# Yields values once, and is told for each whether all replicas have the same.
+# A check is a generator that yields a list of values once. It is sent back one Boolean per value,
+# which says whether that value is equal on all replicas.
 Check = Generator[Sequence[object], Sequence[bool], None]
 
 
@@ -41,7 +42,8 @@ def listed(names: Collection[str], most: int = 3) -> str:
 
 
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
-    """An integer sum, which does not depend on the order of the terms. It is its own checksum."""
+    """Sums the tensor's bit patterns as integers, so the order of addition does not matter. The
+    checksum of a checksum is the same value."""
     bits = local(tensor).detach()
     bits = torch.view_as_real(bits) if bits.is_complex() else bits
     bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
@@ -49,28 +51,31 @@ def checksum(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
-    """Waits for the device."""
+    """Returns the checksum() of each tensor as a Python int. Waits for the device."""
     sums = [torch.zeros((), dtype=torch.int64, device=device)]
     sums += [checksum(tensor).to(device, torch.int64) for tensor in tensors]
     return list(torch.stack(sums)[1:].tolist())
 
 
 def _weight_checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
-    """An offloaded weight gets OFFLOADED. Some offloaders leave an empty tensor."""
+    """Like checksums(), but returns OFFLOADED for a weight that is not in memory. Empty tensors
+    count as offloaded, because some offloading libraries leave those behind."""
     present = [tensor.numel() > 0 and not absence(tensor) for tensor in tensors]
     sums = iter(checksums([*compress(tensors, present)], device))
     return [next(sums) if is_present else OFFLOADED for is_present in present]
 
 
 def fingerprint(tensor: torch.Tensor) -> int:
-    """Unlike a sum, it tells counts with one total apart. Copies the tensor to the host."""
+    """Returns a CRC-32 of the tensor, computed on the host. Unlike checksum(), it distinguishes
+    tensors with the same sum, such as two histograms."""
     if absence(tensor):
         return OFFLOADED
     return zlib.crc32(as_bytes(local(tensor).to_dense()).cpu().numpy())
 
 
 def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
-    """Their norm, if it has two significant digits."""
+    """Returns the gradients' total norm if it is a round number (two significant digits), which
+    suggests that they were clipped. Otherwise returns None."""
     norms = [g.norm().float() for g in gradients if g.is_floating_point()]
     norm = float(torch.stack(norms).norm()) if norms else 0.0
     limit = float(f"{norm:.2g}")
@@ -78,9 +83,10 @@ def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
 
 
 class Audit:
-    """Compares the ranks in steps 0, 1, 2, 4, ... and then every PERIOD, and warns once of each
-    finding. Buffers that differ are broadcast from then on, in every step. A tensor that some rank
-    has offloaded is not compared.
+    """Compares the ranks' gradients, weights and buffers, and warns once about each problem.
+
+    Audits run in steps 0, 1, 2, 4, ... and then every PERIOD steps. A buffer that is found to
+    differ is broadcast in every later step. Tensors that any rank has offloaded are not compared.
 
     Attributes:
         needs_repair: whether the last audit has found weights or buffers that a regroup would mend.
@@ -95,14 +101,15 @@ class Audit:
         declared: PlainSharding,
         elsewhere: set[torch.Tensor],
     ) -> None:
-        """The tensors of `elsewhere` are other optimizers' to check."""
+        """`elsewhere` holds the parameters of other optimizers, which this audit ignores."""
         self._declared, self._elsewhere = declared, elsewhere
         self._replicas, self._parts, self._parameters = replicas, parts, parameters
         self._model, self._rank_local = rank_local.model, rank_local
         self._device = replicas.memory.device
         in_model = set(() if self._model is None else self._model.parameters())
         self._of_model = [p for p in parameters if p.tensor in in_model]
-        self._changing: dict[tuple[torch.nn.Module, str], str] = {}  # buffers, with their names
+        # Maps (module, attribute) to the full name of each buffer that every step broadcasts.
+        self._changing: dict[tuple[torch.nn.Module, str], str] = {}
         self._broadcast = FiniteBroadcast(replicas)
         self._differences: torch.Tensor | None = None
         self._warned: set[object] = set()
@@ -116,15 +123,17 @@ class Audit:
 
     @property
     def may_wait(self) -> bool:
-        """Whether reading a tensor costs this step no wait that it would not have had."""
+        """Whether this step can read tensors on the host at no extra cost, because it runs on the
+        CPU or its audit synchronizes with the device anyway."""
         return bool(self._due or self._device.type == "cpu")
 
     def succeed(self, earlier: Audit, step: int) -> None:
-        """Continues `earlier` after a regroup. Late in a run, it adds an audit of one step only."""
+        """Takes over from the audit `earlier` after a regroup, without repeating its warnings. From
+        step PERIOD on, only the next step gets an extra audit, not steps 0, 1, 2, 4, ..."""
         self._warned, self._steps = earlier._warned, 0 if step < PERIOD else PERIOD
 
     def warn(self, text: str, topic: object = None) -> None:
-        """Once for each topic, by default for each text."""
+        """Issues a warning at most once per `topic`, which defaults to the text itself."""
         if (topic or text) not in self._warned:
             self._warned.add(topic or text)
             warnings.warn(f"scape: {text}", stacklevel=2)
@@ -134,13 +143,14 @@ class Audit:
         return step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
 
     def expect_buffers(self) -> None:
-        """Raises RuntimeError unless those that the next step broadcasts are in memory."""
+        """Raises RuntimeError if a buffer that the next step broadcasts is not in memory."""
         for place, name in self._changing.items():
             if (buffer := getattr(*place, None)) is not None:
                 expect_present(buffer, f"buffer '{name}', which each step broadcasts,")
 
     def before_step(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> None:
-        """Collective. The checksum() of a gradient may stand in for it."""
+        """Collective. Runs the audit if it is due, and broadcasts the buffers that differ between
+        ranks. `gradients` may hold checksums in place of gradients that were already freed."""
         self.expect_buffers()
         self._due = self.is_next_due()
         self._steps += 1
@@ -154,7 +164,8 @@ class Audit:
         self._broadcast_buffers()
 
     def share_buffers(self) -> None:
-        """Collective. What before_step() does to the buffers, for a step without an update."""
+        """Collective. Finds and broadcasts the buffers that differ between ranks. A step that does
+        not update the weights calls this instead of before_step()."""
         self._run(self._find_changing_buffers(self._rank_local.tensors()))
         self._broadcast_buffers()
 
@@ -163,7 +174,8 @@ class Audit:
             self._broadcast.run([getattr(*place) for place in self._changing])
 
     def note_hyperparameters(self, differences: torch.Tensor) -> None:
-        """Takes StepAgreement.differences(). A GPU keeps them until an audit is due."""
+        """Warns about hyperparameters that differ between ranks, given StepAgreement.differences().
+        On a GPU, differences accumulate until the next audit, to avoid a host synchronization."""
         if self._differences is not None and self._differences.shape == differences.shape:
             differences |= self._differences
         self._differences = differences
@@ -179,7 +191,8 @@ class Audit:
             )
 
     def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
-        """Collective. Call it after loading a state that lacks these parameters' values."""
+        """Collective. Warns if these rank-local parameters are equal on all ranks, which suggests
+        that a load overwrote them. Call it after loading a state that lacks their values."""
         sums = _weight_checksums([p.tensor for p in parameters], self._device)
         same = sums and self._replicas.size > 1 and self._same(self._replicas.group, sums)
         if same and set(sums) != {OFFLOADED}:
@@ -189,7 +202,8 @@ class Audit:
             )
 
     def check_rank_local_shapes(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Collective. Frameworks call it, because they load rank 0's model on every rank."""
+        """Collective. Warns if rank-local tensors differ in shape between ranks, which breaks
+        frameworks that load rank 0's model on every rank."""
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
         if unlike := self._differing(self._replicas.group, shapes):
             self.warn(
@@ -198,7 +212,7 @@ class Audit:
             )
 
     def _run(self, *checks: Check) -> None:
-        """Their comparisons share one message."""
+        """Runs the checks, and compares all their values between the replicas in one message."""
         asked = [next(check) for check in checks]
         answers = iter(self._replicas.same([value for values in asked for value in values]))
         for check, values in zip(checks, asked):
@@ -206,7 +220,8 @@ class Audit:
                 check.send([next(answers) for _ in values])
 
     def _check_gradients(self, gradients: Sequence[torch.Tensor], has_gradient: bool) -> Check:
-        """Different gradients whose norms are all one round number have been clipped to it."""
+        """Warns if the gradients are missing, already averaged, or clipped separately by each rank.
+        Clipping shows as different gradients whose norms are all the same round number."""
         sums = checksums(gradients, self._device)
         limit = _round_norm(gradients) if self._replicas.size > 1 else None
         same, same_limit = yield (sums, has_gradient), limit
@@ -269,7 +284,7 @@ class Audit:
     def _check_copies(
         self, names: Mapping[torch.Tensor, str], sums: Mapping[torch.Tensor, int]
     ) -> None:
-        """Within this replica of the model."""
+        """Warns if replicated or tied parameters differ between the ranks of this model replica."""
         split = {p.tensor: p.split for p in self._parameters}
         split = {**self._declared.split_over(t for t in names if t not in split), **split}
 
@@ -337,7 +352,8 @@ class Audit:
         }
 
     def _name_flawed_buffers(self, own: list[str]) -> None:
-        """The next broadcast overwrites the other ranks', but those of rank 0 would stay."""
+        """Warns about buffers that are non-finite on rank 0 but not on all ranks, because the
+        broadcast from rank 0 cannot repair them. `own` names this rank's non-finite buffers."""
         first, *others = objects_of(self._replicas.group, own)
         if names := [name for name in first if any(name not in theirs for theirs in others)]:
             self.needs_repair = True

@@ -22,15 +22,16 @@ from .gradient_queue import GradientQueue, free_gradient, get_gradient
 
 
 class BackwardHooks:
-    """One optimizer's hooks, which end with it.
+    """The autograd hooks that move one optimizer's gradients into its GradientQueue. They are
+    removed when the optimizer is deleted.
 
-    Reentrant checkpointing and FSDP2 can give a parameter several gradients in one pass. So its
-    gradient counts as the last only if earlier passes gave it one each, and one of them had as many
-    reentrant nodes as this one; else the end of the pass closes it. Results do not depend on which
-    it is.
+    Reentrant checkpointing and FSDP2 can give a parameter several gradients in one backward pass. A
+    gradient is therefore treated as final only if no earlier pass gave that parameter more than
+    one, and some earlier pass had the same number of reentrant nodes as this pass. Otherwise the
+    gradient is sent at the end of the pass. This choice affects the overlap, but not the results.
 
     Attributes:
-        accumulating: the depth of no_sync().
+        accumulating: the number of nested no_sync() contexts that are active.
         displaced: whether a newer optimizer has some of the parameters.
     """
 
@@ -39,18 +40,23 @@ class BackwardHooks:
         queue_for: Callable[[torch.Tensor], GradientQueue | None],
         defers: Callable[[PeerError], bool] | None = None,
     ) -> None:
-        """Both are methods of the optimizer. `queue_for` begins a step if necessary, or declines a
-        gradient. `defers` hears of a failure, and returns whether the step raises it instead."""
+        """Both callbacks are bound methods, and are held weakly.
+
+        `queue_for` returns the queue for a parameter's gradient and begins a step if necessary, or
+        returns None to decline the gradient. `defers` is told about a PeerError, and returns True
+        if step() will raise it, so that the backward pass should not.
+        """
         self._queue_for = weakref.WeakMethod(queue_for)
         self._defers = None if defers is None else weakref.WeakMethod(defers)
         self.accumulating, self.displaced = 0, False
         self._queue: GradientQueue | None = None
-        # Tensors are known by their ids, which are faster than their hashes.
+        # Tensors are keyed by id(), which is faster than hashing them.
         self._hooked: dict[int, tuple[torch.Tensor, RemovableHandle]] = {}
-        # Learned from earlier passes.
+        # The following attributes record what earlier backward passes did.
         self._most: dict[int, int] = {}  # the most gradients that a tensor got in one pass
         self._absent: set[int] = set()  # tensors that got no gradient in some pass
-        self._graphs: set[frozenset[tuple[str, int]]] = set()  # their reentrant.suspects()
+        # The result of reentrant.suspects() for each earlier pass.
+        self._graphs: set[frozenset[tuple[str, int]]] = set()
         self._reentrant = False  # whether some pass ran a nested one
         self._may_repeat = False  # whether the last pass has failed
         # The state of the current pass.
@@ -79,7 +85,8 @@ class BackwardHooks:
                 torch_guards.watch_grad(type(tensor))
 
     def end_passes(self) -> None:
-        """Call it before a step. A pass that is still open has failed where no guard saw it."""
+        """Resets the per-pass state before a step. A backward pass that is still open must have
+        failed without torch_guards noticing, so it is recorded as failed."""
         if self._tasks and self._queue is not None and current_graph_task() < 0:
             self._note_failure(self._queue, "a backward pass ended early")
         self._forget_pass()
@@ -93,7 +100,7 @@ class BackwardHooks:
             torch_guards.consumer_of.pop(key, None)
         _remove(self._hooked)
 
-    # torch_guards.py calls these.
+    # The following methods implement torch_guards.GradientConsumer.
 
     def is_in_step(self, key: int) -> bool:
         """Whether the tensor is a parameter of a step that has begun."""
@@ -113,11 +120,13 @@ class BackwardHooks:
             self._queue.two_passes.note_read()
 
     def on_replaced(self, key: int) -> None:
-        if self._queue is not None and self._queue.has_part_of(key):  # else step() refuses it
+        # If the parameter's gradient is already final, step() rejects the assignment instead.
+        if self._queue is not None and self._queue.has_part_of(key):
             self._queue.clear(key, False, "an assignment to grad")
 
     def register_before_own(self, key: int, register: Callable[[], Any]) -> Any:
-        """A script's hooks come first, as they do before DistributedDataParallel's."""
+        """Calls `register` to add a script's gradient hook, and moves scape's hook after it. The
+        script's hooks thus see the gradient first, as they do under DistributedDataParallel."""
         if self._queue is not None and self._queue.has_part_of(key):
             raise RuntimeError(
                 "scape: with overlap_backward, this hook would not see the micro-batches that have "
@@ -147,12 +156,14 @@ class BackwardHooks:
         queue.note_failed_pass(cause)
         self._may_repeat = True
 
-    # The backward pass runs these.
+    # The following methods run during the backward pass.
 
     def _take(self, tensor: torch.Tensor, gradient: torch.Tensor) -> None:
         queue, key = self._queue, id(tensor)
-        hooks_before, hooks_after = hooks_of(tensor)  # before and after the accumulation
-        keeps = len(hooks_after) > 1  # other hooks expect the sum so far
+        # These hooks run before and after autograd accumulates into `grad`.
+        hooks_before, hooks_after = hooks_of(tensor)
+        # If the script has hooks too, they expect the accumulated gradient to stay in `grad`.
+        keeps = len(hooks_after) > 1
         if keeps and self.accumulating and not self.has_taken(key):
             return
         if queue is None or not queue.in_step:
@@ -211,7 +222,8 @@ class BackwardHooks:
     def _begin_pass(self, queue: GradientQueue) -> None:
         self._pending = reentrant.pending()
         self._sends_early = reentrant.suspects(self._pending) in self._graphs
-        if not self.accumulating:  # or what gets no gradient would hold back all earlier buckets
+        # Close the parameters that will get no gradient, or they would block all earlier buckets.
+        if not self.accumulating:
             queue.close([k for k, p in enumerate(queue.parameters) if self._gets_none(p)])
 
     def _gets_none(self, p: Parameter) -> bool:
@@ -221,7 +233,7 @@ class BackwardHooks:
         if id(tensor) not in self._absent or tensor.grad is not None:
             return False
         if self._reentrant or self._pending or is_distributed(tensor):
-            return False  # this graph does not tell
+            return False  # The current autograd graph does not show whether a gradient will come.
         if current_graph_task() < 0:
             return False
         with torch.enable_grad():
@@ -286,7 +298,7 @@ def _on_gradient(hooks: weakref.ref[BackwardHooks], tensor: torch.Tensor) -> Non
     if (alive := hooks()) is None or (gradient := get_gradient(tensor)) is None:
         return
     try:
-        if torch.is_grad_enabled():  # with create_graph
+        if torch.is_grad_enabled():  # This happens under backward(create_graph=True).
             with torch.no_grad():
                 alive._take(tensor, gradient)
         else:
@@ -302,7 +314,8 @@ def _remove(hooked: dict[int, tuple[torch.Tensor, RemovableHandle]]) -> None:
 
 
 def displace_others(own: BackwardHooks | None, tensors: Iterable[torch.Tensor]) -> None:
-    """An earlier optimizer of these parameters would take the gradients of a new one."""
+    """Removes the hooks of older optimizers of these parameters, which would otherwise take the
+    gradients away from the new optimizer. `own` are the new optimizer's hooks."""
     for tensor in tensors:
         hooks = torch_guards.consumer_of.get(id(tensor))
         if isinstance(hooks, BackwardHooks) and hooks is not own:

@@ -24,18 +24,20 @@ from .._engine.parameter_set import ParameterSet
 from .._model.parallel import is_distributed
 from .._torch import dynamo
 
-_CHECKED_STEPS = 3  # at the start, and after a graph has been compiled
-_LEAST_PIECES = 4  # so that a piece is well below half of the model
+# The number of steps in which check() looks for lost overlap, at first and after a compilation.
+_CHECKED_STEPS = 3
+_LEAST_PIECES = 4  # Keeps each piece of a cut graph well below half of the model.
 
 _all: weakref.WeakSet[CompiledGraphs] = weakref.WeakSet()
 
 
 class CompiledGraphs:
-    """Has the graphs of one optimizer's model cut, for as long as it lives."""
+    """While this object lives, torch.compile cuts large graphs of the optimizer's model into
+    pieces, so that gradients arrive gradually."""
 
     def __init__(self, parameter_sets: Sequence[ParameterSet], overlap: bool) -> None:
-        """`overlap`: whether the optimizer takes its gradients from autograd's hooks. Even without,
-        it displaces earlier optimizers of the same parameters."""
+        """`overlap` says whether the optimizer takes its gradients from autograd hooks. In either
+        case, graphs are no longer cut for older optimizers of the same parameters."""
         self._tensors = {id(p.tensor): p.tensor for s in parameter_sets for p in s.parameters}
         self._buckets = max((s.engine.buckets for s in parameter_sets), default=0)
         self._checks, self._warned = 0, False
@@ -76,8 +78,11 @@ class CompiledGraphs:
         )
 
     def _pieces(self, parameters: Iterable[torch.Tensor]) -> float:
-        """How many pieces a graph with these parameters needs, or 0 to leave it whole: if it has at
-        most half of the model, as a block does, or little but one tensor, as an embedding does."""
+        """Returns the number of pieces to cut a graph with these parameters into, or 0 for no cut.
+
+        A graph stays whole if it holds at most half of the model (one block, for example), or if a
+        single tensor makes up nearly all of it (an embedding).
+        """
         sizes = {key: t.nbytes for key, t in self._tensors.items() if _is_trained_matrix(t)}
         held = [sizes[key] for key in {*map(id, parameters)} & sizes.keys()]
         total = sum(sizes.values())

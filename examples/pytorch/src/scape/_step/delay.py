@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What only an optimizer with `delay` has. A delayed step's tail, which is all that waits for other
-replicas, runs beside the next step on a worker and on process groups of its own."""
+"""The state and process groups of an optimizer with `delay`.
+
+The "tail" of a delayed step is the part that waits for other replicas. It runs concurrently with
+the next training step, on its own worker and process groups.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,9 @@ _on_threads: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 @atexit.register
 def _end_tails() -> None:
-    """A thread has yet to start some of its tail's collectives, for which the other ranks wait. A
-    stream has them all. An error is left to the next call that needs the step."""
+    """Waits for the delayed steps that run on threads, because other ranks wait for collectives
+    that those threads have yet to start. A CUDA stream already has all of its collectives enqueued.
+    Errors are suppressed here, and raised by the next call that needs the step."""
     for worker in [*_on_threads]:
         with suppress(RuntimeError):
             worker.wait()
@@ -49,7 +53,8 @@ def _warn_of_lost_step(process: int) -> None:
 
 
 class TailGroups:
-    """Copies of the groups that the model, the node or the engines use while a tail runs.
+    """Duplicate process groups for the background part (the tail) of a delayed step. The tail
+    cannot use the originals, because the model, the node or the engines use them concurrently.
 
     Attributes:
         replicas: `between` carries the StepAgreements, and `within` the tail's sums in a node.
@@ -66,7 +71,8 @@ class TailGroups:
         copies: PrivateParts | None = None,
         node_options: object = None,
     ) -> None:
-        """Collective, also over the groups of `parts` unless it is given their `copies`."""
+        """Collective over `group`. It is also collective over the model-parallel groups in `parts`,
+        unless `copies` already provides their duplicates."""
         self.replicas = PrivateGroups(group, node_size, device, node_options)
         for made in filter(None, (self.replicas.within, self.replicas.between)):
             Communicator(made, device).connect(pairwise=False, direct=made is self.replicas.between)
@@ -75,17 +81,21 @@ class TailGroups:
 
 
 class Delay:
-    """An outcome is a step's skip flag and squared norm, as two float64 on the weights' device.
+    """Tracks the delayed step in flight, and the outcomes of recent steps.
+
+    An outcome is a step's skip flag and squared gradient norm, as two float64 values on the
+    weights' device. A tail is the part of a delayed step that runs in the background.
 
     Attributes:
         worker: runs the tails. Optimizers that share a step use the first one's.
-        agreement: of the step in flight.
+        agreement: the StepAgreement of the step in flight.
         has_arrived: whether the tail of the step in flight has ended, without an error.
         sent: the outcome of the last delayed step, once its tail has ended.
-        delivered: the outcome of the last step whose changes are in the weights.
-        skipped: the flag that the last call has learned, so each skipped step sets it once.
+        delivered: the outcome of the last step whose update has been applied to the weights.
+        skipped: whether the last step() learned of a skipped step. Each skip is reported once.
         overflowed: whether that call tells a loss scaler to lower its scale.
-        sent_bytes, delivered_bytes: what the audits and buffers of those two steps took.
+        sent_bytes, delivered_bytes: the bytes received for audits and buffer broadcasts in the
+            steps that `sent` and `delivered` describe.
     """
 
     def __init__(self, groups: TailGroups, device: torch.device) -> None:
@@ -104,7 +114,8 @@ class Delay:
         self._warning: weakref.finalize[[int], Delay] | None = None
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:
-        """Starts an all-reduce between the nodes, in place, which the result's wait() completes."""
+        """Starts an in-place maximum all-reduce between the nodes. To complete it, call wait() on
+        the returned communicator."""
         comm = Communicator(self.groups.replicas.between, self._device)
         comm.journal = self.groups.replicas.journal
         with explain_errors():
@@ -113,7 +124,8 @@ class Delay:
         return comm
 
     def take_started(self) -> dict[Communicator, torch.Tensor]:
-        """The results of start_maximum() since the last call, with their values."""
+        """Returns and forgets the all-reduces that start_maximum() has begun since the last call,
+        as a map from communicator to tensor."""
         started, self._started = self._started, {}
         return started
 
@@ -121,23 +133,30 @@ class Delay:
         self.delivered_bytes = received
         self.sent.zero_()
         self.delivered.copy_(outcome)
-        self.skipped, self.overflowed = outcome[0] != 0, outcome[0] >= 1  # see drop.VOID
+        # A flag between 0 and 1 means a skip without an overflow; see drop.VOID.
+        self.skipped, self.overflowed = outcome[0] != 0, outcome[0] >= 1
 
     def note_delayed(self, received: int, calls: int) -> None:
-        """Call it between the last tail and this step's. If the last call lowered the scale, its
-        own gradient still had the old one, and must not lower it again."""
+        """Records the previous step's outcome, after its background work has ended and before this
+        step's begins.
+
+        An overflow is never reported twice in a row: the second gradient was computed before the
+        loss scale was lowered, so it must not lower the scale again.
+        """
         self.sent_bytes, self.skipped = received, self.sent[0] != 0
         self.overflowed = (self.sent[0] >= 1) > self.overflowed
         self._calls = calls
         self._warning = self._warning or weakref.finalize(self, _warn_of_lost_step, os.getpid())
 
     def overflow_due(self, calls: int) -> bool:
-        """Whether the call after so many has to report an overflow. No tail may be running."""
+        """Returns whether the step() that follows `calls` earlier ones must report an overflow to
+        the loss scaler. No delayed step may be running in the background."""
         is_repeated = calls < self._calls
         return bool(self.overflowed if is_repeated else (self.sent[0] >= 1) & ~self.overflowed)
 
     def note_accounted_for(self) -> None:
-        """The step in flight is delivered, saved or replaced by a load, so no end can lose it."""
+        """Cancels the warning that deleting the optimizer loses a step. Call it once the step in
+        flight has been applied, saved or replaced by a loaded state."""
         if self._warning is not None:
             self._warning.detach()
             self._warning = None

@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """A step with `overlap_backward` in which a script has dropped gradients or repeated a pass.
 
-No rank is told before step(), so ranks only have to call that equally often, as without the
-overlap. What a rank has not sent, it removes by itself. Otherwise the exchange is void: all ranks
-complete it as a skipped step. If all still have their later gradients, a second one follows.
+Other ranks learn of a drop only in step(), so the ranks just have to call step() equally often, as
+without the overlap. A rank that has sent nothing yet removes the dropped gradients locally.
+Otherwise the gradient exchange is "void": all ranks complete it as a skipped step. If every rank
+has kept copies of the gradients that it computed after the drop, a second exchange sends those.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ from dataclasses import dataclass, field
 
 import torch
 
-# What a void exchange adds to the skip flag. A non-finite gradient adds 1 or more, and only that
-# lowers a loss scale.
+# An exchange that dropped gradients have invalidated adds this value to the skip flag. A non-finite
+# gradient adds 1 or more. Both skip the step, but only the latter lowers the loss scale.
 VOID = 2.0**-30
-MOST_IN_A_ROW = 8  # steps that lose something to a drop
+# step() raises after this many consecutive steps in which dropping gradients lost information.
+MOST_IN_A_ROW = 8
 
 ADVICE = (
     "Lower the batch size if memory is short, keep other backward passes away with "
@@ -25,15 +27,16 @@ ADVICE = (
 
 @dataclass
 class Drop:
-    """One rank's record of such a step. Parameters are known by their places in the queue.
+    """One rank's record of a step in which the script discarded gradients or repeated a backward
+    pass. Parameters are identified by their index in the GradientQueue.
 
     Attributes:
-        cause: for messages.
-        is_void: whether the engines have gradients that they cannot give back.
+        cause: what the script did, for warnings and errors.
+        is_void: whether the exchange must be skipped, because gradients cannot be taken back.
         is_whole: whether all gradients have been cleared at some point.
         cleared: the parameters whose dropped gradients have reached the engines.
-        copies: of the gradients since `is_whole`, if a second exchange is possible. They are on the
-            host, since the device has just run out of memory.
+        copies: the gradients computed since all were cleared, if a second exchange is possible.
+            They are kept on the host, because a drop often follows an out-of-memory error.
         is_repeated: whether that exchange has run.
     """
 
@@ -45,13 +48,14 @@ class Drop:
     is_repeated: bool = False
 
     def copy(self, batch: dict[int, torch.Tensor]) -> None:
-        """Waits for the device."""
+        """Accumulates the gradients into their host copies. Waits for the device."""
         for k, gradient in batch.items():
             copy = gradient.to("cpu", torch.float32, copy=True)
             self.copies[k] = copy.add_(self.copies[k]) if k in self.copies else copy
 
     def cost(self, is_lossless: bool) -> str | None:
-        """Once the step is over: what it has lost, if anything."""
+        """Describes what the drop has cost the finished step, or returns None if nothing was
+        lost."""
         if self.is_void and not self.is_repeated:
             return "gradients had been sent, so all ranks have skipped the step"
         if self.cleared and not is_lossless:

@@ -15,10 +15,13 @@ MOST_NAMES = 32
 
 
 class Edits:
-    """A step calls after_script(), possibly warn(), before_step() and after_step(). All are local.
+    """Detects a script's edits of the weights between steps, without communication.
+
+    Each step calls after_script(), possibly warn(), before_step() and after_step(), in this order.
 
     Attributes:
-        replacements: with a delay, keeps the step in flight from weights that were replaced.
+        replacements: with a delay, prevents the pending update from being applied to weights that
+            the script has replaced.
     """
 
     def __init__(self, sets: Sequence[ParameterSet], audit: Audit, options: Options) -> None:
@@ -28,7 +31,8 @@ class Edits:
         self._constraints = ConstraintWatch(sets, unread) if options.damping else None
 
     def after_script(self, is_last: bool = False) -> None:
-        """No tail may be running. `is_last` stands for a call of the optimizer's deliver()."""
+        """Looks for edits since the last step. No delayed step may be running in the background.
+        `is_last` is true when no training step follows, as in the optimizer's deliver()."""
         if self.replacements is not None:
             skips = [each.engine.skipped for each in self._sets if each.in_flight]
             self.replacements.compare(skips, self._audit.tables.unequal, is_last)
@@ -46,17 +50,18 @@ class Edits:
             self._constraints.after_step()
 
     def forget(self) -> None:
-        """For a loaded state."""
+        """Discards the samples of the weights. Call it after loading a state."""
         for watch in self.replacements, self._constraints:
             if watch is not None:
                 watch.forget()
 
     def finds_replaced(self) -> bool:
-        """Waits for the device."""
+        """Returns whether the script has replaced the weights since the last step. Waits for the
+        device."""
         return self.replacements is not None and self.replacements.finds_replaced()
 
     def warn(self) -> None:
-        """Waits for the device."""
+        """Warns about the harmful edits found so far. Waits for the device."""
         if self.replacements is not None and self.replacements.has_dropped:
             self._audit.warn(
                 "the weights were replaced while a delayed step was in flight, so its changes were "

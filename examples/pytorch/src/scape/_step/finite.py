@@ -21,26 +21,29 @@ _EXPONENTS = {torch.float32: 0x7F800000, torch.bfloat16: 0x7F807F80, torch.float
 
 
 def _is_float(tensor: torch.Tensor) -> bool:
-    """torch has no reductions for 8-bit floats, and a subclass may have none."""
+    """Returns whether this is a plain, dense floating-point tensor of at least 16 bits. torch has
+    no reductions for 8-bit floats, and a tensor subclass may have none either."""
     is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
     return bool(is_plain and tensor.is_floating_point() and tensor.element_size() > 1)
 
 
 def peaks(tensors: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
-    """A few values that include the largest magnitude of the plain `tensors`, or a NaN if they have
-    one. It reads them once, copies none, and does not wait for the device."""
+    """Returns a few extreme values that include the largest magnitude in `tensors`, or a NaN if
+    they contain one. Only plain floating-point tensors count. Reads each tensor once, without
+    copying it or waiting for the device."""
     filled = [tensor.detach() for tensor in tensors if _is_float(tensor) and tensor.numel()]
     if not filled:
         return torch.zeros(1, device=device)
     if device.type == "cuda":
         found = internals.foreach_norm(filled, torch.inf)
-    else:  # where that norm is not vectorized
+    else:  # On the CPU, the infinity norm is not vectorized.
         found = [bound for tensor in filled for bound in tensor.aminmax()]
     return torch.stack([value.to(device) for value in found])
 
 
 def nonfinite_counts(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, int]:
-    """Counts the Infs and NaNs of those that have any and are in memory. Waits for the device."""
+    """Counts the Infs and NaNs in each tensor, and omits tensors that are finite or not in memory.
+    Waits for the device."""
     counts = {}
     for key, whole in tensors.items():
         if not absence(whole):
@@ -51,21 +54,22 @@ def nonfinite_counts(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, int]:
 
 
 def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
-    """A view that is contiguous unless the tensor has gaps."""
+    """Permutes the dimensions into memory order. The view is contiguous unless it has gaps."""
     if tensor.is_contiguous():
         return tensor
     return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
 
 
 class FiniteCheck:
-    """For every step. After its first call it allocates only for tensors that the step copies too:
-    those with gaps or on another device."""
+    """A check for Inf and NaN that is cheap enough for every step. After its first call, it
+    allocates memory only for tensors that have gaps or are on another device."""
 
     def __init__(self) -> None:
         self._bounds: dict[torch.dtype, tuple[torch.Tensor, ...]] = {}
 
     def mark(self, tensors: Iterable[torch.Tensor], flag: torch.Tensor, value: int) -> None:
-        """Sets the byte `flag` if any has an Inf or a NaN. Does not wait for the device."""
+        """Sets the one-byte tensor `flag` to `value` if any tensor has an Inf or a NaN. Does not
+        wait for the device."""
         ranges: dict[torch.dtype, list[tuple[int, int]]] = {}
         device = flag.device
         for tensor in (_in_memory_order(t) for t in tensors if _is_float(t) and t.numel()):
@@ -88,7 +92,8 @@ class FiniteCheck:
 
 
 class _Flat:
-    """Room for tensors of one dtype, end to end, and for the check of what arrives for them."""
+    """A flat buffer for concatenated tensors of one dtype, with scratch memory for checking that
+    received values are finite."""
 
     def __init__(self, length: int, dtype: torch.dtype, device: torch.device) -> None:
         with torch.inference_mode(False):
@@ -103,14 +108,16 @@ class _Flat:
 
 
 class FiniteBroadcast:
-    """Keeps its memory, so that for contiguous tensors it allocates only the message."""
+    """Broadcasts only the finite elements of tensors. It reuses its buffers, so for contiguous
+    tensors a call allocates nothing but the message."""
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flats: dict[torch.dtype, _Flat] = {}
 
     def run(self, tensors: Sequence[torch.Tensor]) -> None:
-        """From rank 0, in one message. Where that has an Inf or a NaN, each rank keeps its own."""
+        """Broadcasts `tensors` from rank 0 in one message. Where an element is Inf or NaN on rank
+        0, each rank keeps its own value."""
         floats: dict[torch.dtype, list[torch.Tensor]] = {}
         for tensor in filter(_is_float, tensors):
             floats.setdefault(tensor.dtype, []).append(tensor.detach())

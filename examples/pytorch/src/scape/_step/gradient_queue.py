@@ -23,8 +23,8 @@ from .drop import Drop
 from .two_passes import TwoPassGuard
 from .worker import OUT_OF_MEMORY, Job, Worker, expect_no_capture, worker_beside
 
-# The worker shows it each batch of gradients, by their places, before they are added. An empty
-# batch says that all so far are dropped.
+# A callback that sees each batch of gradients, keyed by parameter index, before the worker adds it
+# to the residual. An empty batch means that the script has dropped all gradients so far.
 Observer = Callable[[Sequence[Parameter], dict[int, torch.Tensor]], None]
 
 CANNOT_DROP = (
@@ -32,21 +32,22 @@ CANNOT_DROP = (
     "has run, so a step cannot be dropped; step() skips one that is not finite"
 )
 
-# A batch ends with a bucket, with the pass, or at this size. On a GPU, where each batch costs
-# launches, that is at least the given fraction of all gradients.
+# A batch of gradients is submitted when a bucket is complete, the backward pass ends, or it reaches
+# BATCH_BYTES. To save launches, a GPU's limit is at least BATCH_FRACTION of all gradients.
 BATCH_BYTES, BATCH_FRACTION = 1 << 19, 1 / 32
 
-# These pass by the guards on `grad`.
+# These accessors bypass the wrapper that torch_guards installs on `Tensor.grad`.
 get_gradient, _set_grad = internals.UNPATCHED_GRAD.__get__, internals.UNPATCHED_GRAD.__set__
 
 
 def free_gradient(tensor: torch.Tensor) -> None:
-    """Unlike an assignment, this does not count as a script that throws the gradient away."""
+    """Sets `grad` to None without torch_guards reporting that the script dropped the gradient."""
     _set_grad(tensor, None)
 
 
 class GradientQueue:
-    """A step is begin(), any add() and close(), finish(), the engines' own step, and select().
+    """Passes gradients to the C++ optimizers (engines) in batches, as they become ready. A step
+    calls begin(), add() and close() as needed, finish(), the engines' own step, and select().
 
     Methods take parameters by their place in `parameters`, which is in forward order. The engines
     learn that a parameter is closed only once all later ones are. So all ranks start the same
@@ -55,13 +56,13 @@ class GradientQueue:
     Attributes:
         in_step: true from begin() until the engines take over.
         closed: per parameter, whether this step takes no more gradients for it.
-        places: of the parameters that the groups list, by the id of their tensors. Tied ones are
-            left out: the trainer has yet to sum their gradients, which finish() takes.
+        places: maps id(tensor) to the index of each parameter in `param_groups`. Tied parameters
+            are left to finish(), because the trainer has yet to sum their gradients.
         scale: the loss scale of this step's gradients.
-        count: of the gradients taken in all steps.
+        count: the number of gradients taken over all steps.
         drop: None unless the script has dropped gradients of this step, or repeated a pass.
         failed_pass: describes this step's last backward pass that has raised, if any.
-        failure: why the engines take nothing more, if so.
+        failure: the error message, once a failure prevents further gradients.
     """
 
     def __init__(
@@ -71,7 +72,8 @@ class GradientQueue:
         groups: PrivateGroups | None,
         delay: Delay | None = None,
     ) -> None:
-        """With `groups`, the buckets' own, it works beside the model and frees the gradients."""
+        """If it gets process `groups` of its own, the queue works concurrently with the backward
+        pass and frees the gradients."""
         self._parameter_sets, self.parameters, self._groups = parameter_sets, parameters, groups
         self._device, self._delay = parameter_sets[0].table.device, delay
         # The groups on which a step that is abandoned may leave collectives unmatched.
@@ -99,8 +101,8 @@ class GradientQueue:
         self.observers: list[Observer] = []
         self.in_step, self.count = False, 0
         self.closed: list[bool] = []
-        self._turn = -1  # the last place that is open
-        self._unsent: list[int] = []  # of `_firsts`
+        self._turn = -1  # The highest index of a parameter that still accepts gradients.
+        self._unsent: list[int] = []  # The entries of `_firsts` whose buckets are not yet sent.
         self.places: dict[int, int] = {}
         self.scale: torch.Tensor | None = None
         self.drop: Drop | None = None
@@ -110,9 +112,10 @@ class GradientQueue:
         self._audited: list[torch.Tensor] = []
         self._batch: dict[int, torch.Tensor] = {}
         self._batch_bytes = 0
-        self._firsts: list[int] | None = None  # the places whose closing starts a collective
-        # By id: the tensors with a gradient in this step, those that had one in the last step and
-        # would still have it under torch.optim, and those of the latter that would hold zeros.
+        # The index of each bucket's first parameter. Closing it starts the bucket's collective.
+        self._firsts: list[int] | None = None
+        # Sets of tensor ids. `_used` have a gradient in this step. `_had` would still have an
+        # earlier `grad` under torch.optim, and for `_zeroed` that `grad` would hold zeros.
         self._used, self._had, self._zeroed = set[int](), set[int](), set[int]()
 
     def begin(
@@ -124,8 +127,9 @@ class GradientQueue:
         delayed: bool = False,
         repeatable: bool = False,
     ) -> None:
-        """With `audit`, finish() returns what Audit needs of the gradients. `repeatable` allows a
-        second exchange after a drop."""
+        """Begins a step. With `audit`, finish() returns the gradients or their checksums.
+        `repeatable` allows a second exchange if the script drops gradients that were already sent.
+        """
         self.expect_usable()
         for groups in self._in_use:
             groups.begin_step()
@@ -136,12 +140,14 @@ class GradientQueue:
         self.drop = self.failed_pass = None
         self._settings, self._audit = settings, audit
         self._audited = []
-        if audit and self._groups is not None:  # checksums stand in for the gradients
+        # The gradients will be freed before the audit, so keep their checksums.
+        if audit and self._groups is not None:
             self._audited = [torch.zeros(len(self._slots), dtype=torch.int64, device=self._device)]
         self.worker.share(*self._audited)
         every = enumerate(self.parameters)
         self.places = {id(p.tensor): k for k, p in every if p.listed and p.tied is None}
-        self._used, self._added = set(), set[int]()  # the latter by place, once submitted
+        # `_added` holds the indices of the gradients that were submitted to the worker.
+        self._used, self._added = set(), set[int]()
         if self._firsts is None:
             firsts = {
                 (parameter_set, i)
@@ -153,21 +159,22 @@ class GradientQueue:
         self.in_step = True
 
     def set_scale(self, scale: torch.Tensor | None) -> None:
-        """Sets the loss scale of a step that has no gradients."""
+        """Sets the step's loss scale. The step must not hold any gradients yet."""
         self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
         self.worker.submit(partial(self._begin, self._max_norm, self.scale))
         self.worker.share(self.scale)
 
     def add(self, k: int, last: bool) -> None:
-        """Takes a parameter's gradient. A trainer's own buffer must not change until the step."""
+        """Takes the gradient of parameter `k`; `last` says that no more follow in this step. If the
+        gradient is in a trainer's own buffer, that buffer must not change until step()."""
         parameter_set, i = self._slots[k]
         gradient, tensor = parameter_set.table.gradient(i), self.parameters[k].tensor
         free_gradient(tensor)
         self._add(k, id(tensor), gradient, gradient.nbytes, last)
 
     def add_fresh(self, k: int, tensor: torch.Tensor, gradient: torch.Tensor, last: bool) -> None:
-        """Like add(), with fewer checks, for a gradient that autograd has just made and no hook has
-        seen. The hooks of many small tensors would otherwise bind the host."""
+        """A fast path of add() for a gradient that autograd has just made and no other hook has
+        seen. Without it, models with many small tensors would be CPU-bound in the hooks."""
         dtype, size, device = self._plain[k]
         if (
             type(gradient) is torch.Tensor
@@ -197,22 +204,22 @@ class GradientQueue:
         self._submit()
         self.worker.end_backward()
 
-    # These three take a parameter by the id of its tensor.
+    # In the next three methods, `key` is the id() of a parameter's tensor.
 
     def has_taken(self, key: int) -> bool:
-        """Whether the step that has begun has a gradient for it."""
+        """Returns whether the current step has taken a gradient of this parameter."""
         return self.in_step and key in self._used
 
     def has_part_of(self, key: int) -> bool:
-        """Whether it has one, and more may come."""
+        """Returns whether the step has taken a gradient of this parameter and accepts more."""
         return self.has_taken(key) and key in self.places and not self.closed[self.places[key]]
 
     def clear(self, key: int, to_none: bool, call: str) -> None:
-        """Follows a script that sets a gradient to None or to zeros."""
+        """Handles a script that sets a gradient to None or zeros, by dropping what was taken."""
         if self.has_taken(key):
             self._had.add(key)
             if self.failure is None and not self.is_abandoned():
-                with suppress(PeerError):  # the step raises it
+                with suppress(PeerError):  # step() raises the error later.
                     self._drop_gradient(key, f"{call} came between a backward pass and step()")
         if to_none:
             self._had.discard(key)
@@ -226,14 +233,15 @@ class GradientQueue:
         return self.in_step and self.drop is not None and not self._used
 
     def note_failed_pass(self, cause: str) -> None:
-        """Its gradients count unless the script clears them, as with torch.optim."""
+        """Records that a backward pass has raised. As with torch.optim, the gradients that it
+        produced still count unless the script clears them."""
         if self.in_step:
             self.failed_pass = cause
             self._set_in_doubt(True)
 
     def reopen(self, cause: str, void: bool = False) -> Drop:
-        """Accepts gradients for all parameters again. An exchange that has started is void, and is
-        completed at once, since other ranks' kernels may be waiting for it."""
+        """Accepts gradients for all parameters again. An exchange that has started is marked as
+        invalid, but is completed at once, because other ranks' kernels may be waiting for it."""
         drop = self.drop = self.drop or Drop(self.failed_pass or cause)
         self._set_in_doubt(True)
         if (void or self._has_sent) and not drop.is_void:
@@ -243,15 +251,15 @@ class GradientQueue:
         return drop
 
     def votes(self, alone: bool) -> list[bool]:
-        """For the StepAgreement: whether this rank's exchange is void, and whether it rules out a
-        second one."""
+        """Returns two flags for the StepAgreement: whether dropped gradients have invalidated this
+        rank's exchange, and whether this rank is unable to repeat the exchange."""
         if self._groups is None:
             return []
         drop = self.drop
         return [bool(drop and drop.is_void), not (drop and drop.copies and alone)]
 
     def clear_residuals(self, places: Iterable[int]) -> None:
-        """The worker must have no jobs."""
+        """Zeroes these parameters' error-feedback residuals. The worker must be idle."""
         for parameter_set, i in map(self._slots.__getitem__, places):
             parameter_set.clear_residual(i)
 
@@ -265,8 +273,8 @@ class GradientQueue:
             self.close((k,))
 
     def abandon(self, cause: str) -> None:
-        """Within a step: its gradients must never reach the weights, so nothing can follow. Those
-        that are still in `grad` are freed, or the next optimizer would find them."""
+        """Aborts the current step for good, so that its gradients never reach the weights. Frees
+        the gradients that are still in `grad`, so that the next optimizer does not use them."""
         if self.in_step and self._groups is not None and not self.is_abandoned():
             for groups in self._in_use:
                 groups.abandoned_because = cause
@@ -294,8 +302,8 @@ class GradientQueue:
         expect_no_capture(self._device)
 
     def finish(self, scale: torch.Tensor | None) -> tuple[list[bool], list[torch.Tensor]]:
-        """Adds what is still in `grad` and has the loss scale `scale`, and waits for the worker.
-        Returns which parameters had a gradient, in the buckets' order, and what to audit."""
+        """Adds the gradients still in `grad`, whose loss scale is `scale`, and waits for the
+        worker. Returns which parameters had a gradient, set by set, and the tensors to audit."""
         for p, closed in zip(self.parameters, self.closed):
             if closed and p.listed and p.tensor.grad is not None:
                 raise RuntimeError(
@@ -306,7 +314,8 @@ class GradientQueue:
         if self._turn >= 0:
             self._add_remaining(self.scale if scale is None else None)
         self.worker.wait()
-        if self._has_nodes or self._comm.nccl:  # two groups must not run at once
+        # Collectives of two process groups must not run at the same time.
+        if self._has_nodes or self._comm.nccl:
             self.wait_for_densities()
         self._set_in_doubt(False)
         self.two_passes.end_step(self.failed_pass is not None)
@@ -319,7 +328,7 @@ class GradientQueue:
         return used, audited
 
     def wait_for_densities(self) -> None:
-        """Completes the message by which begin() compares them."""
+        """Waits for the all-reduce that begin() started to compare the ranks' densities."""
         self._comm.wait()
 
     def select(self, wait_for_masks: bool) -> None:
@@ -329,7 +338,8 @@ class GradientQueue:
             self.worker.wait()
 
     def send_delayed(self) -> Job:
-        """A delayed step calls it in place of select(). The tail first calls the result."""
+        """Starts sending a delayed step's gradients, in place of select(). Returns a function that
+        waits for this job, which the step's background work must call first."""
         self.worker.submit(self._send_delayed)
         return self.worker.mark()
 
@@ -349,7 +359,8 @@ class GradientQueue:
     def _drop_gradient(self, key: int, cause: str) -> None:
         k = self.places[key]
         parameter_set, i = self._slots[k]
-        # Within a step, a node's sums and an offloaded residual lie in buffers of the engine's.
+        # Gradients that are already in the engine's staging buffers cannot be removed. Those
+        # buffers are used for sums within a node and for an offloaded residual.
         is_staged = self._has_nodes or parameter_set.engine.stages_residual
         drop = self.reopen(cause, void=is_staged and k in self._added)
         self._used.remove(key)
@@ -392,7 +403,8 @@ class GradientQueue:
             self.worker.submit(partial(self._observe, batch), [*batch.values()])
 
     def _run_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
-        firsts = firsts if self._sends_early else []  # so that a drop finds the engines open
+        # If nothing is sent early, leave the buckets open, so that gradients can still be dropped.
+        firsts = firsts if self._sends_early else []
         self._has_sent |= bool(firsts)
         self._added.update(batch)
         try:
@@ -423,7 +435,7 @@ class GradientQueue:
                 free_gradient(tensor)
 
     def _follow_densities(self, settings: Sequence[Settings]) -> None:
-        """Densities decide the sizes of messages, so they change only if all ranks agree."""
+        """Applies changed densities, but only if all ranks agree, since they set message sizes."""
         agreement = StepAgreement([], [], (0, 0), settings, self._device)
         if self._delay is None:
             comm = self._comm
@@ -439,7 +451,7 @@ class GradientQueue:
                 for parameter_set in changed:
                     parameter_set.engine.set_spans(parameter_set.spans(settings))
 
-    # The worker runs these.
+    # The following methods run on the worker.
 
     def _compare(self, agreement: StepAgreement) -> None:
         self._parameter_sets[0].comm.received = self._comm.bytes_of_maximum(agreement.message)
@@ -472,13 +484,15 @@ class GradientQueue:
             values = internals.foreach_neg([batch[k] for k in negated]) if negated else ()
             batch = {**batch, **dict(zip(negated, values))}
         by_set: dict[ParameterSet, dict[int, torch.Tensor]] = {}
-        if len(self._parameter_sets) == 1:  # whose order is that of the places
+        # With a single set, its parameter indices are the same as the queue's.
+        if len(self._parameter_sets) == 1:
             by_set[self._parameter_sets[0]] = batch
         else:
             for k, gradient in batch.items():
                 parameter_set, i = self._slots[k]
                 by_set.setdefault(parameter_set, {})[i] = gradient
-        # A node's collectives lie between the buckets', and all ranks must keep one order.
+        # Do not coalesce under hierarchical sync: collectives within the node alternate with those
+        # of the buckets, and all ranks must issue them in the same order.
         with explain_errors(), self._grouping.together(unless=self._has_nodes):
             for parameter_set, gradients in by_set.items():
                 parameter_set.add_gradients(gradients)

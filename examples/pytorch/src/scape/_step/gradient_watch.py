@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Ends what was decided for one set of gradients when a script drops them without a step."""
+"""Notices that a script has discarded gradients, so that decisions based on them can be reset."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from .._model.storage import absence
 
 
 class GradientWatch:
-    """Follows an optimizer's gradients from mark() to release(), however the script clears them."""
+    """Detects that an optimizer's gradients are cleared or added to between mark() and
+    release()."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._hooked: dict[int, torch.Tensor] = {}  # by id, which is faster than a tensor's hash
+        # Keyed by id(), which is faster than hashing a tensor.
+        self._hooked: dict[int, torch.Tensor] = {}
         self._on_change: Callable[[bool], None] | None = None
         self._had_gradient = False
 
@@ -33,8 +35,8 @@ class GradientWatch:
         self._on_change, self._had_gradient = on_change, self._has_gradient()
 
     def check(self) -> None:
-        """Call it before relying on a mark: this rank's new backward pass may have reached none of
-        the parameters."""
+        """Runs mark()'s callback if the gradients are gone. The hooks alone can miss that, because
+        a new backward pass may reach none of this rank's parameters."""
         if self._on_change is not None and self._had_gradient and not self._has_gradient():
             self._report(cleared=True)
 
@@ -53,7 +55,8 @@ class GradientWatch:
             on_change(cleared)
 
     def _before_backward(self) -> None:
-        """Waits for the device if the gradients were zeroed in place, but only after a drop."""
+        """Tells mark()'s callback, if one is pending, whether the old gradients were cleared. This
+        waits for the device unless they were set to None."""
         if self._on_change is not None:
             gradients = (local(p.grad) for p in self._parameters() if p.grad is not None)
             self._report(cleared=all(absence(g) or not g.to_dense().any() for g in gradients))

@@ -20,7 +20,7 @@ def _kind(tensor: torch.Tensor) -> tuple[object, ...]:
 
 
 class GroupTracker:
-    """What the groups listed when they were last looked at."""
+    """Remembers which parameters `param_groups` lists, in order to detect a script's changes."""
 
     def __init__(
         self, groups: Groups, parameter_sets: Sequence[ParameterSet], local: Sequence[Parameter]
@@ -42,8 +42,12 @@ class GroupTracker:
             )
 
     def follow(self, groups: Groups) -> str | None:
-        """Parameters may move between groups, leave them, or give their place to a tensor of the
-        same kind. For any other new tensor, changes nothing and returns where it is."""
+        """Adopts changes to `groups`, and returns None on success.
+
+        A parameter may move between groups, be removed, or be replaced by a tensor of the same
+        shape, dtype, device and sharding. For any other new trainable tensor, this method changes
+        nothing and returns a description of that tensor.
+        """
         if [[*map(id, group["params"])] for group in groups] == self._ids:
             return None
         places = {

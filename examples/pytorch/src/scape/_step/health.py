@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds the rank that makes steps be skipped. It looks at gradients only after a skipped step."""
+"""Finds the rank whose Infs or NaNs cause skipped steps. Gradients are read only after a skip."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ from .finite import FiniteCheck, nonfinite_counts, peaks
 from .replica import Replica
 from .symptoms import PATIENCE, SCALE_RANGE, Symptoms, combined, is_sick, why_hopeless
 
-NOTICED_SKIPS = 64  # in a row, of which the C++ optimizer warns
-MOST_REPAIRS = 3  # of a rank's non-finite weights, after which it is dropped
-_DAMAGED = 2  # as a StepAgreement's change_request, it also skips the step
+NOTICED_SKIPS = 64  # The C++ optimizer warns after this many consecutive skipped steps.
+# A rank is removed from the run once its non-finite weights have been repaired this many times.
+MOST_REPAIRS = 3
+# The value of StepAgreement.change_request for non-finite weights. It also skips the step.
+_DAMAGED = 2
 
-# For each GradScaler of a run that is skipping, the losses of this step.
+# The current step's losses, per GradScaler. They are recorded only while steps are being skipped.
 _losses: weakref.WeakKeyDictionary[object, list[torch.Tensor]] = weakref.WeakKeyDictionary()
 
 
 def note_loss(scaler: object, loss: object) -> None:
-    """No smaller scale helps a loss that is not finite."""
+    """Records the loss while steps are being skipped. If the loss itself is not finite, lowering
+    the loss scale cannot help."""
     if scaler in _losses and isinstance(loss, torch.Tensor):
         _losses[scaler].append(local(loss.detach()))
 
@@ -36,9 +39,10 @@ def _synced(replica: Replica) -> list[Parameter]:
 
 
 class Health:
-    """One rank's record for one optimizer.
+    """Tracks the skipped steps and non-finite values of one optimizer on one rank.
 
-    Unless it is watched it only warns. A watched one also guards the weights and asks for changes.
+    By default it only warns. After watch(), it also checks the weights in every step, and requests
+    a regroup to repair or remove a faulty replica.
 
     Attributes:
         is_scaled: whether a GradScaler calls the steps. `scaler` is that one, if it is scape's.
@@ -51,17 +55,20 @@ class Health:
         self.scaler: torch.amp.GradScaler | None = None
         self.is_watched, self._width, self._followers = False, 0, list[Health]()
         self._own, self._bad_losses = Symptoms(), 0
-        self._peaks: list[torch.Tensor] = []  # of this step's gradients
+        self._peaks: list[torch.Tensor] = []  # The extreme values of this step's gradients.
         self._has_outcome = self._was_delayed = self._needs_repair = False
         self._is_first_step = False
         self._repairs = self._next_comparison = 0
         self._unguarded: set[Parameter] = set()
         self._check = FiniteCheck()
-        self._operands: torch.Tensor | None = None  # of skip_if_damaged()
+        self._operands: torch.Tensor | None = None  # Scratch memory for skip_if_damaged().
 
     def watch(self, width: int, followers: Sequence[Health]) -> None:
-        """A replica has `width` ranks of the process group. This one speaks for its `followers`.
-        The caller must then call note_outcome() of each after every step."""
+        """Enables weight checks and regroup requests, also on behalf of `followers`, which belong
+        to the optimizers in `also_steps`. Each replica has `width` ranks of the process group.
+
+        After every step, the caller must then call note_outcome() on this object and each follower.
+        """
         self._width, self._followers = width, [*followers]
         for each in self, *followers:
             each.is_watched = True
@@ -72,10 +79,11 @@ class Health:
             patience=own.patience
         )
 
-    # A step calls these, in this order.
+    # Each step calls the following methods, in this order.
 
     def examine(self, replica: Replica, gradients: Sequence[torch.Tensor]) -> None:
-        """Collective after several skipped steps. Call it once all gradients are there."""
+        """Looks for the rank at fault while steps are being skipped. Call it once all gradients are
+        available. After several consecutive skips, the call is collective."""
         if self._own.row:
             self._count(replica, gradients)
         if self.is_watched:
@@ -87,12 +95,16 @@ class Health:
             self.note_outcome(replica, bool(replica.skipped()))
             if self._own.row + 1 == NOTICED_SKIPS:
                 self._name_ranks(replica)
-        is_delayed = replica.delays()  # the first such call learns of no step
+        # The first delayed call has no outcome yet, because outcomes arrive one step late.
+        is_delayed = replica.delays()
         self._has_outcome, self._was_delayed = self._was_delayed or not is_delayed, is_delayed
 
     def request_change(self, replica: Replica, request: torch.Tensor) -> None:
-        """Adds to a StepAgreement's flag. The owner of a weight that is not finite would send it
-        to all, unless the loss happens to depend on it."""
+        """Sets `request`, a StepAgreement's flag, if this rank needs a regroup.
+
+        It also checks the weights for Inf and NaN. If such a weight does not affect the loss, no
+        step is skipped, and the rank that owns it would spread it to all replicas.
+        """
         if not (self.is_watched and len(request)):
             return
         if self.dropped or self.hopeless or any(h._needs_repair for h in (self, *self._followers)):
@@ -100,19 +112,22 @@ class Health:
         self._check.mark(self._guarded(replica), request, _DAMAGED)
 
     def skip_if_damaged(self, nonfinite: torch.Tensor, request: torch.Tensor) -> None:
-        """Call it once `request` is that of all ranks."""
+        """Increments the skip flag `nonfinite` if any rank has reported non-finite weights. Call it
+        after `request` has been all-reduced."""
         if not (self.is_watched and len(request)):
             return
         if self._operands is None:
             with torch.inference_mode(False):
                 self._operands = nonfinite.new_full((2, 1), _DAMAGED)
-        if request.is_cuda:  # a tail may outlast this object
+        # A delayed step's stream may still use the operands after this object is freed.
+        if request.is_cuda:
             self._operands.record_stream(torch.cuda.current_stream(request.device))
         found, damaged = self._operands
         nonfinite += found.copy_(request).eq_(damaged)
 
     def note_outcome(self, replica: Replica, skipped: bool) -> None:
-        """Takes Replica.skipped(), after a GradScaler's update. Only a step's first call counts."""
+        """Updates the count of consecutive skipped steps from Replica.skipped(). Call it after
+        GradScaler.update(). Further calls for the same step are ignored."""
         has_outcome, self._has_outcome, own = self._has_outcome, False, self._own
         if not has_outcome or not (skipped or own.row):
             return
@@ -121,11 +136,12 @@ class Health:
         self._set(replica, own._replace(row=own.row + 1) if skipped else Symptoms())
 
     def expect_sound(self, replica: Replica) -> None:
-        """Forces a regroup where no step can ask for one. Waits for the device."""
+        """Raises PeerError if the weights are not finite, which forces a regroup outside a step.
+        Waits for the device."""
         if self._is_damaged(replica):
             raise PeerError("scape: this rank's weights have an Inf or a NaN")
 
-    # A regroup calls these.
+    # regroup() calls the next two methods.
 
     def note_repair(self) -> None:
         self._repairs += 1
@@ -133,7 +149,8 @@ class Health:
             self.dropped = f"its weights have had an Inf or a NaN {self._repairs} times"
 
     def resume(self, replica: Replica, row: int, scale: float) -> None:
-        """All ranks go on with one `row`, and have the same weights, finite or not."""
+        """Resumes after a regroup, with `row` as all ranks' count of consecutive skipped steps.
+        Weights that are still non-finite are so on every rank, and are no longer checked."""
         self._has_outcome = self._was_delayed = self._needs_repair = False
         self._is_first_step = True
         self._set(replica, self._own._replace(row=row, scale=scale) if row else Symptoms())
@@ -141,7 +158,7 @@ class Health:
             self._unguarded = {*nonfinite_counts({p: p.tensor for p in _synced(replica)})}
 
     def _set(self, replica: Replica, own: Symptoms) -> None:
-        """Gradients and losses are shown to it only during a row."""
+        """Stores the symptoms, and observes gradients and losses only while steps are skipped."""
         self._own, self._peaks = own, []
         if replica.queue is not None:
             others = [each for each in replica.queue.observers if each != self._observe]
@@ -153,7 +170,9 @@ class Health:
             _losses.pop(self.scaler, None)
 
     def _observe(self, _: object, batch: Mapping[int, torch.Tensor]) -> None:
-        if batch:  # an empty one announces a drop, whose Inf or NaN may still skip the step
+        # An empty batch means that gradients were dropped. Keep their peaks, because an Inf or a
+        # NaN among them may still skip the step.
+        if batch:
             self._peaks.append(peaks(batch.values(), next(iter(batch.values())).device))
 
     def _count(self, replica: Replica, gradients: Sequence[torch.Tensor]) -> None:
@@ -177,7 +196,8 @@ class Health:
             return PATIENCE
         backoff = 0.5 if self.scaler is None else self.scaler.get_backoff_factor()
         backoffs = max(round(-math.log(SCALE_RANGE, backoff)), PATIENCE)
-        return backoffs * (2 if replica.delays() else 1)  # see Delay.note_delayed()
+        # With a delay, the loss scale falls only every second step; see Delay.note_delayed().
+        return backoffs * (2 if replica.delays() else 1)
 
     def _guarded(self, replica: Replica) -> list[torch.Tensor]:
         tensors = [local(p.tensor) for p in _synced(replica) if p not in self._unguarded]
@@ -186,16 +206,19 @@ class Health:
         return tensors
 
     def _is_damaged(self, replica: Replica) -> bool:
-        """Waits for the device."""
+        """Returns whether a checked weight has an Inf or a NaN. Waits for the device."""
         return not peaks(self._guarded(replica), replica.comm.memory.device).isfinite().all()
 
     def _follow_audit(self, replica: Replica) -> None:
-        """A script may keep changing weights, and an audit follows every regroup."""
+        """Requests a repair if the audit found differing weights, at most once per PERIOD steps.
+        Without that limit, a script that keeps editing weights would regroup in every step."""
         if replica.audit.needs_repair and replica.calls >= self._next_comparison:
             self._needs_repair, self._next_comparison = True, replica.calls + PERIOD
 
     def _expect_same_start(self, replica: Replica) -> None:
-        """New engines compare their weights, and would end all ranks. A regroup mends them."""
+        """Raises PeerError if the weights are corrupt in the first step after a regroup, so that
+        another regroup repairs them. Otherwise the new engines would find unequal weights and fail
+        on all ranks."""
         is_first, self._is_first_step = self._is_first_step, False
         if is_first and (self._needs_repair or self._is_damaged(replica)):
             raise PeerError("scape: a rank's weights were damaged right after a regroup")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The life cycle of an optimizer's Replica. None runs again: regroup() makes a new one."""
+"""The states of a Replica. A stopped Replica never runs again; regroup() makes a new one."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from enum import Enum, auto
 
 
 class Status(Enum):
-    RUNNING = auto()  # in any other, the state can only be saved or regrouped
+    RUNNING = auto()  # In every other status, the optimizer can only save or regroup.
     FAILED = auto()  # a step was cut short, and its workers may still be running
     STOPPED_AFTER_FAILURE = auto()
-    STOPPED = auto()  # between two steps, by regroup()
+    STOPPED = auto()  # regroup() has stopped the replica between two steps.
     LEFT = auto()  # regroup(leave=True) has handed the state over
 
     def then(self, following: Status) -> Status:

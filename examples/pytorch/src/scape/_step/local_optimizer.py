@@ -19,11 +19,12 @@ State = dict[str, torch.Tensor]
 
 
 class LocalOptimizer:
-    """It takes the clip factor and the skip flag as tensors, so the host never waits for them.
+    """Dense AdamW or AdamS for the parameters that are not synced between ranks. The clip factor
+    and the skip flag are passed as tensors, so the host never waits for the device.
 
     Attributes:
         parameters: equally many on all ranks; their names and shapes may differ.
-        rank_local: what else belongs to this rank.
+        rank_local: identifies all rank-local tensors of the model, including buffers.
         state: per parameter, torch.optim.AdamW's entries in float32. AdamS has no "exp_avg_sq".
             16-bit weights add "weight_residual", the master weights minus the model's.
     """
@@ -37,7 +38,7 @@ class LocalOptimizer:
         self._packed = {p: p.packed() for p in parameters}
 
     def use(self, replicas: Communicator) -> None:
-        """Switches to the replicas that a regroup has left."""
+        """Switches to the new communicator after a regroup."""
         self._replicas = replicas
 
     def _zero_state(self, tensor: torch.Tensor) -> State:
@@ -77,7 +78,7 @@ class LocalOptimizer:
         return torch.stack(norms).double().square().sum(0, keepdim=True)
 
     def square(self, scale: torch.Tensor | None) -> torch.Tensor:
-        """Collective. The sum of own_square() over the ranks. `scale` is GradScaler's."""
+        """Collective. Sums own_square() over the ranks, and removes the loss scale `scale`."""
         square = self.own_square()
         self._replicas.received += 2 * square.nbytes
         sum_over(self._replicas.group, square)
@@ -122,7 +123,7 @@ class LocalOptimizer:
             torch.autograd.graph.increment_version(p.tensor)
 
     def load(self, p: Parameter, saved: State) -> None:
-        """What `saved` lacks starts over."""
+        """Loads the state of parameter `p`. Entries that `saved` lacks are reset to zero."""
         for name, tensor in self.state[p].items():
             tensor.copy_(torch.as_tensor(saved.get(name, 0)))
 

@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What an optimizer knows of loss scalers: which there are, and by how much a backward pass is
-scaled."""
+"""Tracks scape's GradScalers, and the loss scale of the running backward pass."""
 
 from __future__ import annotations
 
@@ -13,11 +12,13 @@ from .._torch.internals import queue_final_callback
 from .._torch.scaler import forget_step
 
 _current: list[torch.Tensor] = []
-scalers: weakref.WeakSet[torch.amp.GradScaler] = weakref.WeakSet()  # scape's that are enabled
+# All enabled instances of scape.GradScaler.
+scalers: weakref.WeakSet[torch.amp.GradScaler] = weakref.WeakSet()
 
 
 def drop_arguments(optimizer: torch.optim.Optimizer) -> None:
-    """Call it when a step raises. GradScaler would multiply its next scale by the one left here."""
+    """Removes the attributes that GradScaler sets on the optimizer for a step. Call it when the
+    step raises, or GradScaler would multiply its next scale by the stale one."""
     for name in "grad_scale", "found_inf":
         vars(optimizer).pop(name, None)
 
@@ -34,7 +35,7 @@ def current() -> torch.Tensor | None:
 
 
 def forget() -> None:
-    """Call it when a backward pass has ended, also by an exception."""
+    """Clears the current loss scale. Call it when a backward pass has ended or raised."""
     _current.clear()
 
 
@@ -46,5 +47,6 @@ def attach(scaled: torch.Tensor, scale: torch.Tensor) -> None:
 
 def _announce(scale: torch.Tensor, _: torch.Tensor) -> None:
     _current[:] = [scale]
-    # Queued twice, it runs after FSDP2's callback, which delivers gradients.
+    # The nested queueing makes forget() run after FSDP2's final callback, which still delivers
+    # gradients.
     queue_final_callback(partial(queue_final_callback, forget))

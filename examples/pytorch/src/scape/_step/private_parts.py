@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""An optimizer's own copies of the groups that its replica of the model is split over."""
+"""An optimizer's private duplicates of the model-parallel process groups."""
 
 from __future__ import annotations
 
@@ -18,12 +18,14 @@ from .._model.parallel import ModelParts
 
 
 class PrivateParts:
-    """They can run beside the model's collectives, and be closed while the model's groups go on.
+    """Duplicates of the model-parallel process groups. The optimizer can use them concurrently with
+    the model's collectives, and can close them without affecting the model's groups.
 
     Attributes:
-        parts: with the copies in place of the model's groups.
+        parts: a ModelParts with the duplicates in place of the model's groups.
         all: every copy.
-        linking: with `also_steps`, ModelParts.linking() of the optimizers' copies.
+        linking: the groups that reach the replica's other ranks when there are optimizers in
+            `also_steps`; see ModelParts.linking().
         on_failure: makes those other optimizers fail. Takes Replica.note_failure()'s arguments.
     """
 
@@ -34,8 +36,9 @@ class PrivateParts:
         tied: Iterable[dist.ProcessGroup] = (),
         survives: bool = False,
     ) -> None:
-        """Collective over the groups of `parts`, and over those of `tied`. With `survives`, copies
-        on NCCL fail as a standalone group does, whatever the model's groups would do."""
+        """Collective over the groups of `parts` and `tied`. With `survives`, the NCCL duplicates
+        raise on a failure and leave the process alive, however the model's groups are configured.
+        """
         self._device = device
         self.all: list[PrivateGroups] = []
         self.parts = copy.copy(parts)

@@ -17,7 +17,8 @@ import torch
 from .._torch import internals, patches
 
 _pending: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-_reenters: dict[str, bool] = {}  # by function, once one of its nodes has run
+# Whether each autograd function runs a nested backward pass. Known once one of its nodes has run.
+_reenters: dict[str, bool] = {}
 
 
 def _function(node: Any) -> str:
@@ -38,7 +39,7 @@ def watch_functions() -> None:
 
 
 def pending() -> Counter[str]:
-    """How many such nodes of each function are yet to run."""
+    """Counts, per autograd function, the possibly reentrant nodes that have not run yet."""
     return Counter(map(_function, list(_pending.values())))
 
 
@@ -52,10 +53,12 @@ def note_reentry(node: Any) -> None:
 
 
 def end_pass() -> None:
-    """Call it in a final callback of the outermost pass."""
+    """Forgets the nodes that this backward pass has run, and records which functions did not
+    reenter. Call it in a final callback of the outermost pass."""
     for key, node in list(_pending.items()):
         if internals.will_execute_node(node):
             del _pending[key]
-            # A checkpoint that reached no parameter this time may do so later.
+            # Checkpoint functions always count as reentrant, because one that reached no parameter
+            # in this pass may do so later.
             function = _function(node)
             _reenters.setdefault(function, "checkpoint" in function.split()[1].lower())

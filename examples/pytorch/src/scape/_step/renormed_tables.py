@@ -20,7 +20,8 @@ PIECE = 1 << 22  # elements that are compared at once
 
 
 class RenormedTables:
-    """Its attributes are the same on all ranks.
+    """Tracks the embedding tables that may differ between ranks because of `max_norm`. The
+    attributes are the same on all ranks.
 
     Attributes:
         declared: the weights of the model's embeddings with `max_norm`.
@@ -37,11 +38,13 @@ class RenormedTables:
         self.declared = {p for p in parameters if p.tensor in weights}
         self.unequal = set(self.declared)
         self._recognized = set(self.declared)
-        # An engine makes `steps` anew with each C++ optimizer.
+        # Weak references to each engine's `steps` tensor. A new tensor reveals that the engine has
+        # replaced its C++ optimizer.
         self._started: list[weakref.ref[torch.Tensor]] = []
 
     def restart(self) -> None:
-        """The engines compare their weights again after a load."""
+        """Treats the next step as a first step, because the engines compare the ranks' weights
+        again after a load."""
         self._started = []
 
     def note_audit(self, apart: Collection[str]) -> None:
@@ -54,7 +57,8 @@ class RenormedTables:
         return is_first and bool(self.unequal)
 
     def equalize(self) -> None:
-        """Collective. Without a model, or with F.embedding, only its values show such a table."""
+        """Collective. Broadcasts the unequal parameters from rank 0 if all are renormalized tables.
+        Without `model=`, or with F.embedding, such a table is recognized by its values."""
         unequal = [p for p in self._parameters if p in self.unequal]
         if all(p in self._recognized or self._is_rescaled(local(p.tensor)) for p in unequal):
             self._recognized.update(unequal)
@@ -71,5 +75,5 @@ class RenormedTables:
             difference = rows - first
             along += float((difference * torch.nn.functional.normalize(first)).sum(1).norm()) ** 2
             total += float(difference.norm()) ** 2
-        is_rescaled = along >= 0.8 * total  # unrelated tables have half
+        is_rescaled = along >= 0.8 * total  # For unrelated tables, the ratio is about 0.5.
         return self._replicas.same([is_rescaled])[0] and is_rescaled

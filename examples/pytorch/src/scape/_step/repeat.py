@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A step whose update is in the weights, and which a script runs again for its other effects."""
+"""Replays a step whose update is already in the weights, so that the script's other effects of that
+step can happen again."""
 
 from __future__ import annotations
 
@@ -7,17 +8,20 @@ from collections.abc import Sequence
 
 from .replica import Replica
 
-Overflows = tuple[bool, bool]  # for a loss scaler: of the last call, and what is due to the next
+# Two flags for the loss scaler: whether the last step() reported an overflow, and whether the next
+# one must report one.
+Overflows = tuple[bool, bool]
 
 
 def overflows(replica: Replica) -> Overflows:
-    """Waits for the device."""
+    """Returns the overflow flags of the last and the next step(). Waits for the device."""
     delay = replica.delay
     return bool(replica.overflowed()), delay is not None and delay.overflow_due(replica.calls)
 
 
 def repeat_from(replica: Replica, step: int, flags: Overflows) -> None:
-    """Makes `step` the next one."""
+    """Rewinds the script's position to `step`, and restores the overflow `flags`. Steps that were
+    already applied are then replayed without a weight update."""
     replica.repeats, delay = max(replica.calls - step, 0), replica.delay
     if replica.repeats and flags[0]:
         (delay.overflowed if delay else replica.parameter_sets[0].engine.nonfinite).fill_(1)
@@ -26,7 +30,8 @@ def repeat_from(replica: Replica, step: int, flags: Overflows) -> None:
 
 
 def take_repeated_step(replicas: Sequence[Replica]) -> bool:
-    """Collective. Returns False, without a message, if the step is a new one."""
+    """Collective. Replays an already applied step, which only syncs the buffers, and returns True.
+    Returns False without communication if there is no step to replay."""
     if not replicas[0].repeats:
         return False
     for replica in replicas:

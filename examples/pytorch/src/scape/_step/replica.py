@@ -45,11 +45,15 @@ from .worker import StreamWorker, ThreadedStreamWorker, Worker
 def _release(
     parameter_sets: list[ParameterSet], worker: Worker | None, stream: torch.cuda.Stream
 ) -> None:
-    """Lets a deleted optimizer's GPU memory go. torch keeps the tensors of a collective that nobody
-    has waited for, such as the next masks', and the top-k may still run. The host does not wait."""
+    """Releases a deleted optimizer's GPU memory without blocking the host.
+
+    The top-k may still be running, and torch keeps a collective's tensors alive until something
+    waits for it. This function therefore makes the stream wait for the next masks.
+    """
     if internals.is_in_bad_fork():
         return
-    if isinstance(worker, ThreadedStreamWorker):  # which may still be in the engines
+    # The worker's thread may still be using the engines, so release them on that thread.
+    if isinstance(worker, ThreadedStreamWorker):
         with suppress(RuntimeError):
             worker.submit(partial(_release, parameter_sets, None, worker.stream))
         return
@@ -67,30 +71,36 @@ def _release(
 class OwnGroups(NamedTuple):
     """The process groups that an optimizer has to itself, where it needs them."""
 
-    private: PrivateGroups | None = None  # for the engines, with an overlap or regrouped nodes
-    tail: TailGroups | None = None  # with a delay
-    parts: PrivateParts | None = None  # once it has regrouped
+    # The engines' groups, with overlap_backward, a delay, or hierarchical sync after a regroup.
+    private: PrivateGroups | None = None
+    tail: TailGroups | None = None  # The groups for the background work of delayed steps.
+    # Duplicates of the model-parallel groups, which only regroup() makes.
+    parts: PrivateParts | None = None
 
 
 @dataclass
 class SaveCache:
-    """What a collective save has gathered, so that any rank may ask again without the others."""
+    """Caches the results of a collective save, so that a rank can later call state_dict() alone."""
 
     whole_state: dict[str, Any] | None = None
     residual_means: list[Any] = field(default_factory=list)
 
 
 class Replica:
-    """Its constructor, start(), begin(), set_ramp_steps() and any_rank() are collective.
+    """The part of an optimizer that depends on the set of ranks: groups, workers and engines.
+
+    The constructor, start(), begin(), set_ramp_steps() and any_rank() are collective.
 
     Attributes:
         queue: gives the engines their gradients, if they have buckets.
-        comm: the first parameter set's, which also carries the StepAgreement.
+        comm: the first parameter set's communicator, which also carries the StepAgreement.
         placeholders: whether the layout is that of a loaded state with placeholders.
         calls: the steps taken or skipped, as the engines count them.
         repeats: how many of those the script has yet to run again; see repeat.py.
-        step_parts: `parts`, or the private copies of its groups that a regrouped one steps on.
-        wants_change: asked in each step of a regrouped one; `change` is the answer of all ranks.
+        step_parts: the model-parallel groups that a step uses: `parts`, or their private duplicates
+            after a regroup.
+        wants_change: after a regroup, each step calls it to ask whether this rank wants another
+            regroup. `change` is nonzero if any rank did.
     """
 
     def __init__(
@@ -157,7 +167,8 @@ class Replica:
     def start_engines(
         self, options: dict[str, Any], settings: Sequence[Settings], primes: bool = False
     ) -> None:
-        """Collective. A regroup primes no links, since it moves the state over them next."""
+        """Collective. Connects the groups and makes the engines. `primes` warms up the network
+        links first, which a regroup omits because its state transfer does the same."""
         self.comm.connect(pairwise=True, direct=True)
         if primes:
             length = sum(p.length for each in self.parameter_sets for p in each.parameters)
@@ -176,7 +187,8 @@ class Replica:
             if self.within is None:
                 raise
             error = e
-        if self.within is not None:  # options can be valid for some slices only
+        # Options can be invalid for only some ranks of a node, so share the error with all ranks.
+        if self.within is not None:
             expect_agreement([self.replicas.group], {}, error)
         if (device := self.comm.memory.device).type == "cuda":
             worker = None if self.queue is None else self.queue.worker
@@ -185,7 +197,7 @@ class Replica:
 
     @property
     def regrouped(self) -> bool:
-        """Whether regroup() has made it. Only then does a failure close the user's group."""
+        """Whether regroup() made this replica. Only then does a failure close the user's group."""
         return self.groups.parts is not None
 
     @property
@@ -221,7 +233,7 @@ class Replica:
 
     @property
     def drop(self) -> Drop | None:
-        """That of the step that has begun."""
+        """The record of the gradients that the script has dropped in the current step, if any."""
         return self.queue.drop if self.queue is not None and self.queue.in_step else None
 
     @property
@@ -230,9 +242,12 @@ class Replica:
         return self.queue is not None and self.queue.is_emptied and not self.interrupted
 
     def settle(self, needs_state: str | None = None) -> None:
-        """Waits for the worker; call it before touching an engine. `needs_state` names an
-        operation that is refused in the middle of a step, and also waits for a step in flight.
-        After a failure it is stop()."""
+        """Waits for the gradient queue's worker. Call it before accessing an engine.
+
+        `needs_state` names an operation that needs a consistent state. If it is given, the call
+        raises in the middle of a step, and also waits for a delayed step in flight. After a
+        failure, this method only calls stop().
+        """
         if self.interrupted:
             self.stop()
             return
@@ -256,7 +271,7 @@ class Replica:
             self.join()
 
     def join(self) -> None:
-        """Waits for the tail of a delayed step, and raises what it has raised."""
+        """Waits for the background work of a delayed step, and re-raises its error, if any."""
         if self.delay is not None:
             self.delay.worker.wait()
 
@@ -266,15 +281,20 @@ class Replica:
         if self.interrupted:
             raise PeerError(self._failure)
         if (link := link_of(self.replicas.group)) is not None:
-            link.lifeline.check()  # which a rank alone would never do
+            # A single rank waits for no collective, so it would never run this check otherwise.
+            link.lifeline.check()
 
     def note_left(self) -> None:
         self.status = self.status.then(Status.LEFT)
 
     def note_failure(self, error: Exception | None, close: bool = True) -> None:
-        """A regrouped one stops, and with `close` makes the user's group fail too, so that no other
-        rank waits for this one. Otherwise a script may need its groups for a new optimizer, but
-        after an `error` on NCCL only their abort ends the kernels that wait."""
+        """Marks the replica as failed.
+
+        A replica that regroup() made also stops. With `close`, it closes the user's process group,
+        so that no peer keeps waiting for this rank. Other replicas leave their groups open, since
+        the script may need them for a new optimizer. The exception is an `error` on NCCL with
+        blocking waits, where only aborting the groups ends the waiting kernels.
+        """
         if self.status not in (Status.RUNNING, Status.FAILED):
             return
         if not self.interrupted and error is not None:
@@ -304,7 +324,8 @@ class Replica:
         self.status, delay = self.status.then(stopped), self.delay
         engines, self._to_abort = self._engines(), []
         aborts.fail_together(self, ())
-        # Otherwise kernels may still wait for a lost rank, or have used what never arrived.
+        # After a failure, the state can be trusted only if waits report errors. Otherwise kernels
+        # may still be waiting for a lost rank, or may have used data that never arrived.
         is_sound = self.comm.checks_waits or not self.has_failed
         if is_sound:
             close_together(self.own_groups)
@@ -331,7 +352,8 @@ class Replica:
         return [each.engine for each in self.parameter_sets if each.started]
 
     def change_request(self) -> list[bool]:
-        """This rank's flag for the StepAgreement, if it may ask for other members."""
+        """Returns this rank's regroup request for the StepAgreement: one flag, or an empty list
+        before the first regroup."""
         return [bool(self.wants_change())] if self.regrouped else []
 
     def note_agreement(self, agreement: StepAgreement) -> None:
@@ -339,8 +361,9 @@ class Replica:
         self.change = agreement.change_request
 
     def end_call(self) -> None:
-        """Collective within a split replica that has regrouped. If one of its ranks has failed, all
-        raise here at the latest, and none waits in the model's next collective."""
+        """Ends step() with an all-reduce of the regroup request over the model-parallel ranks, if
+        the replica has regrouped. If one of those ranks has failed, the others raise here instead
+        of hanging in the model's next collective."""
         copies = self.groups.parts
         if copies is not None and (groups := [*copies.parts.groups, *copies.linking]):
             change = self.comm.memory.new_zeros(1, dtype=torch.float32)
@@ -360,14 +383,16 @@ class Replica:
         return any(parameter_set.in_flight for parameter_set in self.parameter_sets)
 
     def notice_edits(self, is_last: bool = False) -> None:
-        """Call it before deliver(), which then leaves replaced weights as they are."""
+        """Looks for edits of the weights. Call it before deliver(), so that the pending update is
+        not applied to weights that the script has replaced."""
         if self.in_flight:
             self.join()
         self.edits.after_script(is_last)
 
     def deliver(self) -> None:
-        """Collective. Applies the changes of a delayed step, or those of a loaded state."""
-        self.note_state_changed()  # every step passes here
+        """Collective. Applies the pending weight update of a delayed step or a loaded state."""
+        # Every step calls deliver(), so this invalidates the cached save after each step.
+        self.note_state_changed()
         if not self.in_flight:
             return
         self.join()
@@ -385,11 +410,12 @@ class Replica:
     def begin(
         self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
     ) -> None:
-        """Lets `queue` take gradients. The step calls it if nothing else has."""
+        """Opens the gradient queue for a step. step() calls it if no backward hook has done so."""
         if self.queue is not None and not self.queue.in_step:
             self.note_state_changed()
-            # A second exchange needs the votes of all who share the step. It also counts as a
-            # step, and a script that regroups follows that count.
+            # Repeating the exchange after dropped gradients needs the agreement of everything that
+            # shares the step. It also counts as an extra step, which would mislead a script that
+            # takes its step number from regroup().
             delayed, audit = self.delays(), self.audit.is_next_due()
             repeatable = not (delayed or self.parts.groups or self.second or self.regrouped)
             self.queue.begin(settings, max_norm, scale, audit, delayed, repeatable)
@@ -411,16 +437,18 @@ class Replica:
         return (self.delay.delivered[1] if self.delay else engine.squared_norm[0]).sqrt().float()
 
     def skipped(self) -> torch.Tensor:
-        """Whether the last call has learned of a skipped step."""
+        """Whether the last step() reported a skip. With a delay, it reports on the step before."""
         return self.delay.skipped if self.delay else self.parameter_sets[0].engine.nonfinite[0] != 0
 
     def overflowed(self) -> torch.Tensor:
         """Whether a loss scaler should lower its scale after the last call."""
         engine = self.parameter_sets[0].engine
-        return self.delay.overflowed if self.delay else engine.nonfinite[0] >= 1  # see drop.VOID
+        # A flag between 0 and 1 means a skip without an overflow; see drop.VOID.
+        return self.delay.overflowed if self.delay else engine.nonfinite[0] >= 1
 
     def _settle_for_figures(self) -> None:
-        """A regrouped one leaves a failure to the next step, where its whole replica sees it."""
+        """Waits for the worker before statistics are read. After a regroup, a PeerError is left for
+        the next step to raise, where all ranks of the replica see it."""
         with suppress(PeerError) if self.regrouped else nullcontext():
             self.settle()
 
@@ -431,7 +459,8 @@ class Replica:
         for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
             report[key] = sum(r[key] for r in reports)
         report["bytes"] += self.delay.delivered_bytes if self.delay else self.replicas.received
-        if self.delay is not None:  # which outlives a change of the limit or of the engines
+        # Prefer Delay's record, which survives a change of max_grad_norm or of the engines.
+        if self.delay is not None:
             report["step"] = self.calls - (2 if self.in_flight else 1)
             nonfinite, square = self.delay.delivered.tolist()
             report["skipped"], report["gradient_norm"] = nonfinite != 0, math.sqrt(square)
@@ -455,5 +484,5 @@ class Replica:
         """Starts an all-reduce over the replicas, in place, which self.comm.wait() completes."""
         self.comm.any_rank(values, defer)
         if self.within is not None:
-            self.comm.wait()  # two groups must not run at once
+            self.comm.wait()  # Collectives of two process groups must not run at the same time.
             maximum_over(self.within, values)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Averages, densely, the gradients of an optimizer that runs beside scape's."""
+"""Averages the gradients of a script's second, ordinary optimizer with a dense all-reduce."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .gradient_watch import GradientWatch
 def named_parameters(
     optimizer: torch.optim.Optimizer, model: torch.nn.Module | None
 ) -> dict[torch.Tensor, str]:
-    """Each with what a message calls it."""
+    """Maps each of the optimizer's parameters to its description in error messages."""
     names = {} if model is None else {p: name for name, p in model.named_parameters()}
     return {
         p: f"parameter '{plain_name(names.get(p, f'{g}.{i}'))}' of the second optimizer"
@@ -27,10 +27,14 @@ def named_parameters(
 
 
 class SecondOptimizer:
-    """Its gradients are averaged just before its step. Clipping and loss scaling need them sooner,
-    so then scape's step averages them, provided that it comes first.
+    """Averages the gradients of an optimizer that was passed to average_gradients().
 
-    It skips a step, by finding no gradients, if one is not finite or if scape has just skipped."""
+    Normally this happens just before that optimizer's step. Clipping and loss scaling need the
+    averages sooner, so scape's step then computes them, provided that it is called first.
+
+    If a gradient is not finite or scape has just skipped its step, the gradients are set to None,
+    so that the second optimizer skips too.
+    """
 
     def __init__(
         self,
@@ -40,8 +44,8 @@ class SecondOptimizer:
         divide_factor: float,
         model: torch.nn.Module | None = None,
     ) -> None:
-        """The ranks' gradients are summed and divided by `divide_factor`, except for those of its
-        `own`, rank-local parameters. `model` names the parameters."""
+        """Gradients are summed over the ranks and divided by `divide_factor`, except for those of
+        the rank-local parameters in `own`. `model` supplies the parameters' names."""
         self._divide_factor, self._model = divide_factor, model
         self.optimizer, self._replicas, self._own = optimizer, replicas, own
         self._names: dict[torch.Tensor, str] = {}
@@ -93,13 +97,13 @@ class SecondOptimizer:
         self._watch.mark(self._forget_step)
 
     def _forget_step(self, _: bool) -> None:
-        """Its gradients are no longer those that scape's last step saw."""
+        """Forgets scape's last step, because the gradients have changed since then."""
         self._stepped = self._averaged = False
         self._skip.zero_()
 
     def squares(self, scale: torch.Tensor | None) -> dict[tuple[Ranks, ...], torch.Tensor]:
-        """The squared norm of the gradients, by the way they are split. `scale` is GradScaler's.
-        Collective where some are rank-local: those of all ranks count."""
+        """Returns the squared gradient norms, keyed by sharding, without the loss scale `scale`.
+        Collective if there are rank-local parameters, whose squares are summed over the ranks."""
         found = self._squares([p for p in self.parameters() if p not in self._own])
         own = self._squares([p for p in self.parameters() if p in self._own])
         for split, square in own.items():

@@ -20,9 +20,9 @@ from .._model.parameters import Parameter
 from .._model.tensor_table import TensorTable, elements
 
 BINS = 512  # 2 KB per step; the norm's standard error is 1 / sqrt(2 BINS), or 3 %
-BLOCK = 509 * BINS  # with a prime factor, so that blocks do not line up with a matrix's rows
-PIECE = 128 * BLOCK  # elements that are copied side by side for one matrix product
-LONG = 16 * BLOCK  # elements of a gradient in a batch that is worth launches of its own
+BLOCK = 509 * BINS  # The prime factor keeps blocks from lining up with a matrix's rows.
+PIECE = 128 * BLOCK  # This many elements are concatenated for one matrix product.
+LONG = 16 * BLOCK  # Longer gradients are sketched alone, without being concatenated.
 
 
 @functools.cache
@@ -32,7 +32,7 @@ def _signs(device: torch.device) -> torch.Tensor:
 
 
 def _pieces(table: TensorTable) -> Iterator[torch.Tensor]:
-    """The gradients end to end, PIECE elements at a time."""
+    """Yields the concatenated gradients in pieces of at most PIECE elements."""
     parts: list[torch.Tensor] = []
     room = PIECE
     for like, gradient in zip(table.packed, table.gradients()[0]):
@@ -55,7 +55,8 @@ class Sketch:
     def __init__(self, device: torch.device) -> None:
         self._signs = _signs(device)
         self._folded = torch.zeros_like(self._signs)
-        self._starts: tuple[object, list[int]] = None, []  # of these parameters, end to end
+        # Caches the last list of parameters, with their offsets in the flat gradient.
+        self._starts: tuple[object, list[int]] = None, []
 
     def add_tables(self, tables: Sequence[TensorTable]) -> None:
         """Adds what is in `grad`, with a few launches per PIECE elements."""
@@ -65,11 +66,12 @@ class Sketch:
             start += piece.numel()
 
     def add_batch(self, parameters: Sequence[Parameter], batch: Mapping[int, torch.Tensor]) -> None:
-        """Adds gradients by their place in `parameters`, which ranks may batch differently and add
-        any number of times. Short neighbours share their launches."""
+        """Adds gradients, keyed by their index in `parameters`. Ranks may batch them differently,
+        and may add to a parameter repeatedly. Adjacent short gradients share kernel launches."""
         if self._starts[0] is not parameters:
             self._starts = parameters, [0, *accumulate(p.length for p in parameters)]
-        if self._folded.is_cuda:  # this is a side stream
+        # This method runs on a side stream, which the allocator must know about.
+        if self._folded.is_cuda:
             self._folded.record_stream(torch.cuda.current_stream())
         run: list[torch.Tensor] = []
         for k in sorted(batch):
@@ -88,9 +90,12 @@ class Sketch:
         local_square: torch.Tensor | None,
         loss_scale: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        """Collective. The result is the same on all ranks, and is not finite if a gradient is not.
-        `local_square`, of one element, is the squared norm of rank-local gradients, which are not
-        averaged. `loss_scale` is that of the gradients that were added."""
+        """Collective. Estimates the norm of the ranks' mean gradient. The result is the same on all
+        ranks, and is non-finite if any gradient is.
+
+        `local_square` is a one-element tensor with the squared norm of the rank-local gradients,
+        which are not averaged. `loss_scale` is the factor by which the added gradients were scaled.
+        """
         sketch = (self._folded * self._signs).view(-1, BINS).sum(0)
         if loss_scale is not None:
             sketch /= loss_scale
@@ -101,7 +106,8 @@ class Sketch:
         return norm if local_square is None else norm.hypot(sketch[BINS].sqrt())
 
     def _add(self, piece: torch.Tensor, start: int) -> None:
-        """Element i of the whole goes to i % BLOCK, with the sign of its block."""
+        """Adds `piece`, which begins at offset `start` of the flat gradient. Element i of that
+        gradient is added to entry i % BLOCK, times the random sign of its block."""
         block, offset = divmod(start, BLOCK)
         head = min(-offset % BLOCK, piece.numel())
         blocks, tail = divmod(piece.numel() - head, BLOCK)

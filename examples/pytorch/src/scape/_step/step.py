@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""One step of one or several optimizers: its collectives, their order, and what all share.
+"""Runs one step of one or several optimizers, and fixes the order of its collectives.
 
-The lists at the end give the phases. A delayed step's call delivers the last step's changes
-and hands the gradients over; its tail, from the exchange to the top-k, runs beside the next step.
+The tuples at the end of this file list the phases. With a delay, step() applies the previous weight
+update and hands over the new gradients. The rest of the step, from the exchange to the top-k, is
+called its "tail", and runs concurrently with the next training step.
 """
 
 from __future__ import annotations
@@ -26,11 +27,13 @@ from .health import Health
 from .replica import Replica
 from .worker import Job, Worker
 
-Squares = list[tuple[tuple[Ranks, ...], torch.Tensor]]  # squared norms, each with its split
+# Squared gradient norms, each with the groups of ranks that its tensors are sharded over.
+Squares = list[tuple[tuple[Ranks, ...], torch.Tensor]]
 
 
 class Request(NamedTuple):
-    """One optimizer's share of a step. `resets` counts its parameters reset since the last one."""
+    """One optimizer's inputs to a step. `resets` is the number of parameters whose state the script
+    has reset since the last step."""
 
     replica: Replica
     settings: Sequence[Settings]
@@ -41,9 +44,12 @@ class Request(NamedTuple):
 def take_step(
     requests: Sequence[Request], max_norm: float, scale: torch.Tensor | None, flush: bool
 ) -> None:
-    """Collective. All optimizers get one norm and one decision to skip. Only the first needs to
-    exist on every pipeline stage. `scale` is GradScaler's. A `flush` has no gradients, sends every
-    coordinate, and leaves second optimizers alone."""
+    """Collective. Steps all optimizers with one gradient norm and one decision to skip.
+
+    Only the first optimizer must exist on every pipeline stage. `scale` is the loss scale. A
+    `flush` takes no gradients, sends every coordinate of the error-feedback residual, and ignores
+    the optimizers of average_gradients().
+    """
     replicas, alone = [request.replica for request in requests], len(requests) == 1
     for replica in replicas:
         _expect_usable(replica, flush, alone)
@@ -61,10 +67,11 @@ def take_step(
 
 
 def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
-    """Refuses tensors that are not in memory, before any optimizer of the step has changed."""
+    """Raises if a tensor that the step needs is not in memory, before any state has changed."""
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_unchanged()
-        if replica.queue is not None or not alone:  # else collect() comes first, and checks them
+        # In the other case, collect() checks the gradients before any state changes.
+        if replica.queue is not None or not alone:
             parameter_set.table.expect_gradients()
     if not flush:
         replica.local.expect_unchanged()
@@ -82,18 +89,21 @@ def _expect_delayed_alike(replicas: Sequence[Replica]) -> None:
 
 
 def _held(used: torch.Tensor, moves: torch.Tensor) -> Held:
-    """Finds the parameters that move on no rank. Waits for the device."""
+    """Finds the parameters that are frozen or have a zero learning rate on all ranks. Waits for the
+    device."""
     still = [i for i, flag in enumerate(moves.tolist()) if not flag]
     frozen = [i for i, flag in zip(still, used[still].tolist()) if not flag] if still else []
     return Held(frozen, still)
 
 
 class _Step:
-    """One optimizer's part of a step. Its phases are collective, and hand on their results here.
+    """One optimizer's part of a step. The methods are the step's collective phases, which pass
+    their results to each other through this object.
 
     Attributes:
-        delay: the replica's, if this step is delayed.
-        shares: false if the only engine's norm and skip flag are those of the whole model.
+        delay: the replica's Delay if this step is delayed, otherwise None.
+        shares: whether the norm and the skip flag must be combined across engines, optimizers or
+            model-parallel ranks.
     """
 
     def __init__(
@@ -117,11 +127,12 @@ class _Step:
         others = replica.local.parameters or replica.parts.groups or self._within
         self.shares = bool(others or len(self._sets) > 1 or not alone)
         self._others = [] if flush else replica.second
-        self._squares: Squares = []  # of the gradients that no engine has
+        # The squared gradient norms of rank-local parameters and second optimizers.
+        self._squares: Squares = []
         self._wait_until_sent: Job = lambda: None
 
     def collect(self) -> None:
-        """Brings in and audits the gradients, and delivers the last step if it was delayed."""
+        """Collects and audits the gradients, and applies the previous step's delayed update."""
         replica = self.replica
         if self.flush:
             replica.notice_edits(is_last=replica.in_flight)
@@ -175,13 +186,16 @@ class _Step:
         self._health.request_change(replica, agreement.change_request)
         if self.delay is not None:
             self.delay.start_maximum(agreement.message)
-        else:  # with buckets the densities are compared already, so it can travel with the norm
+        else:
+            # With buckets, the densities have been compared already, so this message can be
+            # deferred and sent together with the norm.
             replica.start_maximum(agreement.message, defer=self._queue is not None)
         self._started = replica.delay.take_started() if replica.delay else {}
         replica.comm.received += sum(comm.received for comm in self._started)
         sizes = [len(parameter_set.parameters) for parameter_set in self._sets]
         self._agreement, self._used_anywhere = agreement, agreement.used.split(sizes)
-        # If all move here, none is still, and the host need not wait for the flags.
+        # If this rank updates every parameter, none can be frozen on all ranks, so the host need
+        # not wait for the all-reduced flags.
         self._held: list[Callable[[], Held]] = [
             Held if all(moves) else partial(_held, has, moving)
             for has, moving in zip(self._used_anywhere, agreement.moves.split(sizes))
@@ -195,14 +209,16 @@ class _Step:
         else:
             self._queue.in_step = False
         if (tables := self.replica.audit.tables).begin_step(self._sets):
-            self._wait_for_agreement()  # two groups must not run at once
+            # Collectives of two process groups must not run at the same time.
+            self._wait_for_agreement()
             tables.equalize()
         for parameter_set in self._sets:
             parameter_set.set_arguments(self._settings, self._scale)
             parameter_set.check(may_send=not self.shares)
 
     def receive(self) -> None:
-        """Waits for all that tells whether to skip. With buckets, that includes their sums."""
+        """Waits for everything that decides whether to skip the step. With buckets, this includes
+        the reduced gradients."""
         for parameter_set in () if self._queue is None else self._sets:
             parameter_set.reduce()
         self._wait_for_agreement()
@@ -214,7 +230,8 @@ class _Step:
             self._squares.append(((), self.replica.local.square(self._scale)))
 
     def reduce(self) -> None:
-        """Without buckets, the sparse reduce-scatter follows the decision to skip."""
+        """Passes the decision to skip to the second optimizers. Without buckets, it also runs the
+        sparse reduce-scatter, which had to wait for that decision."""
         for second in self._others:
             second.note_step(self.engines[0].nonfinite)
         for parameter_set in self._sets if self._queue is None else ():
@@ -224,13 +241,14 @@ class _Step:
         self.replica.calls += 1
 
     def count_used(self) -> None:
-        """The step counts only for the parameters that have a gradient on some rank."""
+        """Makes the step count only for the parameters that have a gradient on some rank."""
         used_here = iter(self._used)
         for parameter_set, used in zip(self._sets, self._used_anywhere):
             parameter_set.count_step(used, [*islice(used_here, len(used))])
 
     def update(self) -> None:
-        """Updates the shards, applies all ranks' changes, and starts the next masks' top-k."""
+        """Updates this rank's shards, applies all ranks' weight updates, and starts the top-k for
+        the next masks."""
         replica = self.replica
         if self._squares:
             self._step_dense()
@@ -242,8 +260,8 @@ class _Step:
             self._queue.select(wait_for_masks=not replica.overlap_masks)
 
     def hand_over(self, worker: Worker) -> bool:
-        """Starts the exchange of a delayed step, whose tail `worker` will run. Returns whether the
-        model may go on before that has ended."""
+        """Starts the exchange of a delayed step, which `worker` will finish in the background.
+        Returns whether training may continue before the worker is done."""
         delay = self.delay
         assert delay is not None
         delay.worker, delay.agreement, delay.has_arrived = worker, self._agreement, False
@@ -257,7 +275,8 @@ class _Step:
         return all(have_copies)
 
     def release(self) -> None:
-        """Ends the call of a delayed step."""
+        """Releases the model's tensors at the end of a delayed step(). A flush also applies its
+        update at once."""
         for parameter_set in self._sets:
             parameter_set.release_tensors()
         if self.flush:
@@ -274,7 +293,7 @@ class _Step:
         self._skip_if_damaged()
 
     def update_delayed(self) -> None:
-        """Updates the shards, and gathers the changes that Replica.deliver() will apply."""
+        """Updates the shards, and gathers the weight updates that Replica.deliver() will apply."""
         assert self.delay is not None
         for engine in self.engines:
             engine.core.update_delayed(engine.stream())
@@ -284,20 +303,23 @@ class _Step:
             self._queue.end_step()
 
     def remove_dropped(self) -> None:
-        """After a void exchange, which has returned its sums to the owners' residuals."""
+        """Clears the residuals of dropped gradients after an invalidated exchange. Skipping that
+        exchange has put the summed gradients back into the shard owners' residuals."""
         if (drop := self._drop) is None or (queue := self._queue) is None:
             return
         drop.is_repeated = bool(drop.copies) and self._agreement.drop_votes.tolist() == [1, 0]
         if drop.is_void or drop.is_repeated:
             self.replica.settle("step()")
-            if drop.is_repeated:  # the other ranks may have dropped other parameters' gradients
+            # Clear all residuals, since other ranks may have dropped other parameters.
+            if drop.is_repeated:
                 drop.cleared = {*range(len(queue.parameters))}
             queue.clear_residuals(drop.cleared)
         if not drop.is_repeated:
             drop.copies.clear()
 
     def begin_again(self) -> bool:
-        """Begins a second exchange, if the ranks have agreed on one."""
+        """Begins a second exchange with the gradients computed after a drop, if all ranks have
+        agreed to one. Returns whether it did."""
         if self._drop is None or self._queue is None or not self._drop.is_repeated:
             return False
         self.replica.begin(self._settings, self.max_norm, self._queue.scale)
@@ -305,7 +327,8 @@ class _Step:
         return True
 
     def nonfinite(self) -> torch.Tensor:
-        """Nonzero if an engine of this stage skips, or if a norm outside them is not finite."""
+        """Returns this pipeline stage's skip flag. It is nonzero if an engine skips, or if a
+        gradient of a rank-local parameter or second optimizer is not finite."""
         first, *flags = (engine.nonfinite for engine in self.engines)
         total = first.clone()
         for other in [*flags, *(~square.isfinite() for _, square in self._squares)]:
@@ -320,8 +343,10 @@ class _Step:
         return total
 
     def squared_norm(self) -> torch.Tensor:
-        """This stage's term of the whole model's. The stages that share a tensor count it once."""
-        if self._queue is None and self.delay is None:  # else nonfinite() has seen them
+        """Returns this pipeline stage's contribution to the model's squared gradient norm. A tied
+        tensor's term is divided among its stages, so that it counts once."""
+        # With buckets or a delay, nonfinite() has already verified the message checksums.
+        if self._queue is None and self.delay is None:
             for is_intact in self._seals():
                 self.replica.comm.expect_intact(is_intact)
         own: Squares = []
@@ -338,7 +363,8 @@ class _Step:
         self._health.skip_if_damaged(self.engines[0].nonfinite, request)
 
     def _seals(self) -> list[torch.Tensor]:
-        """An engine with a broken seal stops by itself, but its sums must not reach others."""
+        """Returns, per engine, whether its messages had valid checksums. An engine stops by itself
+        after a corrupt message, but its norm and skip flag must not reach other engines."""
         return [engine.is_intact() for engine in self.engines] if self.replica.comm.seals else []
 
     def _skip_if_void(self) -> None:
@@ -357,14 +383,15 @@ class _Step:
             sum_over(self._within, values)
 
     def _announce_flush(self) -> None:
-        """Call it after a change of densities, which replaces the engines' cores."""
+        """Tells the engines if this step is a flush. Call it after any change of densities, because
+        that replaces the C++ optimizers."""
         if self.flush:
             self.replica.settle()
             for parameter_set in self._sets:
                 parameter_set.engine.core.flush_next(parameter_set.engine.stream())
 
     def _follow_densities(self) -> None:
-        """Densities decide the sizes of messages, so they change only if all ranks agree."""
+        """Applies changed densities, but only if all ranks agree, since they set message sizes."""
         changed = [b for b in self._sets if b.has_other_densities(self._settings)]
         if changed:
             self._wait_for_agreement()
@@ -373,7 +400,7 @@ class _Step:
                     parameter_set.engine.set_spans(parameter_set.spans(self._settings))
 
     def _step_dense(self) -> None:
-        """Clips the gradients that no engine has, and updates the rank-local parameters."""
+        """Clips the second optimizers' gradients, and clips and steps the rank-local parameters."""
         replica, scale, factor = self.replica, self._scale, None
         if self.max_norm > 0:
             factor = (self.max_norm / replica.gradient_norm()).clamp(max=1).nan_to_num(1)
@@ -393,7 +420,8 @@ def _run(phases: Sequence[Phase], steps: Sequence[_Step]) -> None:
 
 
 def _each(*methods: Callable[[_Step], None]) -> Phase:
-    """One optimizer runs all `methods` before the next does, so that their groups take turns."""
+    """Makes a phase in which each optimizer runs all `methods` before the next one starts, so that
+    their process groups are used one after another."""
 
     def phase(steps: Sequence[_Step]) -> None:
         for step, method in product(steps, methods):

@@ -1,25 +1,27 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What ranks tell each other while steps are skipped, and whom that blames."""
+"""The statistics that ranks exchange while steps are skipped, and the rules that find the faulty
+replica from them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-PATIENCE = 6  # steps in which only some replicas' gradients are not finite
-SCALE_RANGE = 2.0**12  # by which the loss scales that sound replicas need may differ
-STOP_FACTOR = 4  # times the patience, after which a run that only skips is stopped
+# A replica is faulty after this many consecutive non-finite gradients, if another's were finite.
+PATIENCE = 6
+SCALE_RANGE = 2.0**12  # The loss scales that healthy replicas need may differ by this factor.
+STOP_FACTOR = 4  # A run is stopped after STOP_FACTOR * patience consecutive skipped steps.
 
 
 class Symptoms(NamedTuple):
-    """The state of a rank or a replica in a row of skipped steps.
+    """What a rank or replica has observed during a streak of skipped steps.
 
     Attributes:
-        row: the length of that row.
-        bad, good: the last steps of it in which its own gradient was not finite, or was finite.
-        has_gradient: whether the last one was not zero.
+        row: the number of consecutive skipped steps.
+        bad, good: for how many of the latest steps its own gradient was non-finite, or finite.
+        has_gradient: whether its latest gradient was nonzero.
         patience: the `bad` steps that an overflow of a loss scale or a bad batch can explain.
-        scale: the loss scale before the row, or 0.
+        scale: the loss scale before the streak, or 0.
         dropped: why it has to leave, if so.
     """
 
@@ -41,13 +43,15 @@ def combined(parts: Sequence[Symptoms]) -> Symptoms:
 
 
 def is_sick(own: Symptoms, replicas: Sequence[Symptoms]) -> bool:
-    """A replica without data proves nothing, since its gradient is finite at any scale."""
+    """Returns whether `own` has had non-finite gradients for too long while another replica's were
+    finite. Replicas with a zero gradient are ignored, since zero is finite at any loss scale."""
     witnessed = max((each.good for each in replicas if each.has_gradient), default=0)
     return min(own.bad, witnessed) >= own.patience
 
 
 def why_hopeless(replicas: Sequence[Symptoms]) -> str:
-    """Empty unless the run has skipped for long, and dropping replicas would not end that."""
+    """Returns an error message if the run has skipped many steps in a row and removing replicas
+    would not help. Otherwise returns an empty string."""
     row = replicas[0].row
     is_long = row >= STOP_FACTOR * max(each.patience for each in replicas)
     if not is_long or any(is_sick(each, replicas) for each in replicas):

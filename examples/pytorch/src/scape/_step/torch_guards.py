@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Wraps the calls of torch's that would silently do nothing once `grad` has been taken.
+"""Wraps the torch functions that would silently do nothing once scape has freed `grad`.
 
 They are wrapped when the first optimizer with `overlap_backward` is made, and behave as before for
 all other tensors.
@@ -22,7 +22,8 @@ from .._torch.internals import current_graph_task
 from .._torch.patches import Patch, never_compile, replace, wrap
 from . import loss_scale
 
-# They read `grad` as a matter of course, and scape's integrations see to what they want.
+# Accesses to `grad` from these packages cause no warning. They read it routinely, and scape's
+# integrations provide what they need.
 _LIBRARIES = {
     *("scape", "torch", "torchtitan", "megatron"),
     *("accelerate", "lightning", "pytorch_lightning", "transformers"),
@@ -72,7 +73,7 @@ def _parameters(owner: torch.nn.Module | torch.optim.Optimizer) -> Iterable[torc
 def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
     modules = {kind.__module__ for kind in type(optimizer).__mro__} - {"torch.optim.optimizer"}
     if not any(module.startswith("torch.optim.") for module in modules):
-        return  # it may wrap scape's
+        return  # An optimizer from outside torch.optim may be a wrapper around scape's.
     if consumer_of and _any_in_step(_parameters(optimizer)):
         raise RuntimeError(
             "scape: an optimizer with overlap_backward has taken the gradients of this "
@@ -91,7 +92,8 @@ def _clip(clip: Callable[..., Any], parameters: Any, *args: Any, **kwargs: Any) 
 
 
 def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Autograd runs no final callback after an exception, and compiled autograd none at all."""
+    """Runs a backward pass, and tells the consumers how it ended. Final callbacks cannot do this:
+    autograd skips them after an exception, and compiled autograd never runs them."""
     before = [(weakref.ref(consumer), consumer.gradients_taken()) for consumer in consumers]
     try:
         result = run(*args, **kwargs)
@@ -120,7 +122,8 @@ def _zero_grad(zero_grad: Callable[..., None], self: Any, set_to_none: bool = Tr
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _has_consumer(owner: Any) -> bool:
-    """Spares other models a graph break."""
+    """Returns whether scape takes gradients of `owner`. torch.compile treats the result as a
+    constant, so that zero_grad() causes no graph break for unrelated models."""
     return any(id(p) in consumer_of for p in _parameters(owner))
 
 
@@ -143,8 +146,12 @@ class _WatchedGrad(property):
 
 
 def watch_grad(kind: type[torch.Tensor]) -> None:
-    """Reports assignments to `grad`, which leave no trace of what they were meant to replace. Warns
-    a script that reads it, as in `if p.grad is not None: p.grad.zero_()`."""
+    """Wraps the `grad` property of the tensor class `kind`.
+
+    Assignments are reported to the consumer that took the old gradient, which could not detect them
+    otherwise. A script gets a warning if it reads a gradient that was already taken, as in `if
+    p.grad is not None: p.grad.zero_()`.
+    """
     grad = inspect.getattr_static(kind, "grad")
     if isinstance(grad, _WatchedGrad):
         return
@@ -170,7 +177,8 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
         key = id(tensor)
         if value is None and (consumer := consumer_of.get(key)) is not None:
             consumer.on_cleared(key, True, "setting grad to None")
-        elif key != seen_empty and _script_misses_gradient(key):  # else it adds by hand
+        # A script that assigns right after reading None is accumulating by hand, not replacing.
+        elif key != seen_empty and _script_misses_gradient(key):
             consumer_of[key].on_replaced(key)
         seen_empty = 0
 
@@ -179,8 +187,10 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
 
 
 def _script_misses_gradient(key: int) -> bool:
-    """Whether the tensor's gradient is taken, and the caller's caller is no known library."""
+    """Returns whether scape has taken this tensor's gradient, and the code that accesses `grad` is
+    the user's script rather than one of _LIBRARIES."""
     if (consumer := consumer_of.get(key)) is None or not consumer.has_taken(key):
         return False
-    module = sys._getframe(2).f_globals.get("__name__", "torch")  # code that torch has generated
+    # A frame without a module name belongs to code that torch has generated.
+    module = sys._getframe(2).f_globals.get("__name__", "torch")
     return module.partition(".")[0] not in _LIBRARIES

@@ -5,21 +5,22 @@ from __future__ import annotations
 
 
 class TwoPassGuard:
-    """Such a method reads the first pass's gradients, clears them, and runs another pass.
+    """Detects methods such as SAM, which read gradients, clear them, and run backward again.
 
-    So does a script that logs gradients and drops a bad batch. But that one also reads them in
-    ordinary steps, and is refused only if it drops a pass in two steps in a row.
+    A script that logs gradients and discards a bad batch looks the same, except that it also reads
+    gradients in ordinary steps. It is rejected only if it discards a pass in two steps in a row.
     """
 
     def __init__(self) -> None:
-        self._has_read = self._has_repeated = False  # in this step
+        self._has_read = self._has_repeated = False  # Both flags describe the current step.
         self._logs = False  # whether the last step has read gradients and kept them
 
     def note_read(self) -> None:
         self._has_read = True
 
     def expect_one_pass(self) -> None:
-        """Call it when a pass follows one that has succeeded and was cleared."""
+        """Raises RuntimeError if the script seems to use a two-pass method. Call it when a backward
+        pass begins after the gradients of a successful one were cleared."""
         self._has_repeated = True
         if self._has_read and not self._logs:
             raise RuntimeError(

@@ -19,9 +19,11 @@ from .._torch import internals
 
 Job = Callable[[], object]
 
-QUEUED_BYTES = 8 << 20  # of gradients, above which the backward pass waits for the thread
-PATIENCE_SECONDS = 0.25  # that wait ends if the thread makes no progress for this long
-EXIT_SECONDS = 10.0  # for a job to end when the interpreter does
+# The backward pass waits for the worker thread if more bytes of gradients than this are queued.
+QUEUED_BYTES = 8 << 20
+# The backward pass stops waiting if the worker thread makes no progress for this long.
+PATIENCE_SECONDS = 0.25
+EXIT_SECONDS = 10.0  # How long the interpreter waits at exit for a worker thread to finish.
 OUT_OF_MEMORY = (
     "scape: this rank has run out of memory within the optimizer, which cannot finish the step; "
     "call regroup() on all ranks"
@@ -37,30 +39,32 @@ def expect_no_capture(device: torch.device) -> None:
 
 
 class Worker:
-    """Runs each job at once."""
+    """The base class of workers, which runs each job synchronously in the caller's thread."""
 
     def note_producer(self) -> None:
-        """The next job reads a tensor that the current stream writes."""
+        """Makes the next job wait for the current stream, which writes one of its inputs."""
 
     def follow_producers(self) -> None:
-        """Lets the current stream read those tensors too."""
+        """Makes the current stream wait for the streams that note_producer() has recorded."""
 
     def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
-        """The job `reads` tensors that the caller is about to free."""
+        """Runs `job` after all earlier jobs. `reads` lists its input tensors, which stay valid for
+        the job even if the caller frees them."""
         job()
 
     def share(self, *tensors: torch.Tensor | None) -> None:
-        """Any job may use these small tensors, which the caller may free at any time."""
+        """Keeps these small tensors' memory valid for the jobs, even if the caller frees them."""
 
     def wait(self) -> None:
         """Orders what the caller does next after all jobs. Raises what one of them has raised."""
 
     def mark(self) -> Job:
-        """Returns a wait() for the jobs so far, which another worker's job may call."""
+        """Returns a function that waits for the jobs submitted so far. A job of another worker may
+        call that function."""
         return lambda: None
 
     def end_backward(self) -> None:
-        """Call it at the end of a backward pass."""
+        """Ends a backward pass. On a GPU, the current stream then waits for the submitted jobs."""
 
     def stop(self) -> None:
         """Ends the worker: drops the jobs that have not begun, and waits for the one that has."""
@@ -72,7 +76,7 @@ class _SideStream(Worker):
     def __init__(self, device: torch.device) -> None:
         super().__init__()
         self._device, self.stream = device, torch.cuda.Stream(device, priority=-1)
-        self._producers: dict[int, torch.cuda.Stream] = {}  # by address
+        self._producers: dict[int, torch.cuda.Stream] = {}  # Keyed by the raw stream handle.
 
     def note_producer(self) -> None:
         address = internals.current_stream_address(self._device.index)
@@ -89,25 +93,28 @@ class _SideStream(Worker):
                 tensor.record_stream(self.stream)
 
     def end_backward(self) -> None:
-        self.wait()  # a graphed model writes its next gradients into the same memory
+        # Wait, because a model in a CUDA graph writes its next gradients into the same memory.
+        self.wait()
 
 
 class StreamWorker(_SideStream):
     """Enqueues each job on a side stream. The host never waits.
 
-    After record_stream(), the allocator reuses a block only once the host has seen the side stream
-    pass it, and the host runs far ahead. So a job's tensors are held until the next job, and their
-    streams then wait for it, which makes the blocks reusable at once.
+    With record_stream(), the allocator would reuse a gradient's memory only once the host sees that
+    the side stream is done with it, which is late because the host runs far ahead. Instead, the
+    worker holds a job's tensors until the next job is submitted. It then makes their producer
+    streams wait for the earlier job and frees the tensors, whose memory is reusable at once.
     """
 
     def __init__(self, device: torch.device, waits_for_peers: bool) -> None:
-        """If jobs wait for other ranks' backward passes, this rank's must not wait for them in
-        turn, since a peer may be in a collective of the model. Then it uses record_stream()."""
+        """`waits_for_peers` says that jobs wait for other ranks' backward passes. This rank's
+        backward pass must then not wait for the jobs, which could deadlock with a peer that is in
+        one of the model's collectives. The worker uses record_stream() in that case."""
         super().__init__(device)
         self._holds = not waits_for_peers
         self._held: list[torch.Tensor] = []
         self._held_from: list[torch.cuda.Stream] = []
-        self._read = torch.cuda.Event()  # follows the job that reads the held tensors
+        self._read = torch.cuda.Event()  # Recorded after the job that reads the held tensors.
 
     def submit(self, job: Job, reads: Sequence[torch.Tensor] = ()) -> None:
         self.note_producer()
@@ -147,7 +154,8 @@ class StreamWorker(_SideStream):
 
 
 class _Backlog:
-    """What a ThreadWorker shares with its thread, which must not keep it alive."""
+    """The job queue that a ThreadWorker shares with its thread. It is a separate object so that the
+    thread does not keep the worker alive."""
 
     def __init__(self) -> None:
         self.jobs: SimpleQueue[tuple[Job, int] | None] = SimpleQueue()
@@ -158,7 +166,7 @@ class _Backlog:
         self.process = os.getpid()
 
     def run(self) -> None:
-        # On a shared core, a job would otherwise preempt the backward pass that submits it.
+        # Use SCHED_BATCH, so that on a shared core a job does not preempt the backward pass.
         with suppress(AttributeError, OSError):  # only Linux has this policy
             if os.sched_getscheduler(0) == os.SCHED_OTHER:  # a policy that the user chose stays
                 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
@@ -181,7 +189,8 @@ _threads: weakref.WeakKeyDictionary[threading.Thread, _Backlog] = weakref.WeakKe
 
 @atexit.register
 def _end_threads() -> None:
-    """A thread that returns from C++ into a finalized interpreter aborts the process."""
+    """Joins the worker threads at exit, because a thread that returns from C++ into a finalized
+    interpreter aborts the process."""
     for thread, backlog in list(_threads.items()):
         if backlog.process == os.getpid():
             backlog.jobs.put(None)
@@ -202,8 +211,8 @@ class ThreadWorker(Worker):
         backlog, size = self._backlog, sum(tensor.nbytes for tensor in reads)
         self._expect_working()
         with backlog.changed:
-            # The thread may be waiting for a rank that waits for this backward pass, as in
-            # SyncBatchNorm, so the bound gives way while the thread makes no progress.
+            # Exceed the queue's size limit while the thread makes no progress. It may be waiting
+            # for a rank that in turn waits for this backward pass, as with SyncBatchNorm.
             while size and backlog.bytes > max(QUEUED_BYTES - size, 0) and not backlog.stalled:
                 backlog.stalled = not backlog.changed.wait(PATIENCE_SECONDS)
             backlog.count, backlog.bytes = backlog.count + 1, backlog.bytes + size
@@ -233,7 +242,8 @@ class ThreadWorker(Worker):
         backlog.error = stopped
         backlog.jobs.put(None)
         self._thread.join()
-        backlog.error = stopped  # the traceback of a job's error would keep the engines alive
+        # Overwrite any error of the last job, whose traceback would keep the engines alive.
+        backlog.error = stopped
 
     def _expect_working(self) -> None:
         if self._backlog.process != os.getpid():
@@ -288,7 +298,8 @@ def _run_on(stream: torch.cuda.Stream, ready: Sequence[torch.cuda.Event], job: J
 def worker_beside(
     device: torch.device, waits_for_peers: bool, checks_waits: bool = False
 ) -> Worker:
-    """Makes a worker beside the model on `device`. `checks_waits` is its Communicator's."""
+    """Makes a worker that runs concurrently with the model on `device`. `checks_waits` says that
+    waiting for a collective blocks the host, in which case a GPU worker needs a thread too."""
     if device.type != "cuda":
         return ThreadWorker()
     return ThreadedStreamWorker(device) if checks_waits else StreamWorker(device, waits_for_peers)

@@ -21,7 +21,7 @@ from .patches import Patch, replaced
 _IsOpen = Callable[[dist.ProcessGroup], bool]
 _numbers = itertools.count()
 
-# Of a ProcessGroup, in any version of torch.
+# The names of ProcessGroup's collective methods, across all versions of torch.
 COLLECTIVE_METHODS = (
     *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "scatter", "gather"),
     *("gather_single", "allgather", "all_gather_single", "_allgather_base", "reduce_scatter"),
@@ -35,8 +35,10 @@ set_default_group = distributed_c10d._update_default_pg
 coalescing = distributed_c10d._coalescing_manager
 # Before torch 2.6, destroying a group aborts it.
 abort_group = getattr(distributed_c10d, "_abort_process_group", dist.destroy_process_group)
-timeout_of: Callable[[Any], timedelta] = attrgetter("_timeout")  # takes a backend's options
-nccl_communicator = methodcaller("_comm_ptr")  # takes a backend, and returns 0 after an abort
+# Returns the timeout in a backend's options object.
+timeout_of: Callable[[Any], timedelta] = attrgetter("_timeout")
+# Returns the address of a backend's NCCL communicator, or 0 after an abort.
+nccl_communicator = methodcaller("_comm_ptr")
 
 
 def get_backend(group: dist.ProcessGroup, device: torch.device) -> Any:
@@ -48,24 +50,25 @@ def backends_of(group: dist.ProcessGroup) -> list[Any]:
 
 
 def unwrapped_backend(group: dist.ProcessGroup, device: torch.device) -> Any:
-    """Without the wrapper of TORCH_DISTRIBUTED_DEBUG=DETAIL."""
+    """Returns the group's backend without the wrapper that TORCH_DISTRIBUTED_DEBUG=DETAIL adds."""
     backend = group._get_backend(device)
     return getattr(backend, "wrapped_pg", backend)
 
 
 def group_timeout(group: dist.ProcessGroup | None, device: torch.device) -> timedelta:
-    """torch's default for a backend that does not tell, such as MPI."""
+    """Returns the group's timeout, or torch's default if the backend (MPI, say) exposes none."""
     with suppress(AttributeError, RuntimeError):
         return timeout_of(unwrapped_backend(group or dist.group.WORLD, device).options)
     return timedelta(minutes=30)
 
 
 def abort_backend(backend: Any) -> None:
-    (getattr(backend, "abort", None) or backend._shutdown)()  # the latter before torch 2.6
+    # Before torch 2.6, the method is called _shutdown().
+    (getattr(backend, "abort", None) or backend._shutdown)()
 
 
 def is_nccl2(kind: type) -> bool:
-    """Whether it is the backend that torch has rewritten."""
+    """Returns whether `kind` is torch's rewritten NCCL backend."""
     return kind.__name__ == "ProcessGroupNCCL2"
 
 
@@ -74,7 +77,7 @@ def gloo_interfaces(backend: Any) -> int:
 
 
 def gloo_address_key(rank: int) -> str:
-    """Where gloo stores the address of a rank's first interface."""
+    """Returns the store key under which gloo publishes the address of a rank's first interface."""
     return f"0/{rank}"
 
 
@@ -106,8 +109,9 @@ def new_nccl(
 
 
 class _WeakKey:
-    """Stands for a group in torch's tables, and does not keep it alive. So a closed group still
-    tells its ranks, and its threads end with the last optimizer that has used it."""
+    """A weak stand-in for a process group as a key in torch's global tables. A closed group's ranks
+    can thus still be looked up, yet the group and its threads are freed with the last optimizer
+    that uses it."""
 
     def __init__(self, group: dist.ProcessGroup, is_open: _IsOpen) -> None:
         self._group, self._hash, self._is_open = weakref.ref(group), hash(group), is_open
@@ -119,7 +123,8 @@ class _WeakKey:
         return other is self or (other is not None and other is self._group())
 
     def shutdown(self) -> None:
-        """destroy_process_group() calls it on every key. NCCL complains if it is aborted."""
+        """Shuts the group down when destroy_process_group() calls this on every key. A closed group
+        is skipped, because NCCL complains about a shutdown after an abort."""
         if (group := self._group()) is not None and self._is_open(group):
             group.shutdown()
 
@@ -133,7 +138,8 @@ def _tables() -> list[dict[Any, Any]]:
 
 
 def _enter_weakly(group: dist.ProcessGroup, values: Sequence[Any], is_open: _IsOpen) -> None:
-    """`values` are the group's entries in _tables(), except for its tag, which becomes None."""
+    """Registers `group` in torch's tables under a weak key. `values` has one entry for each of
+    _tables() except the last, the tag, which is set to None."""
     key = _WeakKey(group, is_open)
     for table, value in zip(_tables(), [*values, None]):
         table.pop(group, None)
@@ -158,7 +164,7 @@ def register_group(
 
 
 def is_registered(group: dist.ProcessGroup) -> bool:
-    """A group is registered until destroy_process_group()."""
+    """Returns whether torch still knows the group, which it does until destroy_process_group()."""
     return group in distributed_c10d._world.pg_map
 
 
@@ -171,9 +177,13 @@ def disown(group: dist.ProcessGroup) -> None:
 
 @contextmanager
 def without_other_ranks(identity: str) -> Iterator[None]:
-    """Even with use_local_synchronization, torch names a group by counts that may differ between
-    its ranks, or must stay equal on all others. It also splits an NCCL communicator off the default
-    group's if that has a device, in which all ranks would have to take part."""
+    """Lets new_group() run without the ranks outside the new group.
+
+    use_local_synchronization is not enough, for two reasons. torch names a group by counters that
+    can differ between ranks, so the name is derived from `identity` instead. And if the default
+    group is bound to a device, torch splits its NCCL communicator, which needs all ranks, so the
+    device is unbound meanwhile.
+    """
 
     def fixed_name(*_: object, **__: object) -> str:
         return hashlib.sha256(identity.encode()).hexdigest()[:40]
@@ -191,7 +201,8 @@ def without_other_ranks(identity: str) -> Iterator[None]:
 
 @contextmanager
 def unprofiled() -> Iterator[None]:
-    """A Work writes to its profiler's records when it ends, which may be after they are freed."""
+    """Hides the collectives started in the block from torch's profiler. A collective writes to the
+    profiler's records when it completes, which may be after they have been freed."""
     if profiled := torch.autograd.profiler._is_profiler_enabled:
         torch.autograd._enable_record_function(False)
     try:

@@ -18,8 +18,8 @@ Backend = Callable[..., Any]
 
 
 def compiled_nodes() -> list[Any]:
-    """Returns the live nodes. A hook has no way to the graph of its pass, so the garbage collector
-    finds them: each refers to its class."""
+    """Returns the live autograd nodes of compiled graphs. A hook cannot reach the graph of its
+    backward pass, so the garbage collector is asked for the instances of the nodes' classes."""
     classes = torch.autograd.function.BackwardCFunction.__subclasses__()
     compiled = {c for c in classes if c.__name__ == "CompiledFunctionBackward"}
     return [x for x in gc.get_referrers(*compiled) if type(x) in compiled] if compiled else []
@@ -34,8 +34,9 @@ def parameters_of(node: Any) -> list[torch.Tensor]:
 
 @functools.cache
 def intercept_graphs(compiler: Callable[[], Backend | None]) -> bool:
-    """Hands each graph to what `compiler` returns, if anything, with the graph's backend as the
-    first argument. Returns False if this torch cannot cut graphs."""
+    """Routes Dynamo's graphs through the function that `compiler()` returns, unless that is None.
+    The function gets the original backend as its first argument. Returns False if this version of
+    torch cannot cut graphs."""
     try:
         from torch._dynamo.backends.distributed import DDPOptimizer  # noqa: F401
     except ImportError:
@@ -55,7 +56,8 @@ def intercept_graphs(compiler: Callable[[], Backend | None]) -> bool:
 
 
 def _is_for_torch_compile(output: Any) -> bool:
-    """Exports and precompiled packages need one graph, and under DDP it is cut already."""
+    """Returns whether this is an ordinary torch.compile graph, which may be cut. Exports and
+    precompiled packages need a single graph, and under DDP the graph is already cut."""
     return (
         type(getattr(output, "compiler_fn", None)).__name__ == "WrapBackendDebug"
         and not getattr(output, "export", False)
@@ -72,14 +74,16 @@ def has_backward(graph: torch.fx.GraphModule) -> bool:
 def try_in_pieces(
     backend: Backend, graph: torch.fx.GraphModule, inputs: list[Any], piece_bytes: int
 ) -> tuple[Any, str]:
-    """Returns the compiled graph or None, and the reason to give if it is still one piece."""
+    """Tries to compile the graph in pieces. Returns the result (None on failure), and the
+    explanation to show if the graph later turns out to be uncut."""
     if (mode := getattr(torch._dynamo.config, "optimize_ddp", True)) not in (True, "ddp_optimizer"):
         return None, f"The graph was not cut because torch._dynamo.config.optimize_ddp is {mode!r}"
     try:
         compiled = _compile_in_pieces(backend, graph, inputs, piece_bytes)
     except (torch._dynamo.exc.RestartAnalysis, torch._dynamo.exc.SkipFrame):
-        raise  # the backend's requests to Dynamo
-    except Exception as error:  # a fault of the model or the backend recurs with the whole graph
+        raise  # These exceptions are Dynamo's control flow, not failures.
+    except Exception as error:
+        # A real error in the model or backend is raised again when the whole graph is compiled.
         text = str(error).partition("\n")[0]
         return None, f"Dynamo failed to cut the graph ({type(error).__name__}: {text})"
     return compiled, "Dynamo found no place to cut the graph"
@@ -93,9 +97,12 @@ def _compile_in_pieces(
     context = torch._guards.TracingContext.get()
 
     def compile_piece(piece: torch.fx.GraphModule, inputs: list[Any]) -> Any:
-        """A piece's backward graph is compiled when it first runs, with what its context says about
-        the buffers that it may overwrite. With one context, torch assumes that all pieces run, from
-        the last to the first; an unused output would give a piece the data of another."""
+        """Compiles one piece with its own copy of the tracing context.
+
+        A backward graph is compiled lazily, and the context tells it which buffers it may
+        overwrite. With a shared context, torch assumes that all pieces run, from last to first. If
+        an output is unused, one piece would then get another piece's metadata.
+        """
         own = copy.copy(context)
         own.ddp_optimizer_ctx = None
         with torch._guards.tracing(own):

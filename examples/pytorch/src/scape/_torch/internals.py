@@ -21,18 +21,23 @@ hooks_of = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 UNPATCHED_GRAD = torch._C.TensorBase.grad
 
 # Tensors.
-version_of = attrgetter("_version")  # counts the changes in place
-local_tensor = attrgetter("_local_tensor")  # a DTensor's to_local() would go through autograd
-raw_indices, raw_values = methodcaller("_indices"), methodcaller("_values")  # need no coalesce()
-is_zero_tensor = methodcaller("_is_zerotensor")  # such a tensor needs no storage
+version_of = attrgetter("_version")  # Counts a tensor's in-place modifications.
+# Returns a DTensor's local shard. Unlike to_local(), it bypasses autograd.
+local_tensor = attrgetter("_local_tensor")
+# Unlike indices() and values(), these work on a sparse tensor that is not coalesced.
+raw_indices, raw_values = methodcaller("_indices"), methodcaller("_values")
+# torch's symbolic all-zero tensors are valid although they have no storage.
+is_zero_tensor = methodcaller("_is_zerotensor")
 foreach_copy_ = torch._foreach_copy_
 foreach_div_ = torch._foreach_div_
 foreach_neg = torch._foreach_neg
 foreach_norm = torch._foreach_norm
 disable_torch_function = torch._C.DisableTorchFunction
-TENSOR_UNPICKLER = "_rebuild_tensor_v2"  # the function that torch.save names for a tensor
+# The function that a torch.save() pickle calls to rebuild a tensor.
+TENSOR_UNPICKLER = "_rebuild_tensor_v2"
 
-# CUDA. A build for CPUs lacks the first, which unlike current_stream() makes no Python object.
+# CUDA. current_stream_address is cheaper than current_stream(), because it makes no Stream object.
+# It is None in CPU-only builds of torch.
 current_stream_address: Any = getattr(torch._C, "_cuda_getCurrentRawStream", None)
 assert_on_device = torch._assert_async
 is_in_bad_fork = torch.cuda._is_in_bad_fork
@@ -42,11 +47,12 @@ parameter_table, buffer_table = attrgetter("_parameters"), attrgetter("_buffers"
 non_persistent_buffers = attrgetter("_non_persistent_buffers_set")
 DDP_LIST, DDP_IGNORED = "_ddp_params_and_buffers_to_ignore", "_ddp_ignored"
 
-scale_tensor = attrgetter("_scale")  # a GradScaler's get_scale() would wait for the device
+# Returns a GradScaler's scale as a tensor, whereas get_scale() would wait for the device.
+scale_tensor = attrgetter("_scale")
 
 
 def plain_name(name: str) -> str:
-    """Without the wrappers that torch's state_dict leaves out."""
+    """Removes the prefixes that torch.compile and activation checkpointing add to a name."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
 
 
@@ -56,8 +62,12 @@ def function_class(node: Any) -> type:
 
 
 def replace_fsdp_all_reduce(modules: Iterable[Any], reduce: Callable[..., None]) -> bool:
-    """Returns False and changes nothing unless there are FSDP modules, and all sum their gradients.
-    The public set_custom_all_reduce refuses a module with expert-parallel parameters."""
+    """Replaces the all-reduce of these FSDP modules with `reduce`. Returns False and changes
+    nothing if there are none, or if any of them divides its gradients instead of only summing.
+
+    The public set_custom_all_reduce cannot be used, because it rejects modules with expert-parallel
+    parameters.
+    """
     groups = [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
     if not all(hasattr(group, "_all_reduce_comm") for group in groups):
         raise RuntimeError(
@@ -75,12 +85,13 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
-    """Keeps its schedulers from warning that the optimizer has not stepped."""
+    """Keeps learning-rate schedulers from warning that the optimizer has not stepped."""
     optimizer._opt_called = True
 
 
 def track_steps(sparse: torch.optim.Optimizer) -> None:
-    """Reports the steps of `sparse` to torch's schedulers, which warn unless they see the first."""
+    """Wraps `sparse.step` as torch's learning-rate schedulers do, so that they see its steps and do
+    not warn about the order of calls."""
     successor, step = weakref.ref(sparse), type(sparse).step
 
     @functools.wraps(step)
@@ -93,7 +104,8 @@ def track_steps(sparse: torch.optim.Optimizer) -> None:
 
 
 def set_step_unscales(optimizer_or_class: Any, unscales: bool) -> None:
-    """If the step unscales the gradients itself, GradScaler calls it even after an overflow."""
+    """Tells GradScaler whether step() unscales the gradients itself. If so, GradScaler calls step()
+    even after an overflow."""
     optimizer_or_class._step_supports_amp_scaling = unscales
 
 
@@ -102,7 +114,8 @@ def is_orthogonal_parametrization(module: torch.nn.Module) -> bool:
 
 
 class HookedGradScaler(torch.amp.GradScaler):  # type: ignore[misc]
-    """A subclass defines `_scape_after_unscale`, which may change the overflow flags."""
+    """A GradScaler that calls the subclass's `_scape_after_unscale` after unscaling. That hook may
+    change the overflow flags."""
 
     def _unscale_grads_(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> Any:
         found = super()._unscale_grads_(optimizer, *args, **kwargs)

@@ -22,50 +22,55 @@ from torch._dynamo.eval_frame import skip_code
 class Patch(Enum):
     """Each row has the target, relative to `torch`, and what scape cannot do without it."""
 
-    # _step/torch_guards.py. clip_grad_norm_ calls the first, however a script has imported it.
+    # Used by _step/torch_guards.py. CLIP targets a function that clip_grad_norm_ calls, so the
+    # patch works no matter how a script has imported clip_grad_norm_.
     CLIP = "nn.utils.clip_grad._clip_grads_with_norm_", "refuse to clip gradients that were sent"
     RUN_BACKWARD = "autograd._engine_run_backward", "notice at once that a backward pass has failed"
     MODULE_ZERO_GRAD = "nn.Module.zero_grad", "notice that sent gradients are dropped"
     OPTIMIZER_ZERO_GRAD = "optim.Optimizer.zero_grad", "notice that sent gradients are dropped"
     REGISTER_HOOK = "Tensor.register_post_accumulate_grad_hook", "run a script's hooks first"
     GRAD = "Tensor.grad", "notice that sent gradients are read or replaced"
-    # _step/reentrant.py
+    # Used by _step/reentrant.py.
     FUNCTION_NODE = "autograd.function.BackwardCFunction.__init__", "foresee reentrant checkpoints"
-    # _torch/dynamo.py
+    # Used by _torch/dynamo.py.
     COMPILE = "_dynamo.output_graph.OutputGraph.call_user_compiler", "overlap with a compiled model"
-    # _step/delay.py. destroy_process_group calls it first, however a script has imported that.
+    # Used by _step/delay.py. destroy_process_group calls this method first, so the patch works no
+    # matter how a script has imported destroy_process_group.
     SHUTDOWN = "distributed.ProcessGroup.shutdown", "finish a delayed step before its groups end"
-    # _comm/script_collectives.py, with the group's other collectives
+    # Used by _comm/script_collectives.py, which also wraps ProcessGroup's other collectives.
     COLLECTIVES = "distributed.ProcessGroup.allreduce", "abort NCCL safely in a script's collective"
-    # _state/dcp.py
+    # Used by _state/dcp.py.
     PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
     READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"
-    # _state/async_save.py
+    # Used by _state/async_save.py.
     ASYNC_SAVE = (
         "distributed.checkpoint._async_thread_executor._ThreadBasedAsyncCheckpointExecutor"
         ".execute_save",
         "run dcp.async_save beside the steps of a Membership",
     )
-    # _torch/c10d.py, only while it makes a group
+    # Used by _torch/c10d.py, only while it makes a group.
     GROUP_NAME = "distributed.distributed_c10d._process_group_name", "make a group of some ranks"
 
 
-# Before torch 2.7.
+# The names that patch targets had before torch 2.7.
 _OLDER_TARGETS = {Patch.SHUTDOWN: ["distributed.distributed_c10d._shutdown_backend"]}
-# An older torch has no such target under any name. The manual says so, and nothing warns.
+# The first torch versions that have these targets. With an older torch, the patch is left out
+# without a warning, as the manual documents.
 _FIRST_VERSIONS = {Patch.CLIP: "2.6", Patch.ASYNC_SAVE: "2.7"}
 
 
 @functools.cache
 def find(patch: Patch) -> tuple[Any, str] | None:
-    """Returns the module or class that has the target, and its name there. Else warns, once."""
+    """Returns the module or class that holds the patch's target, and the attribute's name. If the
+    target is missing, warns once and returns None."""
     target, purpose = patch.value
     for path in target, *_OLDER_TARGETS.get(patch, ()):
         parent, _, name = f"torch.{path}".rpartition(".")
         with suppress(ImportError, AttributeError):
             if hasattr(owner := pkgutil.resolve_name(parent), name):
                 return owner, name
-    if torch.__version__ >= _FIRST_VERSIONS.get(patch, "0"):  # torch compares them as versions
+    # torch.__version__ compares as a version number, not as a string.
+    if torch.__version__ >= _FIRST_VERSIONS.get(patch, "0"):
         warnings.warn(
             f"scape: torch {torch.__version__} has no torch.{target}, so scape cannot {purpose}; "
             "use a newer scape or an older torch",
@@ -120,6 +125,7 @@ def replaced(patch: Patch, value: object) -> Iterator[None]:
 
 
 def never_compile(*functions: Callable[..., Any]) -> None:
-    """Unlike torch.compiler.disable, this costs a call nothing and leaves its callees alone."""
+    """Keeps Dynamo from compiling these functions. Unlike torch.compiler.disable, this adds no call
+    overhead, and the functions that they call can still be compiled."""
     for function in functions:
         skip_code(function.__code__)

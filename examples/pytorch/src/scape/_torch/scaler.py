@@ -8,7 +8,8 @@ from torch.amp import GradScaler
 
 
 def device_numbers(scaler: GradScaler) -> dict[str, torch.Tensor]:
-    """The tensors for which state_dict() waits, by the method that reads each."""
+    """Returns the device tensors that scaler.state_dict() would synchronize on, keyed by the name
+    of the method that reads each."""
     if scaler._scale is None:
         return {}
     return {"get_scale": scaler._scale, "_get_growth_tracker": scaler._growth_tracker}
@@ -23,7 +24,8 @@ def forget_step(scaler: GradScaler, optimizer: torch.optim.Optimizer | None = No
 
 
 def allow_update(scaler: GradScaler, optimizer: torch.optim.Optimizer, on: torch.device) -> None:
-    """update() raises if a step has ended before it has looked for an overflow."""
+    """Lets scaler.update() run after a step that ended before its overflow check. Without a
+    recorded check, update() would raise."""
     if scaler._scale is None:
         scaler._lazy_init_scale_growth_tracker(on)
     scaler._found_inf_per_device(optimizer).setdefault(on, torch.zeros((), device=on))

@@ -37,7 +37,7 @@ def _selections(
     return found
 
 
-def _meet(first: dist.ProcessGroup | None, second: dist.ProcessGroup | None) -> bool:
+def _share_other_ranks(first: dist.ProcessGroup | None, second: dist.ProcessGroup | None) -> bool:
     return len(set(ranks_of(first)).intersection(ranks_of(second))) > 1
 
 
@@ -68,7 +68,7 @@ class PlainSharding:
         named = [("process_group", replicas), *(("a group of split", g) for g in self._split)]
         named += [] if pipeline is None else [("pipeline_group", pipeline)]
         for (name, group), (other_name, other) in combinations(named, 2):
-            if _meet(group, other):
+            if _share_other_ranks(group, other):
                 raise ValueError(
                     f"{name}, of ranks {list(ranks_of(group))}, and {other_name}, of ranks "
                     f"{list(ranks_of(other))}, share more than this rank"

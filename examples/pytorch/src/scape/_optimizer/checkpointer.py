@@ -187,7 +187,7 @@ class Checkpointer:
             if any(isinstance(entry, dict) and KEY in entry for entry in entries):
                 name = self._training.parameters[0].name
                 raise ValueError(
-                    f"the state lacks the entry of '{name}', which holds it; "
+                    f"the state lacks the entry of '{name}', which holds all of the state; "
                     "set_state_dict leaves out frozen parameters, so freeze that one after loading"
                 )
         raise ValueError("this is not a state of scape's optimizers or of torch.optim.AdamW")

@@ -191,7 +191,7 @@ class Regrouper:
     ) -> Regrouping:
         group, device, trainings = attempt.group, self._training.device, self._trainings
         if (refusal := candidacy.refusal_of(trainings)) is None:
-            self._come_to_rest()
+            self._end_pending_work()
         for parameter_set in (s for each in self._replicas for s in each.parameter_sets):
             parameter_set.table.keep_forms()
         facts = {**candidacy.shared_facts(trainings), "the name of the run": run}
@@ -268,8 +268,8 @@ class Regrouper:
         if self._is_cut_short() and not replica.comm.checks_waits:
             raise RuntimeError(
                 "scape: regroup cannot go on from a step that was interrupted on this NCCL group, "
-                "since kernels have used what never arrived. Load a checkpoint, and start with "
-                "TORCH_NCCL_BLOCKING_WAIT=1 or scape.integrations.torchft"
+                "since kernels have used data that never arrived. Load a checkpoint, and start "
+                "with TORCH_NCCL_BLOCKING_WAIT=1 or scape.integrations.torchft"
             )
         is_together = replica.regrouped or self._has_failed_in_regroup or not self._within
         if any(each.has_failed for each in self._replicas) and not is_together:
@@ -287,7 +287,7 @@ class Regrouper:
         for replica in self._replicas:
             replica.stop()
 
-    def _come_to_rest(self) -> None:
+    def _end_pending_work(self) -> None:
         """Ends all work in progress before a regroup. A pending delayed update is applied, so that
         a planned regroup does not lose it. An unfinished step counts as failed."""
         trainings = self._trainings

@@ -199,7 +199,7 @@ class Training:
             tail = TailGroups(group, size, parts, device, None, options.node_pg_options)
         groups = OwnGroups(private, tail, old.groups.parts if old else None)
         own = LocalOptimizer(inventory.local, self.rank_local, options.rule, replicas)
-        self._start(self.make_replica(replicas, parts, own, groups, False), old)
+        self._start(self.make_replica(replicas, parts, own, groups, placeholders=False), old)
 
         job = torch.tensor(random_id(), device=device)
         replicas.broadcast_all([job, *map(local, inventory.others.values())])

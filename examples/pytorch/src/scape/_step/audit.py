@@ -342,7 +342,7 @@ class Audit:
             self._name_flawed_buffers(flawed)
         if unlike := [] if same_shapes else self._keys_apart(group, shapes):
             self.warn(
-                f"the buffers {listed(unlike)} have other shapes on other ranks and stay apart"
+                f"the buffers {listed(unlike)} have other shapes on other ranks and are not synced"
             )
         apart = [] if same_prints else self._keys_apart(group, prints)
         self._changing = {

@@ -122,7 +122,7 @@ class BackwardHooks:
     def on_replaced(self, key: int) -> None:
         # If the parameter's gradient is already final, step() rejects the assignment instead.
         if self._queue is not None and self._queue.has_part_of(key):
-            self._queue.clear(key, False, "an assignment to grad")
+            self._queue.clear(key, to_none=False, call="an assignment to grad")
 
     def register_before_own(self, key: int, register: Callable[[], Any]) -> Any:
         """Calls `register` to add a script's gradient hook, and moves scape's hook after it. The

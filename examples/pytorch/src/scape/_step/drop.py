@@ -59,5 +59,5 @@ class Drop:
         if self.is_void and not self.is_repeated:
             return "gradients had been sent, so all ranks have skipped the step"
         if self.cleared and not is_lossless:
-            return "the gradients were in this rank's error-feedback residual, which went with them"
+            return "the gradients were in this rank's error-feedback residual, which was cleared"
         return None

@@ -446,14 +446,14 @@ class Replica:
         # A flag between 0 and 1 means a skip without an overflow; see drop.VOID.
         return self.delay.overflowed if self.delay else engine.nonfinite[0] >= 1
 
-    def _settle_for_figures(self) -> None:
+    def _settle_for_statistics(self) -> None:
         """Waits for the worker before statistics are read. After a regroup, a PeerError is left for
         the next step to raise, where all ranks of the replica see it."""
         with suppress(PeerError) if self.regrouped else nullcontext():
             self.settle()
 
     def report(self) -> dict[str, float]:
-        self._settle_for_figures()
+        self._settle_for_statistics()
         reports = [parameter_set.report() for parameter_set in self.parameter_sets]
         report = dict(reports[0])
         for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
@@ -474,7 +474,7 @@ class Replica:
         return report
 
     def memory(self) -> dict[str, int]:
-        self._settle_for_figures()
+        self._settle_for_statistics()
         parts = [parameter_set.memory() for parameter_set in self.parameter_sets]
         total = {key: sum(part[key] for part in parts) for key in parts[0]}
         total["shard"] += self.local.nbytes()

@@ -176,7 +176,7 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
         grad.__set__(tensor, value)
         key = id(tensor)
         if value is None and (consumer := consumer_of.get(key)) is not None:
-            consumer.on_cleared(key, True, "setting grad to None")
+            consumer.on_cleared(key, to_none=True, call="setting grad to None")
         # A script that assigns right after reading None is accumulating by hand, not replacing.
         elif key != seen_empty and _script_misses_gradient(key):
             consumer_of[key].on_replaced(key)

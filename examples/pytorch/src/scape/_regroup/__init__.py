@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A change of ranks: who goes on, from whose state, and how that reaches the others."""
+"""Regrouping: decides which ranks continue and whose state they use, and transfers that state."""

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The messages by which ranks agree on a change: between the replicas, and within each."""
+"""The collectives through which ranks agree on who takes part in a regroup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ Groups = Sequence[dist.ProcessGroup]
 
 
 def within_replica(within: Groups, own: T) -> list[T]:
-    """Collective on the model's groups. The `own` of all ranks of this replica, at least once."""
+    """Gathers `own` from all ranks of this replica. A rank's value may appear more than once.
+    Collective on `within`, the process groups over which the model is split."""
     every = [own]
     for group in within:
         every = [value for values in objects_of(group, every) for value in values]
@@ -28,8 +29,12 @@ def within_replica(within: Groups, own: T) -> list[T]:
 
 @contextmanager
 def all_or_none(within: Groups, give_up: Callable[[], None]) -> Iterator[None]:
-    """Collective within the replica. If the block fails on one of its ranks, all call `give_up` and
-    raise. The block must not use the model's groups, which the others may have left."""
+    """Makes a block fail on all ranks of the replica if it fails on one: all call `give_up` and
+    raise. Collective within the replica.
+
+    The block must not communicate on the groups in `within`, because a rank that has already failed
+    would not take part.
+    """
     try:
         yield
     except Exception:
@@ -59,8 +64,12 @@ def admit(
     facts: Mapping[str, Any],
     give_up: Callable[[], None],
 ) -> Roster:
-    """Collective on `group` and within the replica. `own` has the digest of `facts`, which travel
-    only if they differ."""
+    """Exchanges the ranks' join requests, and returns the roster of admitted and refused ranks.
+
+    Collective on `group` and within the replica. `facts` are the settings that all ranks must
+    share. The request `own` carries only their hash; they are sent in full only to explain a
+    mismatch.
+    """
     own = own.merged(within_replica(within, own))
     with all_or_none(within, give_up):
         every = objects_of(group, own)
@@ -81,6 +90,7 @@ def admit(
                 "with another order of them"
             )
         refused = {**their_refused, **refused}
-    reasons = {replicas[rank]: refused[rank] for rank in sorted(refused)}  # for its other experts
+    # Refusing one rank refuses its whole replica, including the ranks that hold other experts.
+    reasons = {replicas[rank]: refused[rank] for rank in sorted(refused)}
     whole = {rank: reasons[nonce] for rank, nonce in enumerate(replicas) if nonce in reasons}
     return Roster(every, {**whole, **refused})

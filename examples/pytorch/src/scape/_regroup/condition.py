@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What a rank finds when it checks its own tensors before a regroup."""
+"""Checks a rank's own tensors before a regroup: hashes the weights and finds Infs and NaNs."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from .._step.replica import Replica
 
 
 class Condition(NamedTuple):
-    """Describes one optimizer's tensors on one rank.
+    """The result of checking one optimizer's tensors on one rank.
 
     Attributes:
-        weights: a digest of the trained ones.
-        trained, untrained: the numbers of Infs and NaNs, by the names of those that have any.
+        weights: a hash of the trained weights.
+        trained, untrained: map the name of each trained or untrained tensor that has Infs or NaNs
+            to their number.
     """
 
     weights: bytes
@@ -39,11 +40,13 @@ def condition_of(
 
 
 def restart_nonfinite(replica: Replica) -> None:
-    """Restarts such elements of a stopped replica's state like those of a lost shard."""
+    """Resets the non-finite elements of a stopped replica's optimizer state, in the way that the
+    state of a lost shard is reset, and warns about them."""
     for parameter_set in replica.parameter_sets:
         arrays = parameter_set.engine.float_state()
         for name, count in nonfinite_counts(arrays).items():
-            fresh = -0.0 if name == "second moment" else 0.0  # see lost_shard.hpp
+            # A second moment of -0.0 marks an element as restarted; see lost_shard.hpp.
+            fresh = -0.0 if name == "second moment" else 0.0
             arrays[name].masked_fill_(~arrays[name].isfinite(), fresh)
             warnings.warn(
                 f"scape: {count} values of this rank's {name} are not finite, and restart",

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What a run may have changed outside the engines' state, and all members take from the leader."""
+"""Settings that can change during training but are not part of the C++ optimizers' state. In a
+regroup, all ranks copy them from the leader, the rank whose state the run continues from."""
 
 from __future__ import annotations
 
@@ -29,18 +30,20 @@ class SetNotes(NamedTuple):
         return SetNotes(steps, withheld, engine.has_moved, engine.weight_residual_kept)
 
     def restore(self, parameter_set: ParameterSet) -> None:
-        """Sets all but `weight_residual_kept`, which an engine needs when it is made."""
+        """Writes the saved attributes to `parameter_set` and its engine. `weight_residual_kept` is
+        left out, because it must already be set when the engine is constructed."""
         engine = parameter_set.engine
         engine.steps.copy_(torch.tensor(self.steps, device="cpu"))
         parameter_set.withheld, engine.has_moved = set(self.withheld), self.has_moved
 
 
 class LeaderSettings(NamedTuple):
-    """Each rank offers its own, and all adopt the leader's.
+    """One optimizer's mutable settings. In a regroup each rank sends its own, and all ranks adopt
+    those of the leader.
 
     Attributes:
-        options: of each parameter group, such as the learning rate that a scheduler has set.
-        placeholders: whether the layout is that of a loaded state with them.
+        options: each parameter group's options, such as the learning rate that a scheduler has set.
+        placeholders: whether the flat layout comes from a loaded checkpoint that has placeholders.
     """
 
     options: list[dict[str, Any]]
@@ -49,7 +52,8 @@ class LeaderSettings(NamedTuple):
     sets: list[SetNotes]
 
     def merged(self, groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Copies of an optimizer's groups with these options. Absent MESSAGE_OPTIONS stay so."""
+        """Returns copies of the parameter groups, updated with `self.options`. Any of the
+        MESSAGE_OPTIONS that `self.options` lacks is removed from the copy."""
         return [
             {**{k: v for k, v in group.items() if k not in MESSAGE_OPTIONS}, **options}
             for group, options in zip(groups, self.options)
@@ -57,7 +61,8 @@ class LeaderSettings(NamedTuple):
 
 
 def set_options(groups: Sequence[dict[str, Any]], to: Sequence[dict[str, Any]]) -> None:
-    """Writes in place, since schedulers and compiled steps refer to groups and tensors."""
+    """Sets the parameter groups' options to `to`. Groups and tensor-valued options are modified in
+    place, because schedulers and compiled steps hold references to them."""
     for group, options in zip(groups, to):
         for name in {*MESSAGE_OPTIONS} - options.keys():
             group.pop(name, None)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Tells which training a state belongs to, and which set of ranks has made it."""
+"""Ids that tell which training run an optimizer state belongs to, and which ranks produced it."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from .._comm.communicator import digest
 
 
 def random_id() -> int:
-    """An id of 63 bits that is not 0. It leaves the script's generators alone."""
+    """Returns a random nonzero 63-bit id, without advancing the script's random generators."""
     return secrets.randbits(63) | 1
 
 
 def derived_id(*sources: object) -> int:
-    """Like random_id(), and the same on all ranks that have the same `sources`."""
+    """Hashes `sources` to a nonzero 63-bit id, so ranks with equal `sources` get the same id."""
     return int.from_bytes(digest(sources), "little") >> 1 | 1
 
 
 class Lineage(NamedTuple):
-    """Where a state comes from. All ranks of a process group have the same.
+    """The origin of an optimizer state. It is equal on all ranks of a process group.
 
     Attributes:
-        run: identifies the training, from a start or a load on.
-        generation: counts its regroupings.
-        job: identifies the set of ranks.
-        began_at: the run's first step, until it has regrouped after one. A state that is still
-            there has only been made or loaded, and may join any run.
+        run: the id of the training run. A fresh start or the load of a checkpoint begins a new run.
+        generation: the number of regroups in this run.
+        job: the id of the set of ranks that holds the state.
+        began_at: the step at which the run began, or None once it has stepped and then regrouped. A
+            state that is still at this step was only created or loaded, so it may join any run.
     """
 
     run: int

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The ranks of a roster between which one optimizer's state moves."""
+"""Finds the ranks that exchange one optimizer's state with each other during a regroup."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from .roster import Roster
 
 
 class Peers:
-    """The ranks that have the same part of one optimizer as `rank`, at one position in their nodes.
-    Optimizer 0 is the one that regroups, and those of its `also_steps` follow.
+    """The ranks that hold the same model partition as `rank` and have the same position in their
+    nodes. `optimizer` is 0 for the optimizer that regroups, and from 1 indexes its `also_steps`.
 
     Attributes:
-        movers: those that give or get a state.
-        givers: those whose tensors count, the leader's first, and then the furthest.
-        partition: the optimizer's new process groups, as places among all ranks that stay.
+        movers: the peers that send or receive state.
+        givers: the peers whose tensors may serve as a source. The one in the leader's replica comes
+            first, and the others follow by descending step.
+        partition: the members of each new process group, as indices into `roster.staying`.
     """
 
     def __init__(self, roster: Roster, optimizer: int, rank: int) -> None:
@@ -35,7 +36,7 @@ class Peers:
         self.partition = [*parts.values()]
 
     def calls(self, rank: int) -> int:
-        """The steps of the state that a rank contributes."""
+        """Returns the step count, including skipped steps, of the state that `rank` contributes."""
         index = self.roster.contribution(rank)
         return 0 if index is None else self.roster.every[rank].claims[index].calls
 

@@ -1,6 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A regroup takes each shard's weights from its owner. So before that, ranks whose weights cannot
-be trusted get those of a sound rank, and can then hand over the rest of their state as usual."""
+"""Repairs non-finite or diverged weights before a regroup moves the state.
+
+A regroup takes each shard's weights from its owner, so a faulty owner would corrupt all ranks.
+Faulty ranks therefore first receive a healthy rank's weights, and then hand over their state as
+usual.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +21,18 @@ from .peers import Peers
 from .roster import Roster
 from .transfer import copy_tensors
 
-_LATE_OUTCOMES = 2  # finite gradients that a delayed run takes before it sees a row of skips end
+# With `delay`, a rank computes up to this many finite gradients before it learns that a series of
+# skipped steps has ended.
+_LATE_OUTCOMES = 2
 
 
 class Repair:
-    """All peers derive the same one. An Inf or a NaN that all of them have is no damage.
+    """Decides which peers have faulty tensors and replaces these. All peers reach the same
+    decision. Infs or NaNs that every peer has in a tensor do not count as a fault.
 
     Attributes:
-        damaged: the ranks with non-finite weights that others have not.
-        notes: what is wrong with a rank.
+        damaged: the ranks that have more non-finite values in a trained tensor than some peer has.
+        notes: maps each faulty rank to a description of its fault.
     """
 
     def __init__(self, peers: Peers) -> None:
@@ -38,7 +45,9 @@ class Repair:
                 self.notes[rank] = f"has an Inf or a NaN in {listed(names)}, and gets sound values"
                 self.damaged.update([rank] if names[0] in own.trained else [])
         self._distrusted = self.damaged | {r for r in of if roster.every[r].symptoms.dropped}
-        if roster.claim is not None and not roster.follows_failure:  # else they may differ
+        # Compare weights by majority only without a failure, which may leave ranks at different
+        # steps.
+        if roster.claim is not None and not roster.follows_failure:
             weights = {r: own.weights for r, own in of.items() if r not in self._distrusted}
             votes = Counter(weights.values())
             for rank in (r for r in weights if votes[weights[r]] < max(votes.values())):
@@ -46,7 +55,8 @@ class Repair:
                 self._distrusted.add(rank)
 
     def run(self, comm: Communicator, tensors: Mapping[str, torch.Tensor]) -> int:
-        """Collective among the movers. Returns the bytes received."""
+        """Overwrites faulty tensors with the healthiest peer's values, and returns the bytes that
+        this rank received. Collective among the ranks in `Peers.movers`."""
         if not (self._distrusted or self.notes):
             return 0
         movers, offered = self._peers.movers, dict[int, dict[str, torch.Tensor]]()
@@ -66,7 +76,8 @@ def _all_peers(roster: Roster) -> list[Peers]:
 
 
 def endangered(roster: Roster) -> dict[int, str]:
-    """Why newcomers are refused that could only get non-finite weights for their finite ones."""
+    """Finds newcomers whose finite weights would be overwritten with Infs or NaNs, because no rank
+    of the run has a finite copy. Maps each such rank to the reason for refusing it."""
     found = {}
     for peers in _all_peers(roster):
         of = {r: roster.every[r].conditions[peers.optimizer].trained for r in peers.movers}
@@ -81,11 +92,12 @@ def endangered(roster: Roster) -> dict[int, str]:
 
 
 class Findings(NamedTuple):
-    """What a regroup has learned of the ranks' health.
+    """The faults and the skipped steps that a regroup has found among the ranks.
 
     Attributes:
-        notes: what is wrong with a rank, as a sentence without its subject.
-        before, after: the symptoms of the ranks that give a state, and of those of them that stay.
+        notes: maps each faulty rank to a description, such as "has an Inf or a NaN in ...".
+        before: the combined symptoms of all ranks that contribute a state.
+        after: the same, but without the ranks that leave.
     """
 
     notes: dict[int, str]
@@ -104,23 +116,27 @@ class Findings(NamedTuple):
 
     @staticmethod
     def merged(parts: Sequence[Findings]) -> Findings:
-        """Combines those of a replica's ranks."""
+        """Combines the findings of all ranks of one replica."""
         notes = {rank: note for each in parts for rank, note in each.notes.items()}
         _, before, after = zip(*parts)
         return Findings(notes, combined(before), combined(after))
 
     @property
     def row(self) -> int:
-        """The skipped steps that still count against the run."""
+        """The number of consecutive skipped steps that count towards stopping the run. It is reset
+        to 0 when a faulty replica is dropped."""
         return 0 if self.before.dropped else self.before.row
 
     @property
     def loss_scale(self) -> float:
-        """The one to go back to, if what has lowered it is repaired or gone. Otherwise 0."""
+        """The loss scale from before the skipped steps, which is to be restored if their cause has
+        been repaired or has left. It is 0 if the current scale should stay."""
         return self.before.scale if self.notes or self.after.good > _LATE_OUTCOMES else 0.0
 
     def sound_leader(self, roster: Roster) -> int:
-        """What a script derives from damaged weights, such as their average, is damaged too."""
+        """Returns the rank from which to copy the script's state: the leader, or if that is faulty,
+        the healthy peer with the most steps. State that a script derives from corrupt weights, such
+        as their moving average, is corrupt too."""
         every, peers = roster.every, Peers(roster, 0, roster.leader)
         noted = {key for rank in self.notes for key in (every[rank].node, every[rank].nonce)}
         sound = [r for r in peers.givers if noted.isdisjoint((every[r].node, every[r].nonce))]

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Decides who goes on and from whose state. All ranks do so alike, from what each has told all."""
+"""Decides which ranks continue after a regroup, and from whose state. Every rank computes the same
+result from the all-gathered join requests."""
 
 from __future__ import annotations
 
@@ -21,7 +22,8 @@ class NobodyStaysError(ValueError):
 
 
 class Claim(NamedTuple):
-    """A state that a rank has. `rank` and `size` count nodes."""
+    """Describes an optimizer state that a rank holds and offers to a regroup. `rank` and `size` are
+    its node's index and the number of nodes in the group that produced the state."""
 
     lineage: Lineage
     rank: int
@@ -38,30 +40,32 @@ class Claim(NamedTuple):
         return self.lineage.began_at != self.calls
 
     def merged(self, other: Claim) -> Claim:
-        """Combines the claims of two ranks of a replica. Until they have regrouped, each group of a
-        split replica has ids of its own."""
+        """Combines the claims of two ranks of one replica, taking the higher step count. The lower
+        job id is chosen because each model partition has its own ids until the first regroup."""
         furthest = max(self, other, key=lambda claim: (claim.calls, claim.steps))
         lineage = min(self.lineage, other.lineage, key=lambda x: x.job)
         return furthest._replace(lineage=lineage, rank=self.rank)
 
 
 class JoinRequest(NamedTuple):
-    """What a rank tells the others.
+    """The data that each rank sends to all others at the start of a regroup.
 
     Attributes:
-        nonce: a random id of this call of this replica.
-        node: identifies its node for good. `position` is its place among the `node_size` ranks.
-        refusal: why it cannot take part, if so.
-        facts: a digest of what all must share.
-        is_new: whether it has neither stepped nor loaded a state.
-        claims: its state unless it is new, and then perhaps one that a failed call has made.
-        settings: one list for each of those, or else one. Like the next two, each has an entry for
-            the optimizer and for each one of its `also_steps`.
-        places: its part of the model, and its position in its node.
-        scales: whether it has scape's GradScaler, enabled.
-        script: the offer of a ScriptTransfer.
-        follows_furthest: whether a service has chosen the ranks, as those of one training. Then the
-            furthest state wins, wherever it comes from, and no rank is refused for its own.
+        nonce: a random id for this call of regroup(), shared by the ranks of a replica.
+        node: a permanent id of the rank's node.
+        position: the rank's index among the `node_size` ranks of its node.
+        refusal: the reason why the rank cannot take part, or None.
+        facts: a hash of the settings that must be equal on all ranks.
+        is_new: whether the rank has neither stepped nor loaded a state.
+        claims: the states that the rank holds: first its own, unless it is new, and then any state
+            that a failed regroup has left with it.
+        settings: one list per claim, or a single list if there is no claim. Each list has an entry
+            for the optimizer and for each of its `also_steps`, as do `places` and `conditions`.
+        places: the rank's model partition and its position in its node.
+        scales: whether the rank uses an enabled scape.GradScaler.
+        script: the result of ScriptTransfer.offer, which describes the script's own state.
+        follows_furthest: whether a membership service vouches that all ranks belong to one run. The
+            state with the most steps then wins, and no rank is refused for its state's origin.
     """
 
     nonce: int
@@ -99,7 +103,8 @@ class JoinRequest(NamedTuple):
 
 
 class Member(NamedTuple):
-    """A node, which without ranks_per_node is one rank, with the states that all its ranks have."""
+    """A node and the states that all of its ranks hold. Without ranks_per_node, each rank is a
+    node."""
 
     ranks: range
     is_new: bool
@@ -107,7 +112,7 @@ class Member(NamedTuple):
 
 
 def _members(every: Sequence[JoinRequest], refused: Collection[int]) -> list[Member]:
-    """The whole nodes without a refused rank."""
+    """Returns the nodes whose ranks are all present, in order, and not refused."""
     found = []
     for first, head in enumerate(every):
         ranks = range(first, first + head.node_size)
@@ -124,13 +129,18 @@ def _members(every: Sequence[JoinRequest], refused: Collection[int]) -> list[Mem
 
 
 def _running(members: Sequence[Member]) -> set[int]:
-    """The runs that have taken a step."""
+    """Returns the ids of the members' runs that have taken at least one step."""
     return {claim.lineage.run for each in members for claim in each.claims if claim.has_stepped}
 
 
 def _as_one_run(members: Sequence[Member]) -> list[Member]:
-    """Renumbers the generations, so that the latest is a state that has taken the most steps. Among
-    those that a failure may have parted, it is one that trains and not one that was loaded."""
+    """Relabels all claims as one run, in which the states with the most steps have the latest
+    generation and therefore win.
+
+    States within MOST_STEPS_APART steps of the furthest count as tied, since a failure can cause
+    that gap. Among them, a state that has been training wins over one just loaded from a
+    checkpoint.
+    """
     running = _running(members)
     furthest = max((m.claims[0].steps for m in members if m.claims and not m.is_new), default=0)
 
@@ -148,7 +158,8 @@ def _as_one_run(members: Sequence[Member]) -> list[Member]:
 
 
 def _choose(every: Sequence[JoinRequest], members: Sequence[Member]) -> tuple[int, list[int]]:
-    """The leader, and the claim that each member contributes: see detail/regroup/choice.hpp."""
+    """Returns the index of the leading member, and for each member the index of the claim that it
+    contributes. detail/regroup/choice.hpp has the rules and the meaning of negative indices."""
 
     def for_core(claim: Claim, is_pending: bool) -> _core.Claim:
         (run, generation, job, _), *counts = claim
@@ -162,7 +173,7 @@ def _choose(every: Sequence[JoinRequest], members: Sequence[Member]) -> tuple[in
 
 
 def refusals(every: Sequence[JoinRequest]) -> dict[int, str]:
-    """Why ranks cannot take part, whatever the others have."""
+    """Maps ranks to the reasons for refusing them that need no comparison with other nodes."""
     found = {rank: each.refusal for rank, each in enumerate(every) if each.refusal}
     nodes = {rank: member.ranks for member in _members(every, ()) for rank in member.ranks}
     for rank, each in enumerate(every):
@@ -178,7 +189,8 @@ def refusals(every: Sequence[JoinRequest]) -> dict[int, str]:
 
 
 def reference(every: Sequence[JoinRequest], refused: Collection[int]) -> int | None:
-    """The rank whose model and options count: the leader of a run, or else one of the most."""
+    """Returns the rank whose model and options all others must match. That is the leader if a run
+    has taken steps, and otherwise a rank with the most common settings."""
     members = _members(every, refused)
     if running := _running(members):
         members = [m for m in members if any(claim.lineage.run in running for claim in m.claims)]
@@ -189,20 +201,22 @@ def reference(every: Sequence[JoinRequest], refused: Collection[int]) -> int | N
 
 
 class Roster:
-    """Ranks are those of the group that regroup() was given.
+    """The decision on which ranks take part in a regroup, and whose state they continue from. Ranks
+    are numbered as in the group that was passed to regroup().
 
     Attributes:
-        refused: with the reasons.
-        admitted: all others, which stay or leave.
-        leader: the first rank of the node whose state counts, if any rank is admitted.
-        claim: the leader's, or None if nobody has a state.
+        refused: maps each refused rank to the reason.
+        admitted: all other ranks, whether they stay or leave.
+        leader: the first rank of the node whose state the run continues from, if any is admitted.
+        claim: describes the leader's state, or is None if no rank has a state.
     """
 
     def __init__(self, every: Sequence[JoinRequest], refused: dict[int, str]) -> None:
         self.every, self.refused = every, dict(refused)
         members = _members(every, refused)
         leader, chosen = _choose(every, members)
-        self._given: dict[int, int] = {}  # the job whose state a rank contributes
+        # Maps each rank that contributes a state to that state's job id.
+        self._given: dict[int, int] = {}
         for member, index in zip(members, chosen):
             if index == _core.OF_ANOTHER_RUN:
                 reason = (
@@ -244,12 +258,12 @@ class Roster:
         return any(self.every[rank].has_failed for rank in self._given)
 
     def contribution(self, rank: int) -> int | None:
-        """Which of its claims a rank contributes."""
+        """Returns the index in `rank`'s claims of the state that it contributes, or None."""
         jobs = [claim.lineage.job for claim in self.every[rank].claims]
         return jobs.index(self._given[rank]) if rank in self._given else None
 
     def lineage(self) -> Lineage:
-        """The lineage of the new state."""
+        """Returns the lineage of the state that this regroup creates."""
         job = derived_id(*(each.nonce for each in self.every))
         if self.claim is None:
             return Lineage.begin(job)

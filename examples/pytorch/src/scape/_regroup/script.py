@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Lets an integration move the script's own state within a regrouping."""
+"""Lets an integration transfer the script's own state, such as schedulers, during a regroup."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from .roster import Roster
 
 
 class ScriptRoute(NamedTuple):
-    """Who gives a state to whom, among the ranks of `comm` with one place in their replicas.
+    """Says which rank sends the script's state to which others. It covers the ranks of `comm` that
+    have the same position in their replicas as this rank.
 
     Attributes:
-        offers: of the leader's rank `source`, and of the `targets`, which are the ranks that stay.
-        step: at which the optimizer goes on.
-        from_job, to_job: identify the leader's state of the optimizer, if any, and the new one.
+        source: the sending rank, which is in the leader's replica.
+        targets: the receiving ranks, which are those that stay in the run.
+        offers: each rank's result of ScriptTransfer.offer.
+        step: the step from which the optimizer continues.
+        from_job, to_job: the ids of the leader's optimizer state, if any, and of the new state.
     """
 
     comm: Communicator
@@ -43,8 +46,14 @@ class ScriptRoute(NamedTuple):
 
 
 class ScriptTransfer(NamedTuple):
-    """`offer` gives plain data for the JoinRequest, once no step is in flight. The admitted ranks
-    call `move` before any weight moves, so that no failure leaves one with only the weights."""
+    """The two callbacks through which a regroup transfers the script's state.
+
+    Attributes:
+        offer: returns plain data that describes this rank's state, for its JoinRequest. It is
+            called once no step is in flight.
+        move: transfers the state. Admitted ranks call it before any weights move, so that a failure
+            cannot leave a rank with new weights but without the matching script state.
+    """
 
     offer: Callable[[], Any]
     move: Callable[[ScriptRoute], None]

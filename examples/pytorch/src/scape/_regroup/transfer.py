@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Brings the weights and the state to the new ranks. The C++ library moves the engines' part."""
+"""Transfers weights and optimizer state to the ranks of a new group. The state of the C++
+optimizers is moved by the C++ library."""
 
 from __future__ import annotations
 
@@ -32,8 +33,12 @@ def move_replica(
     claim: Claim,
     notes: Sequence[SetNotes],
 ) -> tuple[list[int], int]:
-    """Collective on `comm`, and in the new node. A rank that leaves has no `new`, and one that
-    contributes nothing no `old`. Returns the old nodes that are lost, and the bytes received."""
+    """Moves the weights and the optimizer state from the ranks' `old` Replicas to the `new` ones.
+
+    Collective on `comm` and within the new node. `new` is None on a rank that leaves, and `old` is
+    None on a rank that contributes no state. Returns the indices of the old nodes whose state is
+    lost, and the bytes that this rank received.
+    """
     lost, received = set[int](), 0
     for b, set_notes in enumerate(notes):
         to, of = (None if each is None else each.parameter_sets[b] for each in (new, old))
@@ -72,10 +77,12 @@ def _print_of(tensor: torch.Tensor) -> tuple[object, int]:
 
 
 def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Tensor]) -> int:
-    """Collective. Gives all ranks the values that rank `source` has. Only those that differ travel,
-    since a frozen model is large and most often loaded alike. Returns the bytes received.
+    """Copies `tensors` from rank `source` to all ranks, and returns the bytes received. Collective.
 
-    A tensor that is offloaded, or has got another shape, is left to the step's audit."""
+    Only tensors that differ are sent, because a frozen model is large and usually already equal on
+    all ranks. Tensors that are offloaded or differ in shape are skipped, and left to the step's
+    periodic comparison of the replicas.
+    """
     present = {name: local(t).detach() for name, t in tensors.items() if not absence(t)}
     every = objects_of(comm.group, {name: _print_of(t) for name, t in present.items()})
     received = 0
@@ -94,9 +101,13 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
 
 
 def equalize_copies(replica: Replica) -> list[Callable[[], None]]:
-    """Collective on the model's groups. Tensors that several ranks of a replica have, as tied ones
-    or norms under tensor parallelism, have an engine on each, which a failure may have met at other
-    points. Gives all the weights of the first, and returns what restores its state."""
+    """Makes tensors that are duplicated within a replica equal again after a failure.
+
+    Tied weights, and norms under tensor parallelism, are updated separately on each rank that holds
+    them, so a failure can interrupt the copies at different points. This broadcasts the first
+    rank's weights, and returns functions that load that rank's optimizer state. Collective on the
+    model's groups.
+    """
     sets, meshes = replica.parameter_sets, replica.parts.meshes.items()
     copies = [(each, group) for each in sets for ranks, group in meshes if ranks not in each.split]
     tied = [(each, each.tied) for each in sets if each.tied is not None]
@@ -116,7 +127,8 @@ def equalize_copies(replica: Replica) -> list[Callable[[], None]]:
 
 
 def _adopt(parameter_set: ParameterSet, state: torch.Tensor) -> None:
-    """Pipeline stages have their own names for a tied tensor."""
+    """Loads another rank's saved `state` into `parameter_set`. The tensor names in it are replaced
+    with this rank's, because pipeline stages name a tied tensor differently."""
     header, names = Record(state).header, [span.name for span in parameter_set.engine.spans]
     if header["names"] != names:
         sections = {key: state[at : at + size] for key, (at, size) in header["sections"].items()}

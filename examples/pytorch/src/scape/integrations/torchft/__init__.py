@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Replicas that come and go, with torchft's Lighthouse to say who is there.
+"""Lets replicas join, leave and fail during training. torchft's Lighthouse tracks the live ones.
 
     from scape.integrations.torchft import Membership
 

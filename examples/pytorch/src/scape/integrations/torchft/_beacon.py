@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Two ports on which a replica listens for as long as it has a run's state.
+"""A beacon is a pair of TCP ports on which a replica listens while it holds a run's state.
 
-The kernel accepts connections for a stopped process and refuses them for one that has ended, which
-the Lighthouse cannot tell apart. Another program may get one of the ports later, but hardly both.
-The first also answers a line of JSON. A beacon is written as "host,port,port".
+The Lighthouse cannot tell a suspended process from one that has exited. A beacon can, because the
+kernel accepts connections for the former and refuses them for the latter. There are two ports
+because another program may later reuse one of them, but hardly both. The first port also answers
+handover requests, each one line of JSON. A beacon's address is written "host,port,port".
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ _listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def _close_inherited() -> None:
-    """A data loader's worker may outlive its replica."""
+    """Closes the beacon's sockets in a forked child. Otherwise a data loader's worker that outlives
+    its replica would make the replica look alive."""
     for listener in [*_listeners]:
         listener.close()
 
@@ -50,7 +52,8 @@ def _connect(beacon: str, which: int) -> socket.socket:
 
 
 class Beacon:
-    """It refuses connections until open()."""
+    """This replica's two listening ports. They are reserved at once, but refuse connections until
+    open() is called."""
 
     def __init__(self, address: str, answer: Callable[[Any], object]) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -73,7 +76,7 @@ class Beacon:
         self._closed.set()
         if self._thread.ident is not None:
             with suppress(OSError):
-                self._sockets[0].shutdown(socket.SHUT_RDWR)  # wakes the thread
+                self._sockets[0].shutdown(socket.SHUT_RDWR)  # Wakes the thread from accept().
             self._thread.join()
         for each in self._sockets:
             each.close()
@@ -86,7 +89,7 @@ class Beacon:
 
 
 def ask(beacon: str, question: object) -> Any:
-    """Returns None if there is no answer."""
+    """Sends `question` to a peer's beacon. Returns the answer, or None if there is none."""
     with suppress(*_BAD_LINE), _connect(beacon, 0) as connection:
         _send(connection, question)
         return _receive(connection)
@@ -94,14 +97,16 @@ def ask(beacon: str, question: object) -> Any:
 
 
 class Watch:
-    """Keeps one connection to a beacon, since many would fill a stopped process's backlog."""
+    """Monitors whether a peer's process exists. It keeps one connection to the peer's beacon open,
+    because repeated connections would fill the listen backlog of a suspended process."""
 
     def __init__(self, beacon: str) -> None:
         self.beacon, self.has_ended = beacon, False
         self._connection: socket.socket | None = None
 
     def is_alive(self) -> bool:
-        """If not, and unless it `has_ended`, its machine is gone or cut off."""
+        """Returns whether the peer's process exists, even if suspended. After False, `has_ended` is
+        True if the process has exited, and False if its machine is down or unreachable."""
         if self._connection is not None:
             try:
                 self._connection.recv(1)

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Copies of a state_dict, as a tree that JSON can hold and a list of tensors.
+"""Copies a state_dict into a JSON-compatible tree and a list of tensors, and back.
 
-A node of the tree is an atom, or a list of a tag and its fields. The Encoder's tags are all that a
-peer can make this rank build, unless the Decoder is told to unpickle.
+A node of the tree is a JSON scalar, or a list of a type tag and that type's fields. Unless the
+Decoder is allowed to unpickle, a peer's data can only create the tagged types and those that
+torch.load accepts with weights_only.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from ..._torch import internals
 _ATOMS = {type(None), bool, int, float, str}
 _SEQUENCES: dict[str, Any] = {k.__name__: k for k in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {k.__name__: k for k in (dict, OrderedDict, Counter)}
-_FACTORIES: list[Any] = [None, int, float, list, dict, set]  # of a defaultdict
+# The default factories of a defaultdict that can be encoded without pickle.
+_FACTORIES: list[Any] = [None, int, float, list, dict, set]
 
 Weights = Callable[[], Sequence[torch.Tensor]]
 
@@ -59,7 +61,7 @@ def _is_dense(value: Any) -> bool:
 
 
 def _address_of(tensor: torch.Tensor) -> object:
-    """Equal for a tensor and its detach()."""
+    """Returns a key for the tensor's memory, which is equal for a tensor and its detach()."""
     own = internals.local_tensor(tensor) if isinstance(tensor, DTensor) else tensor
     return (own.data_ptr(), tensor.shape, tensor.dtype) if _is_dense(own) else id(tensor)
 
@@ -73,12 +75,13 @@ def _kind(tensor: torch.Tensor) -> object:
 
 
 class _Object:
-    """A value for which there is no tag. Pickling it at once could wait for the device."""
+    """Holds a deep copy of a value whose type the Encoder has no tag for. The value is pickled only
+    when needed, because pickling could synchronize with the GPU."""
 
     def __init__(self, value: object) -> None:
         try:
             self.value = copy.deepcopy(value)
-        except RuntimeError:  # it has a tensor with a grad_fn
+        except RuntimeError:  # deepcopy refuses a value that holds a tensor with a grad_fn.
             self.value = from_bytes(to_bytes(value), unpickles=True)
 
     def as_text(self) -> str:
@@ -95,7 +98,7 @@ class Copy:
 
     @cached_property
     def digest(self) -> bytes:
-        """Waits for the device."""
+        """A hash of the tree and the tensors' contents. Computing it synchronizes with the GPU."""
         total = hashlib.sha256(self._text.encode())
         for tensor in self.tensors:
             total.update(repr((tensor.shape, tensor.dtype)).encode())
@@ -114,15 +117,16 @@ class Copy:
 
 
 class Encoder:
-    """Reads one state_dict, without waiting for the device.
+    """Encodes one state_dict as a tree, without synchronizing with the GPU.
 
     Attributes:
-        objects: its values without a tag.
-        sharded: its DTensors.
+        objects: the state_dict's values whose types have no tag, and which may need pickle.
+        sharded: the state_dict's DTensors.
     """
 
     def __init__(self, state: object, weights: Weights, numbers: Collection[int]) -> None:
-        """`weights` are not copied. `numbers` are the ids of tensors that stand for a number."""
+        """The tensors that `weights` returns are encoded by their index instead of being copied.
+        `numbers` has the id() of each scalar tensor that is to be decoded as a Python number."""
         self._get_weights, self._numbers = weights, numbers
         self._found: list[torch.Tensor] = []
         self.objects: list[_Object] = []
@@ -130,7 +134,7 @@ class Encoder:
         self._tree = self._encode(state)
 
     def copy(self, spare: Copy | None) -> Copy:
-        """Takes the memory of `spare`."""
+        """Copies the state's tensors. It reuses and overwrites those of the old copy `spare`."""
         free, batches = defaultdict(list), defaultdict(list)
         for tensor in reversed(spare.tensors) if spare else ():
             free[_kind(tensor)].append(tensor)
@@ -159,7 +163,8 @@ class Encoder:
             return self._encode_tensor(value)
         if kind in _SEQUENCES.values():
             return [kind.__name__, self._encode_all(value)]
-        if kind in _MAPPINGS.values():  # a module's state_dict has its versions in an attribute
+        # Keep a mapping's attributes too, since a module's state_dict stores its versions in one.
+        if kind in _MAPPINGS.values():
             attributes = self._encode(getattr(value, "__dict__", None))
             return [kind.__name__, *map(self._encode_all, (value, value.values())), attributes]
         if kind is defaultdict and value.default_factory in _FACTORIES:
@@ -189,12 +194,13 @@ class Encoder:
 
 
 class Decoder:
-    """Makes a state_dict that shares no memory with its Copy."""
+    """Rebuilds a state_dict from a Copy. The result shares no memory with the Copy."""
 
     def __init__(
         self, of: Copy, weights: Sequence[torch.Tensor], sharded: Sequence[DTensor], unpickles: bool
     ) -> None:
-        """A DTensor gets the device mesh of one like it in `weights` or `sharded`."""
+        """Each decoded DTensor takes its device mesh from a tensor in `weights` or `sharded` that
+        has the same shape and sharding."""
         self._copy, self._own_weights, self._unpickles = of, weights, unpickles
         self._like = {_sharding_of(t): t for t in (*weights, *sharded) if isinstance(t, DTensor)}
 
@@ -226,7 +232,8 @@ class Decoder:
         return makers[tag](first, *rest)
 
     def _decode_numpy(self, data: Any, dtype: str, shape: list[int] | None) -> Any:
-        values = np.frombuffer(self._decode(data), dtype)  # which refuses arrays of objects
+        # frombuffer refuses object dtypes, so a peer cannot create arbitrary objects here.
+        values = np.frombuffer(self._decode(data), dtype)
         return values[0] if shape is None else values.reshape(shape).copy()
 
     def _decode_tensor(self, i: int, sharding: str | None, is_parameter: bool, grad: bool) -> Any:

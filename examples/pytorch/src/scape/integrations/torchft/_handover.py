@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Lets a replica leave without a quorum, as below --min_replicas or while the Lighthouse is down.
+"""Lets a replica hand its state over and leave when the Lighthouse gives no quorum, because it is
+down or there are fewer than --min_replicas.
 
-It collects the reports of its last group from their beacons, and sends all of them to each in place
-of a round. The group that follows only takes over the state, or saves it, and never trains.
+The leaving replica collects the reports of its last group directly from the members' beacons. It
+then sends the whole list to each member, as the Lighthouse would. The resulting group only takes
+over the state or saves it, and never trains.
 """
 
 from __future__ import annotations
@@ -35,12 +37,13 @@ def collect(beacons: Sequence[str], names: Sequence[str]) -> list[Report]:
 
 
 def is_outdated(members: Sequence[Report], lighthouse: Lighthouse) -> bool:
-    """Whether the run is known to have gone on without them, so that they must not save."""
+    """Returns whether the run is known to have continued without `members`. Their state is then
+    stale, and they must not save it."""
     notes = lighthouse.notes()
     return bool(notes and notes.lacks(members) and not notes.is_behind(members))
 
 
 def propose(members: Sequence[Report]) -> bool:
-    """Returns whether all follow their plan."""
+    """Sends the reports to all `members`, and returns whether all accept the resulting plan."""
     plan = roster.plan_of(members, has_quorum=False)
     return not roster.missing_from(plan.key, plan.names, _tell(plan.beacons, members))

@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Keeps the objects in a Membership's `state` at its step.
+"""Keeps the objects in a Membership's `state` consistent with the optimizer's step.
 
-Each step begins with a snapshot. After a change all replicas load the leader's latest snapshot that
-is not ahead of the optimizer. If that is behind, a failure has come between the weights' update
-and the end of the loop's body. The body then runs again, and the optimizer leaves the update out.
+Each step begins with a snapshot of the objects. After a regroup, all replicas load the leader's
+latest snapshot that is not ahead of the optimizer. If that snapshot is behind the optimizer, the
+failure came between the weight update and the end of the training loop's body. The body then runs
+again, and the optimizer skips the update that it has already applied.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from ._copies import Copy
 from ._objects import Stateful, StateObjects
 from .replica import of_all_ranks
 
-_MOST_REPEATS = 2  # of a body that fails after its update, as in too long an evaluation
+# How often a loop body is repeated if it keeps failing after its weight update, for example because
+# an evaluation exceeds the timeout.
+_MOST_REPEATS = 2
 
 log = logging.getLogger("scape")
 
@@ -33,11 +36,12 @@ class _Snapshot(NamedTuple):
 
 
 class _Label(NamedTuple):
-    """What a rank tells the others of a snapshot.
+    """The description of a snapshot that a rank sends to the others during a regroup.
 
     Attributes:
-        job: if it has arrived in a change that then failed, the optimizer's state of that change.
-        is_running: whether it is from a replica that had joined the run.
+        job: None for a snapshot that this rank took. For one that it received in a regroup that
+            then failed, the id of the optimizer state which that regroup created.
+        is_running: whether the snapshot comes from a replica that had already joined the run.
     """
 
     step: int
@@ -62,12 +66,13 @@ class History:
         self._is_in_loop = self._has_attempted = self._has_joined = False
         self._is_from_run = self._is_held = self._is_cut_short = False
         self._began_at: int | None = None
-        self._failures = 0  # after the update, since the last snapshot
+        # Counts the failures that came after a weight update, since the last snapshot.
+        self._failures = 0
 
     def classes(self) -> str:
         return self._objects.classes
 
-    # Following the script
+    # Tracking the progress of the training loop
 
     def note_attempt(self) -> None:
         self._has_attempted = True
@@ -77,15 +82,20 @@ class History:
         self._objects.allow_updates()
 
     def has_stepped(self) -> bool:
-        """Whether the optimizer has, since the script's last sync()."""
+        """Returns whether the optimizer has stepped since the script's last sync()."""
         return self._began_at is not None and self._next_step() > self._began_at
 
     def note_loop_ended(self) -> None:
-        """What the script does until its next step cannot be repeated, so it is not taken back."""
+        """Records that a steps() loop has ended. The code between two loops cannot be repeated, so
+        its changes to the objects are never rolled back."""
         self._is_in_loop = False
 
     def note_loop_skipped(self) -> None:
-        """What a newcomer's script does after a loop that the others have ended, they have done."""
+        """Records that a newcomer skips a steps() loop that the others have already finished.
+
+        The state that it received includes the effects of the code after that loop. The next
+        snapshot therefore reloads that state first, so that these effects do not apply twice.
+        """
         self._is_held = self._is_from_run
         self._is_in_loop = False
 
@@ -128,7 +138,8 @@ class History:
         if self._is_held:
             self._objects.load(old[-1].copies)
         states = self._objects.read()
-        # The step before may yet be lost, or have failed on another rank of this replica.
+        # Keep the previous snapshot too if the previous step can still be rolled back: it may be a
+        # delayed step in flight, or may have failed on another rank of this replica.
         needs_last = _host.delays(optimizer) or dist.get_world_size() > 1
         kept = [s for s in old if s.step < step and needs_last and self._can_repeat()][-1:]
         spare = next((s.copies for s in old if s not in kept), [])
@@ -137,16 +148,18 @@ class History:
         self._is_in_loop, self._failures = True, 0
         self._has_attempted = self._is_held = self._is_from_run = self._is_cut_short = False
 
-    # A change of replicas
+    # Moving snapshots between replicas during a regroup
 
     def transfer(self) -> _host.ScriptTransfer:
-        """Collective within the replica. For regroup(), after whose success load() must follow."""
+        """Returns the callbacks with which regroup() moves the snapshots. Call load() after the
+        regroup has succeeded. Collective within the replica."""
         every = of_all_ranks([snapshot.step for snapshot in self._snapshots])
         common = [s for s in self._snapshots if all(s.step in steps for steps in every)]
         return _host.ScriptTransfer(partial(self._offer, common or self._snapshots), self._move)
 
     def load(self, loss_scale: float = 0) -> None:
-        """A `loss_scale` undoes the overflows that a sick replica has caused."""
+        """Loads the snapshot that the regroup chose. A nonzero `loss_scale` is written to the
+        GradScalers, to undo the reductions that a faulty replica's Infs or NaNs caused."""
         label, snapshot = self._arrived[-1]
         self._restore(snapshot, (False, False) if loss_scale else label.overflows)
         if loss_scale:
@@ -155,7 +168,8 @@ class History:
         self._has_joined, self._is_from_run = True, label.is_running
 
     def settle(self) -> None:
-        """For a replica that leaves with its state, which it may save. Does not communicate."""
+        """After a failure, rolls the objects back to the optimizer's step, so that a replica that
+        leaves without a handover can save a consistent checkpoint. Does not communicate."""
         if self._has_joined and self._can_repeat() and _host.failed(self._optimizer):
             step = _host.updates(self._optimizer)
             known = [*self._snapshots, *(snapshot for _, snapshot in self._arrived)]
@@ -168,7 +182,8 @@ class History:
         return [*own, *(label for label, _ in self._arrived)]
 
     def _move(self, route: _host.ScriptRoute) -> None:
-        """Collective. A copy travels only to the ranks that lack it."""
+        """Sends each object of the leader's snapshot to the ranks that lack an identical copy.
+        Collective."""
         comm, source = route.comm, route.source
         offers = {r: route.offers[r] for r in (source, *route.targets)}
         if comm.rank not in offers:
@@ -190,7 +205,8 @@ class History:
         self._arrived.append((label._replace(job=route.to_job), _Snapshot(label.step, copies)))
 
     def _expect_loadable(self, copies: Sequence[Copy]) -> None:
-        """A newcomer that failed to load them later would take its shard's moments with it."""
+        """Checks that a newcomer can load `copies`, and raises ValueError otherwise. If it failed
+        only after the regroup, the moments of the shard that it had taken over would be lost."""
         try:
             self._objects.load(copies)
         except ValueError:

@@ -1,13 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
-"""One replica's calls to the Lighthouse: rounds, heartbeats and notes.
+"""One replica's calls to the Lighthouse: quorum requests (rounds), heartbeats and notes.
 
-A round shows only who is there. But the Lighthouse's status page lists every name that has ever
-sent a heartbeat, with its age, so a heartbeat under a made-up name leaves a note for those who come
-later. Until it is overdue, a note delays a round that lacks a member. Notes therefore follow a
-round or end a replica, when that member's own heartbeat delays the round as long.
+A round lists only the replicas that are present. But the Lighthouse's status page lists every name
+that has ever sent a heartbeat, with the heartbeat's age. A heartbeat under a made-up name therefore
+stores a note, which replicas that start later can read.
 
-The page's wording is no interface of torchft. So a page counts only if the reader finds its own
-heartbeat there, in the form of a note. A made-up name for that test would delay the next round.
+Until that heartbeat times out, the Lighthouse takes the note for a live replica, and delays any
+round from which a member is missing. So notes are sent only right after a round or when a replica
+exits, when the missing member's own heartbeat would cause the same delay.
+
+torchft does not document the page's format. A replica therefore trusts the page only if it finds
+its own heartbeat there in the expected format. It uses its real name for this test, because a
+made-up one would delay the next round.
 """
 
 from __future__ import annotations
@@ -28,12 +32,17 @@ from . import _roster as roster
 from . import network
 from ._report import FORMAT, HOST, Report, decode
 
-CALL = timedelta(seconds=2)  # after which a call is repeated, or the thread can end
-CALL_PERIODS = 8  # of the rounds, which the call for one takes at most on top
-PLAN_SECONDS = 15.0  # on top for a round that may give a plan; longer than the others' probes
-BYTES_PER_SECOND = 6e6 / 8  # that the rounds may take of the Lighthouse's link
-FRAMING_BYTES = 20  # around a report
-NOTE_SECONDS = 2.0  # between the notes of one group
+# The timeout of one call to the Lighthouse. It is short so that the calling thread can stop soon.
+CALL = timedelta(seconds=2)
+# A quorum request's timeout is extended by this many rate-limited polling periods.
+CALL_PERIODS = 8
+# A further extension for a request that may yield a new group. It outlasts the other replicas'
+# connection probes.
+PLAN_SECONDS = 15.0
+# The limit on the Lighthouse's outgoing traffic for rounds, over all replicas.
+BYTES_PER_SECOND = 6e6 / 8
+FRAMING_BYTES = 20  # The estimated protocol overhead per report.
+NOTE_SECONDS = 2.0  # The interval at which a replica resends the note about its group.
 LONGEST_PAGE = 1 << 26
 
 _COUNT = r"(\d{1,19})"
@@ -44,7 +53,8 @@ _FAREWELL = re.compile(rf"scape left ({_BEACON}) {_COUNT}: seen")
 
 
 class Round(NamedTuple):
-    """`reports` are in the order of a new group, and lack those that are malformed."""
+    """The Lighthouse's answer to one quorum request. `reports` has the replicas' well-formed
+    reports, in the rank order that a new group would have."""
 
     reports: list[Report]
     quorum_id: int
@@ -52,11 +62,13 @@ class Round(NamedTuple):
 
 
 class Notes(NamedTuple):
-    """The beacons of the latest group, if any, and the seconds since it was last complete.
+    """What the Lighthouse's status page records about the run's latest group.
 
     Attributes:
-        left: those that have ended, with the step that they could save, or 0.
-        step: at which the group was formed.
+        group: the beacon addresses of the members; empty if no group is recorded.
+        age: the seconds since the group was last reported to have all its members.
+        left: maps each member that has exited to the step that it could save, or to 0.
+        step: the step at which the group was formed.
     """
 
     group: list[str]
@@ -65,12 +77,14 @@ class Notes(NamedTuple):
     step: int
 
     def lacks(self, reports: Sequence[Report]) -> bool:
-        """Whether a group has formed without any of these."""
+        """Returns whether a group is recorded and contains none of the replicas in `reports`."""
         return bool(self.group) and {report.beacon for report in reports}.isdisjoint(self.group)
 
     def is_behind(self, reports: Sequence[Report]) -> bool:
-        """Whether the group is of a second run, which is not known to have caught up with these."""
-        # A failure leaves replicas apart, and the change after it goes back.
+        """Returns whether the recorded group belongs to a second run that, as far as is known, has
+        taken fewer steps than one of the replicas in `reports`."""
+        # Allow the margin twice: a failure leaves replicas up to MOST_STEPS_APART steps apart, and
+        # the following regroup can roll back as many.
         reached = max([self.step, *self.left.values()]) + 2 * MOST_STEPS_APART
         return self.lacks(reports) and any(r.has_joined and r.step > reached for r in reports)
 
@@ -97,7 +111,7 @@ def _size(report: Report) -> int:
 
 
 class Lighthouse:
-    """Any thread may call it.
+    """A client of torchft's Lighthouse. Any thread may call its methods.
 
     Attributes:
         outages: how often the connection has failed, as it does when the Lighthouse restarts.
@@ -106,14 +120,17 @@ class Lighthouse:
     def __init__(self, url: str, timeout: float) -> None:
         self._url, self.outages = url, 0
         self._client: Any = None
-        self._asking: Any = None  # the client that waits for a round
-        self._plan_seconds = min(PLAN_SECONDS, timeout / 4)  # the lease counts from the call
-        self._name = ""  # of the last round, which the Lighthouse counts as a heartbeat
+        self._asking: Any = None  # The client with a pending quorum request, if any.
+        # Stay well below `timeout`, because the lease runs from the start of a request.
+        self._plan_seconds = min(PLAN_SECONDS, timeout / 4)
+        # The name sent with the last quorum request, which the Lighthouse lists as a heartbeat.
+        self._name = ""
         self._sizes, self._answered = list[int](), 0.0
-        self._milliseconds = 0  # of the last round, by the Lighthouse's clock
+        self._milliseconds = 0  # The time of the last round, by the Lighthouse's clock.
         self._key, self._note, self._next_note = "", "", 0.0
         deadline = time.monotonic() + timeout
-        while self._client is None:  # in short calls, since Ctrl-C does not end one
+        # Connect in several short calls, because Ctrl-C cannot interrupt a call.
+        while self._client is None:
             try:
                 self._client = LighthouseClient(url, min(CALL, timedelta(seconds=timeout)))
             except RuntimeError as error:
@@ -126,18 +143,19 @@ class Lighthouse:
         return count * max(sum(self._sizes), count * _size(own)) / BYTES_PER_SECOND
 
     def pause_before(self, own: Report) -> float:
-        """The seconds until the next round is within BYTES_PER_SECOND."""
+        """Returns the seconds to wait before the next request, to stay within BYTES_PER_SECOND."""
         return self._answered + self._period(own) - time.monotonic()
 
     def round(self, own: Report) -> Round:
-        """Raises TimeoutError without a quorum, and RuntimeError without a Lighthouse."""
+        """Sends this replica's report and returns the reports of the whole quorum. Raises
+        TimeoutError if no quorum forms, and RuntimeError if the Lighthouse is unreachable."""
         try:
             if (client := self._client) is None:
                 client = self._client = LighthouseClient(self._url, CALL)
             patience = CALL + timedelta(seconds=CALL_PERIODS * self._period(own))
             if own.store and own.probed:
-                # The report of a call that has ended still counts. The others would follow a plan
-                # that this replica never hears of.
+                # Wait longer, because the Lighthouse still uses the report of a request that has
+                # timed out. The others would then form a group that this replica never hears of.
                 patience += timedelta(seconds=self._plan_seconds)
             self._asking = client
             quorum = client.quorum(own.name, patience, data={FORMAT: own.encode()})
@@ -158,10 +176,12 @@ class Lighthouse:
                 client.heartbeat(name, CALL)
             except (RuntimeError, TimeoutError):
                 self._note_outage()
-                self._client = None  # TCP takes minutes to give up a connection
+                # Reconnect in the next round, since TCP takes minutes to give up a dead connection.
+                self._client = None
 
     def note_group(self, plan: roster.Plan) -> None:
-        """The note says when the group was formed, since a replica that wakes may repeat it."""
+        """Records the group's members on the Lighthouse. The note includes the time when the group
+        was formed, because a replica that was suspended may resend the note of an old group."""
         if plan.key != self._key:
             self._key, self._next_note = plan.key, 0.0
             self._note = f"scape group {self._milliseconds} {plan.step} {' '.join(plan.beacons)}"
@@ -174,7 +194,8 @@ class Lighthouse:
             self.beat(f"scape left {beacon} {step}")
 
     def notes(self) -> Notes | None:
-        """Call it after a round. Returns None if the status page cannot be read or understood."""
+        """Reads the notes from the status page, or returns None if it cannot be fetched or parsed.
+        Call it only after round(), since the page must list this replica's heartbeat."""
         connection = HTTPConnection(*network.endpoint_of(self._url), CALL.total_seconds())
         with suppress(OSError, HTTPException), closing(connection):
             connection.request("GET", "/status")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Keeps replicas from training beside a run that is paused or cut off."""
+"""Keeps replicas from starting a second run while the first is paused or unreachable."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ from ._beacon import Watch
 from ._lighthouse import Lighthouse
 from ._report import Report
 
-SILENT_TIMEOUTS = 5  # after which a machine that does not answer is taken to be gone
-RETURN_SECONDS = 2.0  # in which replicas find a restarted Lighthouse
+SILENT_TIMEOUTS = 5  # A machine that has not answered for this many timeouts counts as gone.
+RETURN_SECONDS = 2.0  # The time that replicas are given to reconnect to a restarted Lighthouse.
 LOOK_SECONDS = 1.0
 
 log = logging.getLogger("scape")
 
 
 class Lookout:
-    """Serves one wait for a group. What it has read outlasts a restart of the Lighthouse.
+    """Looks for the members of the run's latest group while this replica waits for a new group.
+
+    It remembers their addresses until reset(), even if the Lighthouse restarts and forgets them.
 
     Attributes:
-        is_waiting: the last answer of must_wait().
+        is_waiting: the last result of must_wait().
     """
 
     def __init__(self, lighthouse: Lighthouse, timeout: float) -> None:
@@ -39,7 +41,8 @@ class Lookout:
         self._since = self._looked = self._warned = self._trained = self._lived = -math.inf
 
     def must_wait(self, present: Sequence[Report]) -> bool:
-        """Whether replicas that are not `present` may have a later state. It can take seconds."""
+        """Returns whether to keep waiting, because replicas that are not in `present` may hold a
+        newer state. It can block for seconds on the network."""
         if not self.is_waiting or time.monotonic() - self._looked > LOOK_SECONDS:
             self._looked = time.monotonic()
             self.is_waiting = not self._read_notes() or self._is_run_away(present)
@@ -52,7 +55,8 @@ class Lookout:
             self._watches = [*map(Watch, beacons)]
 
     def _read_notes(self) -> bool:
-        """Returns False if it is too early to conclude that there are none."""
+        """Reads the latest group's members from the Lighthouse's status page. Returns False if it
+        finds no group, but it is too early to conclude that none exists."""
         notes, now = self._lighthouse.notes(), time.monotonic()
         if self._outages != self._lighthouse.outages:
             self._outages, self._since = self._lighthouse.outages, now

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads and loads the objects in a Membership's `state`.
 
-They may hold the model, the optimizer or a GradScaler. regroup() moves the weights and the
-optimizer's state, so both are left out here, and only the options of the groups are kept.
+These objects may contain the model, the optimizer or a GradScaler. regroup() already moves the
+weights and the optimizer's state, so this module skips both. Of the optimizer, it keeps only
+max_grad_norm and the options of the parameter groups.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from ..._torch import scaler as scaler_internals
 from ...optimizer import SparseOptimizer
 from ._copies import Copy, Decoder, Encoder, needs_pickle
 
-_SEARCH_DEPTH, _SEARCH_WIDTH = 3, 64  # for scalers, in objects that may hold a whole data set
+# Limits on the search for GradScalers inside the objects, which may hold a whole data set.
+_SEARCH_DEPTH, _SEARCH_WIDTH = 3, 64
 
 
 @runtime_checkable
@@ -84,7 +86,7 @@ def _is_option(value: Any) -> bool:
 
 
 class _Options:
-    """What schedulers write into an optimizer."""
+    """Saves and loads the optimizer's settings that a scheduler may change, such as `lr`."""
 
     def __init__(self, optimizer: SparseOptimizer) -> None:
         self._optimizer = optimizer
@@ -101,10 +103,11 @@ class _Options:
 
 
 class StateObjects:
-    """The objects, followed by the options of the optimizers.
+    """Reads and loads the script's stateful objects, together with the optimizers' options.
 
     Attributes:
-        follows_step: whether there is nothing to take back, or the objects see to that themselves.
+        follows_step: True if no rollback is needed after a failure, because there are no objects or
+            because all of them align themselves with the optimizer's step.
     """
 
     def __init__(self, optimizer: SparseOptimizer, objects: Iterable[Stateful]) -> None:
@@ -124,7 +127,8 @@ class StateObjects:
         self._pickled: set[str] = set()
 
     def read(self) -> list[Encoder]:
-        """Does not wait for the device, unless a state_dict() of the script's does."""
+        """Encodes each object's state_dict(). This does not synchronize with the GPU, unless one of
+        those state_dict() methods does."""
         numbers: set[int] = set()
         with self._without_optimizers() as stack:
             for scaler in self._scalers:
@@ -158,17 +162,19 @@ class StateObjects:
                     ) from error
 
     def set_loss_scale(self, scale: float) -> None:
-        """Also of the scaler that steps the optimizer, if that is not among the objects."""
+        """Sets the scale of all GradScalers in `state`, and of the one that steps the optimizer."""
         for scaler in filter(None, {*self._scalers, _host.health(self._optimizer).scaler}):
             scaler.load_state_dict({**scaler.state_dict(), "scale": scale})
 
     def allow_updates(self) -> None:
-        """A script may update its scaler after a block that has ended early."""
+        """Makes scaler.update() legal even though a failure ended the attempt() block before
+        scaler.step() had completed."""
         for scaler in self._scalers:
             scaler_internals.allow_update(scaler, self._optimizer, _host.device_of(self._optimizer))
 
     def _note_pickled(self, own: Sequence[Encoder]) -> None:
-        """Only what an object has on this rank decides whether a peer's copy is unpickled."""
+        """Records which objects need pickle on this rank, and warns once about each. A peer's copy
+        is unpickled only for these objects, so a peer cannot turn unpickling on."""
         for name, state in zip(self._named, own):
             held = next((held for held in state.objects if needs_pickle(held.value)), None)
             if held is not None and name not in self._pickled:
@@ -183,12 +189,15 @@ class StateObjects:
         return stack
 
     def _weights_for(self, owner: Stateful) -> list[torch.Tensor]:
-        """The tensors that are regroup()'s concern, or each rank's own."""
+        """Returns the tensors that a snapshot of `owner` need not copy, because regroup() moves
+        them or because they are local to each rank."""
         groups = (group for each in self._optimizers for group in each.param_groups)
         listed = [p for group in groups for p in group["params"]]
         trained = {p for p in listed if p.requires_grad}
         if isinstance(owner, torch.nn.Module) and trained.isdisjoint(owner.parameters()):
-            return []  # such as an average, which may be a part of the model
+            # Copy a module without trained parameters in full, even if it is part of the model. It
+            # may be a moving average of the weights.
+            return []
         model, own = _host.model_of(self._optimizer), _host.rank_local_tensors(self._optimizer)
         return [*listed, *(() if model is None else model.parameters()), *own.values()]
 
@@ -198,6 +207,7 @@ def _ignore(state_dict: object) -> None:
 
 
 def _load_unless_disabled(load: Any, state_dict: Mapping[str, Any]) -> None:
-    """A disabled scaler has an empty state. Replicas need not share a scale."""
+    """Loads a GradScaler's state unless it is empty, which means that the sender's scaler is
+    disabled. This replica then keeps its own scale, since scales may differ between replicas."""
     if state_dict:
         load(state_dict)

@@ -7,14 +7,21 @@ import os
 import resource
 from contextlib import suppress
 
-PLENTY = 256  # replicas
-OWN_FILES = 48  # listeners and event loops of the stores, the groups and the Lighthouse's client
+PLENTY = 256  # If the limit on open files allows this many replicas, it is treated as unlimited.
+# File descriptors reserved for the listeners and event loops of the stores, the process groups and
+# the Lighthouse's client.
+OWN_FILES = 48
 
 
 def room(groups: int, group_ranks: int, replica_ranks: int) -> tuple[int, str]:
-    """Returns that number, up to PLENTY, and what to say if it is too low. Raises the soft limit
-    as far as needed. Each of the optimizer's `groups` has `group_ranks` ranks of each replica."""
-    # The old and the new groups and stores are open together, and a probe comes on top.
+    """Returns how many replicas the limit on open files allows, at most PLENTY, and an error
+    message for the case that these are too few. It first increases the soft limit if needed.
+
+    The optimizer uses `groups` process groups, each with `group_ranks` of every replica's
+    `replica_ranks` ranks.
+    """
+    # During a regroup, the old and the new groups and stores are open at the same time. Probing a
+    # replica takes one more socket.
     per_replica = 2 * (groups * group_ranks + replica_ranks) + 1
     used = len(os.listdir("/dev/fd")) + OWN_FILES
     wanted = used + PLENTY * per_replica

@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What a replica tells the others, and its JSON. Each round of the Lighthouse sends every report to
-every replica, so a report is short, and lists no other replicas."""
+"""The status report that each replica sends to the others, and its JSON encoding.
+
+In each round the Lighthouse sends every report to every replica. Traffic thus grows quadratically,
+so a report is kept short and never lists other replicas' names.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-FORMAT = "scape 2"  # the key of a report in a participant's data
+FORMAT = "scape 2"  # The key under which a report is stored in a quorum participant's `data`.
 HOST = r"[\w.:%-]{1,253}"
 
 
@@ -21,30 +24,35 @@ def digest(value: object) -> str:
 
 @dataclass
 class Report:
-    """One replica's state. Only one that waits for a new group sends `store` and what follows.
+    """One replica's status, as it is sent to all replicas through the Lighthouse.
+
+    Fields are encoded by position, so their order is part of the format. The fields from `store` on
+    are sent only while the replica is waiting for a new group.
 
     Attributes:
-        name: ends with "@" and its address.
-        kind: the digest of `facts`.
-        count: of its reports, which makes each round's list unique.
-        groups: the keys of its open groups.
-        place: its rank in the last group that it has joined, or None for a newcomer.
-        loops: the step and the total of its first call of steps(), and of the latest other one.
-        finished: whether all of its group have taken their last step.
-        saves: whether it has left with all of its group.
-        room: the most replicas that its limit on open files allows, or 0 for plenty.
-        facts: what must be equal in all replicas, by its name in a message. Sent if kinds differ.
-        store: the port of a new store, and `ports` those of its beacon.
-        seen: the quorum id of its last round. The Lighthouse counts changes of members with it.
+        name: the replica's unique name, which ends with "@" and its address.
+        kind: a hash of the settings that must be equal on all replicas.
+        count: the report's sequence number, which makes each round's list of reports unique.
+        groups: the keys of the replica's open groups.
+        place: the replica's index in the last group that it joined, or None for a newcomer.
+        loops: [first step, total] for its first call of steps(), and for the latest later call.
+        finished: whether all members of its group have taken their last step.
+        saves: whether its whole group has left together, and stays open only to save a checkpoint.
+        room: the most replicas that its limit on open files allows, or 0 if that is no concern.
+        facts: the settings behind `kind`, by name. They are sent only to explain a mismatch.
+        store: the port of the TCPStore that it offers for the new group, or 0 if it is not waiting.
+        ports: the two ports of its beacon.
+        seen: the quorum id of its last round. The id rises whenever the quorum's members change.
         current: whether it knows that no group has formed without it.
-        probed: the stores_key() of those that it has tried to reach. The next three are about them.
-        complete: whether they include all of its last group.
-        again: whether they are just those of the last plan that it has followed.
-        unreachable: a bit for each.
-        unsure: whether it has missed changes so recently that others may still train without it.
-        doublings: of the timeout, that it asks for.
-        timed_out: whether its last failure came after a whole timeout.
-        aside: whether it stays out of new groups for a while.
+        probed: the stores_key() of the replicas to which it has tried to connect.
+        complete: whether the probed replicas include all members of its last group.
+        again: whether the probed replicas are exactly those of the last plan it accepted.
+        unreachable: a bit mask of the probed replicas to which it could not connect.
+        unsure: whether it was out of touch so recently that others may still be training
+            without it.
+        doublings: how many times it wants the timeout doubled for the new group.
+        timed_out: whether its last failure came only after a whole timeout had passed.
+        aside: whether it stays out of new groups for a while, after a failed connection probe.
     """
 
     name: str
@@ -85,7 +93,7 @@ class Report:
         return self.place is not None
 
     def encode(self) -> list[Any]:
-        """Returns the values after the name, without the defaults at their end."""
+        """Returns the values of all fields but `name` as a list, omitting trailing defaults."""
         names = _NAMES[: None if self.store else _NAMES.index("store")]
         while names and getattr(self, names[-1]) == getattr(_DEFAULT, names[-1]):
             names.pop()
@@ -121,7 +129,8 @@ _FIELD_CHECKS = [_CHECKS[str(each.type)] for each in fields(Report)[1:]]
 
 
 def decode(name: object, values: object) -> Report | None:
-    """Returns None for anything but a name and what encode() gives."""
+    """Rebuilds a Report from a replica's name and the output of encode(). Returns None if either is
+    malformed."""
     if not (isinstance(name, str) and re.fullmatch(rf"[\w-]+@{HOST}", name)):
         return None
     if not (isinstance(values, list) and 0 < len(values) <= len(_NAMES)):

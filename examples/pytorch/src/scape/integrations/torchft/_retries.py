@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Limits how often replicas repeat what has failed, and lets the timeout follow a slow link."""
+"""Limits the retries of failed steps and regroups, and adapts the timeout to a slow link."""
 
 from __future__ import annotations
 
@@ -10,17 +10,21 @@ from ..._host import MOST_STEPS_APART
 
 MOST_DOUBLINGS = 5
 MOST_TRIES = 8
-MOST_TRIES_TO_JOIN = 6  # fewer, so that a newcomer gives up before the run does
-PAUSE_SECONDS = 0.5  # after the third failure in a row, and twice as long after each further one
-QUICK_STEPS = 20  # after so many in a quarter of the timeout each, the next group has half of it
+# Below MOST_TRIES, so that a failing newcomer gives up before the running replicas do.
+MOST_TRIES_TO_JOIN = 6
+# The pause before a retry after the third failure in a row. It doubles with each further failure.
+PAUSE_SECONDS = 0.5
+# A doubled timeout is halved for the next group after at least this many steps, if each took less
+# than a quarter of it.
+QUICK_STEPS = 20
 
 
 class Retries:
-    """Counts one replica's failures in a row that no lost replica explains.
+    """Counts this replica's consecutive failures that were not caused by the loss of a replica.
 
     Attributes:
-        doublings: of the timeout.
-        tried: the members of the last plan.
+        doublings: how many times the timeout is currently doubled.
+        tried: the names of the members of the last plan that this replica accepted.
     """
 
     def __init__(self, timeout: float) -> None:
@@ -35,21 +39,24 @@ class Retries:
         return self._base * (1 << self.doublings)
 
     def is_overdue(self) -> bool:
-        """Whether the present step or change has taken longer than the timeout."""
+        """Returns whether the current step or regroup has taken longer than the timeout."""
         return time.monotonic() - self._alive > self.timeout
 
     def has_timed_out(self) -> bool:
-        """Like is_overdue(), and also about the step that has just ended."""
+        """Returns whether the current step or regroup, or the previous step, exceeded the
+        timeout."""
         return self._was_overdue or self.is_overdue()
 
     def must_pause(self) -> bool:
-        """Whether the next try has to wait, so that one short fault does not use up all."""
+        """Returns whether the next retry must wait, so that a brief fault cannot use up all
+        tries."""
         if not self._has_failed or self._count < 2:
             return False
         return time.monotonic() - self._asked < PAUSE_SECONDS * (1 << (self._count - 2))
 
     def note_round(self, names: Collection[str]) -> None:
-        """A replica that is missing explains a failure, even if it is back for the next plan."""
+        """Resets the failure count if a member of the last plan is missing from `names`. Its
+        absence explains the failure, even if it returns in time for the next plan."""
         if not self.tried <= {*names}:
             self._count = 0
 
@@ -67,7 +74,8 @@ class Retries:
         self._has_failed, self._step, self._asked = failed, step, time.monotonic()
 
     def note_plan(self, names: Collection[str], doublings: int, is_member: bool) -> str | None:
-        """Returns why this replica gives up, if so."""
+        """Records an attempt to form a group. Returns an error message if this replica has failed
+        too often and must give up, and otherwise None."""
         self._count = self._count + 1 if self._has_failed and self.tried <= {*names} else 0
         if self._count >= (MOST_TRIES if is_member else MOST_TRIES_TO_JOIN):
             return (
@@ -80,7 +88,8 @@ class Retries:
         return None
 
     def note_joined(self, names: Collection[str], step: int) -> None:
-        if self._joined_at < step <= self._step:  # a step of its own has lasted
+        # A step taken since the previous join has survived the regroup, which counts as progress.
+        if self._joined_at < step <= self._step:
             self._count = 0
         self.tried, self._joined_at = {*names}, step
         self._alive, self._longest = time.monotonic(), 0.0

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What follows from the replicas' reports.
+"""Derives from the replicas' reports which of them are refused and which form the next group.
 
-The Lighthouse answers all replicas with the same list of reports, a round. So these functions give
-each replica the same result, and nobody has to be in charge.
+The Lighthouse sends all replicas the same list of reports, called a round. These functions are
+deterministic, so all replicas reach the same decisions without a coordinator.
 """
 
 from __future__ import annotations
@@ -17,14 +17,16 @@ from ._retries import MOST_DOUBLINGS
 
 
 class Plan(NamedTuple):
-    """A new group. Those that leave are its last members, and its first one has its store.
+    """Describes a new group. Its first member hosts the TCPStore, and leaving members come last.
 
     Attributes:
-        totals: of each member's present call of steps(), or 0.
-        doublings: of the timeout.
-        is_intact: whether the members are those of one group that is still open.
-        has_quorum: whether it follows from a round. Otherwise the group must not train.
-        step: of the furthest member.
+        staying: the number of members that are not leaving.
+        totals: the `total` of each member's current call of steps(), or 0 without one.
+        doublings: how many times the timeout is doubled for this group.
+        is_intact: whether the members already form one group that is still open.
+        has_quorum: whether the plan comes from a Lighthouse quorum. If not, the group only hands
+            state over and must not train.
+        step: the highest step of any member.
     """
 
     key: str
@@ -40,15 +42,20 @@ class Plan(NamedTuple):
 
 
 def in_order(reports: Iterable[Report]) -> list[Report]:
-    """The order of a new group, in which survivors keep theirs."""
+    """Sorts reports into a new group's rank order: survivors in their previous order, then
+    newcomers, then replicas that are leaving."""
     return sorted(reports, key=lambda r: (r.leaving, r.place is None, r.place or 0, r.name))
 
 
-# Who is refused
+# Deciding which replicas are refused
 
 
 def ruling_kind(reports: Sequence[Report]) -> str:
-    """The majority decides: of replicas that train, then have trained, then all. Else the first."""
+    """Returns the hash of the settings that prevail when replicas disagree.
+
+    The settings with the most replicas that are training win. Ties are broken by the number of
+    replicas that have ever joined, then by the number of all replicas, then by order in `reports`.
+    """
 
     def weight(kind: str) -> tuple[int, int, int]:
         alike = [report for report in reports if report.kind == kind]
@@ -65,7 +72,8 @@ def difference(own: Mapping[str, str], theirs: Mapping[str, str]) -> str:
 
 
 def _other_total(newcomer: Report, model: Report) -> str | None:
-    """Totals may differ, as those of epochs do, unless one loop ends in the middle of the other."""
+    """Returns why the newcomer's steps() loop does not fit those of the replica `model`, or None.
+    Totals may differ, as in a loop over epochs, unless one loop ends in the middle of the other."""
     if not newcomer.loops or any(newcomer.loops[0][1] == total for _, total in model.loops):
         return None
     start, total = newcomer.loops[0]
@@ -76,7 +84,8 @@ def _other_total(newcomer: Report, model: Report) -> str | None:
 
 
 def refusals(reports: Sequence[Report]) -> dict[str, str]:
-    """Why newcomers cannot join replicas of their kind, by name."""
+    """Maps the name of each newcomer that cannot join to the reason. All `reports` must come from
+    replicas with equal settings."""
     votes = Counter(str(report.loops) for report in reports)
     model = max(reports, key=lambda r: (bool(r.groups), r.has_joined, votes[str(r.loops)]))
     admitted, found = [r for r in reports if r.has_joined or r.groups], {}
@@ -94,7 +103,7 @@ def refusals(reports: Sequence[Report]) -> dict[str, str]:
     return found
 
 
-# Who goes on
+# Deciding which replicas form the next group
 
 
 def missing_from(key: str, names: Sequence[str], reports: Sequence[Report]) -> list[str]:
@@ -104,18 +113,23 @@ def missing_from(key: str, names: Sequence[str], reports: Sequence[Report]) -> l
 
 
 def train_apart(reports: Sequence[Report]) -> bool:
-    """Whether there are two groups, as when a restarted Lighthouse did not know of a paused one."""
+    """Returns whether replicas are training in separate groups. That can happen if a second run
+    started while the first was paused and a restarted Lighthouse had forgotten it."""
     keys = [{*r.groups} for r in reports if r.groups and not (r.finished or r.saves)]
     return bool(keys) and not set.intersection(*keys)
 
 
 def has_missed_changes(report: Report, quorum_id: int) -> bool:
-    """Being dropped and coming back are two changes. A restarted Lighthouse counts anew."""
+    """Returns whether the replica may have been absent from a quorum since its last round.
+
+    Being dropped and returning raises the quorum id by at least two. A lower id means that the
+    Lighthouse has restarted.
+    """
     return report.has_joined and not 0 <= quorum_id - report.seen <= 1
 
 
 def has_the_run(reports: Sequence[Report], quorum_id: int) -> bool:
-    """Whether one of these is known to be of the latest group."""
+    """Returns whether any replica in `reports` is known to belong to the run's latest group."""
     return any(r.current and not has_missed_changes(r, quorum_id) for r in reports)
 
 
@@ -124,8 +138,11 @@ def stores_key(reports: Sequence[Report], quorum_id: int) -> str:
 
 
 def _connected(reports: Sequence[Report]) -> list[Report]:
-    """Leaves replicas out until the rest all reach each other: newcomers first, then those whose
-    state is outdated, then the one that reaches the fewest, then the last."""
+    """Removes replicas with failed connections until the rest can all reach each other.
+
+    It removes newcomers first, then replicas with outdated state, then the replica with the most
+    failed connections, and in a tie the last one in rank order.
+    """
     kept = dict(enumerate(reports))
     recent = max((r.step for r in reports if r.has_joined), default=0) - MOST_STEPS_APART
     pairs = {frozenset((a, b)) for a in kept for b in kept if kept[a].unreachable >> b & 1}
@@ -143,7 +160,7 @@ def _connected(reports: Sequence[Report]) -> list[Report]:
 def plan_of(members: Sequence[Report], has_quorum: bool) -> Plan:
     first = members[0]
     is_same = all(r.again for r in members)
-    # With nobody lost or out of reach, it was the link that took so long.
+    # A timeout without a lost or unreachable replica means that the link or the step is slow.
     is_slow = is_same and any(r.timed_out for r in members)
     is_slow = is_slow and not any(r.unreachable for r in members)
     return Plan(
@@ -161,7 +178,8 @@ def plan_of(members: Sequence[Report], has_quorum: bool) -> Plan:
 
 
 def plan_for(reports: Sequence[Report], quorum_id: int) -> Plan | None:
-    """None until all wait, have tried to reach each other, and know that nobody else trains."""
+    """Returns the plan for the next group. Returns None until all replicas are waiting, have probed
+    each other, and can rule out that another group is still training."""
     key = stores_key(reports, quorum_id)
     if not reports or any(not report.store or report.probed != key for report in reports):
         return None

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What a Membership does with the optimizer's findings on Infs and NaNs."""
+"""Drops a replica, or stops the run, when the optimizer keeps finding Infs or NaNs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from .replica import of_all_ranks
 
 
 def why_dropped(optimizer: SparseOptimizer) -> str:
-    """Collective within the replica. Why it has to leave, if so. Raises if the run has to stop."""
+    """Returns the reason why this replica must leave the run, or "" if it may stay. Raises
+    RuntimeError if the whole run must stop. Collective within the replica."""
     health = _host.health(optimizer)
     verdicts = of_all_ranks((health.hopeless, health.dropped))
     if hopeless := max(verdict[0] for verdict in verdicts):
@@ -30,6 +31,7 @@ def dropped_error(reason: str) -> RuntimeError:
 
 
 def log_notes(notes: Mapping[int, str], names: Sequence[str], width: int) -> None:
-    """`notes` are by rank, and each replica has `width` of these."""
+    """Logs the faults that a regroup found, with the name of each affected replica. `notes` maps
+    ranks to their faults, and each replica has `width` consecutive ranks."""
     for name, note in sorted({(names[rank // width], note) for rank, note in notes.items()}):
         log.warning("scape: the replica %s %s", name, note)

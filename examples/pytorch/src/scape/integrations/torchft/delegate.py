@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The threads by which a replica's first rank stays in touch with the Lighthouse.
+"""The background threads through which a replica's rank 0 talks to the Lighthouse.
 
-One asks for round after round, and acts on each. The other sends heartbeats while a round is late,
-and ends the training when the rounds stay out. The training itself never waits for either.
+The polling thread requests one quorum after another. Each answer, called a round, has the reports
+of all replicas. The heartbeat thread sends heartbeats while a request is pending. It also closes
+the process groups when the lease expires, that is, when no round has arrived for `timeout` seconds.
+Training steps never wait for the Lighthouse. See "Membership" in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -20,22 +22,26 @@ from ... import _host
 from . import _handover, network
 from . import _roster as roster
 from ._beacon import Beacon
-from ._lighthouse import CALL as CALL  # a released name
+from ._lighthouse import CALL as CALL  # Re-exported for compatibility.
 from ._lighthouse import Lighthouse, Round
 from ._lookout import RETURN_SECONDS, Lookout
 from ._report import Report, digest
 from ._retries import MOST_TRIES, Retries
 from ._roster import Plan
 
-POLL_SECONDS = 0.2  # at least, between the rounds of a replica that trains
+# The pause between two quorum requests, unless the replica has something new to report.
+POLL_SECONDS = 0.2
 BEAT_SECONDS = 0.1
-QUORUM_SECONDS = 6.0  # that a leaver waits for a round; above the default heartbeat timeout
+# How long a leaving replica waits for a quorum before it hands its state over without one. This
+# exceeds the Lighthouse's default heartbeat timeout.
+QUORUM_SECONDS = 6.0
 
 log = logging.getLogger("scape")
 
 
 class Offer(NamedTuple):
-    """A plan that has this replica, as its `place`-th member. Offers have rising numbers."""
+    """A plan for a new group that includes this replica, at index `place` of its members. `number`
+    counts the offers that this replica has received."""
 
     number: int
     plan: Plan
@@ -43,7 +49,8 @@ class Offer(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """No offer will come. Without an error, the others have finished the run, as this one has."""
+    """The answer that this replica will get no new group. `error` says why, or is None if this
+    replica and the others have all finished the run."""
 
     error: Exception | None = None
 
@@ -55,14 +62,15 @@ def _failure(reason: str) -> Ended:
 class _Group(NamedTuple):
     offer: Offer
     lifeline: _host.Lifeline
-    server: object  # of its store
+    server: object  # Keeps the group's TCPStore server alive, if this replica hosts it.
 
 
 class Delegate:
-    """Speaks for one replica.
+    """Runs the membership protocol on behalf of one replica, on that replica's rank 0.
 
     Attributes:
-        wants_change: whether any replica waits for a new group, or trains in another.
+        wants_change: whether a regroup is needed, because some replica is waiting for a new group
+            or is training in a separate group.
     """
 
     def __init__(
@@ -74,12 +82,18 @@ class Delegate:
         on_cut: Callable[[int], None],
         room: int = 0,
     ) -> None:
-        """`on_cut` gets the number of an offer whose group has ended, with all before it."""
+        """Connects to the Lighthouse. The threads start with the first ask().
+
+        Args:
+            kind: the settings that must be equal on all replicas, by name.
+            on_cut: called with an offer's number once its group and all earlier ones are closed.
+            room: the most replicas that the limit on open files allows, or 0 if it is no concern.
+        """
         self._address, self._facts, self._timeout, self._on_cut = address, kind, timeout, on_cut
         self._lighthouse = Lighthouse(lighthouse, timeout)
         self._lookout, self._retries = Lookout(self._lighthouse, timeout), Retries(timeout)
         self._beacon = Beacon(address, self._answer_peer)
-        # The earlier of two newcomers sorts first.
+        # The name begins with the time, so that newcomers sort in the order of their start.
         name = f"{time.time_ns() // 10**6:x}-{secrets.token_hex(3)}@{address}"
         self._report = Report(name, room=room, ports=self._beacon.ports)
         self.wants_change = False
@@ -87,12 +101,14 @@ class Delegate:
         self._server: Any = None
         self._answer: Offer | Ended | None = None
         self._crash: Ended | None = None
-        self._joined: Plan | None = None  # the last with a quorum, and only those who went on
-        self._alike: list[Report] = []  # of the last round
+        # The last plan with a quorum that this replica joined, reduced to the members that stayed.
+        self._joined: Plan | None = None
+        # The last round's reports from replicas that share this one's settings and are not refused.
+        self._alike: list[Report] = []
         self._offers = self._outages = self._times_aside = 0
         self._finishers = set[str]()
         self._is_done = self._is_awaited = self._is_asking = self._has_news = False
-        self._has_lapsed = False  # the lease, since the last offer
+        self._has_lapsed = False  # Whether the lease has expired since the last offer.
         self._unsure_until = self._aside_until = self._unwatched_until = self._quiet_until = 0.0
         self._changed, self._closed = threading.Condition(), threading.Event()
         self._heard = time.monotonic()
@@ -101,10 +117,11 @@ class Delegate:
             for target in (self._poll, self._beat)
         ]
 
-    # For the thread that trains
+    # Methods that the training thread calls
 
     def note_step(self) -> None:
-        """The lease is also checked here, for a process that has just woken."""
+        """Records that training makes progress. It also checks the lease, because after the process
+        was suspended, the training thread may run before the heartbeat thread does."""
         self._retries.note_step()
         if time.monotonic() - self._heard > self._timeout:
             self._check_lease()
@@ -114,7 +131,8 @@ class Delegate:
             self._report.loops = [*self._report.loops[:1], [step, total]]
 
     def ask(self, failed: bool, leaving: bool, done: bool, step: int = 0) -> None:
-        """Begins to wait for a new group. `done`: this replica has taken the last step."""
+        """Announces that this replica is waiting for a new group; answer() returns the outcome.
+        `done` says that the replica has taken its last step."""
         server = network.new_store(self._address)
         with self._changed:
             if failed:
@@ -139,8 +157,12 @@ class Delegate:
             return self._crash or self._answer
 
     def hasten_exit(self) -> bool:
-        """Call it while a leaving replica has no answer. If no round will give one soon, it gets an
-        offer from its last group. Returns False if nobody needs this replica's state."""
+        """Tries to speed up the exit of a leaving replica that is still waiting for an answer.
+
+        If the Lighthouse is unlikely to yield a new group soon, this arranges a handover directly
+        with the members of the last group. Returns False if no other replica needs this one's
+        state, so that it can exit at once.
+        """
         with self._changed:
             own, last = self._report, self._joined
             own.leaving = True
@@ -174,7 +196,8 @@ class Delegate:
         return ended
 
     def joined(self, offer: Offer, places: list[int], step: int = 0) -> None:
-        """These members of the plan go on from `step`, and the others have left or are refused."""
+        """Records a successful regroup. The plan's members at the indices `places` continue from
+        `step`; its other members have left or were refused."""
         self._beacon.open()
         with self._changed:
             self._cut(offer.number - 1, "a new group has replaced it")
@@ -183,7 +206,8 @@ class Delegate:
             offer = offer._replace(plan=offer.plan._replace(names=names, beacons=beacons))
             self._report.place, self._times_aside = places.index(offer.place), 0
             self._retries.note_joined(names, step)
-            if offer.plan.has_quorum:  # it may have been dropped again since
+            # The new group may already be closed, if this replica was dropped in the meantime.
+            if offer.plan.has_quorum:
                 self._joined, self._report.current = offer.plan, bool(self._groups)
             self._groups = [group._replace(offer=offer) for group in self._groups]
         self.note_step()
@@ -195,12 +219,14 @@ class Delegate:
         self._check_lease()
 
     def keep_for_saving(self) -> None:
-        """The present group takes no more steps, so it no longer depends on the Lighthouse."""
+        """Keeps the current group open for saving a checkpoint. The group takes no more steps, so
+        it is no longer closed when the Lighthouse fails or drops a member."""
         with self._changed:
             self._report.saves = True
 
     def close(self) -> None:
-        """The Lighthouse drops this replica only when its heartbeat is overdue."""
+        """Closes the groups and stops the threads. The Lighthouse keeps counting this replica until
+        its heartbeat times out."""
         self._beacon.close()
         self._closed.set()
         with self._changed:
@@ -213,13 +239,14 @@ class Delegate:
         self._lighthouse.close()
         self._server = None
 
-    # With the lock held
+    # Methods that require the lock `_changed` to be held
 
     def _announce(self) -> None:
         self._has_news = True
         self._changed.notify_all()
 
     def _cut(self, number: int, reason: str) -> None:
+        """Closes the process groups of all offers up to `number`, which fails their collectives."""
         ended = [group for group in self._groups if group.offer.number <= number]
         self._groups = self._groups[len(ended) :]
         for group in ended:
@@ -229,7 +256,8 @@ class Delegate:
             self._announce()
 
     def _hangs(self) -> bool:
-        """Whether the others have waited too long for the thread that trains."""
+        """Returns whether the training thread counts as hung: it has made no progress for a whole
+        timeout, and either other members are waiting for it or its groups are closed."""
         is_busy = not (self._report.store or self._report.finished or self._report.saves)
         return is_busy and self._retries.is_overdue() and (self._is_awaited or not self._groups)
 
@@ -245,7 +273,8 @@ class Delegate:
         return copy.deepcopy(report)
 
     def _note_gaps(self, own: Report, quorum_id: int) -> None:
-        """Notes whether a group may have formed since the round before."""
+        """Records whether the others may have formed a group without this replica since its
+        previous round, because it lost the connection or missed a change of the quorum."""
         now, was_out = time.monotonic(), self._outages != self._lighthouse.outages
         if was_out:
             self._outages, self._unwatched_until = self._lighthouse.outages, now + RETURN_SECONDS
@@ -255,6 +284,7 @@ class Delegate:
         self._report.seen = quorum_id
 
     def _watch_groups(self, reports: list[Report]) -> None:
+        """Closes each group that has lost a member, and updates `wants_change`."""
         is_watched = time.monotonic() > self._unwatched_until and not self._report.saves
         for group in [*self._groups]:
             plan = group.offer.plan
@@ -270,7 +300,8 @@ class Delegate:
         self._is_awaited = not waiting.isdisjoint(members)
 
     def _has_ended(self, reports: list[Report]) -> bool:
-        """Finished replicas may yet go on, so only their exit ends a newcomer's wait."""
+        """Returns whether the run is over for this replica. Replicas that have finished one steps()
+        loop may start another, so an unfinished replica keeps waiting until they have exited."""
         if finishers := {report.name for report in reports if report.finished}:
             self._finishers = finishers
             return self._is_done
@@ -284,7 +315,8 @@ class Delegate:
         self._announce()
 
     def _refuse(self, reason: str) -> None:
-        """One that has trained may have the only state of its run, so it waits instead."""
+        """Refuses this replica with a ValueError if it is a newcomer. A replica that has already
+        trained may hold the only copy of its run's state, so it warns and keeps waiting instead."""
         if not self._report.has_joined:
             self._settle(Ended(ValueError(f"scape: this replica is refused: {reason}")))
         elif time.monotonic() >= self._quiet_until:
@@ -309,9 +341,11 @@ class Delegate:
         self._settle(offer)
 
     def _stand_aside(self, plan: Plan) -> None:
+        """Backs off after `plan` has excluded this replica because some peers cannot reach it."""
         others = ", ".join(plan.names)
         what = f"this replica ({self._address}) and some of {others} cannot reach each other"
-        seconds = self._timeout * 2**self._times_aside  # each try holds the others up
+        # Back off exponentially, because each attempt to rejoin pauses the other replicas.
+        seconds = self._timeout * 2**self._times_aside
         self._cut(self._offers, "the others go on without this replica")
         self._times_aside += 1
         if self._times_aside >= MOST_TRIES:
@@ -323,7 +357,8 @@ class Delegate:
         self._report.current, self._report.probed = False, ""
 
     def _take(self, own: Report, heard: Round) -> Callable[[], None] | None:
-        """Acts on a round. Returns what is left to do without the lock."""
+        """Processes one round of reports. Returns None, or a function with blocking network calls
+        that the caller must run after releasing the lock."""
         self._note_gaps(own, heard.quorum_id)
         self._retries.note_round([report.name for report in heard.reports])
         alike = [report for report in heard.reports if report.kind == own.kind]
@@ -355,7 +390,9 @@ class Delegate:
     ) -> Callable[[], None] | None:
         candidates = [report for report in alike if not report.aside]
         if len(candidates) < len(alike) and not any(r.has_joined or r.groups for r in candidates):
-            if own.aside:  # those that went on are gone, and newcomers must not begin without it
+            # The replicas that continued the run are gone. End the back-off, so that newcomers do
+            # not start without this replica's state.
+            if own.aside:
                 self._aside_until, self._unsure_until = 0, time.monotonic() + self._timeout
         elif own.aside or self._retries.must_pause() or not all(r.store for r in candidates):
             pass
@@ -365,13 +402,14 @@ class Delegate:
             self._lookout.reset()
             (self._follow if own.name in plan.names else self._stand_aside)(plan)
         elif any(report.probed != own.probed for report in candidates):
-            self._has_news = True  # the next round will have them
+            self._has_news = True  # Ask again at once, to get the other replicas' probe results.
         return None
 
-    # The threads
+    # Methods that run on the background threads
 
     def _answer_peer(self, message: object) -> object:
-        """The beacon's side of a handover."""
+        """Answers a leaving replica's direct request with this replica's report. If the request
+        proposes a handover among waiting replicas that include this one, it accepts that plan."""
         members = _handover.unpack(message)
         with self._changed:
             own, stores = self._report, {report.name: report.store for report in members}
@@ -379,7 +417,8 @@ class Delegate:
                 self._unwatched_until = time.monotonic() + network.PROBE_SECONDS
                 self._follow(roster.plan_of(members, has_quorum=False))
             report = self._present_report()
-            report.complete = report.again = False  # they were about the replicas of a round
+            # These flags describe the replicas of a Lighthouse round, not those of the handover.
+            report.complete = report.again = False
             return _handover.pack([] if self._hangs() else [report])
 
     def _check_lease(self) -> None:
@@ -399,7 +438,8 @@ class Delegate:
                 self._cut(self._offers, f"this replica has taken no step for {seconds:g} s")
                 return
         self._is_asking = True
-        latest = time.monotonic() + self._timeout / 4  # for the lease
+        # Cap the rate-limiting pause, so that the lease does not expire during it.
+        latest = time.monotonic() + self._timeout / 4
         while self._lighthouse.pause_before(self._report) > 0 and time.monotonic() < latest:
             if self._closed.wait(min(self._lighthouse.pause_before(self._report), POLL_SECONDS)):
                 return
@@ -413,7 +453,7 @@ class Delegate:
             self._has_news = time.monotonic() - asked > POLL_SECONDS
             return
         if not any((r.name, r.count) == (own.name, own.count) for r in heard.reports):
-            return  # an earlier call has overtaken this one
+            return  # This round has the report of an earlier request, not the one just sent.
         self._check_lease()
         with self._changed:
             self._heard, offers = asked, self._offers
@@ -438,7 +478,11 @@ class Delegate:
                 self._settle(_failure("the others have finished the run without this replica"))
 
     def _probe(self, reports: list[Report], quorum_id: int) -> None:
-        """No group forms until all have done so. One is enough to look out for an absent run."""
+        """Tests which waiting replicas this one can reach, and puts the result into its report.
+
+        No group forms until every replica has reported its probe. So it is enough that the first
+        replica checks for a paused or unreachable run, and withholds its probe while there is one.
+        """
         own, names = self._report, [report.name for report in reports]
         looks = names[0] == own.name or self._lookout.is_waiting
         if (

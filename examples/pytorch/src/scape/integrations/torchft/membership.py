@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Takes an optimizer from one group of replicas to the next."""
+"""Membership, which regroups an optimizer whenever replicas join, leave or fail.
+
+The section "Membership" of docs/architecture.md explains the protocol and its terms.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ from .delegate import Delegate, Ended, Offer, log
 from .replica import CutRelay, from_first_rank, of_all_ranks
 
 TOTAL = "the total of steps()"
-WAIT_SECONDS = 0.5  # for an offer, after which the ranks of a replica hear from each other again
+# How long the first rank waits for a new group before it syncs with the replica's other ranks
+# again.
+WAIT_SECONDS = 0.5
 
 
 def _check_arguments(optimizer: object, run: object, timeout: object) -> None:
@@ -41,7 +46,11 @@ def _check_arguments(optimizer: object, run: object, timeout: object) -> None:
 
 
 def _cause(error: BaseException) -> str:
-    """Returns the root cause without advice. A log record with the error would keep the group."""
+    """Returns the first line of the error's root cause, without gloo's generic advice.
+
+    Callers log this text, because a log record that held the exception would keep the failed
+    process group alive.
+    """
     while error.__cause__ is not None:
         error = error.__cause__
     line = str(error).partition("\n")[0]
@@ -49,30 +58,34 @@ def _cause(error: BaseException) -> str:
 
 
 class Membership:
-    """Makes this replica one of those that a Lighthouse knows, and keeps them training together.
+    """Trains this replica together with all other replicas that use the same torchft Lighthouse.
 
-    The default process group is the replica: all its ranks make each call but leave(), and the
-    optimizer is built on them alone. The replica joins the others in the first sync().
+    The default process group must span exactly this replica, and the optimizer must be built on its
+    ranks alone. All of these ranks must make each call, except for leave(). The replica joins the
+    others in its first sync().
 
     Args:
-        lighthouse: like "http://host:29510".
-        run: a name. A replica with another one than those that train is refused.
-        timeout: the seconds that a replica waits for the others in a collective, and that it trains
-            without an answer from the Lighthouse. It must exceed the longest pause between two
-            steps, and the Lighthouse's heartbeat timeout. It doubles if it ends a step though no
-            replica is lost.
-        state: objects with state_dict() and load_state_dict(), such as a scheduler. They are
-            copied before each step, and after a change all replicas have those of `step`.
-        address: on which this rank listens. The default is the one that reaches the Lighthouse.
+        lighthouse: the Lighthouse's URL, such as "http://host:29510".
+        run: the name of the training run. A replica is refused if its name differs from that of the
+            replicas that are already training.
+        timeout: how many seconds a replica waits for the others in a collective, and how long it
+            keeps training without an answer from the Lighthouse. It must exceed the longest pause
+            between two steps, and the Lighthouse's heartbeat timeout. The collectives' timeout
+            doubles if a step times out although no replica was lost.
+        state: objects with state_dict() and load_state_dict(), such as a scheduler. They are copied
+            before each step. After a membership change, all replicas restore them to the values
+            that they had when `step` began.
+        address: the local address on which this rank listens. By default it is the address through
+            which this machine reaches the Lighthouse.
         pg_options: NCCL's settings for the groups between the replicas. gloo ignores them.
 
     Attributes:
-        rank, size: this replica's place among the replicas, and their number; 0 and 1 at first.
+        rank, size: this replica's index and the number of replicas; 0 and 1 until it has joined.
         left: whether leave() has taken effect.
-        group: the optimizer's process group since the last change. None before the first, and once
-            this replica has handed its state over.
-        lost: the ranks of the group before whose state was lost in that change.
-        received_bytes: of state and weights, by this rank in that change.
+        group: the optimizer's current process group across the replicas. It is None before this
+            replica has joined, and after it has handed its state over or called close().
+        lost: the ranks of the previous group whose state was lost in the last membership change.
+        received_bytes: the bytes of state and weights that this rank received in that change.
 
     Raises:
         ConnectionError: if no Lighthouse answers within the timeout.
@@ -98,7 +111,8 @@ class Membership:
         network.listen_on(self._address).close()
         self._optimizer, self._run, self._timeout = optimizer, run, float(timeout)
         self._device = _host.device_of(optimizer)
-        self._ranks = _host.replica_ranks(optimizer)  # those of the replica in each new group
+        # The ranks of this replica that share this rank's process group across the replicas.
+        self._ranks = _host.replica_ranks(optimizer)
         if max(self._ranks) >= dist.get_world_size():
             raise ValueError(
                 "scape: the optimizer's process_group has ranks of other replicas; an optimizer "
@@ -115,7 +129,8 @@ class Membership:
         self.received_bytes = 0
         self._is_leaving = self._has_failed = self._is_finished = self._is_closed = False
         self._has_left_with_all = False
-        self._latest_total = 0  # of all replicas' calls of steps(), at the last change
+        # The largest `total` that any replica had passed to steps() at the last membership change.
+        self._latest_total = 0
         self._process, self._relay = os.getpid(), CutRelay()
         self._kind = kind = {
             "run": repr(run),
@@ -146,20 +161,24 @@ class Membership:
 
     @property
     def step(self) -> int:
-        """The number of the next step, from 0. A change can take it back by up to two."""
+        """The number of the next step, counted from 0. A regroup can lower it by up to two."""
         return _host.calls(self._optimizer)
 
     def steps(self, total: int) -> Iterator[int]:
-        """Yields `step` until all replicas have taken `total` steps, or this one has left. The
-        loop's body must step the optimizer, within attempt(). A newcomer is refused if its loop
-        would end within the others', or theirs within its own."""
+        """Yields `step` until all replicas have taken `total` steps, or this replica has left.
+
+        The loop's body must step the optimizer inside attempt(). Replicas may pass different
+        totals, as in a loop over epochs. But a newcomer is refused if its loop would end in the
+        middle of the other replicas' loop, or theirs in the middle of its own.
+        """
         if self.group is None:
             self._kind[TOTAL] = "given"
         if self._delegate is not None:
             self._delegate.note_loop(self.step, math.ceil(min(max(total, 0), sys.maxsize)))
         while True:
             is_over = self.step > total or self.step == total < self._latest_total
-            if self.group is not None and is_over:  # the others are in a later loop
+            # The other replicas may already be in a later steps() loop. This one is then skipped.
+            if self.group is not None and is_over:
                 self._state.note_loop_skipped()
                 return
             done = self.group is not None and self.step >= total
@@ -171,8 +190,8 @@ class Membership:
 
     @_host.handler
     def attempt(self) -> Iterator[None]:
-        """Ends the block where the optimizer, or a collective on `group`, finds a replica lost. The
-        next sync() then regroups."""
+        """A context manager that ends its block early, without raising, if the optimizer or a
+        collective on `group` fails because a replica is lost. The next sync() then regroups."""
         if self.group is None or self.left:
             raise RuntimeError(
                 "scape: attempt() is for a replica that trains with the others: after the first "
@@ -187,17 +206,19 @@ class Membership:
             self._note_failure(error)
 
     def sync(self, done: bool = False) -> bool:
-        """Call it before each step. Returns whether the replicas have changed, and with them
-        `step`, `rank`, `size` and the objects in `state`. Otherwise it does not communicate.
+        """Regroups if replicas have joined, left or failed. Call it before each step.
 
-        After the last step pass `done`, which delivers a delayed step. Then False means that all
-        replicas have finished, and True that `step` says where to go on.
+        Returns True after a regroup, which may change `step`, `rank`, `size` and the objects in
+        `state`. If no regroup is due, it returns False without communicating.
+
+        After the last step pass `done=True`, which also applies a pending delayed step. False then
+        means that all replicas have finished, and True that the loop must continue from `step`.
 
         Raises:
-            ValueError: if this replica is refused, for another model, options or run.
-            RuntimeError: if one of its ranks is lost, the others have finished without it, it is
-                dropped for Infs or NaNs, the run only skips steps, or a step or a change keeps
-                failing though no replica is lost.
+            ValueError: if this replica is refused because its model, options or run differ.
+            RuntimeError: if one of this replica's ranks is lost, the others have finished without
+                it, it is dropped for Infs or NaNs, the run keeps skipping steps, or a step or a
+                regroup keeps failing although no replica is lost.
         """
         if self._is_closed or self.left:
             raise RuntimeError("scape: this replica has left, or its Membership is closed")
@@ -238,15 +259,20 @@ class Membership:
         return changed
 
     def leave(self) -> None:
-        """Asks to hand this replica's state over after the next step, which loses nothing. steps()
-        then ends, and `left` is true. One rank is enough, and a signal handler may call it.
+        """Asks to leave the run after the next step, handing this replica's state to the others.
 
-        The last replicas to leave keep the state and a `group` until close(), and can save."""
+        No state is lost. steps() then ends, and `left` becomes True. It is enough that one rank of
+        the replica calls this, and a signal handler may do so. If no replica stays, those that
+        leave keep their state and `group` until close(), so that they can save a checkpoint.
+        """
         self._is_leaving = True
 
     def close(self) -> None:
-        """Frees threads and sockets; the end of the process does too. After the last step it waits
-        for the other replicas to call it. Before, it is a loss to them."""
+        """Frees the threads and sockets. It is also called automatically at exit.
+
+        After the last step, it waits until the other replicas call it too. If it is called earlier,
+        the other replicas treat this one as lost.
+        """
         if self._is_closed or self._process != os.getpid():
             return
         self._is_closed = True
@@ -275,14 +301,16 @@ class Membership:
         self._state.note_failure()
         is_split = dist.get_world_size() > len(self._ranks)
         if is_split and self._state.has_stepped() and not _host.failed(self._optimizer):
-            # The replica's other ranks may be in the next forward pass. All fail in its step.
+            # The replica's other ranks may already be in the next forward pass, which needs this
+            # rank. So only close the group, and all ranks fail together in the next step.
             _host.close_group(self.group)
             return
         self._has_failed = True
         _host.interrupt(self._optimizer)
 
     def _change(self, failed: bool, done: bool) -> bool:
-        """Returns False if the others have finished, as this replica has."""
+        """Waits for new groups until this replica has joined one or has left, and returns True.
+        Returns False instead if this replica and the others have all finished the run."""
         while True:
             if failed:
                 _host.interrupt(self._optimizer)
@@ -308,7 +336,8 @@ class Membership:
                 return False
 
     def _wait(self, failed: bool, done: bool) -> Offer | Ended | None:
-        """Waits for the Lighthouse. None tells this replica to leave without a handover."""
+        """Waits for the delegate's answer, and shares it with all ranks of this replica. Returns
+        None if the replica should leave without handing its state over."""
         delegate, asked_to_leave = self._delegate, None
         since = warned = stayed = time.monotonic()
         answer: Offer | Ended | None = None
@@ -319,7 +348,7 @@ class Membership:
                 if not asked_to_leave:
                     stayed = now
                 elif answer is None:
-                    # One timeout may pass before a replica that hangs is dropped.
+                    # Allow several timeouts, since dropping a hung replica alone can take one.
                     gives_up = not delegate.hasten_exit() or now - stayed > 3 * self._timeout
                     answer = delegate.answer(0)
                 if answer is None and now - warned > self._timeout:
@@ -359,7 +388,8 @@ class Membership:
         )
 
     def _succeeds(self, offer: Offer, error: PeerError | None) -> bool:
-        """Whether no rank of this replica has an error."""
+        """Returns whether `error` is None on all ranks of this replica. A rank with an error closes
+        the offered group, so that its peers stop waiting. Collective within the replica."""
         if error is not None:
             log.warning(
                 "scape: a change of replicas has failed, and starts over: %s", _cause(error)
@@ -368,9 +398,11 @@ class Membership:
         return all(of_all_ranks(error is None))
 
     def _join(self, offer: Offer) -> bool:
-        """False if it takes another offer."""
+        """Connects to the offered group and regroups the optimizer on it. Returns False if that
+        failed, so that the replica must wait for another offer."""
         optimizer, width = self._optimizer, len(self._ranks)
-        leaves = 0 < offer.plan.staying <= offer.place  # the last ones keep the state, to save it
+        # If no replica stays, the leaving replicas keep their state so that they can save it.
+        leaves = 0 < offer.plan.staying <= offer.place
         if offer.plan.staying == 0 and offer.plan.is_intact:
             try:
                 optimizer.deliver()
@@ -391,7 +423,9 @@ class Membership:
         except PeerError as error:
             return self._succeeds(offer, error)
         except _host.NobodyStaysError:
-            return False  # its successors are refused, so this replica is among the last
+            # All replicas that would have taken over the state were refused. Wait for a plan
+            # without them.
+            return False
         if not self._succeeds(offer, None):
             return False
         self.lost, self.received_bytes = [*result.lost], result.received_bytes

@@ -14,11 +14,12 @@ import torch.distributed as dist
 
 T = TypeVar("T")
 
-PROBE_SECONDS = 2.5  # TCP repeats a lost first packet after one
+# Timeout for connecting to a peer. It allows for a lost SYN, which TCP resends after one second.
+PROBE_SECONDS = 2.5
 
 
 def endpoint_of(lighthouse: object) -> tuple[str, int]:
-    """Raises ValueError unless it is like "http://host:port"."""
+    """Returns the host and port of a URL "http://host:port". Raises ValueError for other values."""
     try:
         parts = urlsplit(lighthouse) if isinstance(lighthouse, str) else None
         if parts and parts.scheme == "http" and parts.hostname and parts.port:
@@ -29,7 +30,7 @@ def endpoint_of(lighthouse: object) -> tuple[str, int]:
 
 
 def address_towards(host: str, port: int) -> str:
-    """This machine's address on the route to a host. Nothing is sent."""
+    """Returns the local address through which this machine reaches `host`. Sends no packet."""
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
         family, kind, _, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
@@ -41,7 +42,7 @@ def address_towards(host: str, port: int) -> str:
 
 
 def listen_on(address: str) -> socket.socket:
-    """Listens on a free port. Raises ValueError unless it is given one address of this machine."""
+    """Listens on a free port. Raises ValueError if `address` is a wildcard or is not local."""
     try:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         if socket.getaddrinfo(address, 0, family)[0][4][0] in ("0.0.0.0", "::"):
@@ -54,7 +55,8 @@ def listen_on(address: str) -> socket.socket:
 
 
 def new_store(address: str) -> dist.TCPStore:
-    """It listens on this address alone, unlike one that makes its own socket."""
+    """Starts a TCPStore server that listens only on `address`. If TCPStore made its own socket, it
+    would listen on all interfaces."""
     listener = listen_on(address)
     port = listener.getsockname()[1]
     how = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
@@ -62,7 +64,8 @@ def new_store(address: str) -> dist.TCPStore:
 
 
 def open_store(host: str, port: int, timeout: timedelta) -> dist.TCPStore:
-    """Fails at once if the store has ended, where torch would try again until the timeout."""
+    """Connects to a TCPStore. Fails quickly if the server is gone, whereas torch alone would retry
+    until the timeout."""
     if not _reaches((host, port)):
         raise dist.DistNetworkError(f"the store at {host}:{port} does not answer")
     return dist.TCPStore(host, port, timeout=timeout)
@@ -71,7 +74,7 @@ def open_store(host: str, port: int, timeout: timedelta) -> dist.TCPStore:
 def _reaches(store: Sequence[Any]) -> bool:
     try:
         socket.create_connection((store[0], store[1]), PROBE_SECONDS).close()
-    except (OSError, ValueError):  # the latter for a malformed host name
+    except (OSError, ValueError):  # A malformed host name raises ValueError.
         return False
     return True
 

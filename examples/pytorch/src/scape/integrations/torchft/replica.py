@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""How the ranks of one replica, which are the default group, act as one."""
+"""Keeps the ranks of one replica, which form the default process group, in agreement."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ T = TypeVar("T")
 
 
 def of_all_ranks(own: T) -> list[T]:
-    """Collective. A failure is no PeerError, since no new group would help."""
+    """All-gathers `own` within the replica. A failure raises RuntimeError instead of PeerError,
+    because regrouping cannot replace a rank within a replica."""
     if dist.get_world_size() == 1:
         return [own]
     try:
@@ -30,17 +31,19 @@ def of_all_ranks(own: T) -> list[T]:
 
 
 def from_first_rank(own: T) -> T:
-    """Collective."""
+    """Returns rank 0's value of `own`. Collective within the replica."""
     return of_all_ranks(own)[0]
 
 
 class CutRelay:
-    """Ends the other ranks' groups when the first rank, which hears the Lighthouse, ends its own.
+    """Makes all ranks of a replica close their cross-replica groups when rank 0 closes its own.
 
-    They are in a collective then, so the news goes through the default group's store."""
+    Only rank 0 learns of failures from the Lighthouse. The other ranks may be blocked in a
+    collective at that time, so a thread on each of them polls the default group's store.
+    """
 
     def __init__(self) -> None:
-        """Collective."""
+        """All ranks of the replica must construct the relay together."""
         self._key = from_first_rank(f"scape/cut/{secrets.token_hex(8)}")
         self._store: dist.Store | None = None
         self._lifelines: dict[int, _host.Lifeline] = {}
@@ -52,9 +55,11 @@ class CutRelay:
                 self.announce(0)
 
     def announce(self, number: int) -> None:
-        """The first rank announces that the groups of the offers up to this one have ended."""
+        """Tells the other ranks to close the groups of all offers up to `number`. Rank 0 calls
+        it."""
         if self._store is not None:
-            with suppress(RuntimeError):  # the other ranks notice that too
+            # If the store has failed, the other ranks notice that themselves when they poll it.
+            with suppress(RuntimeError):
                 self._store.set(self._key, str(number))
 
     def start(self) -> None:
@@ -62,7 +67,8 @@ class CutRelay:
             self._thread.start()
 
     def lifeline(self, offer: Offer) -> _host.Lifeline:
-        """Gives any rank but the first a lifeline that announce() cuts."""
+        """Returns the Lifeline through which announce() closes this rank's group for `offer`. Rank
+        0 gets its Lifeline from the Delegate instead."""
         return self._lifelines.setdefault(offer.number, _host.Lifeline())
 
     def close(self) -> None:

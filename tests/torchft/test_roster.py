@@ -22,7 +22,7 @@ def waiting(names, **by_name):
     """Capitals have trained together. All have tried to reach each other."""
     last, sent = [name for name in names if name.isupper()], []
     for name in sorted(names, reverse=True):
-        joined = {"place": last.index(name), "complete": True} if name in last else {}
+        joined = {"place": last.index(name), "found_last_group": True} if name in last else {}
         values = {"store": ord(name), "ports": [1, 2], "seen": QUORUM_ID, **joined}
         report = Report(f"{name}@127.0.0.1", **{**values, **by_name.get(name, {})})
         sent.append(participant(report.name, report.encode()))
@@ -70,8 +70,8 @@ def test_one_part_of_a_split_network_goes_on(names, cuts, kept):
 
 def test_one_that_was_away_waits_until_no_other_can_be_training():
     away = {"seen": QUORUM_ID - 2}
-    assert members(waiting("Ac", A={**away, "complete": False})) is None
-    assert members(waiting("A", A={"unsure": True, "complete": False})) is None
+    assert members(waiting("Ac", A={**away, "found_last_group": False})) is None
+    assert members(waiting("A", A={"may_be_outdated": True, "found_last_group": False})) is None
     assert members(waiting("AB", A=away)) == "AB"
     assert members(waiting("AB", A=away, B=away)) == "AB"
 
@@ -112,7 +112,7 @@ def test_newcomers_beyond_a_limit_on_open_files_are_refused():
 
 
 def test_a_malformed_report_is_left_out_or_harmless():
-    good, other = waiting("AB", B={"aside": True})
+    good, other = waiting("AB", B={"backs_off": True})
     odd = [None, -1, 1, 1.5, 10**30, "x", [], [None], [[1]], [1, 1 << 16], {}, {"a": 1}]
     values = other.encode()
     changed = [[*values[:i], x, *values[i + 1 :]] for i in range(len(values) + 1) for x in odd]
@@ -128,11 +128,11 @@ def test_a_malformed_report_is_left_out_or_harmless():
 
 def test_only_a_timeout_without_a_loss_doubles_the_next():
     def doublings(**b):
-        reports = waiting("AB", A={"again": True, "doublings": 1}, B=b)
+        reports = waiting("AB", A={"same_members": True, "doublings": 1}, B=b)
         return roster.plan_for(reports, QUORUM_ID).doublings
 
-    assert doublings(again=True, timed_out=True) == 2
-    assert doublings(again=True) == doublings(timed_out=True) == 1
+    assert doublings(same_members=True, timed_out=True) == 2
+    assert doublings(same_members=True) == doublings(timed_out=True) == 1
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ def test_heartbeats_go_on_in_a_round_after_one_was_late(monkeypatch):
 
 
 def test_the_rounds_of_64_replicas_stay_below_10_megabits(monkeypatch):
-    (own,) = waiting("A", A={"aside": True, "unreachable": (1 << 64) - 1})
+    (own,) = waiting("A", A={"backs_off": True, "unreachable": (1 << 64) - 1})
     sent = [participant(f"{i:018}@192.168.100.100", own.encode()) for i in range(64)]
     quorum = SimpleNamespace(
         participants=sent, quorum_id=1, created=SimpleNamespace(seconds=0, nanos=0)

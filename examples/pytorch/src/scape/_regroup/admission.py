@@ -39,9 +39,9 @@ def all_or_none(within: Groups, give_up: Callable[[], None]) -> Iterator[None]:
         yield
     except Exception:
         give_up()
-        within_replica(within, False)
+        within_replica(within, own=False)
         raise
-    if not all(within_replica(within, True)):
+    if not all(within_replica(within, own=True)):
         give_up()
         raise PeerError("scape: regroup has failed on another rank of this replica")
 

@@ -71,7 +71,7 @@ def _move_set(
     return lost, received
 
 
-def _print_of(tensor: torch.Tensor) -> tuple[object, int]:
+def _fingerprint_of(tensor: torch.Tensor) -> tuple[object, int]:
     values = tensor.dequantize() if tensor.is_quantized else tensor
     return (tuple(tensor.shape), tensor.dtype), fingerprint(values)
 
@@ -84,7 +84,7 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
     periodic comparison of the replicas.
     """
     present = {name: local(t).detach() for name, t in tensors.items() if not absence(t)}
-    every = objects_of(comm.group, {name: _print_of(t) for name, t in present.items()})
+    every = objects_of(comm.group, {name: _fingerprint_of(t) for name, t in present.items()})
     received = 0
     for name, (kind, bits) in every[source].items():
         prints = enumerate(each.get(name, (None, 0)) for each in every)

@@ -105,13 +105,13 @@ class History:
             return
         if self._can_repeat():
             accumulates = self._has_attempted and self._snapshots[-1].step == self._next_step()
-            if accumulates or self._is_spoilt(group):
+            if accumulates or self._may_be_inconsistent(group):
                 return
         self._take_snapshot()
 
     def before_change(self, group: dist.ProcessGroup | None, failed: bool) -> None:
         self._began_at = None
-        if self._can_repeat() and (failed or self._is_spoilt(group)):
+        if self._can_repeat() and (failed or self._may_be_inconsistent(group)):
             step = self._snapshots[-1].step
             self._failures += self._next_step() > step
             if self._failures <= _MOST_REPEATS:
@@ -126,7 +126,7 @@ class History:
     def _next_step(self) -> int:
         return _host.calls(self._optimizer)
 
-    def _is_spoilt(self, group: dist.ProcessGroup | None) -> bool:
+    def _may_be_inconsistent(self, group: dist.ProcessGroup | None) -> bool:
         return self._is_cut_short or _host.may_deliver_garbage(group)
 
     def _can_repeat(self) -> bool:

@@ -45,7 +45,7 @@ class Lookout:
         newer state. It can block for seconds on the network."""
         if not self.is_waiting or time.monotonic() - self._looked > LOOK_SECONDS:
             self._looked = time.monotonic()
-            self.is_waiting = not self._read_notes() or self._is_run_away(present)
+            self.is_waiting = not self._read_notes() or self._may_run_exist_elsewhere(present)
         return self.is_waiting
 
     def _watch(self, beacons: list[str]) -> None:
@@ -74,7 +74,7 @@ class Lookout:
             watch.has_ended |= watch.beacon in notes.left
         return True
 
-    def _is_run_away(self, present: Sequence[Report]) -> bool:
+    def _may_run_exist_elsewhere(self, present: Sequence[Report]) -> bool:
         holders = {report.beacon for report in present if report.has_joined}
         if any(watch.beacon in holders for watch in self._watches):
             return False

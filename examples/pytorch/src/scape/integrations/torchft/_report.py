@@ -45,14 +45,14 @@ class Report:
         seen: the quorum id of its last round. The id rises whenever the quorum's members change.
         current: whether it knows that no group has formed without it.
         probed: the stores_key() of the replicas to which it has tried to connect.
-        complete: whether the probed replicas include all members of its last group.
-        again: whether the probed replicas are exactly those of the last plan it accepted.
+        found_last_group: whether the probed replicas include all members of its last group.
+        same_members: whether the probed replicas are exactly those of the last plan it accepted.
         unreachable: a bit mask of the probed replicas to which it could not connect.
-        unsure: whether it was out of touch so recently that others may still be training
+        may_be_outdated: whether it was out of touch so recently that others may still be training
             without it.
         doublings: how many times it wants the timeout doubled for the new group.
         timed_out: whether its last failure came only after a whole timeout had passed.
-        aside: whether it stays out of new groups for a while, after a failed connection probe.
+        backs_off: whether it stays out of new groups for a while, after a failed connection probe.
     """
 
     name: str
@@ -71,14 +71,14 @@ class Report:
     seen: int = 0
     current: bool = False
     probed: str = ""
-    complete: bool = False
-    again: bool = False
+    found_last_group: bool = False
+    same_members: bool = False
     unreachable: int = 0
     leaving: bool = False
-    unsure: bool = False
+    may_be_outdated: bool = False
     doublings: int = 0
     timed_out: bool = False
-    aside: bool = False
+    backs_off: bool = False
 
     @property
     def host(self) -> str:

@@ -159,7 +159,7 @@ def _connected(reports: Sequence[Report]) -> list[Report]:
 
 def plan_of(members: Sequence[Report], has_quorum: bool) -> Plan:
     first = members[0]
-    is_same = all(r.again for r in members)
+    is_same = all(r.same_members for r in members)
     # A timeout without a lost or unreachable replica means that the link or the step is slow.
     is_slow = is_same and any(r.timed_out for r in members)
     is_slow = is_slow and not any(r.unreachable for r in members)
@@ -171,7 +171,9 @@ def plan_of(members: Sequence[Report], has_quorum: bool) -> Plan:
         beacons=[r.beacon for r in members],
         totals=[r.loops[-1][1] if r.loops else 0 for r in members],
         doublings=min(max(r.doublings for r in members) + is_slow, MOST_DOUBLINGS),
-        is_intact=all(r.complete and r.groups and r.groups == first.groups for r in members),
+        is_intact=all(
+            r.found_last_group and r.groups and r.groups == first.groups for r in members
+        ),
         has_quorum=has_quorum,
         step=max(r.step for r in members),
     )
@@ -184,7 +186,7 @@ def plan_for(reports: Sequence[Report], quorum_id: int) -> Plan | None:
     if not reports or any(not report.store or report.probed != key for report in reports):
         return None
     joined = [report for report in reports if report.has_joined]
-    sure = any(not (r.unsure or has_missed_changes(r, quorum_id)) for r in joined)
-    if not (sure or all(report.complete for report in joined)):
+    sure = any(not (r.may_be_outdated or has_missed_changes(r, quorum_id)) for r in joined)
+    if not (sure or all(report.found_last_group for report in joined)):
         return None
     return plan_of(_connected(reports), has_quorum=True)

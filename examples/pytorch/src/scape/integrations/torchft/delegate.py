@@ -105,11 +105,12 @@ class Delegate:
         self._joined: Plan | None = None
         # The last round's reports from replicas that share this one's settings and are not refused.
         self._alike: list[Report] = []
-        self._offers = self._outages = self._times_aside = 0
+        self._offers = self._outages = self._backoffs = 0
         self._finishers = set[str]()
         self._is_done = self._is_awaited = self._is_asking = self._has_news = False
         self._has_lapsed = False  # Whether the lease has expired since the last offer.
-        self._unsure_until = self._aside_until = self._unwatched_until = self._quiet_until = 0.0
+        self._maybe_outdated_until = self._backoff_until = 0.0
+        self._unwatched_until = self._quiet_until = 0.0
         self._changed, self._closed = threading.Condition(), threading.Event()
         self._heard = time.monotonic()
         self._threads = [
@@ -141,7 +142,7 @@ class Delegate:
             report.kind, report.step = digest(sorted(self._facts.items())), step
             report.store, report.leaving = server.port, leaving
             report.finished, report.probed, report.unreachable = False, "", 0
-            report.complete = report.again = False
+            report.found_last_group = report.same_members = False
             report.timed_out = failed and self._retries.has_timed_out() and not self._has_lapsed
             self._retries.note_wait(failed, step)
             report.doublings = self._retries.doublings
@@ -169,7 +170,7 @@ class Delegate:
             has_rounds = time.monotonic() - self._heard < min(QUORUM_SECONDS, self._timeout - 0.5)
             if last is None or not own.store:
                 return True
-            if has_rounds and own.aside:
+            if has_rounds and own.backs_off:
                 return False
             is_saved = has_rounds and any(report.saves for report in self._alike)
             if has_rounds and not is_saved and any(r.current or not r.store for r in self._alike):
@@ -204,7 +205,7 @@ class Delegate:
             names = [offer.plan.names[place] for place in places]
             beacons = [offer.plan.beacons[place] for place in places]
             offer = offer._replace(plan=offer.plan._replace(names=names, beacons=beacons))
-            self._report.place, self._times_aside = places.index(offer.place), 0
+            self._report.place, self._backoffs = places.index(offer.place), 0
             self._retries.note_joined(names, step)
             # The new group may already be closed, if this replica was dropped in the meantime.
             if offer.plan.has_quorum:
@@ -267,7 +268,8 @@ class Delegate:
                 self._cut(group.offer.number, group.lifeline.reason)
         report, now = self._report, time.monotonic()
         report.groups = [group.offer.plan.key for group in self._groups]
-        report.unsure, report.aside = now < self._unsure_until, now < self._aside_until
+        report.may_be_outdated = now < self._maybe_outdated_until
+        report.backs_off = now < self._backoff_until
         if self._outages != self._lighthouse.outages:
             report.current, report.probed = False, ""
         return copy.deepcopy(report)
@@ -279,7 +281,7 @@ class Delegate:
         if was_out:
             self._outages, self._unwatched_until = self._lighthouse.outages, now + RETURN_SECONDS
         if was_out or roster.has_missed_changes(own, quorum_id):
-            self._unsure_until = max(self._unsure_until, now + self._timeout)
+            self._maybe_outdated_until = max(self._maybe_outdated_until, now + self._timeout)
             self._report.current = False
         self._report.seen = quorum_id
 
@@ -292,9 +294,9 @@ class Delegate:
             if missing and is_watched:
                 self._cut(group.offer.number, f"the replica {missing[0]} is gone from it")
             elif not missing and plan.has_quorum:
-                self._unsure_until = 0
+                self._maybe_outdated_until = 0
                 self._report.current |= plan is self._joined
-        waiting = {report.name for report in reports if report.store and not report.aside}
+        waiting = {report.name for report in reports if report.store and not report.backs_off}
         self.wants_change = bool(waiting) or roster.train_apart(reports)
         members = self._groups[-1].offer.plan.names if self._groups else []
         self._is_awaited = not waiting.isdisjoint(members)
@@ -340,20 +342,20 @@ class Delegate:
         self._groups.append(_Group(offer, _host.Lifeline(), server))
         self._settle(offer)
 
-    def _stand_aside(self, plan: Plan) -> None:
+    def _back_off(self, plan: Plan) -> None:
         """Backs off after `plan` has excluded this replica because some peers cannot reach it."""
         others = ", ".join(plan.names)
         what = f"this replica ({self._address}) and some of {others} cannot reach each other"
         # Back off exponentially, because each attempt to rejoin pauses the other replicas.
-        seconds = self._timeout * 2**self._times_aside
+        seconds = self._timeout * 2**self._backoffs
         self._cut(self._offers, "the others go on without this replica")
-        self._times_aside += 1
-        if self._times_aside >= MOST_TRIES:
+        self._backoffs += 1
+        if self._backoffs >= MOST_TRIES:
             self._settle(_failure(f"{what}, after {MOST_TRIES} tries"))
             return
         log.warning("scape: %s. They go on without it, and it tries again in %g s", what, seconds)
-        self._aside_until = time.monotonic() + seconds
-        self._unsure_until = self._aside_until + self._timeout
+        self._backoff_until = time.monotonic() + seconds
+        self._maybe_outdated_until = self._backoff_until + self._timeout
         self._report.current, self._report.probed = False, ""
 
     def _take(self, own: Report, heard: Round) -> Callable[[], None] | None:
@@ -388,19 +390,20 @@ class Delegate:
     def _seek_group(
         self, own: Report, alike: list[Report], quorum_id: int
     ) -> Callable[[], None] | None:
-        candidates = [report for report in alike if not report.aside]
+        candidates = [report for report in alike if not report.backs_off]
         if len(candidates) < len(alike) and not any(r.has_joined or r.groups for r in candidates):
             # The replicas that continued the run are gone. End the back-off, so that newcomers do
             # not start without this replica's state.
-            if own.aside:
-                self._aside_until, self._unsure_until = 0, time.monotonic() + self._timeout
-        elif own.aside or self._retries.must_pause() or not all(r.store for r in candidates):
+            if own.backs_off:
+                self._backoff_until = 0
+                self._maybe_outdated_until = time.monotonic() + self._timeout
+        elif own.backs_off or self._retries.must_pause() or not all(r.store for r in candidates):
             pass
         elif own.probed != roster.stores_key(candidates, quorum_id):
             return partial(self._probe, candidates, quorum_id)
         elif plan := roster.plan_for(candidates, quorum_id):
             self._lookout.reset()
-            (self._follow if own.name in plan.names else self._stand_aside)(plan)
+            (self._follow if own.name in plan.names else self._back_off)(plan)
         elif any(report.probed != own.probed for report in candidates):
             self._has_news = True  # Ask again at once, to get the other replicas' probe results.
         return None
@@ -418,7 +421,7 @@ class Delegate:
                 self._follow(roster.plan_of(members, has_quorum=False))
             report = self._present_report()
             # These flags describe the replicas of a Lighthouse round, not those of the handover.
-            report.complete = report.again = False
+            report.found_last_group = report.same_members = False
             return _handover.pack([] if self._hangs() else [report])
 
     def _check_lease(self) -> None:
@@ -495,8 +498,8 @@ class Delegate:
         unreachable = sum(1 << names.index(name) for name in network.unreachable(stores))
         with self._changed:
             own.probed, own.unreachable = roster.stores_key(reports, quorum_id), unreachable
-            own.complete = self._joined is not None and {*self._joined.names} <= {*names}
-            own.again, self._has_news = self._retries.tried == {*names}, True
+            own.found_last_group = self._joined is not None and {*self._joined.names} <= {*names}
+            own.same_members, self._has_news = self._retries.tried == {*names}, True
 
     def _poll(self) -> None:
         try:

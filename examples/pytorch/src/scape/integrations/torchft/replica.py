@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import threading
 from contextlib import suppress
@@ -25,8 +26,9 @@ def of_all_ranks(own: T) -> list[T]:
     try:
         return _host.objects_of(None, own)
     except _host.PeerError as error:
+        cause = re.sub(r"^scape(, rank \d+)?: ", "", str(error))
         raise RuntimeError(
-            f"scape: a rank of this replica is gone or late; start the replica again ({error})"
+            f"scape: a rank of this replica is gone or late; start the replica again ({cause})"
         ) from error
 
 

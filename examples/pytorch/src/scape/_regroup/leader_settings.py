@@ -43,7 +43,8 @@ class LeaderSettings(NamedTuple):
 
     Attributes:
         options: each parameter group's options, such as the learning rate that a scheduler has set.
-        placeholders: whether the flat layout comes from a loaded checkpoint that has placeholders.
+        placeholders: whether the flat layout comes from a loaded checkpoint that has placeholders,
+            which are dummy tensors that only fill a position in the layout.
     """
 
     options: list[dict[str, Any]]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The address that gloo or NCCL will give its peers. Neither has a call that tells."""
+"""Predicts the address that gloo or NCCL will advertise to its peers; neither has an API for it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-SIOCGIFFLAGS, SIOCGIFADDR, IFF_RUNNING = 0x8913, 0x8915, 0x40  # Linux's
+SIOCGIFFLAGS, SIOCGIFADDR, IFF_RUNNING = 0x8913, 0x8915, 0x40  # Linux's values for interface ioctls
 NCCL_PREFERENCE = "ib", "^docker,lo,virbr", "docker", "lo", "virbr"
 
 
@@ -32,7 +32,9 @@ def listen_on(address: str, port: int = 0) -> socket.socket:
 
 
 def network_stack() -> str:
-    """Equal for processes that share a loopback interface. Host names need not be unique."""
+    """Returns an id that is equal for processes that share a loopback interface. The host name is
+    only a fallback, since it need not be unique.
+    """
     with suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text()
         return boot + os.readlink("/proc/self/ns/net")
@@ -45,7 +47,7 @@ def interfaces() -> dict[str, str]:
     with socket.socket() as any_socket:
         for _, name in socket.if_nameindex():
             request = struct.pack("40s", name.encode())
-            with suppress(OSError):  # it has no such address
+            with suppress(OSError):  # the interface has no IPv4 address
                 flags = struct.unpack_from("H", fcntl.ioctl(any_socket, SIOCGIFFLAGS, request), 16)
                 if flags[0] & IFF_RUNNING:
                     answer = fcntl.ioctl(any_socket, SIOCGIFADDR, request)
@@ -74,7 +76,9 @@ def _nccl_selects(pattern: str, name: str) -> bool:
 
 
 def advertised(backend: str, known: dict[str, str]) -> str:
-    """`known` are the interfaces. Raises ValueError if the backend would find none."""
+    """Returns the address on which the backend will listen. `known` maps interface names to
+    addresses. Raises ValueError if the backend would find no usable interface.
+    """
     chosen = os.environ.get(variable_of(backend), "")
     if backend == "nccl":
         patterns = (chosen,) if chosen else NCCL_PREFERENCE

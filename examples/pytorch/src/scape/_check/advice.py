@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The text of a prediction."""
+"""Formats the predicted step times and memory use, and the resulting recommendation."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ BYTES = {"mb": 1e6, "gb": 1e9, "mib": 2.0**20, "gib": 2.0**30}
 
 
 class Arguments(NamedTuple):
-    """All ranks must have the same, except for the timeout."""
+    """The command-line arguments. They must be equal on all ranks, except for the timeout."""
 
     parameters: int | None
     step_time: float | None
@@ -42,7 +42,7 @@ class Launch(NamedTuple):
 
 
 def _quantity(units: Mapping[str, float], text: str) -> float:
-    """Rounds, so that ranks with 7% and 0.07 agree."""
+    """Parses a number with an optional unit. It is rounded so that 7% and 0.07 compare equal."""
     unit = next(filter(text.lower().endswith, units), "")
     return float(f"{float(text.lower().removesuffix(unit)) * units.get(unit, 1):.15g}")
 
@@ -84,7 +84,7 @@ def _launch() -> Launch:
 
 
 def parse(words: Sequence[str] | None) -> tuple[Arguments, Launch]:
-    """Exits with status 2 if either is invalid."""
+    """Parses the command line and the launcher's variables. Exits with status 2 on an error."""
     parser = argparse.ArgumentParser("python -m scape.check", description=DESCRIPTION)
     add = parser.add_argument
     count = _number(partial(_whole, COUNTS), "a count from 1000 on, such as 124M or 7B", 999, 1e15)

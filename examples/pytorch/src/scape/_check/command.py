@@ -30,13 +30,15 @@ def _device(backend: str, local_rank: int) -> torch.device:
 
 
 def _ranks_per_host(hosts: list[list[Peer]]) -> int | None:
-    """None unless the optimizer would take them as nodes."""
+    """Returns the ranks per host, or None unless all hosts have equally many consecutive ranks."""
     ranks = [peer.rank for host in hosts for peer in host]
     return len(hosts[0]) if len({*map(len, hosts)}) == 1 and ranks == sorted(ranks) else None
 
 
 def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> Iterator[str]:
-    """Between all hosts or sites; on a single host, between its first two nodes."""
+    """Measures the links between all pairs of hosts or sites, and yields the report's lines. On a
+    single host, it measures the link between the first two nodes.
+    """
     size, peers, in_flight = job.ranks_per_node, rendezvous.peers, 0.0
     nodes = sorted({host[0].rank // size for host in rendezvous.hosts()})
     yield "\nLinks, with the rate in each direction while both are in use"
@@ -77,7 +79,8 @@ def _prediction(job: Job, args: Arguments, ranks_on_host: int) -> Iterator[str]:
     yield from advice.memory_table(budget, bool(args.activations))
     yield ""
     yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node, budget)
-    broadcast = all_reduce(parameters * job.dtype.itemsize)  # an upper bound
+    # An all-reduce of the weights gives an upper bound on the time to broadcast them.
+    broadcast = all_reduce(parameters * job.dtype.itemsize)
     yield from advice.timeout(prediction.timeout_minutes(times[prediction.Format(1.0)], broadcast))
 
 
@@ -96,7 +99,7 @@ def _report(args: Arguments, rendezvous: Rendezvous, watchdog: Watchdog) -> Iter
         yield "Each rank counts as a node, since the hosts lack equally many consecutive ranks."
 
     watchdog.progress(f"connecting {args.backend}")
-    tcp.bbr_from()  # refuses a bad switch
+    tcp.bbr_from()  # raises if SCAPE_BBR is invalid
     device = _device(args.backend, local_rank)
     dist.init_process_group(
         args.backend, None, rendezvous.torch_timeout, size, rank, rendezvous.store
@@ -112,7 +115,7 @@ def _report(args: Arguments, rendezvous: Rendezvous, watchdog: Watchdog) -> Iter
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    """Ends the process with status 1 after a finding, and with 2 for invalid arguments."""
+    """Runs the check. Exits with status 1 if it finds a fault, and 2 for invalid arguments."""
     args, launch = parse(words)
     rendezvous = Rendezvous(launch, args.timeout)
     watchdog = Watchdog(rendezvous)

@@ -13,11 +13,13 @@ from typing import NamedTuple
 from .addresses import listen_on
 
 PINGS = 5
-LONG_BYTES = 1 << 14  # more than a jumbo frame
+LONG_BYTES = 1 << 14  # longer than a jumbo frame, so that the probe reveals MTU problems
 
 
 class Endpoint(NamedTuple):
-    """The server greets with `token`, since containers on two hosts may have the same address."""
+    """The address of a rank's echo server. The server identifies itself by sending `token`, since
+    containers on two hosts may have the same address.
+    """
 
     address: str
     port: int
@@ -25,7 +27,7 @@ class Endpoint(NamedTuple):
 
 
 def serve(address: str, timeout: float) -> Endpoint:
-    """Returns what it receives, until the process ends."""
+    """Starts a TCP echo server that runs until the process exits, and returns its endpoint."""
     listener, token = listen_on(address), os.urandom(8).hex()
 
     def answer(connection: socket.socket) -> None:
@@ -45,7 +47,7 @@ def serve(address: str, timeout: float) -> Endpoint:
 
 
 def probe(target: Endpoint, timeout: float) -> float | str:
-    """The shortest round trip in seconds, or what went wrong."""
+    """Pings an echo server. Returns the shortest round trip in seconds, or an error message."""
     silence = "no answer, as from a host that is down or behind a firewall or NAT"
     try:
         with socket.create_connection(target[:2], timeout) as link, link.makefile("rb") as answers:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The process groups on which the check measures, arranged as an optimizer's."""
+"""The process groups for the measurements, arranged like those of an optimizer."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from .._comm.communicator import Communicator
 
 
 class Job:
-    """All of its calls but clock() are collective.
+    """The device and process groups to measure on. All methods but clock() are collective.
 
     Attributes:
         within: the ranks of this node.
         between: the ranks with this one's position in each node.
-        progress: tells the watchdog what begins now.
-        dtype: of the weights.
+        progress: tells the watchdog which activity is starting.
+        dtype: the dtype of the weights.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Job:
         self.world.connect(pairwise=False)
 
     def new_between(self) -> Communicator:
-        """Returns a copy of `between`, whose connections have no history."""
+        """Returns a copy of `between` with new connections, and so with fresh TCP state."""
         size, stride = self.world.size, self.ranks_per_node
         parts = [tuple(range(first, size, stride)) for first in range(stride)]
         comm = Communicator(topology.new_part(dist.group.WORLD, parts, self.device), self.device)
@@ -52,7 +52,7 @@ class Job:
         return time.perf_counter()
 
     def largest(self, values: Sequence[float]) -> list[float]:
-        """Over all ranks, which then decide alike."""
+        """Returns each value's maximum over all ranks, so that all make the same decisions."""
         tensor = torch.tensor(values, dtype=torch.float64, device=self.device)
         if self.ranks_per_node > 1:
             maximum_over(self.within, tensor)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Compares the bytes that a training needs on a rank with those that are free."""
+"""Compares the memory that training needs on each rank with the memory that is free."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from .._model.tensor_table import TensorTable
 from .job import Job
 from .prediction import DDP_BYTES, Format
 
-WIDTH_PER_LAYER, SQUARES_PER_LAYER = 128, 12  # of a typical transformer
-LIVE_GRADIENTS = 2 / 32  # An overlapped backward pass holds this fraction.
+# A typical transformer's width is 128 times its depth, and a layer has 12 * width^2 parameters.
+WIDTH_PER_LAYER, SQUARES_PER_LAYER = 128, 12
+LIVE_GRADIENTS = 2 / 32  # the fraction of the gradients in memory at once with overlap_backward
 CGROUP_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
 
 
 class Residual(NamedTuple):
-    """The optimizer's options that save memory."""
+    """How the error-feedback residual is stored: its dtype, and whether it is in host memory."""
 
     dtype: torch.dtype = torch.float32
     is_offloaded: bool = False
@@ -35,11 +36,12 @@ class Residual(NamedTuple):
         return ", ".join(narrow + ["offload_residual=True"] * self.is_offloaded)
 
 
-RESIDUALS = Residual(), Residual(torch.bfloat16), Residual(torch.bfloat16, True)  # by preference
+# The ways to store the residual, in order of preference. Later ones need less device memory.
+RESIDUALS = Residual(), Residual(torch.bfloat16), Residual(torch.bfloat16, True)
 
 
 class Need(NamedTuple):
-    """A rank's bytes. `model` counts weights, gradients and activations."""
+    """The memory that a rank needs, in bytes. `model` counts weights, gradients and activations."""
 
     model: float
     optimizer: float
@@ -47,7 +49,9 @@ class Need(NamedTuple):
 
 
 class Budget(NamedTuple):
-    """`device` and `host` are the least bytes that any rank has free."""
+    """The free memory, and what scape and DDP would need. `device` and `host` are the free bytes,
+    as a minimum over the ranks.
+    """
 
     device: float
     host: float
@@ -62,7 +66,7 @@ class Budget(NamedTuple):
 
 
 class _AllocationError(Exception):
-    """Ends the core's constructor with the bytes that it has asked for."""
+    """Aborts the C++ optimizer's constructor when it allocates, and carries the requested size."""
 
 
 def _refuse(*request: object) -> NoReturn:
@@ -70,7 +74,7 @@ def _refuse(*request: object) -> NoReturn:
 
 
 def matrices(parameters: int) -> tuple[int, list[int]]:
-    """Returns the width and the lengths of a transformer's matrices."""
+    """Returns the width and the matrices' element counts for a typical transformer of this size."""
     width = (parameters * WIDTH_PER_LAYER / SQUARES_PER_LAYER) ** (1 / 3)
     columns = 16 * round(width / 16)
     count = max(parameters // columns**2, 1)
@@ -103,7 +107,9 @@ def optimizer_bytes(job: Job, parameters: int, sent: Format, residual: Residual)
             lag=1,
             master_weights=True,
             type=ElementType[str(job.dtype).removeprefix("torch.")],
-            residual=int(residual.is_offloaded),  # The constructor ends before it uses the address.
+            # A dummy address for an offloaded residual. The constructor is aborted before it is
+            # used.
+            residual=int(residual.is_offloaded),
             buckets=buckets,
             bfloat16_residual=residual.dtype == torch.bfloat16,
             node=node.core if node else None,
@@ -129,7 +135,7 @@ def free_on_host() -> int:
 
 
 def budget(job: Job, parameters: int, activations: int, sent: Format, ranks_on_host: int) -> Budget:
-    """Collective."""
+    """Collective. Measures the free memory, and computes what scape and DDP would need."""
     device = host = free_on_host() / ranks_on_host
     if on_gpu := job.device.type == "cuda":
         device = torch.cuda.mem_get_info(job.device)[0] + torch.cuda.memory_reserved(job.device)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Puts measured times into the order of a step, and chooses among the results."""
+"""Predicts step times from the measured times of the phases, and chooses the settings."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ from typing import NamedTuple
 import numpy as np
 
 DENSITIES = 1.0, 0.3, 0.1, 0.03, 0.01
-DAMPING = 8  # the recipe of docs/damping.md
+DAMPING = 8  # the value that docs/damping.md recommends
 BUCKETS = 8
-NCCL_SHARED_BYTES = 1 << 20  # up to which buckets share an all-to-all
+NCCL_SHARED_BYTES = 1 << 20  # over NCCL, buckets share one all-to-all up to this size
 BACKWARD_FRACTION = 2 / 3
-DDP_BYTES = 2  # per parameter, with the bfloat16 hook
+DDP_BYTES = 2  # gradient bytes per parameter with DDP's bfloat16 compression hook
 AS_GOOD = 1.1  # times within this factor count as equal
-TIMEOUT_MARGIN, TIMEOUT_SLACK = 3, 60  # a factor, and seconds for a rank that starts late
+# The advised timeout is the longest transfer times the margin, plus seconds of slack for late
+# ranks.
+TIMEOUT_MARGIN, TIMEOUT_SLACK = 3, 60
 
 
 class Format(NamedTuple):
-    """The optimizer's options that decide a step's bytes."""
+    """The optimizer's options that determine how many bytes a step sends."""
 
     density: float
     wire: str = "float4"
@@ -32,7 +34,9 @@ RECIPE, SLOW_LINKS = Format(0.1), Format(0.055, "ternary", 16, 16)
 
 
 class Curve(NamedTuple):
-    """The time of a collective by its bytes, which begin with 0."""
+    """A collective's time as a function of its bytes, from measurements at `sizes` starting at
+    0.
+    """
 
     sizes: list[int]
     seconds: list[float]
@@ -45,13 +49,12 @@ class Curve(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """A rank's bytes and seconds in a step. The changes are as long as the values.
+    """One rank's traffic in bytes and compute time in seconds, per step.
 
-    Attributes:
-        pack, select: run beside the model, with an overlap.
-        update: holds the model up.
-        shard: the owner's update, which only a delay runs beside the model.
-        intake: of each further micro-batch's gradient, with an overlap.
+    `value_bytes` is the size of the gradient values, and also of the weight update. `update` always
+    blocks the model. `pack` and `select` run concurrently with the model under overlap_backward.
+    `shard`, the owner's update of its shard, does so only with a delay. `intake` is the time to
+    accumulate each additional micro-batch's gradient under overlap_backward.
     """
 
     value_bytes: float
@@ -78,7 +81,9 @@ class Passes(NamedTuple):
 
 
 class Times(NamedTuple):
-    """Seconds of a steady step with clipping and damping. The delayed one overlaps too."""
+    """The seconds per steady-state step with clipping and damping: without overlap, with
+    overlap_backward, and with both overlap_backward and delay=1.
+    """
 
     plain: float
     overlap: float
@@ -88,10 +93,12 @@ class Times(NamedTuple):
 def sparse_step(passes: Passes, cost: Cost, exchange: Curve, nccl: bool) -> Times:
     values, mask, pack, update, select, shard, intake = cost
     trip = exchange(0)
-    flags = trip * nccl  # which gloo sends beside other messages
+    flags = trip * nccl  # gloo sends the flags concurrently with other messages, at no extra cost
     mask_trip = exchange(mask) if mask else 0
-    rest = trip + shard + update + exchange(values)  # the norm, and the changes
-    checked = max(passes.seconds, mask_trip) + flags + trip  # damped values wait for the skip flag
+    # After the gradients have arrived: gather the norm, update, and all-gather the weight update.
+    rest = trip + shard + update + exchange(values)
+    # With damping, the values are sent only after the ranks have agreed not to skip the step.
+    checked = max(passes.seconds, mask_trip) + flags + trip
     plain = checked + pack + exchange(values) + rest + select
     passes = passes.with_intake(intake)
 
@@ -110,7 +117,7 @@ def sparse_step(passes: Passes, cost: Cost, exchange: Curve, nccl: bool) -> Time
 
 
 def dense_step(passes: Passes, parameters: int, all_reduce: Curve, update: float) -> float:
-    """DDP's, with the best size of buckets."""
+    """Predicts DDP's seconds per step, with the best bucket size."""
     total = DDP_BYTES * parameters
 
     def reduced(rounds: int) -> float:
@@ -127,12 +134,14 @@ def hides_network(passes: Passes, cost: Cost, times: Times) -> bool:
 
 
 def timeout_minutes(dense: Times, broadcast: float) -> int:
-    """Covers a step that sends everything, as a flush does, and the broadcast of the weights."""
+    """Returns a timeout long enough for a dense step, such as a flush, and a weight broadcast."""
     return math.ceil((TIMEOUT_MARGIN * max(*dense, broadcast) + TIMEOUT_SLACK) / 60)
 
 
 def choose(passes: Passes, costs: Mapping[Format, Cost], times: Mapping[Format, Times]) -> Format:
-    """Only the network is a reason to leave the recipe, not the optimizer's own time."""
+    """Returns the recommended settings, unless the network limits them and the settings for slow
+    links are clearly faster. The optimizer's own compute time is no reason to switch.
+    """
     is_as_good = times[RECIPE].delay <= AS_GOOD * times[SLOW_LINKS].delay
     fits = is_as_good or hides_network(passes, costs[RECIPE], times[RECIPE])
     return RECIPE if fits else SLOW_LINKS

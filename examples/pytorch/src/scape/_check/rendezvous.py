@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds and probes the other ranks before there is a process group, which would only hang."""
+"""Finds and probes the other ranks before creating a process group, which would hang on a fault."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ PROBES_AT_ONCE = 128
 
 
 class CheckError(RuntimeError):
-    """A finding whose text names the ranks at fault."""
+    """A problem that the check has diagnosed. Its message names the ranks at fault."""
 
 
 class Peer(NamedTuple):
     rank: int
     host_name: str
-    node: str  # torchrun's number
+    node: str  # torchrun's GROUP_RANK
     network_stack: str
     interfaces: dict[str, str]
     endpoint: echo.Endpoint
-    settings: dict[str, Any]  # equal on all ranks
+    settings: dict[str, Any]  # must be equal on all ranks
 
     def __str__(self) -> str:
         return f"rank {self.rank} ({self.host_name}, {self.endpoint.address})"
 
 
 def name_ranks(ranks: Iterable[int]) -> str:
-    """As in "ranks 0-3, 8"."""
+    """Formats ranks as ranges, such as "ranks 0-3, 8"."""
     every = set(ranks)
     firsts, lasts = (sorted(r for r in every if r + side not in every) for side in (-1, 1))
     runs = (f"{a}-{b}" if a < b else f"{a}" for a, b in zip(firsts, lasts))
@@ -61,11 +61,12 @@ def _wait_for_master(master: tuple[str, int], timeout: float) -> None:
 
 
 class Rendezvous:
-    """The launcher's store, and the `peers` that have arrived at it."""
+    """Lets the ranks meet through the launcher's store. `peers` has those that have arrived."""
 
     def __init__(self, launch: Launch, timeout: float) -> None:
         self.launch, self.timeout = launch, timeout
-        self.torch_timeout = timedelta(seconds=3 * timeout + 60)  # the watchdog comes first
+        # torch gets a longer timeout, so that the check's own watchdog fires first.
+        self.torch_timeout = timedelta(seconds=3 * timeout + 60)
         self.peers: dict[int, Peer] = {}
         self.agent_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
@@ -75,20 +76,20 @@ class Rendezvous:
             how: dict[str, Any] = {"is_master": True, "wait_for_workers": False}
             if addresses.is_loopback(host):
                 how["master_listen_fd"] = addresses.listen_on(host, port).detach()
-                how["use_libuv"] = False  # which takes no socket in torch 2.4
+                how["use_libuv"] = False  # in torch 2.4, libuv cannot adopt an open socket
             self.store = self.connect(**how)
         else:
             _wait_for_master((host, port), self.timeout)
             self.store = self.connect()
 
     def connect(self, **how: Any) -> dist.Store:
-        """Each thread needs its own connection, since a wait blocks it."""
+        """Opens a connection to the store. Each thread needs its own, since a wait blocks it."""
         store = dist.TCPStore(*self.launch.master, timeout=self.torch_timeout, **how)
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
         return dist.PrefixStore(f"scape.check/{attempt}", store)
 
     def _gather(self, name: str, own: object) -> dict[int, Any]:
-        """By rank, what has come within the timeout."""
+        """Publishes `own` in the store, and returns by rank the values that arrive in time."""
         keys = {rank: f"{name}/{rank}" for rank in range(self.launch.size)}
         self.store.set(keys[self.launch.rank], json.dumps(own))
         end = time.monotonic() + self.timeout
@@ -99,7 +100,7 @@ class Rendezvous:
         return dict(zip(keys, map(json.loads, self.store.multi_get([*keys.values()]))))
 
     def gather(self, name: str, own: object) -> list[Any]:
-        """Collective. Every rank's `own`, through JSON."""
+        """Collective. All-gathers `own` as JSON. Raises CheckError if a rank does not answer."""
         found = self._gather(name, own)
         if silent := [str(peer) for rank, peer in self.peers.items() if rank not in found]:
             raise CheckError(f"no answer for {self.timeout:g} s from {', '.join(silent)}")
@@ -137,7 +138,9 @@ class Rendezvous:
             return [*pool.map(lambda peer: echo.probe(peer.endpoint, self.timeout / 4), peers)]
 
     def round_trips(self, backend: str) -> list[list[float]]:
-        """Collective. Seconds from each rank to each. Raises CheckError for unusable addresses."""
+        """Collective. Returns the matrix of round-trip times between the ranks, in seconds. Raises
+        CheckError if a rank's address is unreachable.
+        """
 
         def advice(peer: Peer) -> str:
             listed = ", ".join(f"{name} ({address})" for name, address in peer.interfaces.items())

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Steps the real optimizers on a part of the model's size, and scales their bytes and times."""
+"""Runs the real optimizers on a small sample model, and extrapolates their traffic and times."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ from ..optimizer import SparseAdamW
 from .job import Job
 from .prediction import RECIPE, Cost, Format
 
-# Parameters of the samples.
-TIMED = {"cpu": 1 << 22, "cuda": 1 << 26}  # beyond the caches
-TINY = 1 << 10  # whose time does not grow with the model
-SENT_PER_NODE, MOST_SENT = 1 << 18, 1 << 24  # so that the messages' headers hardly count
+# The sizes of the sample models, in parameters.
+TIMED = {"cpu": 1 << 22, "cuda": 1 << 26}  # for timing; too large for the caches
+TINY = 1 << 10  # for measuring the fixed overhead of a step
+SENT_PER_NODE, MOST_SENT = 1 << 18, 1 << 24  # for traffic; large enough to dwarf the headers
 
 WIDTH = 1024
-STEPS = 4  # the last is the first that neither sends bases nor is audited
-UNDELAYED_STEPS, DELAYED_STEPS = 2, 3  # whose phases are timed
+# Step 4 is the first with typical traffic: it neither sends damping bases nor compares replicas.
+STEPS = 4
+UNDELAYED_STEPS, DELAYED_STEPS = 2, 3  # how many steps of each kind _phases() times
 
 
 class Phases(NamedTuple):
-    """Seconds of a step on a single node. More nodes divide only `shard` and `select`."""
+    """The seconds of each phase of a step, measured on one node. With more nodes, only `shard` and
+    `select` are divided among them.
+    """
 
     intake: float
     pack: float
@@ -49,12 +52,13 @@ def _weights(job: Job, length: int) -> torch.Tensor:
 @contextmanager
 def _quiet() -> Iterator[None]:
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "scape: ")  # of nodes and TCP, which the report covers
+        # The report already covers what scape's warnings say about nodes and TCP.
+        warnings.filterwarnings("ignore", "scape: ")
         yield
 
 
 def _reports(job: Job, length: int, steps: int, **options: Any) -> Iterator[dict[str, float]]:
-    """Each also has the step's "seconds"."""
+    """Steps a sample optimizer, and yields each step's report() with its duration as "seconds"."""
     weights = _weights(job, length)
     with _quiet():
         optimizer = SparseAdamW([weights], max_grad_norm=1.0, overlap_masks=False, **options)
@@ -67,7 +71,7 @@ def _reports(job: Job, length: int, steps: int, **options: Any) -> Iterator[dict
 
 
 def _bytes(job: Job, parameters: int, sent: Format) -> float:
-    """What a rank receives from other nodes in a step."""
+    """Estimates the bytes that a rank receives from other nodes in a step."""
     part = -(-parameters // job.ranks_per_node)
     length = min(part, SENT_PER_NODE * job.between.size, MOST_SENT)
     *_, last = _reports(job, length, STEPS, **sent._asdict(), process_group=job.between.group)
@@ -75,13 +79,15 @@ def _bytes(job: Job, parameters: int, sent: Format) -> float:
 
 
 def _within_node(job: Job, sent: Format) -> dict[str, Any]:
-    """Returns the options of an optimizer that waits for no link."""
+    """Returns options for an optimizer confined to this node, whose times exclude the network."""
     return {**sent._asdict(), "process_group": job.within, "ranks_per_node": job.ranks_per_node}
 
 
 def _phases(job: Job, length: int, sent: Format) -> Phases:
-    """Calls the core's phases one by one, since on a GPU a report has only the launches' times.
-    An undelayed step has a call for the top-k alone, and a delayed one for applying the changes."""
+    """Times the C++ core's phases by calling them one by one, since on a GPU report() measures only
+    kernel launches. It runs both kinds of step, because only an undelayed one has a separate call
+    for the top-k, and only a delayed one has a separate call to apply the weight update.
+    """
     weights = _weights(job, length)
     gradient, weights.grad = weights.grad, None
     options = _within_node(job, sent)
@@ -89,8 +95,8 @@ def _phases(job: Job, length: int, sent: Format) -> Phases:
     with _quiet():
         optimizer = SparseAdamW([weights], max_grad_norm=1.0, **options)
         weights.backward(gradient.clone())
-        optimizer.step()  # It gives the core its hyperparameters.
-        optimizer._replica.settle()  # Its worker may still be selecting.
+        optimizer.step()  # One ordinary step passes the hyperparameters to the core.
+        optimizer._replica.settle()  # Wait for the worker, which may still be selecting the mask.
     engine = optimizer._replica.parameter_sets[0].engine
     core, addresses = engine.core, [weights.data_ptr()]
     times: dict[str, list[float]] = defaultdict(list)
@@ -120,11 +126,15 @@ def _phases(job: Job, length: int, sent: Format) -> Phases:
 
 
 def charge(sent: Cost, phases: Phases, nodes: int, ranks_per_node: int, on_gpu: bool) -> Cost:
-    """Adds a rank's part of the phases. A node sums its micro-batches before it damps them."""
+    """Adds one rank's share of the phases' times to `sent`. With several ranks per node, extra
+    micro-batches cost no intake time, since the node sums them before damping.
+    """
     pack, update = phases.intake + phases.pack, sent.update + phases.apply
     shard, select = phases.shard / nodes, phases.select / nodes
     sent = sent._replace(intake=phases.intake * (ranks_per_node == 1))
-    if on_gpu:  # Kernels take their time from the model's, whichever stream they are on.
+    # On a GPU, the optimizer's kernels compete with the model's on any stream, so none of their
+    # time counts as hidden.
+    if on_gpu:
         return sent._replace(update=pack + shard + select + update)
     return sent._replace(pack=pack, update=update, select=select, shard=shard)
 
@@ -134,7 +144,9 @@ def _scaled(seconds: float, fixed: float, factor: float) -> float:
 
 
 def sparse_costs(job: Job, parameters: int, formats: Sequence[Format]) -> dict[Format, Cost]:
-    """Collective. A step of density 1 has no mask, and so tells the bytes of a value."""
+    """Collective. Estimates a step's traffic and compute time for each format. To separate value
+    bytes from mask bytes, it also measures each format at density 1, which sends no mask.
+    """
     every = sorted({*formats, *(sent._replace(density=1.0) for sent in formats)})
     received = dict(zip(every, job.largest([_bytes(job, parameters, sent) for sent in every])))
     length, costs = min(parameters, TIMED[job.device.type]), {}
@@ -152,7 +164,7 @@ def sparse_costs(job: Job, parameters: int, formats: Sequence[Format]) -> dict[F
 
 
 def dense_seconds(job: Job, parameters: int) -> float:
-    """Collective. Of clipping and fused AdamW."""
+    """Collective. Estimates the seconds for gradient clipping and a fused AdamW step."""
 
     def shortest(length: int) -> float:
         weights, times = _weights(job, length), []

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Sequence
 from .._comm import sockets, tcp
 from .rendezvous import Rendezvous
 
-TIGHT = 0.25  # of a buffer in flight. The kernel's overhead may take half of it
+# A socket buffer may limit the rate once this fraction of it is in flight, since the kernel's
+# overhead can take half of the buffer.
+TIGHT = 0.25
 
 
 def describe(host: tcp.HostSettings, states: Sequence[tcp.SocketState]) -> Iterator[str]:
@@ -33,7 +35,9 @@ def describe(host: tcp.HostSettings, states: Sequence[tcp.SocketState]) -> Itera
 def limits(
     host: tcp.HostSettings, states: Sequence[tcp.SocketState], in_flight: float
 ) -> list[str]:
-    """What other settings would mend. A connection had up to `in_flight` bytes on their way."""
+    """Returns warnings about TCP settings that may slow training down. `in_flight` is the largest
+    bandwidth-delay product measured for a connection, in bytes.
+    """
     far, found = [state for state in states if state.round_trip >= tcp.LONG_SECONDS], []
     if far and not any(state.has_bbr for state in far):
         found.append("Without BBR, a little packet loss can make a step ten times as long.")
@@ -44,7 +48,7 @@ def limits(
 
 
 def lines(rendezvous: Rendezvous, backend: str, in_flight: float) -> Iterator[str]:
-    """Collective."""
+    """Collective. Yields the report's lines on each host's TCP settings, with advice if needed."""
     host = tcp.host_settings()
     states = [each.state for each in sockets.connections(backend).values()]
     every = rendezvous.gather("tcp", [[*describe(host, states)], limits(host, states, in_flight)])

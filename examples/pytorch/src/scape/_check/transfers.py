@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Times messages on the transport that a training uses."""
+"""Times messages on the same transport that training uses."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from .._comm.priming import noise_exchange, prime, spread
 from .job import Job
 from .prediction import Curve
 
-# A message grows until it takes this long, and this many times as long as the shortest.
+# The test message grows until it takes both ENOUGH_SECONDS and ENOUGH_LATENCIES times the latency.
 ENOUGH_SECONDS, ENOUGH_LATENCIES = 0.6, 6
-SHORTEST_BYTES, FIRST_BYTES, MOST_BYTES = 64, 1 << 16, 1 << 27  # per rank
+SHORTEST_BYTES, FIRST_BYTES, MOST_BYTES = 64, 1 << 16, 1 << 27  # message sizes per rank
 GROWTH = 4
-# A lost packet can double a message's time. So it is timed until the mean has this relative
-# standard error, or for so long. A sample is two exchanges, since ranks take turns at being ahead.
+# A lost packet can double a message's time, so timing continues until the mean has this relative
+# standard error, or for MOST_SECONDS. Each sample averages two exchanges, since the ranks alternate
+# in being ahead.
 STANDARD_ERROR, MOST_SECONDS = 0.03, 10
 BATCH_SECONDS, FEWEST_SAMPLES, MOST_SAMPLES, MOST_BATCHES = 2, 2, 8, 5
 
 
 def _ends(job: Job, activity: str, call: Callable[[], object], repeats: int) -> list[float]:
-    """Returns when each call has ended. An additional first one opens TCP's window."""
+    """Runs `call` once to open TCP's window and then `repeats` times. Returns all end times."""
     ends = []
     for _ in range(1 + repeats):
         job.progress(activity)
@@ -36,7 +37,7 @@ def _ends(job: Job, activity: str, call: Callable[[], object], repeats: int) -> 
 
 
 def _seconds(job: Job, activity: str, call: Callable[[], object], repeats: int) -> float:
-    """The mean, which includes retransmissions."""
+    """Returns the mean time of `call`. Unlike a minimum, the mean reflects retransmissions."""
     ends = _ends(job, activity, call, repeats)
     return (ends[-1] - ends[0]) / repeats
 
@@ -61,7 +62,7 @@ def _steady_seconds(job: Job, call: Callable[[], object], rough: float) -> float
 
 
 def _next_size(size: int, seconds: float, latency: float, most: float = MOST_BYTES) -> int:
-    """0 once `size` tells the rate."""
+    """Returns the next message size to time, or 0 if `size` was large enough or is the limit."""
     enough, most = max(ENOUGH_SECONDS, ENOUGH_LATENCIES * latency), min(most, MOST_BYTES)
     if seconds >= enough or size >= int(most):
         return 0
@@ -69,7 +70,9 @@ def _next_size(size: int, seconds: float, latency: float, most: float = MOST_BYT
 
 
 def tournament(members: Sequence[int]) -> Iterator[list[tuple[int, int]]]:
-    """All pairs, in rounds in which no member has two partners."""
+    """Yields the rounds of a round-robin: each pair meets once, and a round's pairs are
+    disjoint.
+    """
     count = len(members)
     for turn in range(count):
         pairs = [(members[i], members[j]) for i in range(count) if i < (j := (turn - i) % count)]
@@ -78,7 +81,9 @@ def tournament(members: Sequence[int]) -> Iterator[list[tuple[int, int]]]:
 
 
 def link_rates(job: Job, round_trips: dict[tuple[int, int], float]) -> list[float]:
-    """Bytes per second between these disjoint pairs of nodes, each way while both are in use."""
+    """Measures the bandwidth between the disjoint pairs of nodes in `round_trips`. Returns bytes
+    per second in each direction, with both directions in use.
+    """
     own, sizes, rates = job.between.rank, dict.fromkeys(round_trips, FIRST_BYTES), {}
     while sizes:
         counts = [sizes.get((min(own, i), max(own, i)), 0) for i in range(job.between.size)]
@@ -102,7 +107,7 @@ def _curve(job: Job, measure: Callable[[int], float], most: float) -> Curve:
 
 
 def all_to_all_curve(job: Job, parameters: int, most: float) -> Curve:
-    """By the bytes that a rank receives from all other nodes, while every rank does.
+    """Measures an all-to-all's time as a function of the bytes that each rank receives.
 
     With packet loss, short messages lower BBR's estimate of the rate, which recovers slowly. So
     after a rough pass has found the sizes, they are timed from the longest down, on new
@@ -124,7 +129,9 @@ def all_to_all_curve(job: Job, parameters: int, most: float) -> Curve:
 
 
 def all_reduce_curve(job: Job, most: float) -> Curve:
-    """By the bytes of DDP's buckets in flight: gloo reduces two at a time, and NCCL one."""
+    """Measures an all-reduce's time as a function of the bytes in flight. As under DDP, gloo
+    reduces two buckets at a time, and NCCL one.
+    """
     at_once = 1 if job.world.nccl else 2
 
     def measure(size: int) -> float:

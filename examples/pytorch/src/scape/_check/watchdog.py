@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Ends all ranks with the first finding, even those that wait within gloo, NCCL or the store."""
+"""Terminates all ranks at the first fault, even those blocked in gloo, NCCL or the store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from typing import NoReturn
 
 from .rendezvous import POLL_SECONDS, CheckError, Rendezvous
 
-GRACE_SECONDS = 5  # for a wait that has its own timeout, and so a better message
+# The watchdog waits this much longer, so that a wait with its own timeout fails first and gives a
+# more specific message.
+GRACE_SECONDS = 5
 
 
 def _start(function: Callable[[], None]) -> threading.Thread:
@@ -31,12 +33,12 @@ class Watchdog:
         _start(self._watch_clock)
 
     def progress(self, activity: str) -> None:
-        """The next call is due within the timeout."""
+        """Records the current activity for error messages, and restarts the watchdog's timer."""
         self._activity = activity
         self._deadline = time.monotonic() + self._rendezvous.timeout + GRACE_SECONDS
 
     def follow_others(self) -> None:
-        """Call it once the store is open."""
+        """Starts watching for faults that other ranks report. Call it once the store is open."""
         self._store, self._has_store = self._rendezvous.connect(), True
         self._follower = _start(self._watch_store)
 
@@ -55,7 +57,7 @@ class Watchdog:
             self.fail(error)
 
     def _explain(self, error: Exception) -> tuple[str, int]:
-        """Also counts the ranks that are lost."""
+        """Returns the message to print for `error`, and the number of ranks found unreachable."""
         if isinstance(error, CheckError):
             return str(error), 0
         own = f"rank {self._launch.rank} ({socket.gethostname()})"
@@ -69,7 +71,7 @@ class Watchdog:
         return "\n".join(lost) or f"{own} failed while {self._activity}: {cause}", len(lost)
 
     def _try_store(self, function: Callable[[], None]) -> None:
-        """The store's host may be the one that is gone."""
+        """Runs a store operation with a time limit and ignores errors, as the store may be down."""
 
         def attempt() -> None:
             with suppress(RuntimeError):
@@ -79,7 +81,9 @@ class Watchdog:
             _start(attempt).join(max(self._rendezvous.timeout / 4, GRACE_SECONDS))
 
     def _leave(self) -> None:
-        """The store ends with rank 0 or with torchrun, so they wait until all have read it."""
+        """Records that this rank is leaving. If its exit would shut the store down, as on rank 0 or
+        under torchrun, it first waits until all ranks have read the result.
+        """
         left, rendezvous = self._store.add("left", 1), self._rendezvous
         expected = len(rendezvous.peers) or self._launch.size
         while left < expected and (self._launch.rank == 0 or rendezvous.agent_has_store):
@@ -87,7 +91,9 @@ class Watchdog:
             left = self._store.add("left", 0)
 
     def fail(self, error: Exception) -> NoReturn:
-        """On any thread. Skips Python's exit handlers, which would wait for lost peers."""
+        """Prints the first fault that any rank reported, and exits with status 1. Any thread may
+        call it. It skips Python's exit handlers, which would wait for lost peers.
+        """
         self._ending.acquire()
         try:
             finding, lost = self._explain(error)
@@ -106,8 +112,9 @@ class Watchdog:
             os._exit(1)
 
     def stop(self) -> None:
-        """Collective, after a check without a finding."""
+        """Collective. Stops the watchdog after a successful check."""
         self._ending.acquire()
-        self._try_store(self._follower.join)  # a thread within torch at the exit would abort
+        # Join the thread, because the process would abort if it were still inside torch at exit.
+        self._try_store(self._follower.join)
         if not self._rendezvous.agent_has_store:  # torchrun has a barrier of its own
             self._try_store(self._leave)

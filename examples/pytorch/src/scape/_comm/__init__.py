@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Process groups and their collectives. No other part of the package calls torch's."""
+"""Process groups and collectives. No other part of the package calls torch's collectives."""

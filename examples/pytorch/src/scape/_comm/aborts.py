@@ -16,12 +16,14 @@ _families: weakref.WeakKeyDictionary[object, set[dist.ProcessGroup]] = weakref.W
 
 
 def fail_together(owner: object, groups: Iterable[dist.ProcessGroup]) -> None:
-    """Makes abort() of one group abort all, while `owner` lives or until its next call."""
+    """Links `groups`, so that abort() of one aborts them all. The link lasts until `owner` is
+    deleted or is passed to this function again.
+    """
     _families[owner] = set(groups)
 
 
 def abort(group: dist.ProcessGroup, device: torch.device, error: object) -> None:
-    """Aborts `group` and those that fail together with it, unless it has been closed before."""
+    """Aborts `group` and the groups linked to it by fail_together(), unless already aborted."""
     if (link := link_of(group)) is not None:
         link.lifeline.cut(f"a collective has failed ({error})")
     elif not is_aborted(backend_of(group, device)):

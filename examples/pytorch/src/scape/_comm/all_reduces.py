@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Dense all-reduces as DistributedDataParallel starts them, for the check to time."""
+"""Dense all-reduces, started as DistributedDataParallel does, for `scape.check` to time."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ from .communicator import Communicator
 
 
 def sum_each_over(comm: Communicator, buckets: Sequence[torch.Tensor]) -> None:
-    """Sums in place, with all in flight together and without seals."""
+    """All-reduces the buckets in place and concurrently, without scape's message checksums."""
     comm.wait(*(dist.all_reduce(bucket, group=comm.group, async_op=True) for bucket in buckets))

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Gives an NCCL group enough channels for an all-to-all to take one trip.
+"""Gives an NCCL group enough channels for an all-to-all to take a single one-way latency.
 
-A channel serves its peers in batches, at a one-way trip each. The rules are those of the C++
-headers detail/comm/routes.hpp and detail/comm/nccl/channels.hpp, which explain them.
+A channel serves its peers in batches, and each batch costs a one-way latency. The C++ headers
+detail/comm/routes.hpp and detail/comm/nccl/channels.hpp use the same rules, and explain them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ _UNSET = -(2**31)  # NCCL_CONFIG_UNDEF_INT
 
 
 class Choice(NamedTuple):
-    """The machine of each rank of a new group, and the bounds that the user had asked for."""
+    """The inputs of choose() for a group: each rank's machine, and the user's original CTA
+    limits.
+    """
 
     machines: Sequence[str]
     min_ctas: int
@@ -44,7 +46,7 @@ def _variables(bound: str) -> list[int]:
 
 
 def _wanted(machines: Sequence[str], max_ctas: int) -> int:
-    """Returns the channels for one trip, within the user's limits."""
+    """Returns how many channels serve all peers in one batch, capped by the user's limits."""
     ranks, counts = len(machines), Counter(machines).values()
     if ranks <= BATCH_PEERS or len(counts) == 1:
         return LEAST_CHANNELS
@@ -62,8 +64,10 @@ def _min_ctas_for(channels: int) -> int:
 def choose(
     options: Any, store: dist.Store, rank: int, size: int, timeout: timedelta
 ) -> Choice | None:
-    """Collective over the ranks of a future group, which meet in `store`. Raises min_ctas in its
-    NCCL `options`, unless the user has set it. Pass the result to record()."""
+    """Increases min_ctas in the NCCL `options` of a group that is about to be created, unless the
+    user has set it. Collective over that group's ranks, which exchange their machine ids through
+    `store`. Pass the result to record() once the group exists.
+    """
     if options is None or size <= BATCH_PEERS:
         return None
     keys = [f"machine {r}" for r in range(size)]
@@ -87,14 +91,18 @@ def record(group: dist.ProcessGroup, choice: Choice | None) -> None:
 
 
 def sends_only(group: dist.ProcessGroup | None) -> bool:
-    """Whether the group avoids NCCL's all-gather and reduce-scatter from the start. With a machine
-    per rank, these would open about 4 log2(P) connections of 9 MiB on each of its many channels."""
+    """Whether the group uses only point-to-point sends, and never NCCL's all-gather or
+    reduce-scatter. This holds for a large group with one machine per rank, where those collectives
+    would open about 4 log2(ranks) connections of 9 MiB on each of its many channels.
+    """
     choice = _choices.get(group or dist.group.WORLD)
     return choice is not None and len({*choice.machines}) == len(choice.machines)
 
 
 def restore(options: Any, parent: dist.ProcessGroup) -> None:
-    """Undoes choose() in a copy of the parent's options, so that a part gets its own channels."""
+    """Resets the CTA limits in a copy of the parent's options to their values before choose(), so
+    that a subgroup's channel count is chosen for its own size.
+    """
     if options is not None and (choice := _choices.get(parent)) is not None:
         options.config.min_ctas, options.config.max_ctas = choice.min_ctas, choice.max_ctas
 

@@ -17,7 +17,7 @@ from .lifeline import link_of
 
 T = TypeVar("T")
 
-MOST_ORDERED_ROWS = 16  # each takes a kernel
+MOST_ORDERED_ROWS = 16  # up to this many rows are added one by one, with a kernel for each
 
 
 def _sum(rows: torch.Tensor) -> torch.Tensor:
@@ -30,7 +30,9 @@ def _all_reduce(
     operation: object,
     of_rows: Callable[[torch.Tensor], torch.Tensor],
 ) -> None:
-    """No seal survives NCCL's own reduction, so each rank reduces short messages itself."""
+    """All-reduces `values` in place. NCCL's reduction would destroy the messages' checksums, so
+    short messages are all-gathered and verified instead, and reduced locally by `of_rows`.
+    """
     if comm.seals and comm.size * values.nbytes <= routes.SHORT_BYTES:
         values.detach().copy_(of_rows(comm.gather_sealed(values)))
     else:
@@ -39,12 +41,12 @@ def _all_reduce(
 
 
 def sum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
-    """Sums in place. If it raises, long `values` are undefined."""
+    """Sums `values` over the group in place. After an error, a large tensor may hold garbage."""
     _all_reduce(Communicator(group, values.device), values, dist.ReduceOp.SUM, _sum)
 
 
 def maximum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
-    """Like sum_over()."""
+    """Replaces `values` with the elementwise maximum over the group. For errors, see sum_over()."""
     comm = Communicator(group, values.device)
     _all_reduce(comm, values, dist.ReduceOp.MAX, partial(torch.amax, dim=0))
 
@@ -66,7 +68,7 @@ def all_gather(group: dist.ProcessGroup | None, whole: torch.Tensor, own: torch.
 def all_to_all(
     comm: Communicator, sent: np.ndarray, send_sizes: list[int], receive_sizes: list[int]
 ) -> np.ndarray:
-    """Exchanges bytes in host memory, for NCCL through the device. Returns what has arrived."""
+    """Runs an all-to-all-v on host bytes, via the GPU for NCCL. Returns the received bytes."""
     message = torch.from_numpy(sent).to(comm.memory.device)
     arrived = comm.memory.new_empty(sum(receive_sizes))
     comm.run(dist.all_to_all_single, arrived, message, receive_sizes, send_sizes)
@@ -76,7 +78,9 @@ def all_to_all(
 
 
 def _for_objects(group: dist.ProcessGroup | None) -> Communicator:
-    """Objects travel between GPUs only if the group has no backend for the host."""
+    """Returns a communicator for Python objects, on the GPU only if the group has no CPU
+    backend.
+    """
     if "cpu:" in dist.get_backend_config(group) or dist.get_world_size(group) == 1:
         return Communicator(group, torch.device("cpu"))
     link = link_of(group)
@@ -85,7 +89,7 @@ def _for_objects(group: dist.ProcessGroup | None) -> Communicator:
 
 
 def objects_of(group: dist.ProcessGroup | None, own: T) -> list[T]:
-    """Every rank's `own`, in the group's order. plain.py says what it may be."""
+    """All-gathers `own` into a list in rank order. It must be data that plain.py can encode."""
     return _for_objects(group).gather_objects(own)
 
 

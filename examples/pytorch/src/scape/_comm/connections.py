@@ -18,14 +18,16 @@ import torch.distributed as dist
 
 from .._torch import c10d
 
-CUT_TAG = 0x5CA9E002  # nothing is ever sent with it
+CUT_TAG = 0x5CA9E002  # No message has this tag, so a receive with it times out; see disconnect().
 NCCL_CUDA_ERROR, NCCL_IN_PROGRESS = 1, 7
-START_SECONDS = 2.0  # a start that takes longer waits for a peer, and only the abort ends it
+# How long an abort waits for another thread that is starting a collective. A start that takes
+# longer is blocked on a peer, and only the abort can end it.
+START_SECONDS = 2.0
 _ABORTED_KEY = "scape/aborted"
 
 
 class _Access:
-    """Guards the use of one NCCL communicator, which an abort frees."""
+    """The locks and flag that keep threads from using an NCCL communicator that an abort frees."""
 
     def __init__(self) -> None:
         self.is_aborted = False
@@ -42,7 +44,9 @@ def _access_to(backend: Any) -> _Access:
 
 
 def backend_of(group: dist.ProcessGroup | None, device: torch.device) -> Any:
-    """Returns the GPU backend. Its Python object, and so its _Access, lasts as long as `group`."""
+    """Returns the group's GPU backend. The Python object is cached for the lifetime of `group`,
+    because it is the weak key of the backend's _Access.
+    """
     group = group or dist.group.WORLD
     return _backends.get(group) or _backends.setdefault(group, c10d.get_backend(group, device))
 
@@ -52,10 +56,12 @@ def is_aborted(backend: Any) -> bool:
 
 
 def share_aborts(group: dist.ProcessGroup, device: torch.device) -> None:
-    """Announces this rank's abort in the group's store, since within a machine NCCL tells no peer.
-    All ranks call it before the first collective of a group that has blocking waits."""
+    """Makes any later abort of `group` visible to its other ranks through the store, since NCCL
+    does not notify peers on the same machine. For a group with blocking waits, all ranks call it
+    before the first collective.
+    """
     store = _access_to(backend_of(group, device)).store = c10d.store_of(group)
-    store.delete_key(_ABORTED_KEY)  # a launcher's store may outlive a restart
+    store.delete_key(_ABORTED_KEY)  # the key may be left over from before a restart
 
 
 def shares_aborts(group: dist.ProcessGroup | None) -> bool:
@@ -71,14 +77,17 @@ def expect_no_peer_abort(backend: Any) -> None:
 def _expect_open(backend: Any) -> None:
     if is_aborted(backend):
         raise dist.DistNetworkError("NCCL's communicator was aborted")
-    # torch's next call would abort this communicator alone: see abort_together().
+    # Raise before torch sees the error. It would abort only this communicator, which can hang; see
+    # abort_together().
     if c10d.is_nccl2(type(backend)) and (error := backend.get_error().name) != "SUCCESS":
         raise dist.DistNetworkError(f"NCCL's communicator has failed: {error}")
 
 
 @contextmanager
 def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
-    """Encloses the start of a collective. An abort waits for it, and none starts afterwards."""
+    """Wraps the start of an NCCL collective. A concurrent abort waits for the block to end, and
+    entering it after an abort raises DistNetworkError.
+    """
     if device.type != "cuda":
         yield
         return
@@ -89,7 +98,9 @@ def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[
 
 
 def abort_together(backends: Iterable[Any]) -> None:
-    """Aborts NCCL backends at once, since the abort of one waits for the kernels of all others."""
+    """Aborts NCCL backends concurrently, since each abort waits for the kernels of all the
+    others.
+    """
     with ExitStack() as held:
         accesses = {backend: _access_to(backend) for backend in sorted(backends, key=id)}
         for access in accesses.values():
@@ -98,14 +109,15 @@ def abort_together(backends: Iterable[Any]) -> None:
         for access in map(_access_to, living):
             access.is_aborted = True
             if access.store is not None:
-                with suppress(RuntimeError):  # the other ranks notice that too
+                with suppress(RuntimeError):  # if the store is down, the peers notice that instead
                     access.store.set(_ABORTED_KEY, "1")
             if access.starting.acquire(timeout=START_SECONDS):
                 access.starting.release()
         if len(living) < 2 or not all(c10d.is_nccl2(type(backend)) for backend in living):
             run_together([partial(c10d.abort_backend, backend) for backend in living])
             return
-        # These share a mutex if they are split from one parent, so threads would take turns.
+        # Backends that were split from one parent share a mutex, so threads would abort them one at
+        # a time. An NCCL group call aborts them concurrently.
         _nccl().ncclGroupStart()
         held.callback(_nccl().ncclGroupEnd)
         for backend in living:
@@ -114,7 +126,7 @@ def abort_together(backends: Iterable[Any]) -> None:
 
 def run_together(aborts: Sequence[Callable[[], None]]) -> None:
     threads = [threading.Thread(target=abort) for abort in aborts]
-    with suppress(RuntimeError):  # no thread starts while the interpreter ends
+    with suppress(RuntimeError):  # threads cannot start during interpreter shutdown
         for thread in threads[1:]:
             thread.start()
     for abort, thread in zip(aborts, threads):
@@ -125,7 +137,9 @@ def run_together(aborts: Sequence[Callable[[], None]]) -> None:
 
 
 def disconnect(backend: Any) -> None:
-    """Makes the other ranks' waits fail. gloo closes all connections when a wait times out."""
+    """Closes a backend's connections, so that the other ranks' waits fail. NCCL is aborted. For
+    gloo, this lets a receive time out, upon which gloo closes all connections.
+    """
     if not isinstance(backend, dist.ProcessGroupGloo):
         abort_together([backend])
         return
@@ -137,9 +151,12 @@ def disconnect(backend: Any) -> None:
 
 
 def wait_for_ended(backend: Any, work: Any) -> None:
-    """Waits for an NCCL collective that has ended. A failed one's wait aborts the communicator,
-    which another thread may be doing already. On the newer backend that would be without the
-    others, for whose kernels it then waits, so a failed one is not waited for."""
+    """Calls wait() on a completed NCCL collective, or raises if the collective failed.
+
+    torch's wait() on a failed collective aborts the communicator, so it must not race with another
+    thread's abort. torch's newer NCCL backend would abort only this communicator and then block on
+    the kernels of the others, so there a failure is raised without calling wait().
+    """
     expect_no_error(backend)
     for each in getattr(work, "works", [work]) if c10d.is_nccl2(type(backend)) else ():
         if (result := each.get_future_result()).done() and result.value() != 0:
@@ -159,10 +176,12 @@ def _nccl() -> ctypes.CDLL:
 
 
 def expect_no_error(backend: Any) -> None:
-    """Raises if an NCCL backend has failed. It needs blocking waits, or a watchdog may abort it.
+    """Raises if an NCCL backend has failed or was aborted. The backend must use blocking waits, or
+    torch's watchdog could abort it during this call.
 
-    A collective that has failed ends like any other. The older backend's waits ask NCCL whether it
-    has, and the newer one's do not."""
+    A failed collective completes just like a successful one. torch's older NCCL backend checks for
+    errors in wait(). The newer one does not, so for it this function asks NCCL directly.
+    """
     with _access_to(backend).aborting:
         _expect_open(backend)
         if not c10d.is_nccl2(type(backend)):

@@ -37,9 +37,10 @@ def expect_agreement(
     own: Mapping[str, Any],
     error: Exception | None = None,
 ) -> None:
-    """Raises the same error on all ranks of the groups if one has an error, or something else than
-    the first of a group. Ranks that are in several groups pass on what they heard. The keys of
-    `own` name its values in the message."""
+    """Collective. Raises the same ValueError on all ranks of `groups` if any rank passes an
+    `error`, or has other values in `own` than the first rank of its group. A problem found in one
+    group is passed on to the later groups. The keys of `own` name the values in the message.
+    """
     groups = [*groups]
     rank = job_rank(groups[0] if groups else None)
     text = None if error is None else f"rank {rank}: {error}"

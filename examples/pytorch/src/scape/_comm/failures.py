@@ -19,7 +19,7 @@ _PEER = (
     "another rank is gone or late, or does not make this call, which all have to; regroup "
     "the others, or save their state and start all again"
 )
-# The first pattern that an error's text has names its cause on this rank.
+# Maps patterns in an error's text to explanations of a failure on this rank. The first match wins.
 _LOCAL_CAUSES = {
     r"(?i)cuda.*out of memory|failed to cuda (calloc|malloc)": (
         "this rank's GPU has no memory left for NCCL or CUDA, which cannot use what torch has "
@@ -35,20 +35,22 @@ _REMOTE_CAUSE = (
     r"|remote ?(error|process)|was aborted|gloo/transport"
 )
 _GLOO_CAUSE = (
-    r"gloo/transport|timeout caused pair closure"  # the latter is how scape closes a group
+    r"gloo/transport|timeout caused pair closure"  # disconnect() causes the second message
 )
 
 
 def is_peer_lost(
     error: Exception, lifeline: Lifeline | None = None, from_script: bool = False
 ) -> bool:
-    """Whether `error` means that another rank is gone or late, so that the others may regroup.
+    """Whether `error` means that another rank is lost or late, so that the survivors may regroup.
 
-    What scape knows comes first: the group's `lifeline`, then the error's type. scape reports the
-    aborts, broken seals, timeouts and failed transfers that it sees as DistNetworkError. The text
-    comes last, for torch's own collectives, which raise one type for all causes.
+    This checks first whether the group's `lifeline` is cut, and then the error's type: scape raises
+    DistNetworkError for aborts, checksum mismatches, timeouts and failed transfers. The error's
+    text is the last resort, since torch's collectives raise one type for all causes.
 
-    An error `from_script` need not be a collective's: a data loader can time out too."""
+    With `from_script`, fewer texts count, because an error in the user's code need not come from a
+    collective. A data loader can time out too.
+    """
     if lifeline is not None and lifeline.reason is not None:
         return True
     if isinstance(error, (PeerError, dist.DistNetworkError, dist.DistStoreError)):
@@ -73,8 +75,10 @@ def may_deliver_garbage(group: dist.ProcessGroup | None) -> bool:
 
 
 def has_script_lost_peer(error: BaseException, group: dist.ProcessGroup | None) -> bool:
-    """Like is_peer_lost(), for whatever a script raises that uses a standalone `group`. Once that
-    has failed, torch's collectives can raise anything, as when they unpickle what never came."""
+    """Like is_peer_lost(), but for any exception from a script that uses a standalone `group`.
+    After that group has failed, torch's collectives can raise any type of error, for example when
+    they unpickle data that never arrived.
+    """
     if isinstance(error, CheckpointException):
         return all(has_script_lost_peer(cause, group) for cause, _ in error.failures.values())
     if isinstance(error, RuntimeError) and is_peer_lost(error, from_script=True):
@@ -109,7 +113,7 @@ def _explained(rank: int) -> Iterator[None]:
 
 @handler
 def explain_errors() -> Iterator[None]:
-    """Says what it means that a process group's operation has failed."""
+    """Re-raises a collective's error with its likely cause, as a PeerError if a peer is lost."""
     with _explained(dist.get_rank() if dist.is_initialized() else 0):
         yield
 
@@ -128,14 +132,14 @@ def guarded(group: dist.ProcessGroup | None) -> Iterator[None]:
         with _explained(job_rank(group)):
             try:
                 yield
-            finally:  # what a failed collective has left may also have caused an error
+            finally:  # check even after an exception, which a failed collective may have caused
                 if link.device.type == "cuda":
                     expect_no_error(link.backend)
     except Exception as error:
         if is_peer_lost(error, lifeline):
             lifeline.cut(f"a collective has failed ({error.__cause__ or error})")
             if not isinstance(error, PeerError):
-                lifeline.check()  # raises one, with the reason of the first cut
+                lifeline.check()  # raises PeerError with the reason why the group first closed
         raise
-    if link.device.type == "cuda":  # an aborted collective ends like any other
+    if link.device.type == "cuda":  # an aborted NCCL collective completes without an error
         lifeline.check()

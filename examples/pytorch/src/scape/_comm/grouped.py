@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Starts NCCL collectives that follow each other as one group, which is one kernel.
+"""Coalesces consecutive NCCL collectives into one group call, which launches one kernel.
 
 With CUDA_DEVICE_MAX_CONNECTIONS=1 all streams share one hardware queue. A collective that waits
 there for the one before it holds back the model's kernels, for as long as the link takes.
@@ -20,7 +20,9 @@ from .connections import starting
 
 
 class _Launch:
-    """Collectives of one kind. It stands in for the Work of each, and starts them when needed."""
+    """A batch of collectives of the same kind that start together. It serves as the Work of each,
+    and starts the batch at the latest when it is waited for or polled.
+    """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._group, self._device = group, device
@@ -33,7 +35,7 @@ class _Launch:
             with starting(self._group, self._device):
                 self.works = [starts[0]()]
         elif starts:
-            # torch has a call of its own for several all-gathers, and then wants no device.
+            # torch coalesces all-gathers with a dedicated call, for which the device must be None.
             device = None if starts[0].func is dist.all_gather_into_tensor else self._device
             coalescing = c10d.coalescing(self._group, device, async_ops=True)
             with starting(self._group, self._device), coalescing as manager:
@@ -52,7 +54,9 @@ class _Launch:
 
 
 class Grouping:
-    """Serves one process group. Ranks may group all-to-alls differently, but not all-gathers."""
+    """Coalesces the collectives of one process group. All ranks must batch their all-gathers in the
+    same way, whereas they may batch all-to-alls differently.
+    """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._new_launch = partial(_Launch, group, device)
@@ -61,7 +65,9 @@ class Grouping:
 
     @contextmanager
     def together(self, unless: bool = False) -> Iterator[None]:
-        """What is started inside begins at the end, after all that is on the current stream."""
+        """Batches the collectives requested in the block, and launches them when it ends, after the
+        work on the current stream. If `unless` is true, each starts immediately instead.
+        """
         self._launch = None if unless else self._new_launch()
         try:
             yield
@@ -71,7 +77,7 @@ class Grouping:
             self._launch = None
 
     def start(self, collective: partial[dist.Work]) -> Any:
-        """Returns an object with wait() and is_completed()."""
+        """Starts the collective, or adds it to the current batch. Returns a Work-like object."""
         if (launch := self._launch) is None:
             with self._starting():
                 return collective()

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Context managers that replace or swallow an exception, without a reference cycle.
 
-With contextlib's, from Python 3.12 on, that exception's traceback leads back to it through the
-generator's frame. It then keeps a failed step's whole state until the next garbage collection.
+From Python 3.12 on, contextlib.contextmanager leaves a cycle from the exception through its
+traceback and the generator's frame. That cycle would keep a failed step's whole state in memory
+until the next garbage collection.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Handler:
-    """Also a decorator, as contextlib's managers are."""
+    """Wraps a context manager, and resets an exception's traceback on exit to avoid a reference
+    cycle. Like contextlib's managers, it also works as a decorator.
+    """
 
     def __init__(self, make: Callable[[], AbstractContextManager[None]]) -> None:
         self._make = make
@@ -43,7 +46,7 @@ class Handler:
 
 
 def handler(generator: Callable[..., Iterator[None]]) -> Callable[..., Handler]:
-    """In place of contextlib.contextmanager."""
+    """Like contextlib.contextmanager, but a handled exception leaves no reference cycle."""
     make = contextmanager(generator)
 
     @wraps(generator)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Hashes tensors on their own device, so that ranks need not send what they have alike.
+"""Hashes tensors on their own device, so that a broadcast can skip those that are already equal.
 
 A linear checksum would miss weights that are permuted or negated. So each word is mixed with its
 position by SplitMix64's finalizer before the sum.
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import torch
 
-HOST_BYTES, DEVICE_BYTES = 1 << 18, 1 << 24  # at a time
+HOST_BYTES, DEVICE_BYTES = 1 << 18, 1 << 24  # bytes hashed at a time, on a CPU and on a GPU
 _STRIDE = 0x9E3779B97F4A7C15 - (1 << 64)
 _ROUNDS = (30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)), (31, 1)
 
@@ -32,5 +32,7 @@ def _hash(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def hashes_of(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
-    """64 bits for the bits of each dense tensor's elements, whatever its strides."""
+    """Returns a 64-bit hash of each dense tensor's contents, which does not depend on its
+    strides.
+    """
     return list(torch.stack([_hash(tensor).to(device) for tensor in tensors]).tolist())

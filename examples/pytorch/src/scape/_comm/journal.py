@@ -11,7 +11,9 @@ import torch.distributed as dist
 
 
 class Started(NamedTuple):
-    """A collective on bytes. An all-to-all has counts by rank, and an all-gather one count."""
+    """A record of a started collective, with its byte counts: one per rank for an all-to-all, and a
+    single one for an all-gather.
+    """
 
     kind: Literal["all_gather", "all_to_all"]
     sent: Sequence[int]
@@ -21,8 +23,11 @@ class Started(NamedTuple):
 def catch_up(
     journals: Sequence[Sequence[Started]], group: dist.ProcessGroup, device: torch.device
 ) -> None:
-    """Collective. `journals` has what each rank has started in the step, which is a prefix of one
-    sequence. Takes part, with zeros, in what this rank has missed, and waits until all is done."""
+    """Collective. Completes the collectives of an abandoned step that only some ranks started.
+
+    `journals` lists what each rank has started, which is a prefix of the same sequence. This rank
+    joins the collectives that it has missed, sending zeros, and waits until all have finished.
+    """
     rank, longest = dist.get_rank(group), max(journals, key=len)
 
     def zeros(counts: Sequence[int]) -> torch.Tensor:

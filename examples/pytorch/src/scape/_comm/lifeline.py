@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What lets any thread end a standalone group, together with every wait for its ranks."""
+"""Lets any thread close a standalone process group and interrupt all waits on it."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from .connections import disconnect, run_together
 
 Result = TypeVar("Result")
 
-IDLE_THREADS = 4  # the most that are kept: those that wait at once in one optimizer
-END_SECONDS = 0.5  # for gloo's destructor, after which it is left to its thread
+IDLE_THREADS = 4  # the most idle threads to keep; one optimizer has this many concurrent waits
+END_SECONDS = 0.5  # how long to wait for gloo's destructor before leaving it in the background
 
 _idle: list[SimpleQueue[Callable[[], Callable[[], None]]]] = []
 os.register_at_fork(after_in_child=_idle.clear)
@@ -36,13 +36,15 @@ def _serve(jobs: SimpleQueue[Callable[[], Callable[[], None]]]) -> None:
     while stays:
         answer = jobs.get()()
         if stays := len(_idle) < IDLE_THREADS:
-            _idle.append(jobs)  # first, since the caller may come back at once
+            # Become available before answering, since the caller may submit its next job at once.
+            _idle.append(jobs)
         answer()
         del answer
 
 
 class Lifeline:
-    """Shared by a standalone group and all groups derived from it, which end together.
+    """A cancellation token that a standalone group shares with all groups derived from it. Cutting
+    the lifeline closes all of these groups.
 
     Attributes:
         reason: why it has been cut, if so.
@@ -62,18 +64,21 @@ class Lifeline:
                 link.close()
 
     def branch(self) -> Lifeline:
-        """Returns a lifeline that is cut with this one, and can be cut without it."""
+        """Returns a child lifeline. Cutting the parent cuts the child, but not the reverse."""
         with self._lock:
             self.check()
             self._branches.add(branch := Lifeline())
             return branch
 
     def cut(self, reason: str) -> None:
-        """When it returns, no message is written to this rank's memory any more."""
+        """Closes all groups of this lifeline and its branches, and wakes the threads that wait on
+        them. After it returns, no incoming message is written to this rank's memory.
+        """
         with self._lock:
             if self.reason is None:
                 self.reason = reason
-                # NCCL's abort of one communicator can wait for the kernels of another.
+                # Abort concurrently, since NCCL's abort of one communicator can wait for the
+                # kernels of another.
                 run_together([link.close for link in self._gpu_links()])
                 for link in [*self._links]:
                     link.close()
@@ -90,14 +95,16 @@ class Lifeline:
 
     def check(self) -> None:
         if self.reason is not None:
-            with self._lock:  # until cut() is done
+            with self._lock:  # waits until a concurrent cut() has finished
                 raise PeerError(f"scape: the process group is closed, because {self.reason}")
 
     def run(self, blocking: Callable[[], Result]) -> Result:
-        """Calls `blocking` on another thread, which is left behind if the line is cut.
+        """Calls `blocking` on another thread and returns its result. If the lifeline is cut first,
+        this raises PeerError and abandons that thread.
 
-        Nothing but its timeout wakes a wait for a store, or for a message that gloo has begun to
-        transfer. On a slow link that is most of a step."""
+        The thread is needed because only a timeout can interrupt a wait for a store, or for a
+        message that gloo has begun to transfer. On a slow link, such transfers take most of a step.
+        """
         answers: SimpleQueue[tuple[Any, BaseException | None] | None] = SimpleQueue()
 
         def job() -> Callable[[], None]:
@@ -131,16 +138,17 @@ class Lifeline:
             result: Result = answer[0]
             return result
         finally:
-            del answer  # an exception that its own frames refer to would keep all that they do
+            # Break the cycle between the exception and this frame, which would keep the locals of
+            # all frames in the traceback alive.
+            del answer
 
 
 class Link:
-    """What is known of one standalone group. It does not keep the group alive.
+    """The backend, store and ranks of one standalone group. It does not keep the group alive.
 
-    Attributes:
-        job_ranks: of the group's ranks, among the `job_size` ranks of all replicas.
-        address: on which gloo listens, or None for torch's default.
-        derived: how often a group of these of its ranks has been made.
+    `job_ranks` numbers the group's members among the `job_size` ranks of all replicas. `address` is
+    where gloo listens, or None for torch's default. `derived` counts how many subgroups have been
+    created for each tuple of members.
     """
 
     def __init__(
@@ -166,13 +174,15 @@ class Link:
             disconnect(self.backend)
 
     def __del__(self) -> None:
-        """gloo's destructor waits for its collectives, and one that was cut off within a message
-        lasts until its timeout. So whatever refers to the backend must keep this object too."""
+        """Destroys a closed gloo backend on a background thread. Its destructor waits for its
+        collectives, and one that was interrupted in mid-message blocks until its timeout. This
+        works only if every holder of the backend also holds this Link.
+        """
         if self.is_open or self.device.type == "cuda" or sys.is_finalizing():
             return
         last, self.backend = [self.backend], None
         thread = threading.Thread(target=last.clear, name="scape-wait", daemon=True)
-        with suppress(RuntimeError):  # no thread starts while the interpreter ends
+        with suppress(RuntimeError):  # threads cannot start during interpreter shutdown
             thread.start()
             thread.join(END_SECONDS)
 
@@ -181,7 +191,7 @@ links: weakref.WeakKeyDictionary[dist.ProcessGroup, Link] = weakref.WeakKeyDicti
 
 
 def link_of(group: dist.ProcessGroup | None) -> Link | None:
-    """None unless the group is standalone."""
+    """Returns the Link of a standalone group, or None for any other group."""
     return None if group is None else links.get(group)
 
 

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Exchanges over gloo that take one one-way trip.
+"""All-to-all exchanges over gloo that take a single one-way latency.
 
-gloo sends a message only once the receiver's notice of a matching receive has arrived. So each rank
-keeps receives posted for every peer, into slots that take a message of any length up to their own.
-A slot is address space, and has memory only while a message lies in it.
+gloo sends a message only after the receiver has announced a matching receive. To avoid that wait,
+each rank keeps receives posted in advance for every peer. Their buffers, called slots, accept a
+message of any length up to their capacity, and use physical memory only while they hold one.
 
 gloo's point-to-point Work cannot be polled, and must be waited for at most once. If it is dropped
 before it has ended, its connection stalls.
@@ -32,16 +32,20 @@ import torch.distributed as dist
 from .._torch import c10d
 from .lifeline import Link, link_of
 
-SLOTS = 32  # per peer: the exchanges that can start within one trip without waiting
-EAGER_BYTES = 8 << 20  # of one slot of each peer together
-# Where a trip is this short, copying longer messages through slots would cost more than it saves.
+# The receives kept posted per peer. This many exchanges can start within a one-way latency without
+# waiting for the receiver.
+SLOTS = 32
+EAGER_BYTES = 8 << 20  # a slot's capacity is this divided by the number of peers
+# With a one-way latency below NEAR_SECONDS, the slots are smaller, since copying long messages
+# through them would take more time than it saves.
 NEAR_SECONDS, NEAR_EAGER_BYTES = 0.002, 1 << 19
-MAX_RANKS = 64  # beyond which a message to every peer costs more than gloo's trees and rings
+# Larger groups get no mailbox, since messaging every peer costs more than gloo's trees and rings.
+MAX_RANKS = 64
 SLOT_TAG, DIRECT_TAG = 0x5CA9E000, 0x5CA9E001
 EXIT_TIMEOUT = timedelta(seconds=30)
 POLL_SECONDS = 0.05
 
-# Ends each message in a slot: the exchange's number, and a hash of its kind and the length.
+# The trailer of each message in a slot: the exchange's number, and a hash of its kind and length.
 _SEAL = struct.Struct("<II")
 NOTHING = memoryview(bytearray())
 
@@ -58,7 +62,7 @@ def _tensors(memory: memoryview | bytearray | mmap.mmap) -> list[torch.Tensor]:
 class _Slot:
     def __init__(self, size: int) -> None:
         self._map = mmap.mmap(-1, size + _SEAL.size, mmap.MAP_PRIVATE)
-        with suppress(OSError):  # a kernel without huge pages
+        with suppress(OSError):  # fails on a kernel without huge pages
             self._map.madvise(mmap.MADV_NOHUGEPAGE)
         self.tensors = _tensors(self._map)
 
@@ -68,7 +72,7 @@ class _Slot:
     def move_to(self, target: memoryview) -> None:
         target[:] = memoryview(self._map)[: len(target)]
         if len(target) > mmap.PAGESIZE:
-            with suppress(OSError):  # locked memory
+            with suppress(OSError):  # fails if the memory is locked
                 self._map.madvise(mmap.MADV_DONTNEED)
 
 
@@ -82,7 +86,10 @@ class _Works:
         self.lock = threading.RLock()
 
     def wait(self, timeout: timedelta, link: Link | None, sends: bool = True) -> None:
-        """Without `sends`, all has arrived. With a link, closing the group ends the wait."""
+        """Waits for the receives and, if `sends`, for the sends. A failure is stored in `error`.
+        Pass sends=False only if all messages have arrived. With a `link`, closing the group
+        interrupts the wait.
+        """
 
         def wait_for_each() -> None:
             for works in (self.receives, self.sends) if sends else (self.receives,):
@@ -105,13 +112,15 @@ class Transfer:
     def __init__(self, mailbox: Mailbox, number: int) -> None:
         self._mailbox, self.number = mailbox, number
         self.works = _Works()
-        self.expected: list[tuple[_Slot, memoryview, bytes]] = []  # with target and seal
-        self.is_direct = False  # whether gloo uses the caller's memory
-        self.marks: list[bytearray] = []  # each is 1 once a direct message has arrived
+        # For each incoming message: its slot, its destination and the expected trailer.
+        self.expected: list[tuple[_Slot, memoryview, bytes]] = []
+        self.is_direct = False  # whether a message bypasses the slots and uses the caller's memory
+        # One flag per incoming message that bypasses the slots. It becomes 1 when that has arrived.
+        self.marks: list[bytearray] = []
         self._has_arrived = False
 
     def is_completed(self) -> bool:
-        """Whether all has arrived, so that wait() depends on no other rank's next call."""
+        """Whether all messages have arrived, so that wait() will not block on another rank."""
         self._has_arrived = (
             (not self.is_direct or len(self.expected) == len(self._mailbox.peers))
             and all(slot.has(len(target), seal) for slot, target, seal in self.expected)
@@ -136,12 +145,13 @@ class Transfer:
 
 
 class Mailbox:
-    """One per process group. All ranks start its exchanges in the same order, on any thread.
+    """Exchanges messages through receives that are posted in advance. There is one per process
+    group. All ranks must start its exchanges in the same order, but may do so on any thread.
 
-    Attributes:
-        capacity: of a slot. A longer message goes straight to its target, and takes a trip more.
-        is_far: unless connect() has found all ranks near.
-        received: payload bytes of all mailboxes, which torch's dispatcher does not see.
+    `capacity` is a slot's size in bytes. A longer message goes straight to its destination, at the
+    cost of another one-way latency. `is_far` is true unless connect() has measured a low latency
+    between all ranks. `received` counts the payload bytes of all mailboxes, which torch's
+    dispatcher does not see.
     """
 
     received = 0
@@ -159,13 +169,17 @@ class Mailbox:
         self._lock = threading.RLock()
 
     def timeout(self) -> timedelta:
-        """gloo does not wake a send that a peer's end has cut off."""
+        """Returns the timeout for waits. It is shortened once a peer is lost, because gloo does not
+        wake a send whose receiver has exited.
+        """
         timeout = c10d.timeout_of(self._options)
         return min(timeout, EXIT_TIMEOUT) if self._has_lost_a_peer else timeout
 
     def connect(self) -> None:
-        """Collective. Posts the receives, and lowers the capacity if all ranks are near. A rank
-        that comes late finds any exchange quick, so one has to be quick for all."""
+        """Collective. Posts the receives, and lowers the slots' capacity if the latency is low. The
+        same test exchange must be fast on all ranks, since a rank that arrives late finds its
+        messages already waiting.
+        """
         if self._is_connected:
             return
         self._is_connected, was_slow, size = True, True, len(self.peers) + 1
@@ -182,8 +196,10 @@ class Mailbox:
     def start(
         self, kind: str, sent: Sequence[memoryview], targets: Sequence[memoryview]
     ) -> Transfer:
-        """Both are by rank, and this rank's are ignored. Only wait() raises for a lost peer, which
-        may have left after its last step."""
+        """Starts sending `sent[r]` to each peer r, and receiving its message into `targets[r]`.
+        This rank's own entries are ignored. A lost peer is reported only by wait(), since the peer
+        may simply have exited after its last step.
+        """
         if self._process != os.getpid():
             raise RuntimeError("scape: a process group cannot be used in a forked process")
         with Mailbox._counting:
@@ -193,15 +209,19 @@ class Mailbox:
             transfer = Transfer(self, self._count)
             self._started[self._count] = weakref.ref(transfer), transfer.works
             try:
-                self._receive(transfer, kind, targets)  # first, or the notices queue behind data
+                # Post the receives first, or gloo's notices of them would queue behind the outgoing
+                # data.
+                self._receive(transfer, kind, targets)
                 self._send(transfer, kind, sent)
             except RuntimeError as error:
                 transfer.works.error, self._has_lost_a_peer = str(error), True
         return transfer
 
     def release_if_dropped(self, transfer: Transfer) -> None:
-        """Ends a dropped all-gather. Else a long mask in flight would keep the memory of a deleted
-        optimizer until the group's next exchange."""
+        """Arranges for an all-gather to be completed in the background if its Transfer is deleted
+        without a wait. Otherwise a large mask in flight would keep a deleted optimizer's memory
+        alive until the group's next exchange.
+        """
         number, works, marks = transfer.number, transfer.works, transfer.marks
 
         def release() -> None:
@@ -213,14 +233,16 @@ class Mailbox:
 
         def start_thread() -> None:
             if works.receives and works.error is None and self._process == os.getpid():
-                with suppress(RuntimeError):  # no thread starts while the interpreter ends
+                with suppress(RuntimeError):  # threads cannot start during interpreter shutdown
                     threading.Thread(target=release, name="scape-wait", daemon=True).start()
 
         if marks:
             weakref.finalize(transfer, start_thread).atexit = False
 
     def forget_until(self, number: int) -> None:
-        """All peers have started this exchange, so the dropped ones before it are sure to end."""
+        """Completes and releases exchange `number` and all earlier ones whose Transfer was deleted.
+        Call it once all peers have started that exchange, so that these waits are sure to end.
+        """
         for earlier, (transfer, works) in self._started.copy().items():
             if earlier == number or (earlier < number and transfer() is None):
                 works.wait(self.timeout(), self.link)
@@ -238,18 +260,20 @@ class Mailbox:
             self._started.clear()
 
     def drain(self) -> None:
-        """Lets what is in flight arrive, such as the last mask, before this rank leaves."""
+        """Waits for messages in flight, such as the last mask, before this rank exits."""
         if self._process != os.getpid() or (self.link and self.link.lifeline.reason):
             return
         for _, works in self._started.copy().values():
-            if works.lock.acquire(blocking=False):  # else another thread waits for them
+            if works.lock.acquire(blocking=False):  # otherwise another thread is already waiting
                 works.wait(min(self.timeout(), EXIT_TIMEOUT), None)
                 works.lock.release()
 
     def close(self) -> None:
         """Releases the connections, which every Work keeps open."""
         self.drain()
-        self._backend = None  # its destructor ends its collectives, for which slots must stay
+        # Release the backend before the slots, which must stay valid while its destructor finishes
+        # the pending collectives.
+        self._backend = None
         self.link = None
         self._started.clear()
         self._posted.clear()
@@ -281,7 +305,7 @@ class Mailbox:
             if not (message := sent[peer]):
                 continue
             fits = len(message) <= self.capacity
-            if message is not last:  # an all-gather needs one copy
+            if message is not last:  # an all-gather reuses one copy for all peers
                 parts = message if fits else NOTHING, self._seal(kind, len(message))
                 last, sealed = message, _tensors(bytearray().join(parts))
             sends.append(self._backend.send(sealed, peer, SLOT_TAG))
@@ -296,7 +320,9 @@ _mailboxes = weakref.WeakKeyDictionary()
 
 
 def mailbox_of(group: dist.ProcessGroup | None) -> Mailbox | None:
-    """None unless the group has gloo's TCP transport, which takes messages shorter than a slot."""
+    """Returns the group's mailbox, which is created on first use. Returns None unless the group has
+    2 to MAX_RANKS ranks and gloo's TCP transport, which accepts messages shorter than a slot.
+    """
     group = group or dist.group.WORLD
     if group not in _mailboxes:
         size = dist.get_world_size(group)  # raises if there is no default group
@@ -304,7 +330,7 @@ def mailbox_of(group: dist.ProcessGroup | None) -> Mailbox | None:
         tcp = sys.platform == "linux" and "TCP" in os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP")
         if tcp and 1 < size <= MAX_RANKS and "cpu:gloo" in dist.get_backend_config(group):
             backend = c10d.get_backend(group, torch.device("cpu"))
-            if isinstance(backend, dist.ProcessGroupGloo):  # and not torch's debugging wrapper
+            if isinstance(backend, dist.ProcessGroupGloo):  # excludes torch's debugging wrapper
                 mailbox = Mailbox(backend, group.rank(), size, link_of(group))
                 _mailboxes[group] = mailbox
                 weakref.finalize(group, mailbox.close).atexit = False
@@ -313,6 +339,6 @@ def mailbox_of(group: dist.ProcessGroup | None) -> Mailbox | None:
 
 @atexit.register
 def _drain_all() -> None:
-    """The mailboxes stay usable, for a script's own exit handlers."""
+    """Waits at exit for messages in flight. The mailboxes stay usable for later exit handlers."""
     for mailbox in filter(None, list(_mailboxes.values())):
         mailbox.drain()

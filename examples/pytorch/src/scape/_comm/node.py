@@ -17,10 +17,10 @@ from .failures import explain_errors
 
 
 class NodeCommunicator(Communicator):
-    """Its methods are the node_calls of detail/embedding/framework_node.hpp.
+    """Runs the dense collectives within a node for the C++ core. Its methods implement node_calls
+    of detail/embedding/framework_node.hpp.
 
-    Attributes:
-        seconds: on the host, by "reduce_scatter" and "all_gather".
+    `seconds` has the host time spent in "reduce_scatter" and in "all_gather".
     """
 
     def __init__(self, group: dist.ProcessGroup, device: torch.device, sums: torch.dtype) -> None:
@@ -30,7 +30,7 @@ class NodeCommunicator(Communicator):
         self.seconds: dict[str, float] = defaultdict(float)
 
     def _mailbox(self, longest: int = 0) -> None:
-        """Within a node, copies of dense rows cost more than trips."""
+        """Disables the mailbox: within a node, its copies cost more than the latency it saves."""
 
     def lend(self, slot: int, size: int) -> int:
         self._lent.pop(slot, None)
@@ -63,15 +63,21 @@ class NodeCommunicator(Communicator):
         result.div_(self.size)
 
     def end_step(self, values: torch.Tensor) -> None:
-        """Sums `values`. Unless the host checks its waits, a failure stops the device, so it is
-        enough to confirm all of a step's dense collectives here. The sum is the first round."""
+        """Sums `values` over the node, and confirms that no rank aborted during the step.
+
+        Without blocking waits, a failure stops the GPU with an assertion, so one confirmation
+        covers all of the step's dense collectives. It takes two rounds, and the sum serves as the
+        first.
+        """
         sum_over(self.group, values)
         if self.seals and not self.checks_waits:
             self.gather_sealed(self.memory)
 
     @contextmanager
     def _dense(self, kind: str) -> Iterator[None]:
-        """Times a collective, and confirms it before its result leaves the lent memory."""
+        """Times a collective. With blocking waits, it also confirms that no rank has aborted before
+        the C++ core uses the result.
+        """
         start = time.perf_counter()
         with explain_errors():
             yield

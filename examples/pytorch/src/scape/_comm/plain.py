@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Encodes what ranks tell each other as data, so that reading a message runs no code of its sender.
+"""Serializes messages between ranks without pickle, so that decoding one cannot run code.
 
 A message is the length of a JSON text, that text, and raw bytes. In the text, a list starts with
 the kind of value that it stands for. Of scape's own NamedTuples, dataclasses and enums only the
@@ -75,7 +75,9 @@ def _encode(value: Any, raw: bytearray) -> Any:
 
 
 def _own_value(module: str, name: str, *fields: Any) -> Any:
-    """Imports nothing, and calls no constructor of a record."""
+    """Rebuilds one of scape's enums, exceptions, dataclasses or NamedTuples. For safety, it imports
+    no module and does not call the constructors of dataclasses and NamedTuples.
+    """
     kind: Any = vars(sys.modules[module])[name]
     if isinstance(kind, type) and _is_ours(kind):
         if issubclass(kind, Enum):
@@ -120,14 +122,16 @@ def _decode(node: Any, raw: memoryview) -> Any:
 
 
 def encode(value: object) -> bytearray:
-    """Raises TypeError unless it is plain data. Tensors must be dense, and arrive on the host."""
+    """Serializes `value`, or raises TypeError for an unsupported type. Tensors must be dense, and
+    are decoded on the CPU.
+    """
     raw = bytearray()
     text = json.dumps(_encode(value, raw), separators=(",", ":")).encode()
     return bytearray().join([len(text).to_bytes(_LENGTH_BYTES, "little"), text, raw])
 
 
 def decode(message: bytes | bytearray) -> Any:
-    """Raises ValueError for what encode() cannot have made."""
+    """Deserializes a message from encode(). Raises ValueError if it is malformed."""
     end = _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], "little")
     try:
         return _decode(json.loads(message[_LENGTH_BYTES:end]), memoryview(message)[end:])
@@ -146,8 +150,9 @@ def arrives_equal(value: object) -> bool:
 
 
 def like(own: Any, received: Any) -> Any:
-    """Gives a number or a string that has arrived the script's subclass again, such as an enum,
-    if this rank's `own` value has one."""
+    """Converts a received number or string to the type of this rank's `own` value, if that is a
+    user's subclass such as an enum. Encoding reduces such values to their built-in type.
+    """
     if isinstance(own, (list, tuple)) and isinstance(received, list) and own:
         return [like(own[min(i, len(own) - 1)], item) for i, item in enumerate(received)]
     is_subclass = type(received) in (int, float, str) and isinstance(own, type(received))
@@ -159,8 +164,9 @@ def like(own: Any, received: Any) -> Any:
 
 
 def load_tensors(data: bytes, map_location: Any = "cpu") -> Any:
-    """Reads what torch.save() has made of tensors. Before torch 2.6, `weights_only` does not cover
-    the tar format and TorchScript, so those are a ValueError."""
+    """Safely loads tensors that torch.save() wrote. The legacy tar format and TorchScript archives
+    raise ValueError, because `weights_only` does not protect them before torch 2.6.
+    """
     is_archive = data.startswith(b"PK\x03\x04")
     if not is_archive or torch.PyTorchFileReader(io.BytesIO(data)).has_record("constants.pkl"):
         raise ValueError("scape: these bytes are no archive of tensors")

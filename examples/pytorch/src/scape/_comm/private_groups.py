@@ -1,5 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Process groups that one optimizer has to itself, for collectives that run beside the model's."""
+"""Process groups reserved for one optimizer, whose collectives run concurrently with the
+model's.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +34,19 @@ class _Groups:
     between: dist.ProcessGroup | None  # None once closed
     device: torch.device
     user: weakref.ref[PrivateGroups] | None
-    # Steps. The worker counts `ended`, perhaps after the next one has begun.
+    # The numbers of steps begun and ended. The worker increments `ended`, possibly after the next
+    # step has begun.
     begun: int = 0
     ended: int = 0
-    journal: list[Started] = field(default_factory=list)  # of the last step that has begun
+    # the collectives started in the latest step
+    journal: list[Started] = field(default_factory=list)
     retired: bool = False
 
     def live_user(self) -> PrivateGroups | None:
         return None if self.user is None else self.user()
 
     def is_abandoned(self) -> bool:
-        """Abandoned groups may have unmatched collectives."""
+        """Whether the optimizer gave up in mid-step, which may leave unmatched collectives."""
         user = self.live_user()
         is_given_up = user is None or user.in_doubt or user.abandoned_because is not None
         return self.begun > self.ended and is_given_up
@@ -59,7 +63,9 @@ class _Groups:
         self.user, self.ended = None, self.begun
 
     def match(self, parent: dist.ProcessGroup) -> None:
-        """Collective, for NCCL without nodes. Another optimizer can use them afterwards."""
+        """Collective. Completes an abandoned step's unmatched collectives, so that another
+        optimizer can reuse the groups. Only for NCCL without hierarchical sync.
+        """
         assert self.between is not None
         journals = objects_of(parent, self.journal if self.begun > self.ended else [])
         with guarded(parent):
@@ -68,7 +74,7 @@ class _Groups:
         self.take_from_user()
 
     def close(self) -> None:
-        """What remains keeps its place in the list, which is equally long on all ranks."""
+        """Closes both groups. This entry stays in `_made`, whose lists must match on all ranks."""
         groups, self.within, self.between = (self.within, self.between), None, None
         self.retired, self.ended = True, self.begun
         for group in filter(None, groups):
@@ -79,7 +85,9 @@ class _Groups:
                 standalone.disown(group)
 
     def retire(self) -> None:
-        """Gloo's collectives only wait on their own threads. NCCL's are aborted."""
+        """Takes the groups out of use for good. NCCL's unmatched collectives are aborted, whereas
+        gloo's block only gloo's own threads.
+        """
         self.take_from_user()
         if self.between is None or link_of(self.between) is not None:
             return self.close()
@@ -91,13 +99,14 @@ class _Groups:
         self.retired = True
 
 
-# torch keeps every group until it is destroyed, so later optimizers take those of deleted ones.
+# The pool of private groups. torch keeps every group alive until it is explicitly destroyed, so new
+# optimizers reuse the groups of deleted ones.
 _made: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[Ranks, list[_Groups]]]
 _made = weakref.WeakKeyDictionary()
 
 
 def _owner(parent: dist.ProcessGroup) -> dist.ProcessGroup:
-    """The group with which the copies of `parent` end."""
+    """Returns the group whose lifetime limits that of the private copies of `parent`."""
     return dist.group.WORLD if link_of(parent) is None else parent
 
 
@@ -106,7 +115,9 @@ def _made_for(parent: dist.ProcessGroup) -> list[_Groups]:
 
 
 def _on_any_rank(flags: list[bool], parent: dist.ProcessGroup, device: torch.device) -> list[bool]:
-    """Ranks fail, and collect their garbage, at different times."""
+    """Collective. Returns the logical OR of each flag over the ranks. The flags can differ because
+    ranks fail, and garbage-collect optimizers, at different times.
+    """
     if not flags:
         return flags
     if device.type == "cpu":  # gloo's all-reduce would take round trips for each rank
@@ -117,16 +128,17 @@ def _on_any_rank(flags: list[bool], parent: dist.ProcessGroup, device: torch.dev
 
 
 def end_abandoned(group: dist.ProcessGroup | None, device: torch.device) -> None:
-    """Collective. Ends what earlier optimizers have left in the middle of a step.
+    """Collective. Cleans up the collectives of steps that earlier optimizers left unfinished.
 
-    An unmatched NCCL kernel blocks every device-wide synchronization, until torch's watchdog ends
-    the process. Aborting it is the last resort: the watchdog of a rank that has yet to abort may
-    see an error of its peer, and end that process too."""
+    An unmatched NCCL kernel blocks every device-wide synchronization until torch's watchdog kills
+    the process. Where possible, the collectives are completed rather than aborted, because the
+    watchdog of a rank that has not aborted yet may see its peer's abort and kill its own process.
+    """
     parent = group or dist.group.WORLD
     made = _made_for(parent)
     every = [groups for each in _made[_owner(parent)].values() for groups in each]
     if any(g.device.type == "cuda" and g.begun > g.ended and not g.is_abandoned() for g in every):
-        gc.collect()  # a traceback may be all that refers to their optimizer
+        gc.collect()  # a discarded optimizer may be kept alive only by a traceback's cycle
     flags = _on_any_rank(
         [g.is_abandoned() for g in made] + [g.retired for g in made], parent, device
     )
@@ -136,19 +148,19 @@ def end_abandoned(group: dist.ProcessGroup | None, device: torch.device) -> None
             groups.match(parent)
         elif abandoned or retired:
             ending.append(groups)
-    ending += filter(_Groups.is_abandoned, every)  # also of other ranks than these
+    ending += filter(_Groups.is_abandoned, every)  # includes groups over other sets of ranks
     abort_together(backend for groups in ending for backend in groups.nccl_backends())
     for groups in ending:
         groups.retire()
 
 
 class PrivateGroups:
-    """Like topology.subgroups(); with nodes of one rank, `between` is a copy of `group`.
+    """One optimizer's own groups `within` and `between` nodes, like those of topology.subgroups().
+    With one rank per node, `within` is None and `between` is a copy of `group`.
 
-    Attributes:
-        abandoned_because: why the step that has begun will never end, if so.
-        in_doubt: that step has had a failure or a drop, so a new optimizer abandons it.
-        journal: for the collectives that the step starts on `between`.
+    `abandoned_because` says why the current step will never finish, or is None. `in_doubt` is true
+    if that step failed or was dropped, so that a new optimizer treats it as abandoned. `journal`
+    records the collectives that the step starts on `between`.
     """
 
     def __init__(
@@ -158,7 +170,9 @@ class PrivateGroups:
         device: torch.device,
         node_options: Any = None,
     ) -> None:
-        """Collective."""
+        """Collective. Reuses matching groups that are free on all ranks, or creates new ones.
+        `size` is the number of ranks per node.
+        """
         parent = group or dist.group.WORLD
         timeout = c10d.timeout_of(topology.options_of(parent, device))
         settings = topology.settings_key(node_options), checks_waits(parent, device)
@@ -186,12 +200,15 @@ class PrivateGroups:
             dist.set_timeout(timeout, group)
 
     def close(self) -> None:
-        """Makes what waits on them fail, on all ranks; any thread may call it. No later optimizer
-        takes them, and they end with this object. A standalone parent stays open."""
+        """Closes the groups, so that waits on them fail on all ranks. Any thread may call it. The
+        groups are never reused, and are freed with this object. A standalone parent stays open.
+        """
         self._groups.close()
 
     def begin_step(self) -> None:
-        """Call it before the step's first collective starts, and end_step() after its last has."""
+        """Marks a step as begun. Call it before the step's first collective, and call end_step()
+        once the last collective has started.
+        """
         self._groups.begun += 1
         self.journal.clear()
 
@@ -200,7 +217,9 @@ class PrivateGroups:
 
 
 def close_together(every: list[PrivateGroups]) -> None:
-    """Empties the list. On NCCL, closing one would wait for the others' unmatched collectives."""
+    """Closes all groups in the list, and empties it. NCCL groups are aborted concurrently, since
+    closing one alone would wait for the unmatched collectives of the others.
+    """
     abort_together(backend for each in every for backend in each._groups.nccl_backends())
     while every:
         every.pop().close()

@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Connects gloo's ranks in few round trips. Left to itself, gloo spends about three on reading each
-peer's address from the store, and one more on connecting to it."""
+"""Connects gloo's ranks in few round trips.
+
+By default, gloo needs about three round trips per peer to read its address from the store, and one
+more to connect.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ import torch.distributed as dist
 from .._torch import c10d
 from .sockets import tune_gloo
 
-CONNECT_TAG = 0x5CA9E003  # nothing is ever sent with it
+CONNECT_TAG = 0x5CA9E003  # No message has this tag. A receive with it only opens the connections.
 
 
 @contextmanager
@@ -35,7 +38,9 @@ def environment(values: dict[str, str]) -> Iterator[None]:
 
 @contextmanager
 def reading_at_once(store: dist.Store, timeout: timedelta) -> Iterator[None]:
-    """Makes gloo read all addresses in one request, which has the store's timeout."""
+    """Makes gloo read all peers' addresses in one request. That request uses the store's timeout,
+    which is therefore set to `timeout` within the block.
+    """
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     name, before = "GLOO_ENABLE_STORE_V2_API", store.timeout
@@ -51,8 +56,10 @@ def reading_at_once(store: dist.Store, timeout: timedelta) -> Iterator[None]:
 
 
 def _connect_at_once(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str) -> Any:
-    """Returns None if this torch cannot. A lazy backend reads a peer's address when it first needs
-    it, here from a local copy of the store. A receive from any rank starts all connections."""
+    """Creates a gloo backend that connects to all peers concurrently, or returns None if this torch
+    version cannot. The backend is lazy, and reads the addresses from a local copy of the store.
+    Posting a receive from any source then opens all connections.
+    """
     copy, keys = dist.HashStore(), [*map(c10d.gloo_address_key, range(size))]
     if not c10d.has_lazy_gloo():
         return None

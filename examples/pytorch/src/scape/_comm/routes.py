@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Chooses between direct sends and NCCL's ring, alike on all ranks of a group.
+"""Chooses between direct sends and NCCL's ring, in the same way on all ranks of a group.
 
-A ring takes P - 1 one-way trips, and direct sends take one. But a ring enters each machine only
-once, and needs no connection to every peer.
+With P ranks, a ring takes P - 1 one-way latencies, and direct sends take one. But a ring sends the
+data to each machine only once, and does not need a connection to every peer.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-SHORT_BYTES = 256 << 10  # of all ranks' blocks together
+SHORT_BYTES = 256 << 10  # a collective is short if all ranks' blocks total at most this
 
 _shares_a_machine: WeakKeyDictionary[dist.ProcessGroup, bool] = WeakKeyDictionary()
 
@@ -30,7 +30,7 @@ def machine() -> str:
 
 
 def allow_direct(group: dist.ProcessGroup | None, machines: Sequence[str]) -> None:
-    """Call it for a group that connects all pairs of ranks. Any other keeps the ring."""
+    """Enables direct sends for a group that connects all pairs of ranks. Others use the ring."""
     _shares_a_machine[group or dist.group.WORLD] = len(set(machines)) < len(machines)
 
 

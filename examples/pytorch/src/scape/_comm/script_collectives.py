@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Starts and awaits a script's collectives on a standalone NCCL group as scape does its own.
+"""Protects a script's own collectives on a standalone NCCL group against concurrent aborts.
 
 Another thread may abort such a group at any time. If torch is in a collective or a blocking wait
 then, it uses the freed communicator, which corrupts the heap.
@@ -39,7 +39,7 @@ def guard_script_collectives() -> None:
 
 
 def _is_from_script() -> bool:
-    frame = sys._getframe(3)  # above the patch
+    frame = sys._getframe(3)  # the caller of the patched method
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("torch."):
         frame = frame.f_back
     return not frame.f_globals.get("__name__", "").startswith("scape.")
@@ -51,7 +51,7 @@ def _start_collective(start: Any, group: dist.ProcessGroup, *args: Any, **kwargs
         return start(group, *args, **kwargs)
     options = next((x for x in (*args, *kwargs.values()) if not getattr(x, "asyncOp", True)), None)
     if options is not None:
-        options.asyncOp = True  # torch.distributed then waits for the result
+        options.asyncOp = True  # torch.distributed then waits through _Work.wait()
     with guarded(group):
         expect_working(group, link.device)
         with starting(group, link.device):

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Messages whose receiver can tell, on its device, whether they are what was sent.
+"""Checksummed messages, which the receiver can verify on its device.
 
 An NCCL rank that aborts passes on stale bytes, and its peers' collectives may end without an error.
-So a message arrives in a buffer of its own and ends with a seal: the sum of its checksum, its
-sender and its number on the group. The C++ engine seals its own messages.
+So each message arrives in a separate buffer and ends with a seal, which combines its checksum, its
+sender and its sequence number in the group. The C++ engine seals its own messages.
 """
 
 from __future__ import annotations
@@ -17,20 +17,26 @@ import torch
 import torch.distributed as dist
 
 SEAL_BYTES, ALIGNMENT = 8, 16
-FOLD_WORDS = 1021  # a prime, so that the slots of NCCL's buffers begin in different columns
+# Long messages are summed into this many columns before hashing. It is a prime, so that the slots
+# of NCCL's buffers begin in different columns.
+FOLD_WORDS = 1021
 
 _counts: WeakKeyDictionary[dist.ProcessGroup, Counter[object]] = WeakKeyDictionary()
 
 
 def next_number(group: dist.ProcessGroup | None, pair: tuple[int, int] | None = None) -> int:
-    """Counts the group's sealed collectives, or the messages from one rank to another, from 1."""
+    """Returns the next sequence number, starting at 1, for the group's sealed collectives or for
+    the messages of a (sender, receiver) `pair`.
+    """
     counts = _counts.setdefault(group or dist.group.WORLD, Counter())
     counts[pair] += 1
     return counts[pair]
 
 
 def restart_numbers(group: dist.ProcessGroup) -> None:
-    """All ranks call it after they have counted differently."""
+    """Resets the group's sequence numbers. All ranks call it when their counts may have
+    diverged.
+    """
     _counts.pop(group, None)
 
 
@@ -55,11 +61,10 @@ def _checksums(words: torch.Tensor) -> torch.Tensor:
 
 
 class Sealed:
-    """One message of `size` bytes from each of `senders`.
+    """A buffer for one checksummed message of `size` bytes from each of `senders` ranks.
 
-    Attributes:
-        rows: what travels, by sender.
-        payloads: the rows without padding and seals.
+    `rows` has each sender's message as it is transmitted. `payloads` is a view of the rows without
+    their padding and checksums.
     """
 
     def __init__(self, senders: int, size: int, number: int, device: torch.device) -> None:
@@ -68,12 +73,14 @@ class Sealed:
         self._words, self._first = self.rows.view(torch.int64), number << 24
 
     def seal(self, sender: int) -> None:
-        """Call it once the payload is written."""
+        """Writes the checksum of `sender`'s row. Call it after writing the payload."""
         own = self._words[sender : sender + 1]
         torch.add(_checksums(own[:, :-1]), self._first + sender, out=own[:, -1])
 
     def is_intact(self) -> torch.Tensor:
-        """A scalar on the device. Any stream that has waited for the rows may ask."""
+        """Returns whether all checksums match, as a Boolean scalar on the device. It may be called
+        on any stream that has waited for the rows to arrive.
+        """
         words = self._words
         if words.is_cuda:
             words.record_stream(torch.cuda.current_stream(words.device))

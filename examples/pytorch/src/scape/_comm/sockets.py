@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds the TCP connections of a process group among this process's files, and tunes them.
+"""Finds a process group's TCP connections among this process's file descriptors, and tunes them.
 
-No backend names its sockets. A gloo group's are those that it writes a greeting to. An NCCL group's
-have NCCL's options and their other end in another of its ranks, which also holds for the script's
-other communicators between these ranks. A store's lead to its port.
+No backend exposes its sockets, so they are identified indirectly. For gloo, a greeting is sent to
+every peer, to see which sockets carry it. NCCL's sockets have NCCL's socket options and lead to
+another rank of the group; this also matches the script's other communicators between those ranks. A
+store's sockets lead to the store's port.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ from .._torch import c10d
 from . import tcp
 from .connections import disconnect
 
-GREETING_TAG = 0x5CA9E100  # and one more for each further interface
-STORE_PATIENCE_MS = 24 * 3600 * 1000  # a regroup needs the store after an outage of any length
+GREETING_TAG = 0x5CA9E100  # the greeting on network interface i has this tag plus i
+# The TCP user timeout of store connections. Regrouping needs the store even after a long outage.
+STORE_PATIENCE_MS = 24 * 3600 * 1000
 _KEY = struct.Struct("8s")
 
 Address = tuple[str, int]
@@ -38,7 +40,9 @@ _has_warned = False
 
 
 class Connection(NamedTuple):
-    """`style` is the library whose socket options it has: "gloo", "nccl" or none."""
+    """A TCP connection of this process. `style` is the library that opened it, as inferred from its
+    socket options: "gloo", "nccl" or None.
+    """
 
     descriptor: int
     own: Address
@@ -52,7 +56,9 @@ def _address(name: Any) -> Address:
 
 
 def _copy_of(descriptor: int) -> socket.socket:
-    """Without SOCK_NONBLOCK, Python would apply its default timeout to the original too."""
+    """Returns a socket object for a duplicate of `descriptor`. SOCK_NONBLOCK keeps Python from
+    applying its default timeout, which would also change the original's blocking mode.
+    """
     copy = os.dup(descriptor)
     try:
         return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=copy)
@@ -62,24 +68,28 @@ def _copy_of(descriptor: int) -> socket.socket:
 
 
 def _describe(descriptor: int, copy: socket.socket) -> Connection:
-    """Raises OSError unless it is a connected TCP socket."""
+    """Describes `descriptor` through its `copy`. Raises OSError unless it is a TCP connection."""
     style = None
     if copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY):
         if any(copy.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, 16)):
             style = "gloo"
-        elif os.get_inheritable(descriptor):  # unlike those of Python, Rust and libuv
+        # sockets of Python, Rust and libuv are not inheritable
+        elif os.get_inheritable(descriptor):
             style = "nccl"
     own, peer = _address(copy.getsockname()), _address(copy.getpeername())
     return Connection(descriptor, own, peer, style, tcp.state_of(copy))
 
 
 def connections(style: str | None = None) -> dict[tuple[Address, Address], Connection]:
-    """Those of this process, or those of one style, by their ends. It changes none."""
+    """Returns this process's TCP connections, keyed by (own address, peer address), without
+    modifying them. `style` restricts the result to those of "gloo" or "nccl".
+    """
     found = {}
     with suppress(OSError):
         for descriptor in map(int, os.listdir("/proc/self/fd")):
             with suppress(OSError):
-                if stat.S_ISSOCK(os.fstat(descriptor).st_mode):  # closing a file drops its locks
+                # Duplicate only sockets: closing a duplicate of a file would release its locks.
+                if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                     with _copy_of(descriptor) as copy:
                         each = _describe(descriptor, copy)
                     if style in (None, each.style):
@@ -88,7 +98,9 @@ def connections(style: str | None = None) -> dict[tuple[Address, Address], Conne
 
 
 def _opened(found: Iterable[Connection]) -> Iterator[socket.socket]:
-    """Leaves out descriptors that have been closed since, or used again."""
+    """Yields a socket for each connection, unless its descriptor has since been closed or
+    reused.
+    """
     for each in found:
         with suppress(OSError), _copy_of(each.descriptor) as copy:
             now = _describe(each.descriptor, copy)
@@ -118,7 +130,9 @@ def is_first(group: dist.ProcessGroup | None, occasion: object) -> bool:
 
 
 def keep_store_alive(store: dist.Store, timeout: timedelta) -> None:
-    """Probes from the client's end are enough for a firewall."""
+    """Enables TCP keepalive on this process's connections to a TCPStore. Probes from the client
+    alone are enough to keep a firewall from dropping an idle connection.
+    """
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     if not isinstance(store, dist.TCPStore):
@@ -131,8 +145,12 @@ def keep_store_alive(store: dist.Store, timeout: timedelta) -> None:
 
 
 def tune_gloo(backend: Any) -> None:
-    """Collective, in one round trip. gloo writes to a peer's socket as soon as a receive or a send
-    is posted, and chooses the interface by the tag."""
+    """Collective. Finds and tunes a gloo backend's sockets, in one round trip.
+
+    It exchanges a byte with every peer and watches which sockets are written to, since gloo writes
+    as soon as a receive or a send is posted. gloo picks the network interface by the tag, so one
+    tag is used per interface.
+    """
     peers = [peer for peer in range(backend.size()) if peer != backend.rank()]
     tags = range(GREETING_TAG, GREETING_TAG + c10d.gloo_interfaces(backend))
     found, works, timeout = connections("gloo"), [], c10d.timeout_of(backend.options)
@@ -150,7 +168,8 @@ def tune_gloo(backend: Any) -> None:
     for work in works:
         work.wait(timeout)
     greeted = [ends for ends in found if all(each.get(ends) for each in growth)]
-    greeted.sort(key=growth[0].__getitem__)  # another group that is busy writes more
+    # Prefer the sockets that wrote least. Any that wrote more belong to another, busy group.
+    greeted.sort(key=growth[0].__getitem__)
     _tune((found[ends] for ends in greeted[: len(peers) * len(tags)]), timeout, nccl=False)
 
 
@@ -178,7 +197,9 @@ def tune_nccl(
     device: torch.device,
     gather: Callable[[bytes], Collection[bytes]],
 ) -> None:
-    """Collective. `gather` returns what each rank gives it."""
+    """Collective. Tunes the NCCL sockets that lead to other ranks of `group`. `gather` must
+    all-gather a byte string over that group.
+    """
     found = connections("nccl")
     wanted = {_key(peer, own): each for (own, peer), each in found.items()}
     every = [*gather(b"".join(_key(*ends) for ends in found))]
@@ -189,7 +210,9 @@ def tune_nccl(
 
 @contextmanager
 def tuning_new(timeout: timedelta) -> Iterator[None]:
-    """Encloses a call in which NCCL connects: a new group, or its first collective of a kind."""
+    """Tunes the sockets that NCCL opens within the block. NCCL connects when a group is created,
+    and when it first runs each kind of collective.
+    """
     before = connections()
     yield
     new = [each for ends, each in connections("nccl").items() if ends not in before]

@@ -30,12 +30,13 @@ from .lifeline import Lifeline, Link, link_of, links
 from .rendezvous import connect_gloo, environment
 from .sockets import keep_store_alive, tuning_new
 
-# The thread that waits learns of a failure, and no watchdog ends the process.
+# With these settings, an NCCL failure raises in the waiting thread, and torch's watchdog does not
+# kill the process.
 SURVIVING = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
 
 
 def disown(group: dist.ProcessGroup) -> None:
-    """Lets a group of dist.new_group() end when nothing refers to it, as a standalone one does."""
+    """Lets a group from dist.new_group() be garbage-collected, as a standalone group can be."""
     if link_of(group) is None and c10d.is_registered(group):
         c10d.disown(group)
 
@@ -94,12 +95,12 @@ def _with_index(device: torch.device) -> torch.device:
 
 
 def ensure_default_group(device: torch.device, timeout: timedelta) -> None:
-    """torch's functions need a default group. Unless there is one, makes one of this rank alone."""
+    """Creates a default group of only this rank if there is none, since torch's API needs one."""
     _expect_torch()
     if not dist.is_initialized():
         device, job = _with_index(device), ([0], 1, Lifeline())
         group = _make(dist.HashStore(), 0, [0], device, timeout, "127.0.0.1", *job)
-        del links[group]  # an ordinary group from here on
+        del links[group]  # the default group must not count as standalone
         c10d.set_default_group(group)
 
 
@@ -116,19 +117,20 @@ def connect(
     lifeline: Lifeline | None = None,
     options: Any = None,
 ) -> dist.ProcessGroup:
-    """Collective. A group over NCCL for a CUDA device, and else over gloo.
+    """Collective. Creates a standalone group, over NCCL for a CUDA device and otherwise over gloo.
 
     Args:
-        store: that no other group has used, such as a new PrefixStore. It must outlive the group.
-        timeout: for the others to come, and of each collective.
-        address: on which gloo listens. The default is torch's.
+        store: a store that no other group has used, such as a new PrefixStore.
+            It must outlive the group.
+        timeout: how long to wait for the other ranks to connect, and for each collective.
+        address: the address on which gloo listens. The default is torch's.
         job_ranks, job_size: where the group has only some ranks of each replica, their numbers
             among the ranks of all replicas, and the count of those.
-        lifeline: lets another thread end the call, and later the group.
-        options: NCCL's, which the group keeps and changes.
+        lifeline: lets another thread interrupt this call, or later close the group.
+        options: NCCL options, which the group keeps and modifies.
 
     Raises:
-        PeerError: if a rank does not come.
+        PeerError: if a rank does not connect in time.
     """
     job_ranks = range(size) if job_ranks is None else job_ranks
     job_size = size if job_size is None else job_size
@@ -142,7 +144,8 @@ def connect(
         raise ValueError(f"scape: timeout is {timeout}, expected a positive time")
     ensure_default_group(device, timeout)
     device, lifeline = _with_index(device), lifeline or Lifeline()
-    # torch wants each member's rank in the default group. The others get numbers beyond its size.
+    # torch needs each member's rank in the default group. The other members need not be in that
+    # group, so they get made-up ranks beyond its size.
     ranks = [dist.get_world_size() + job_rank for job_rank in job_ranks]
     ranks[rank] = dist.get_rank()
     job = job_ranks, job_size, lifeline
@@ -158,10 +161,11 @@ def derive(
     options: Any = None,
     as_job: bool = False,
 ) -> dist.ProcessGroup:
-    """A group of these ranks of a standalone `parent`, which ends with it. Only they call it.
+    """Creates a subgroup of a standalone `parent`, which is closed when the parent is.
 
-    `options` are NCCL's. With `as_job` the other ranks are gone for good: the members are numbered
-    anew, and their group can be closed without `parent`."""
+    Only the `members` call it. `options` are NCCL options. Pass `as_job` if the other ranks have
+    left for good: the members are then renumbered, and closing their group leaves `parent` open.
+    """
     link, part = links[parent], tuple(members)
     link.derived[part] += 1
     store = dist.PrefixStore(digest((part, link.derived[part])).hex(), link.store)
@@ -176,10 +180,12 @@ def derive(
 
 
 def close(group: dist.ProcessGroup | None, reason: str = "this rank has closed it") -> None:
-    """Makes what waits on the group raise PeerError, on all ranks. Any thread may call it, also
-    again. A standalone group and the copies and parts that optimizers make of it end together.
+    """Closes the group, so that waits on it raise PeerError on all ranks.
 
-    Its connections close at once, and its threads end when nothing refers to it any more."""
+    Any thread may call it, even repeatedly. Closing a standalone group also closes the copies and
+    subgroups that optimizers have made of it. The connections close at once, and the group's
+    threads end when it is garbage-collected.
+    """
     if (link := link_of(group)) is not None:
         link.lifeline.cut(reason)
     elif c10d.is_registered(group := group or dist.group.WORLD) and group.size() > 1:

@@ -14,26 +14,27 @@ from pathlib import Path
 from typing import NamedTuple
 
 SWITCH = "SCAPE_BBR"
-LONG_SECONDS = 0.001  # a round trip below it is a data centre's, where a loss costs little
+# A link with a shorter round trip is within a data centre, where a lost packet costs little.
+LONG_SECONDS = 0.001
 PROBES = 127  # the most unanswered keepalive probes that Linux allows
-PROBE_SECONDS = 2, 30  # the least and the most between two probes
+PROBE_SECONDS = 2, 30  # the shortest and the longest interval between keepalive probes
 ADVICE = (
     "sysctl -w net.ipv4.tcp_congestion_control=bbr net.ipv4.tcp_slow_start_after_idle=0 "
     "net.ipv4.tcp_rmem='4096 131072 134217728' net.ipv4.tcp_wmem='4096 16384 134217728'"
 )
 NCCL_SOCKETS = {"NCCL_SOCKET_NTHREADS": 2, "NCCL_NSOCKS_PERTHREAD": 4}
 
-# Of struct tcp_info: notsent_bytes, min_rtt, bytes_sent and bytes_retrans.
+# Extracts notsent_bytes, min_rtt, bytes_sent and bytes_retrans from Linux's struct tcp_info.
 _INFO = struct.Struct("=144xII48xQQ")
 _NO_SAMPLE = 0xFFFFFFFF
 
 
 class HostSettings(NamedTuple):
-    """Those of this network namespace. What the system does not tell is None or empty.
+    """The TCP settings of this network namespace. Unavailable values are None or empty.
 
     Attributes:
         congestion: the default congestion control.
-        allowed: those that a process may choose without privileges.
+        allowed: the congestion controls that a process may choose without privileges.
         send_buffer, receive_buffer: the bytes to which a socket's buffers can grow.
     """
 
@@ -45,11 +46,11 @@ class HostSettings(NamedTuple):
 
 
 class SocketState(NamedTuple):
-    """What the system does not tell is None or 0.
+    """The TCP settings and statistics of one socket. Unavailable values are None or 0.
 
     Attributes:
         keepalive: the idle seconds before a probe, or None if it sends none.
-        round_trip: the shortest of the last minutes, in seconds.
+        round_trip: the minimum round-trip time over the last few minutes, in seconds.
         written, resent: the bytes that the process has written, and that TCP has sent again.
     """
 
@@ -65,7 +66,9 @@ class SocketState(NamedTuple):
 
 
 def remedies(nccl: bool) -> list[str]:
-    """Loading BBR needs CAP_NET_ADMIN, and a container's /proc/sys is usually read-only."""
+    """Returns advice on tuning TCP for high-latency links. It mentions containers, because loading
+    BBR needs CAP_NET_ADMIN, and a container's /proc/sys is usually read-only.
+    """
     found = [
         f"As root on every host, run: {ADVICE}",
         "An unprivileged container can neither do that nor load BBR, so ask its provider",
@@ -112,7 +115,9 @@ def state_of(connection: socket.socket) -> SocketState:
 
 
 def bbr_from() -> float:
-    """The round trip from which a connection is to use BBR. Raises ValueError for a bad switch."""
+    """Returns the shortest round trip, in seconds, at which a connection should use BBR. Raises
+    ValueError if the environment variable SCAPE_BBR is invalid.
+    """
     choices = {"auto": LONG_SECONDS, "0": math.inf, "1": 0.0}
     if (value := os.environ.get(SWITCH) or "auto") not in choices:
         raise ValueError(f"the environment variable {SWITCH} is {value!r}, expected 0, 1 or auto")
@@ -120,8 +125,9 @@ def bbr_from() -> float:
 
 
 def keep_alive(connection: socket.socket, timeout: float) -> None:
-    """Lets the kernel probe an idle connection, so that firewalls remember it. Unanswered probes
-    end it only after `timeout` seconds, or else after an hour."""
+    """Enables TCP keepalive, so that firewalls do not drop an idle connection. Unanswered probes
+    close it no sooner than after `timeout` seconds or an hour, whichever is shorter.
+    """
     if sys.platform != "linux":
         return
     least, most = PROBE_SECONDS
@@ -134,8 +140,9 @@ def keep_alive(connection: socket.socket, timeout: float) -> None:
 
 
 def tune(connection: socket.socket, timeout: float) -> bool:
-    """Gives a connected socket keepalive, and BBR as the switch says. Returns False if the system
-    has refused BBR."""
+    """Enables keepalive on a connected socket, and BBR if SCAPE_BBR and the round trip call for it.
+    Returns False if the system has refused BBR.
+    """
     keep_alive(connection, timeout)
     state = state_of(connection)
     if state.round_trip < bbr_from() or state.has_bbr or state.congestion is None:

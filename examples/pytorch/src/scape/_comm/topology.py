@@ -37,13 +37,14 @@ _NOT_INHERITED = {
     "split_from",
     "split_color",
     "enable_reconfigure",  # the new group would have no communicator until its reconfigure()
-    "config",  # is copied setting by setting
+    "config",  # inherited() copies its fields individually
 }
 
-# torch keeps every group until it is destroyed, so optimizers share theirs.
+# A cache through which optimizers share subgroups, since torch never frees a group by itself.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[object, ...], Subgroups]]
 _subgroups = WeakKeyDictionary()
-# Per default group: how often the ranks of a parent have made groups without the others.
+# Counts, per default group, how often each set of ranks has created groups without the rest of the
+# job. The count gives each such group a unique name.
 _made_alone: WeakKeyDictionary[dist.ProcessGroup, Counter[Ranks]] = WeakKeyDictionary()
 _has_warned = False
 
@@ -82,7 +83,7 @@ def node_size(ranks_per_node: int | str, group: dist.ProcessGroup | None) -> int
     """Collective. How many ranks of `group` each node has. A node is a host, or `ranks_per_node`
     consecutive ranks of the whole job. Raises ValueError on all ranks of `group`."""
     ranks = job_ranks(group)
-    if ranks_per_node == 1 and len(ranks) <= 2:  # nothing to warn of
+    if ranks_per_node == 1 and len(ranks) <= 2:  # too few ranks for the warning about shared hosts
         return 1
     name = socket.gethostname()
     if "GROUP_RANK" in os.environ:  # set by torchrun; containers may share a host name
@@ -100,7 +101,9 @@ def node_size(ranks_per_node: int | str, group: dist.ProcessGroup | None) -> int
 
 
 def _equal_size(places: dict[int, str]) -> int:
-    """`places` are by rank, in the group's order."""
+    """Returns the number of ranks per node. `places` maps each rank, in the group's order, to its
+    node. Raises ValueError if the nodes differ in size or their ranks are not consecutive.
+    """
     ranks, size = [*places], _expect_equal(places)
     for i, rank in enumerate(ranks):
         if places[rank] != places[first := ranks[i - i % size]]:
@@ -124,7 +127,9 @@ def _expect_equal(places: dict[int, str]) -> int:
 def _check_hosts(
     ranks_per_node: int, nodes: dict[int, str], hosts: dict[int, str], ranks: int
 ) -> None:
-    """A node may be a part of one host, or one of several sites of whole hosts."""
+    """Warns if `ranks_per_node` seems to send dense gradients between hosts by mistake. A node is
+    fine if it lies within one host, or is one of several sites that consist of whole hosts.
+    """
     first_of_node: dict[str, int] = {}
     first_of_host: dict[str, int] = {}
     pairs = [(first_of_node.setdefault(nodes[rank], rank), rank) for rank in nodes]
@@ -155,7 +160,9 @@ def _warn_of_shared_hosts(hosts: dict[int, str]) -> None:
 
 
 def inherited(options: Any) -> Any:
-    """A group's NCCL settings for a new one, which torch gives the defaults. None for gloo."""
+    """Copies a group's NCCL options for a new group, to which torch would otherwise give the
+    defaults. Returns None for gloo.
+    """
     if not hasattr(options, "config"):
         return None
     copy = type(options)()
@@ -166,7 +173,9 @@ def inherited(options: Any) -> Any:
 
 
 def _settings(source: object) -> Iterator[tuple[str, Any]]:
-    """Every writable property that has a value, so also those that a later torch adds."""
+    """Yields (name, value) for each inheritable option that is set. It finds them by introspection,
+    to cover options that later torch versions add.
+    """
     for name, member in inspect.getmembers(type(source)):
         writable = isinstance(member, property) and member.fset is not None
         if writable and name not in _NOT_INHERITED and (value := getattr(source, name)) is not None:
@@ -174,12 +183,12 @@ def _settings(source: object) -> Iterator[tuple[str, Any]]:
 
 
 def settings_key(options: Any) -> str:
-    """Equal for NCCL options with equal settings."""
+    """Returns a string by which NCCL options can be compared for equal settings."""
     return "" if options is None else repr([*_settings(options), *_settings(options.config)])
 
 
 def checked_options(name: str, options: object) -> Any:
-    """A copy of a user's NCCL options, or None. Raises TypeError."""
+    """Returns a copy of the user's NCCL options, or None for None. Other types raise TypeError."""
     if options is not None and not hasattr(options, "is_high_priority_stream"):
         raise TypeError(f"{name} is {options!r}, expected a ProcessGroupNCCL.Options")
     return inherited(options)
@@ -226,8 +235,10 @@ def _new_group(
 def new_part(
     parent: dist.ProcessGroup, parts: Sequence[Ranks], device: torch.device, settings: Any = None
 ) -> dist.ProcessGroup:
-    """A new group of the one of `parts` that has this rank. Only the ranks of `parent` call it.
-    On a GPU, `settings` replace the parent's NCCL options, except for the timeout."""
+    """Splits `parent` into `parts`, and returns the new group that contains this rank. Only the
+    ranks of `parent` call it. On a GPU, `settings` replace the parent's NCCL options, except for
+    the timeout.
+    """
     options = options_of(parent, device)
     if settings is None or device.type != "cuda":
         settings = _options_for_part(parent, device)
@@ -247,7 +258,9 @@ def new_part(
 def subgroup(
     parent: dist.ProcessGroup, members: Sequence[int], device: torch.device
 ) -> dist.ProcessGroup:
-    """A new group of these ranks in `parent`, which go on without the others. Only they call it."""
+    """Creates a group for the `members` of `parent` that continue without its other ranks. Only the
+    members call it.
+    """
     options = options_of(parent, device)
     if link_of(parent) is not None:
         return standalone.derive(
@@ -263,9 +276,10 @@ def subgroup(
 def subgroups(
     group: dist.ProcessGroup | None, size: int, device: torch.device, node_options: Any = None
 ) -> Subgroups:
-    """Collective over `group`. Returns its ranks in this node, and those with this rank's position
-    in each node. Both have the backend, the timeout and the NCCL settings of `group`, unless the
-    first gets `node_options`."""
+    """Collective over `group`. Returns two subgroups: this rank's node of `size` ranks, and the
+    ranks with the same position in every node. Both inherit the backend, timeout and NCCL options
+    of `group`, except that the first uses `node_options` if given.
+    """
     parent = group or dist.group.WORLD
     # Nodes may have different options, and all ranks must agree on whether to make groups.
     settings = objects_of(parent, settings_key(node_options)) if device.type == "cuda" else []

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Waits for collectives in a way that a failure or a closed group can end."""
+"""Waits for collectives such that a failure or the closing of the group interrupts the wait."""
 
 from __future__ import annotations
 
@@ -25,18 +25,21 @@ from .connections import (
 from .lifeline import link_of
 from .mailbox import Transfer
 
-ASK_SECONDS = 1.0  # a long wait asks so often whether a peer has aborted
+ASK_SECONDS = 1.0  # the interval at which a long wait checks the store for a peer's abort
 
 
 def checks_waits(group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Whether the host learns that a collective has failed before it enqueues what uses the result.
-    After NCCL's abort, kernels that were behind a collective run on garbage."""
+    """Whether waits block the host, so that it sees a collective's failure before it enqueues work
+    that uses the result. Otherwise, kernels queued after an aborted collective run on garbage.
+    """
     blocking = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower() in ("1", "y", "yes", "true")
     return device.type != "cuda" or blocking or link_of(group) is not None or shares_aborts(group)
 
 
 def expect_working(group: dist.ProcessGroup | None, device: torch.device) -> None:
-    """Before a start, in which torch would find the error and abort this group alone."""
+    """If the NCCL group has failed, aborts it with its linked groups and raises. Call it before
+    starting a collective, where torch would find the error and abort only this group.
+    """
     if device.type == "cuda" and checks_waits(group, device):
         try:
             expect_no_error(backend_of(group, device))
@@ -48,7 +51,9 @@ def expect_working(group: dist.ProcessGroup | None, device: torch.device) -> Non
 def _wait_on_host(
     group: dist.ProcessGroup, work: Any, device: torch.device, limit: timedelta | None
 ) -> None:
-    """NCCL's kernels may go on waiting after it has seen an error."""
+    """Polls an NCCL collective until it completes, and aborts the group on an error or a timeout. A
+    plain wait could hang, since NCCL's kernels may keep waiting after an error.
+    """
     backend = backend_of(group, device)
     start, timeout = time.monotonic(), (limit or c10d.timeout_of(backend.options)).total_seconds()
     try:
@@ -77,7 +82,7 @@ def wait_for(
     on: torch.device,
     nccl_timeout: timedelta | None = None,
 ) -> None:
-    """Call it within guarded(). Closing a standalone group ends the wait."""
+    """Waits for all `works`. Call it within guarded(). Closing a standalone group interrupts it."""
     link = link_of(group)
     for work in works:
         if on.type == "cuda" and checks_waits(group, on):

@@ -33,7 +33,9 @@ def _shaped(elements: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 
 def export_state(replica: Replica) -> Entries:
-    """Collective. Plain tensors' moments are on the CPU; those of DTensors are DTensors."""
+    """Collective. Returns AdamW's state for each parameter. The moments of a plain tensor are CPU
+    tensors, and those of a DTensor are DTensors.
+    """
     expect_delivered(replica, "AdamW's state")
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_shapes()
@@ -64,7 +66,9 @@ def gather_entry(
 def _gather(
     parameter_set: ParameterSet, i: int, shard: torch.Tensor, replicas: Communicator
 ) -> torch.Tensor:
-    """Collective. One parameter's elements of an array that the replicas have shards of."""
+    """Collective. Assembles the values for parameter `i` from the replicas' shards of a state
+    array, such as a moment.
+    """
     p, like = parameter_set.parameters[i], parameter_set.table.packed[i]
     whole = shard.new_zeros(like.numel())
     for state, own in parameter_set.pieces(i) if shard.numel() else ():
@@ -80,7 +84,9 @@ def _gather(
 def _scatter(
     parameter_set: ParameterSet, i: int, shard: torch.Tensor, values: torch.Tensor
 ) -> None:
-    """The inverse of _gather(). An empty shard, such as AdamS's second moment, stays so."""
+    """Copies this rank's share of parameter `i`'s `values` into `shard`; the inverse of _gather().
+    An empty shard, such as AdamS's second moment, is left alone.
+    """
     p, like, pieces = (
         parameter_set.parameters[i],
         parameter_set.table.packed[i],
@@ -110,7 +116,9 @@ def master_weights(replica: Replica) -> dict[torch.Tensor, torch.Tensor]:
 
 
 def set_master_weights(replica: Replica, masters: Mapping[torch.Tensor, torch.Tensor]) -> None:
-    """Takes plain parameters only. The model must have its weights: scape keeps the difference."""
+    """Sets the master weights of plain (non-DTensor) parameters. Load the model's weights first,
+    because scape stores each master weight as its difference from the model's weight.
+    """
     replica.settle("setting the master weights")
     expect_delivered(replica, "setting the master weights")
     for parameter_set in replica.parameter_sets:
@@ -147,7 +155,8 @@ class AdamWState:
             for p, key in zip(group["params"], theirs["params"])
             if key in saved
         }
-        own = {p.tensor for p in replica.local.parameters}  # whose counts may differ between ranks
+        # Ignore rank-local parameters, whose step counts may differ between ranks.
+        own = {p.tensor for p in replica.local.parameters}
         steps = (int(entry["step"]) for p, entry in self._entries.items() if p not in own)
         self.step = max(steps, default=0)
         for p in [

@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Fits dcp.async_save to a standalone group, of which a script cannot make a second one."""
+"""Makes dcp.async_save work on a standalone process group.
+
+The saving thread needs a second group, which a script cannot create from a standalone one.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,9 @@ _copies = weakref.WeakKeyDictionary()
 
 
 class _Save(Future[Any]):
-    """Raises a PeerError only once. Scripts wait for the last save before they start the next, and
-    would never get past it."""
+    """The future of an asynchronous save. It raises a PeerError only once, and warns afterwards.
+    Scripts wait for the previous save before each new one, and could otherwise never save again.
+    """
 
     _has_raised = False
 
@@ -43,7 +47,9 @@ def extend_async_save() -> None:
 
 
 def _execute_save(execute: Any, *args: Any, **kwargs: Any) -> Any:
-    """The thread gets a copy of the group, or its collectives would mix with those of the steps."""
+    """Runs the save on a copy of a standalone group, so that the saving thread's collectives do not
+    interleave with those of the training steps.
+    """
     group = kwargs.get("process_group")
     if (link := link_of(group)) is None or kwargs.get("no_dist"):
         return execute(*args, **kwargs)

@@ -31,13 +31,14 @@ from .stored import Read, Stored, stored_tensor
 
 _MOST_OPEN_FILES = 256
 
-# Entries of a state_dict by their key in the checkpoint: the dict that has each, and its key there.
+# Maps an entry's checkpoint key to its location in a state_dict: (containing dict, key in it).
 Places = dict[str, tuple[dict[Any, Any], str]]
 
 
 class Template(dict[str, Any]):
-    """A state to load into that stays empty until the checkpoint is known. `entries` gets the keys
-    that were saved in its place, and returns the entries to load."""
+    """A load target that stays empty until the checkpoint's metadata is known. The callback
+    `entries` then gets the keys saved under this dict's path, and returns the entries to load.
+    """
 
     def __init__(self, entries: Callable[[set[str]], Mapping[str, Any]]) -> None:
         super().__init__()
@@ -75,7 +76,9 @@ def _read_data(read: Any, self: FileSystemReader, plan: LoadPlan, planner: Any) 
 def stored_entries(
     reader: FileSystemReader, metadata: Metadata, names: list[str]
 ) -> dict[str, Stored]:
-    """For tensors of bytes. Leaves out those that the writer has transformed, as by compression."""
+    """Returns lazy readers for the checkpoint's byte tensors with these `names`. It omits tensors
+    that the writer has transformed, for example by compression.
+    """
     found = {name: (metadata.storage_data or {}).get(MetadataIndex(name, [0])) for name in names}
     infos = {k: v for k, v in found.items() if v and not getattr(v, "transform_descriptors", None)}
     paths = {info.relative_path for info in infos.values()}
@@ -88,10 +91,12 @@ def stored_entries(
 
 
 def _file(reader: FileSystemReader, name: str, keep_open: bool) -> Read:
-    """A local file that is kept open can still be read after a script has deleted its folder."""
+    """Returns a function that reads byte ranges of a checkpoint file. With `keep_open`, a local
+    file stays open, so that it can be read even after the script deletes its folder.
+    """
     path = reader.fs.concat_path(reader.path, name)
     if "://" in str(path) and hasattr(getattr(reader.fs, "fs", None), "cat_file"):
-        store = reader.fs.fs  # fsspec's, whose streams would read megabytes ahead
+        store = reader.fs.fs  # use fsspec directly, since a stream would read megabytes ahead
         return lambda begin, end: store.cat_file(path, start=begin, end=end)
     opened = partial(reader.fs.create_stream, path, "rb")
 
@@ -108,8 +113,10 @@ def _file(reader: FileSystemReader, name: str, keep_open: bool) -> Read:
 
 
 def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) -> Places:
-    """Gives scape's entries the saved keys and lengths, of the ranks that they need or of all.
-    Returns those of which this rank needs only ranges."""
+    """Adapts scape's entries in `state_dict` to the keys and lengths in the checkpoint. This covers
+    the saved ranks that this rank needs, or all of them with `all_ranks`. Returns the entries that
+    should be read by range instead of whole.
+    """
     saved, places = metadata.state_dict_metadata, {}
     for path, node in _dicts(state_dict, ""):
         if isinstance(node, Template) and not node:
@@ -123,7 +130,7 @@ def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) 
 
 
 def _dicts(tree: object, path: str) -> Iterator[tuple[str, dict[Any, Any]]]:
-    """Parents first, each with the prefix of its keys in the checkpoint."""
+    """Yields (checkpoint key prefix, dict) for every dict nested in `tree`, parents first."""
     if isinstance(tree, dict):
         yield path, tree
     if isinstance(tree, (Mapping, list)):
@@ -143,7 +150,7 @@ def _fit_parts(
     ranks = _saved_ranks(own, there, all_ranks)
     wanted = [name for name in there if rank_of(name) in ranks]
     if not wanted:
-        return {}  # torch names the missing key
+        return {}  # torch will report the missing key
     for name in set(own).difference(wanted):
         del node[prefix + name]
     counts = {replica.of for replica in replicas_in([*own, *wanted])}
@@ -157,8 +164,11 @@ def _fit_parts(
 
 
 def _saved_ranks(own: list[str], there: list[str], all_ranks: bool) -> set[str]:
-    """Those to load, from the keys of a state's parts and of the checkpoint's."""
-    if has_failed(there):  # what a rank is not given would count as lost
+    """Returns the saved ranks to load, given the state's keys (`own`) and the checkpoint's
+    (`there`).
+    """
+    # After a failed step, load all parts, since any part that is omitted would count as lost.
+    if has_failed(there):
         return set(map(rank_of, there))
     ranks = {
         rank

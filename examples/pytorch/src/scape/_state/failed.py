@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Loads the parts that the survivors of a failed step have saved, each on its own."""
+"""Loads the states that the surviving ranks saved independently after a failed step."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ from .replica_keys import replicas_in, this_replica
 
 
 class FailedState(SavedState):
-    """A state of which at least one part is of a failed step. Every rank needs all that exist."""
+    """A saved state in which at least one rank's part was saved after a failed step. To load it,
+    every rank needs all surviving parts.
+    """
 
     def __init__(self, parts: Parts, replica: Replica) -> None:
-        # The engines of all parts of the model count, since they are to go on in step.
+        # Compare the records of all model partitions, since all must resume at the same step.
         records = (key for key in parts if f"{key}-checksums" in parts)
         headers = {key: Record(parts[key], key=key).header for key in records}
         self._calls = {key: header["steps"] + header["skipped"] for key, header in headers.items()}
@@ -37,7 +39,7 @@ class FailedState(SavedState):
         self.groups = None
 
     def read(self) -> None:
-        """Collective."""
+        """Collective. Checks that all ranks were given the same parts, and then reads them."""
         given = sorted((rank, self._calls[key]) for rank, key in self._keys.items())
         if any(other != given for other in objects_of(self._replica.replicas.group, given)):
             raise ValueError(
@@ -47,7 +49,9 @@ class FailedState(SavedState):
         super().read()
 
     def restore(self) -> OverwriteWarning | None:
-        """Collective. The survivors' weights may differ by a step, so all take rank 0's."""
+        """Collective. Restores the state and broadcasts rank 0's weights, since the survivors'
+        weights may differ by a step.
+        """
         for parameter_set in self._sets:
             parameter_set.broadcast_weights(self._replica.replicas)
         warning = super().restore()
@@ -59,7 +63,9 @@ class FailedState(SavedState):
         return warning
 
     def _check_restarted(self, parameters: list[Parameter]) -> None:
-        """Only the ranks in the place of lost ones have any, so no collective can compare them."""
+        """Skips the collective check of rank-local parameters without saved state. Only the ranks
+        that replace lost ones have such parameters, so the others would not take part.
+        """
 
     def _find_keys(self) -> dict[int, str]:
         part, keys = this_replica(self._replica).part, dict[int, str]()

@@ -7,15 +7,16 @@ first parameter's entry holds everything and the others a 0:
     {"scape": {"ranks": number of replicas,
                "<global rank>": the first parameter set's record, in the C++ checkpoint format,
                "<global rank>-1": the second set's, and so on,
-               "<a record's key>-checksums": those of its blocks; see record.py,
+               "<a record's key>-checksums": the checksums of the record's blocks; see record.py,
                "<global rank>-notes": compressed JSON; see own_parts(),
                "<global rank>-local": its rank-local tensors, if any; see local.py,
                "<global rank>-failed": one byte, only after a failed step; see failed.py,
                "<global rank>-replica-...": one byte; see replica_keys.py}}
 
-Keys differ between ranks, so that torch.distributed.checkpoint takes nothing for a copy. All values
-are tensors, because it misplaces others below an integer key. In 0.2, "state" itself was this dict,
-with one set and no notes. A state that is to be loaded may have a Stored in place of any bytes.
+Keys differ between ranks, so that torch.distributed.checkpoint does not deduplicate the entries.
+All values are tensors, because it misplaces other types under an integer key. In release 0.2,
+"state" itself was this dict, with one parameter set and no notes. In a state that is being loaded,
+any byte tensor may be replaced by a Stored, which reads lazily from a file.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ Parts = dict[str, Any]
 
 
 class Part(dict[str, Any]):
-    """One rank's part of the state. Files often hold rank 0's alone."""
+    """One rank's part of the state. Pickling it warns, since scripts often save on rank 0 only."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         warnings.warn(
@@ -109,11 +110,14 @@ def own_parts(
     placeholders: bool,
     means: list[np.ndarray] | None = None,
 ) -> Parts:
-    """`placeholders` says whether the sets are those of parameters.with_placeholders(). A set's
-    notes refer to the tensors in the order of its record; "starts" is Layout's.
+    """Returns this rank's state entries, in the format that the module's docstring describes.
 
-    With `means`, the records hold these shards of the residuals' means. If the list is empty, the
-    call is collective and fills it."""
+    `placeholders` says whether the parameter sets come from parameters.with_placeholders(). The
+    notes (JSON metadata) list a set's tensors in the order of its record. For "starts", see Layout.
+
+    If `means` is given, each record stores this rank's shard of the mean error-feedback residual
+    from that list. If the list is empty, the call is collective and fills it.
+    """
     expect_describable(replica)
     notes = {
         "ranks_per_node": replica.ranks_per_node,
@@ -146,8 +150,11 @@ def own_parts(
 
 
 def pad_records(parts: Parts) -> None:
-    """Gives each record one length with and without a step in flight. Readers ignore the zeros."""
-    if has_failed(parts):  # no step is in flight, and the trainer's next collective will raise
+    """Pads each record with zeros, which readers ignore, so that its length does not depend on
+    whether a delayed step is pending.
+    """
+    # After a failure no step is pending, and the trainer's next collective will raise anyway.
+    if has_failed(parts):
         return
     for key in [key for key in parts if f"{key}-checksums" in parts]:
         if room := Record(parts[key]).core.room_for_flight():
@@ -164,7 +171,9 @@ def _own_records(replica: Replica, means: list[np.ndarray] | None) -> list[torch
     saved = [each.engine.core.save(each.engine.stream()) for each in sets]
     if means is None or sets[0].comm.size == 1 or replica.interrupted:
         return saved
-    records = [Record(each).core for each in saved]  # all are saved by now, so no mask is in flight
+    # Saving has finished every engine's mask all-gather, so the collectives below cannot overlap
+    # one.
+    records = [Record(each).core for each in saved]
     if not means:
         means += [record.mean_shard(*in_rounds(each.comm)) for record, each in zip(records, sets)]
     return [torch.from_numpy(record.with_mean(mean)) for record, mean in zip(records, means)]
@@ -200,8 +209,9 @@ def has_failed(keys: Iterable[str]) -> bool:
 
 
 def merged(state_dicts: Sequence[Any], replica: Replica) -> dict[str, Any]:
-    """One state_dict with the parts of all. Its groups are those of the first one that has this
-    rank's part of the model."""
+    """Merges several ranks' state_dicts into one. The param_groups come from the first that belongs
+    to this rank's model partition.
+    """
     every: Parts = {}
     groups, part = [], this_replica(replica).part
     for i, state_dict in enumerate(state_dicts):
@@ -226,8 +236,10 @@ def merged(state_dicts: Sequence[Any], replica: Replica) -> dict[str, Any]:
 
 
 def has_placeholders(state_dict: Any, entries: int) -> bool:
-    """Whether a state has a place for each of the groups' `entries`, even repeated and rank-local
-    ones. Releases before the note did. False for what is no valid state."""
+    """Whether a saved state has a slot for each of the `entries` parameters in param_groups, even
+    repeated and rank-local ones. Releases that wrote no "placeholders" note saved such states.
+    Returns False for an invalid state.
+    """
     try:
         parts = find_parts(state_dict["state"]) or {}
         notes = read_notes(next((parts[key] for key in parts if key.endswith("-notes")), None))
@@ -238,8 +250,9 @@ def has_placeholders(state_dict: Any, entries: int) -> bool:
 
 
 def restore_rank_local(model: torch.nn.Module, state_dict: dict[str, Any]) -> bool:
-    """Gives `model` this rank's own tensors from a whole state of as many ranks, without an
-    optimizer. Returns whether the state has them."""
+    """Restores this rank's rank-local tensors in `model` from an optimizer's state_dict, without an
+    optimizer. Returns False if the state lacks them or was saved with another world size.
+    """
     parts = find_parts(state_dict.get("state", {})) or {}
     packed = parts.get(f"{dist.get_rank()}-local")
     if packed is None or int(parts["ranks"]) != dist.get_world_size():

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Where the elements of each tensor are in the records of a parameter set's engines."""
+"""Maps the elements of each tensor to their offsets in the engines' saved records."""
 
 from __future__ import annotations
 
@@ -15,14 +15,12 @@ _FLAT_ALIGNMENT = 128
 
 @dataclass(frozen=True)
 class Layout:
-    """What the engines that sync with each other have in common. With hierarchical sync, each
-    position within a node has its own.
+    """The layout of the flat vector that engines share when they sync with each other. With
+    hierarchical sync, each rank of a node has a different layout.
 
-    Attributes:
-        names: Parameter.saved_name of each tensor.
-        starts: the first element of each tensor that the engines cover.
-        lengths: how many they cover. End to end, these elements are an engine's vector.
-        boundaries: of the pieces in the vector; piece j belongs to rank j % ranks.
+    `names` has each tensor's Parameter.saved_name. The vector is the concatenation of one range per
+    tensor, given by `starts` and `lengths`. `boundaries` cuts the vector into pieces, and piece j
+    belongs to rank j % `ranks`.
     """
 
     names: list[str]
@@ -36,7 +34,7 @@ class Layout:
         return same and all(a == b for a, b, n in zip(self.starts, other.starts, self.lengths) if n)
 
     def placed(self, offsets: Sequence[int]) -> _core.PlacedVector:
-        """The vector within a model whose tensors begin at `offsets`."""
+        """Maps the vector's ranges into a flattened model whose tensors begin at `offsets`."""
         begins = [offset + start for offset, start in zip(offsets, self.starts)]
         return _core.PlacedVector(begins, self.lengths, self.boundaries, self.ranks)
 
@@ -53,8 +51,9 @@ def layout_of(parameter_set: ParameterSet) -> Layout:
 
 
 def flat_starts(lengths: Sequence[int], position: int, ranks_per_node: int) -> list[int]:
-    """Layout.starts for a state that does not note them. Its release laid the whole tensors, of
-    these `lengths`, end to end and gave each rank of a node an equal slice."""
+    """Reconstructs Layout.starts for an old state that does not store them. Those releases
+    concatenated the whole tensors, of these `lengths`, and gave each rank of a node an equal slice.
+    """
     offsets = [0, *accumulate(lengths)]
     begin = position * _FLAT_ALIGNMENT * -(-offsets[-1] // (_FLAT_ALIGNMENT * ranks_per_node))
     return [max(begin - offset, 0) for offset in offsets[:-1]]

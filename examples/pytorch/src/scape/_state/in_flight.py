@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What a state's notes say of a delayed step. Its changes are a section of the engines' records."""
+"""Saves and restores the metadata of a pending delayed step.
+
+The step's weight update itself is stored in the engines' records.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ from .._step.replica import Replica
 
 
 def delay_notes(replica: Replica) -> dict[str, Any]:
-    """Call it once the tail has ended. Empty for a job without a delay."""
+    """Returns the delayed step's metadata for the state's notes, or {} without a delay. Call it
+    after the background part of that step has finished.
+    """
     notes: dict[str, Any] = {}
     if replica.in_flight and not replica.interrupted:
         notes["in_flight"] = [each.in_flight() for each in replica.parameter_sets if each.in_flight]
@@ -28,8 +33,10 @@ def delay_notes(replica: Replica) -> dict[str, Any]:
 def restore_delay(
     replica: Replica, notes: Mapping[str, Any], matches: Sequence[tuple[int, Sequence[int]]] = ()
 ) -> None:
-    """Call it once the engines have another state. `matches` has, per set, the number of the saved
-    one and its parameters' indices there."""
+    """Restores the delayed step's metadata from `notes`, after the engines have loaded their state.
+    For each parameter set, `matches` has the index of the saved set and the parameters' indices in
+    that set.
+    """
     for b, parameter_set in enumerate(replica.parameter_sets):
         parameter_set.in_flight = None
         if "in_flight" in notes:
@@ -44,7 +51,7 @@ def restore_delay(
         delay.delivered.copy_(delay.sent.new_tensor(delivered))
         delay.overflowed = torch.full_like(delay.overflowed, notes.get("overflowed", False))
         delay.skipped, delay.agreement = torch.zeros_like(delay.skipped), None
-        delay.has_arrived = False  # a loaded state has only this rank's changes
+        delay.has_arrived = False  # a loaded state has only this rank's shard of the weight update
 
 
 def expect_delivered(replica: Replica, what: str) -> None:

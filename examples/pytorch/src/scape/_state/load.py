@@ -29,15 +29,17 @@ from .stored import Stored, in_memory
 
 
 class SavedState:
-    """The constructor validates what it can without the other ranks, and read() the rest with them.
-    Nothing changes until restore(). Saved ranks are numbered among their replicas.
+    """Loads a saved state in three phases. The constructor validates it locally, read() validates
+    it collectively, and only restore() modifies the optimizer. A "saved rank" is a rank in the
+    group of replicas that saved the state.
 
     Attributes:
         step: how many steps the run had taken.
         groups: the options of the groups as this rank saved them, if the state has them.
     """
 
-    _reached: tuple[int, int] | None = None  # after a failed step: the steps and skipped steps
+    # The (taken, skipped) step counts to resume from. Set only for the state of a failed step.
+    _reached: tuple[int, int] | None = None
 
     def __init__(self, parts: Parts, replica: Replica) -> None:
         for key in filter(lambda key: torch.is_tensor(parts[key]), parts):
@@ -54,7 +56,8 @@ class SavedState:
         self._read_local(self._keys.get(replica.replicas.rank, "") if self._same else own)
         self._check_notes()
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
-        for key in (record_key(own, b) for b in sets if self._same):  # an engine may take it whole
+        # Read this rank's records into memory, since the engines may load them without conversion.
+        for key in (record_key(own, b) for b in sets if self._same):
             self._parts[key] = in_memory(parts[key])
         self._records: dict[tuple[int, int], Record] = {}  # by saved rank and saved set
         saved = [self._open(self._index, b) for b in sets]
@@ -65,7 +68,9 @@ class SavedState:
         self._read: list[Validated] = []
 
     def read(self) -> None:
-        """Collective. May raise on some ranks only, after the last collective."""
+        """Collective. Reads and verifies the records, and reshards them if necessary. An error may
+        be raised on only some ranks, but then only after the last collective.
+        """
         replicas = self._replica.replicas
         run = zlib.crc32(repr((self._ranks, self._ranks_per_node, self._matches)).encode())
         every = objects_of(replicas.group, (run, len(self._keys), self._fitting))
@@ -88,7 +93,7 @@ class SavedState:
                 self._record(b, rank).core.verify()
 
     def restore(self) -> OverwriteWarning | None:
-        """Collective."""
+        """Collective. Writes the state that read() has validated into the optimizer."""
         for parameter_set, match, (step, restore) in zip(self._sets, self._matches, self._read):
             restore()
             engine = parameter_set.engine
@@ -114,8 +119,9 @@ class SavedState:
         return warning
 
     def _find_keys(self) -> dict[int, str]:
-        """The keys of the parts that this rank can use, by their rank among the replicas that saved
-        them: all of them, or its own."""
+        """Maps saved ranks to their keys in the state. The result covers all replicas of this
+        rank's model partition if the state has them, and otherwise only this rank.
+        """
         replica = this_replica(self._replica)
         if len(every := all_replicas(self._parts, replica.part)) == self._ranks:
             return dict(enumerate(every))
@@ -141,24 +147,26 @@ class SavedState:
                 "scape.LoadPlanner; where the others are lost, go on with the weights and a new "
                 "optimizer"
             )
-        return dict(enumerate(saved))  # perhaps of a group of other ranks
+        return dict(enumerate(saved))  # the saving group may have had other global ranks
 
     def _reference_rank(self) -> int:
-        """The saved rank whose notes and names this rank goes by."""
+        """Returns the saved rank from which this rank takes the metadata and tensor names."""
         return int(self._replica.replicas.rank) % self._ranks
 
     def _summarize(self, b: int) -> dict[int, Summary]:
         failed, per_node = self._reached is not None, self._ranks_per_node
         present = sorted(self._keys) if failed else range(self._ranks)
-        first = {rank % per_node: rank for rank in reversed(present)}  # by position in a node
+        # The lowest saved rank at each position within a node.
+        first = {rank % per_node: rank for rank in reversed(present)}
         if missing := set(range(per_node)) - first.keys():
             raise ValueError(f"the state has no part of any node's rank {min(missing)}")
         ranks = (rank for rank in self._share() if rank in present)
         return {r: Summary.of(self._record(b, r), r in first.values(), failed) for r in ranks}
 
     def _share(self) -> list[int]:
-        """The saved ranks whose records this rank vouches for. Each has one such reader, which also
-        takes its residual, unless the nodes have another size."""
+        """Returns the saved ranks whose records this rank verifies. Each record is assigned to
+        exactly one rank, which also inherits its residual unless the node size has changed.
+        """
         rank, per_node = self._replica.replicas.rank, self._replica.ranks_per_node
         if self._same:
             return [rank]
@@ -173,7 +181,8 @@ class SavedState:
         if (rank, saved_set) not in self._records:
             key = record_key(self._keys[rank], saved_set)
             record = Record(self._parts[key], self._parts.get(f"{key}-checksums"), key)
-            if not isinstance(self._parts[key], Stored):  # read() verifies those in files
+            # read() verifies records that are in files
+            if not isinstance(self._parts[key], Stored):
                 record.core.verify()
             found = record.header["rank"], record.layout.ranks * self._ranks_per_node
             if found != (rank // self._ranks_per_node, self._ranks):
@@ -185,7 +194,7 @@ class SavedState:
         return self._records[rank, saved_set]
 
     def _record(self, b: int, rank: int) -> Record:
-        """A saved rank's record of the parameters of set `b`, with its whole layout."""
+        """Returns a saved rank's record for parameter set `b`, with `layout.starts` filled in."""
         saved_set, indices = self._matches[b]
         record = self._open(rank, saved_set)
         if not record.layout.starts:
@@ -199,7 +208,7 @@ class SavedState:
         return record
 
     def _fits(self, b: int) -> bool:
-        """Whether the engine reads this rank's saved bytes as they are."""
+        """Whether the engine of set `b` can load this rank's saved record without resharding."""
         saved, layout = self._record(b, self._index), layout_of(self._sets[b])
         if not self._same or self._ranks_per_node != self._replica.ranks_per_node:
             return False
@@ -236,7 +245,8 @@ class SavedState:
         own = {p.name: p for p in replica.local.parameters if not moments_are_saved}
         for p in own.values():
             replica.local.load(p, {})
-        for parameter_set in self._sets:  # earlier releases synced these parameters
+        # Earlier releases synced rank-local parameters, so recover their moments from the shards.
+        for parameter_set in self._sets:
             for i, p in enumerate(parameter_set.parameters):
                 if p.placeholder and p.name in own:
                     step = int(parameter_set.engine.steps[i])

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Saves and restores what belongs to one rank.
+"""Saves and restores rank-local tensors, which differ between the ranks.
 
 Frameworks write rank 0's model alone, and torch.distributed.checkpoint keeps one rank's copy of a
 plain tensor. So each rank's part of the optimizer's state also has its rank-local tensors, as a
@@ -67,7 +67,9 @@ def expect_packable(optimizer: LocalOptimizer) -> None:
 
 
 def pack(optimizer: LocalOptimizer) -> torch.Tensor | None:
-    """Returns bytes, or None if this rank has nothing of its own. Call expect_packable() first."""
+    """Serializes the rank-local tensors and their optimizer state, or returns None if there are
+    none. Call expect_packable() first.
+    """
     values = saved_tensors(optimizer)
     return encode(values, {p.name: s for p, s in optimizer.state.items()}) if values else None
 
@@ -84,7 +86,9 @@ def encode(values: Tensors, state: dict[str, Tensors]) -> torch.Tensor:
 
 
 def warn_of_rank_0(names: Collection[str], lacking: str) -> None:
-    """Warns that a model was loaded from a checkpoint without each rank's own `names`."""
+    """Warns that all ranks got rank 0's values of the rank-local tensors `names`, because the
+    checkpoint lacks the file or state that `lacking` describes.
+    """
     if names:
         warnings.warn(
             f"scape: the checkpoint has only rank 0's {listed(names)}, which all ranks now have; "
@@ -142,7 +146,7 @@ class LocalState:
         expect_in_memory(self._targets(tensors))
         for name in self._targets(tensors):
             tensor, value = local(tensors[name]), self.values[name]
-            if tensor.shape != value.shape:  # a buffer that grows
+            if tensor.shape != value.shape:  # a buffer may have been resized during training
                 tensor.resize_(value.shape)
             tensor.copy_(value)
 
@@ -166,7 +170,7 @@ class OverwriteWarning:
         ]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return OverwriteWarning, ()  # in a copy of the model it does nothing
+        return OverwriteWarning, ()  # a copied or pickled model gets an inactive hook
 
     def __call__(self, module: torch.nn.Module, _: object) -> None:
         own = {*module.parameters(False), *module.buffers(False)}

@@ -17,14 +17,16 @@ _STRIDES = re.compile(r", strides \(([\d, ]+)\)$")
 
 
 class Match(NamedTuple):
-    """Which saved set has a set's parameters, and the index of each one there."""
+    """The saved parameter set that matches a current one, and each parameter's index in it."""
 
     parameter_set: int
     indices: list[int]
 
 
 def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
-    """The names without strides, numbered, since a placeholder repeats an earlier name."""
+    """Returns a unique key for each name: the name without strides, and its occurrence number. The
+    number is needed because a placeholder repeats an earlier name.
+    """
     seen: Counter[str] = Counter()
     keys = []
     for name in (_STRIDES.sub("", name) for name in names):
@@ -36,7 +38,9 @@ def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
 def match_sets(
     saved: Sequence[Sequence[str]], parameter_sets: Sequence[ParameterSet]
 ) -> list[Match]:
-    """`saved` has the names in each saved set. Raises ValueError for those of another model."""
+    """Finds the saved set for each parameter set. `saved` lists the tensor names of each saved set.
+    Raises ValueError if the names belong to another model.
+    """
     theirs = [_keys(names) for names in saved]
     ours = [
         _keys([p.saved_name for p in parameter_set.parameters]) for parameter_set in parameter_sets
@@ -75,8 +79,9 @@ def expect_unique_names(parameters: Sequence[Parameter]) -> None:
 
 
 def memory_order(saved_name: str, shape: Sequence[int]) -> list[int] | None:
-    """The dimensions longer than 1, from the outermost in memory to the innermost. None if the
-    name's strides are of another shape."""
+    """Returns a saved tensor's dimensions longer than 1, from the outermost in memory to the
+    innermost. Returns None if the strides in `saved_name` do not fit `shape`.
+    """
     order = [d for d, size in enumerate(shape) if size > 1]
     if (found := _STRIDES.search(saved_name)) is None or 0 in shape:
         return order

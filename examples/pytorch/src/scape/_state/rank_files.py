@@ -7,8 +7,8 @@ In place of the state, the framework's file has an index: a state_dict without p
                     "save": a random id, "rank_local": whether a rank has tensors of its own}
 
 The file "<stem>.rank-<r>-of-<ranks>" is torch.save of {"save": that id, "parts": rank r's parts}.
-format.py has the format of the parts. Where the optimizer's group is the job, r is the rank in
-that, which the file then has as "rank".
+format.py has the format of the parts. After a regroup or on a standalone group, r is the rank in
+the optimizer's group, and the file also stores it as "rank".
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Folder:
         return posixpath.join(self._root, name)
 
     def has(self, name: str) -> bool:
-        self.fs.invalidate_cache()  # other ranks write here
+        self.fs.invalidate_cache()  # other ranks may have written to the folder
         return bool(self.fs.isfile(self.path(name)))
 
     def create(self, name: str) -> None:
@@ -81,7 +81,7 @@ class Folder:
         for name in names:
             try:
                 self.fs.rm_file(self.path(name))
-            except FileNotFoundError:  # another node's main process was first
+            except FileNotFoundError:  # another node's main process has already deleted it
                 continue
 
     def write(self, name: str, content: object) -> None:
@@ -89,7 +89,7 @@ class Folder:
             torch.save(content, file)
 
     def read(self, name: str) -> Any:
-        if not is_url(self.location):  # a machine's ranks then share the pages
+        if not is_url(self.location):  # with mmap, the ranks of a machine share the pages
             return torch.load(self.path(name), map_location="cpu", weights_only=True, mmap=True)
         with self.fs.open(self.path(name), "rb") as file:
             return torch.load(file, map_location="cpu", weights_only=True)
@@ -105,8 +105,10 @@ def file_name(stem: str, rank: int, ranks: int) -> str:
 
 
 def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str) -> dict[str, Any]:
-    """Collective. Returns the index once all files are complete, or raises OSError on all ranks.
-    Files of an earlier save are replaced only once all ranks have written."""
+    """Collective. Writes each rank's state to its own file, and returns the index once all files
+    are complete, or raises OSError on all ranks. Files of an earlier save are replaced only after
+    all ranks have written.
+    """
     group = _job_of(optimizer._replica)
     rank, ranks = dist.get_rank(group), dist.get_world_size(group)
     index = optimizer.state_dict()
@@ -119,7 +121,7 @@ def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str
         error = None
         try:
             action()
-        except Exception as e:  # the others are to hear of it, whatever it is
+        except Exception as e:  # any error must be reported to the other ranks
             error = f"scape, rank {rank}: cannot write {folder.path(name)} ({e})"
         errors, has_own = zip(*objects_of(group, (error, has_local)))
         if any(errors):
@@ -144,7 +146,9 @@ def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str
 
 
 def _job_of(replica: Replica) -> dist.ProcessGroup | None:
-    """The default group, unless the replicas are no longer, or never were, its ranks."""
+    """Returns the group of ranks that write a checkpoint together. This is None, the default group,
+    unless the optimizer has regrouped or uses a standalone group.
+    """
     if not replica.regrouped and link_of(replica.replicas.group) is None:
         return None
     if replica.parts.groups:
@@ -164,8 +168,10 @@ def is_index(state_dict: object) -> bool:
 
 
 def located(state_dict: Any, file: Location) -> Any:
-    """Notes that a state_dict was read from `file`. An index then refers to the rank files beside
-    that, or beside the target of a link. If the file was moved alone, they are where they were."""
+    """Points an index that was read from `file` to the folder that has its rank files. It looks
+    next to `file`, then next to the target if `file` is a symlink, and then in the folder where
+    they were saved. Any other state_dict is returned unchanged.
+    """
     if not is_index(state_dict):
         return state_dict
     files = state_dict[INDEX]
@@ -178,28 +184,31 @@ def located(state_dict: Any, file: Location) -> Any:
 def _has_files(location: str, stem: str) -> bool:
     try:
         return bool(Folder(location).rank_files(re.escape(stem)))
-    except Exception:  # such as an object store that this job cannot use
+    except Exception:  # for example, an object store that this job cannot access
         return False
 
 
 def load(
     optimizer: torch.optim.Optimizer, index: Mapping[str, Any], group: dist.ProcessGroup | None
 ) -> None:
-    """Collective. A rank opens the others' files only if its own does not suffice, and then reads
-    only the ranges that it needs."""
+    """Collective. Loads the optimizer from the rank files of `index`. A rank opens the other ranks'
+    files only if its own does not suffice, and then reads only the ranges that it needs.
+    """
     ranks, reason = index[INDEX]["ranks"], ""
     if ranks == dist.get_world_size(group):
         own = _read(index, dist.get_rank(group), group)
         try:
             optimizer.load_state_dict(own)
             return
-        except ValueError as error:  # on all ranks, and nothing has changed
+        except ValueError as error:  # raised on all ranks before any change, so a retry is safe
             reason = f". The ranks' own files did not suffice: {error}"
     optimizer.load_state_dict(_read(index, None, group, reason))
 
 
 def with_rank_local(state_dict: Any) -> Any:
-    """Collective. Returns a state_dict with this rank's own tensors, if they were saved."""
+    """Collective. Resolves an index to a state_dict with this rank's rank-local tensors, or to {}
+    if none were saved for this world size. Any other state_dict is returned unchanged.
+    """
     if not is_index(state_dict):
         return state_dict
     files = state_dict[INDEX]
@@ -211,14 +220,15 @@ def with_rank_local(state_dict: Any) -> Any:
 def _read(
     index: Mapping[str, Any], own: int | None, group: dist.ProcessGroup | None, note: str = ""
 ) -> dict[str, Any]:
-    """Collective. Returns the state_dict with the parts of rank `own`, or else with those of all
-    ranks still in their files. Raises ValueError on all ranks."""
+    """Collective. Returns a state_dict with the parts of rank `own`. If `own` is None, it has lazy
+    readers for the parts of all ranks. If any rank fails, all raise ValueError.
+    """
     parts: Parts = {}
     error = None
     try:
         for rank in range(index[INDEX]["ranks"]) if own is None else [own]:
             parts.update(_read_parts(index[INDEX], rank, lazily=own is None))
-    except Exception as e:  # the others are to hear of it, whatever it is
+    except Exception as e:  # any error must be reported to the other ranks
         error = ValueError(f"{e}{note}")
     expect_agreement([group], {"the checkpoint's id": index[INDEX]["save"]}, error)
     state = {**index["state"], min(index["state"]): {KEY: parts}}

@@ -13,8 +13,9 @@ from .. import _core
 from .geometry import Layout
 from .stored import Entry, Stored, in_memory
 
-BLOCK_BYTES = 1 << 16  # that share a checksum; saved states depend on it
-COMMON = ("rule", "lag", "steps", "skipped", "beta1")  # to the headers of all ranks of a run
+BLOCK_BYTES = 1 << 16  # bytes per checksum; part of the checkpoint format
+# The header fields that must be equal in the records of all ranks of a run.
+COMMON = ("rule", "lag", "steps", "skipped", "beta1")
 
 
 def checksums_of(data: Any) -> np.ndarray:
@@ -44,15 +45,16 @@ class Record:
     them, only `core.verify()` checks more than the header.
 
     Attributes:
-        layout: without its `starts`, which only the state's notes have.
-        calls: steps taken and skipped.
+        layout: the saved layout. Its `starts` are empty, since only the state's notes have them.
+        calls: the number of steps, including skipped ones.
     """
 
     def __init__(self, entry: Entry, checksums: Entry | None = None, key: str = "") -> None:
         data, sums = entry if isinstance(entry, Stored) else in_memory(entry).numpy(), None
         if isinstance(entry, Stored) and checksums is not None:
             sums = in_memory(checksums).numpy().view(np.uint64)
-        self._read = partial(_read, data, sums, key)  # a method would be a cycle through C++
+        # A bound method would create a reference cycle through C++, which Python cannot collect.
+        self._read = partial(_read, data, sums, key)
         self.core = _core.Record(self._read, len(data), BLOCK_BYTES, sums is not None, key)
         self.header = header = self.core.header()
         self.calls: int = header["steps"] + header["skipped"]

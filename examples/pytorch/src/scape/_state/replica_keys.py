@@ -2,9 +2,9 @@
 """Finds the saved ranks that had the same part of the model as this one.
 
 Each rank's state has a key "<global rank>-replica-<i>-of-<n>-<part>", where <part> is a hash of the
-names and shards of its parameters and of its position within the replica. The key says it all,
-because a checkpoint's planner sees keys and no values. On a standalone group, the rank in the job
-stands for the global rank.
+names and shards of its parameters and of its position within the replica. All of this is encoded
+in the key, because a checkpoint's load planner sees only keys. On a standalone group, job_rank()
+replaces the global rank.
 """
 
 from __future__ import annotations
@@ -48,16 +48,19 @@ def replicas_in(keys: Iterable[str]) -> list[ReplicaKey]:
 
 
 def all_replicas(keys: Iterable[str], part: str) -> list[str]:
-    """The global ranks that saved a part, in their order as replicas. Empty unless `keys` has each
-    of them once: stages that no pipeline_group tells apart may look alike."""
+    """Returns the global ranks that saved model partition `part`, in replica order. The list is
+    empty unless `keys` has each replica exactly once. Duplicates occur if pipeline stages look
+    alike and no pipeline_group distinguishes them.
+    """
     found = sorted((r for r in replicas_in(keys) if r.part == part), key=lambda r: r.number)
     complete = all((r.number, r.of) == (i, len(found)) for i, r in enumerate(found))
     return [r.rank for r in found] if complete else []
 
 
 def ranks_to_load(keys: Iterable[str], own: ReplicaKey) -> list[str]:
-    """The saved rank in this one's place, or with another number of replicas all that had its
-    part. Empty if `keys` do not tell."""
+    """Returns the saved ranks that this rank has to read: its counterpart, or all replicas of its
+    model partition if the number of replicas has changed. Empty if `keys` do not identify them.
+    """
     keys = list(keys)
     if own.key in keys:
         return [own.rank]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Loads a parameter set's state from records of other ranks, shards or memory formats.
+"""Loads a parameter set's state that was saved with other ranks, shards or memory formats.
 
 The C++ loader moves the values. This module tells it where each saved tensor belongs.
 """
@@ -27,16 +27,19 @@ CHUNK = 1 << 22  # floats that a rank receives in one all-to-all
 
 
 class Summary(NamedTuple):
-    """What the one reader of an old record tells the other ranks."""
+    """A description of a saved record, which the rank that verifies it sends to all others."""
 
     facts: dict[str, Any]
-    sections: list[str] | None  # None where they may differ from the others'
-    checksum: int  # of what engines that sync with each other share
-    layout: Layout | None  # from one record per position in a node, to keep the messages short
+    sections: list[str] | None  # the record's section names, or None if they need not match
+    checksum: int  # covers the layout and masks, which engines that sync together share
+    # To keep messages short, only one record per position within a node includes its layout.
+    layout: Layout | None
 
     @classmethod
     def of(cls, record: Record, with_layout: bool, failed: bool = False) -> Summary:
-        """After a `failed` step, the records' steps, masks and changes in flight may differ."""
+        """Summarizes a record. After a `failed` step, the summary omits step counts, masks and
+        pending weight updates, since those may then differ between the ranks.
+        """
         facts = {k: record.header[k] for k in (("rule", "lag") if failed else COMMON)}
         facts["save_mean_residual"] = has_mean = record.core.has_mean()
         has_all = not failed and record.core.shard_length() > 0
@@ -47,8 +50,9 @@ class Summary(NamedTuple):
 
 
 class Resharding:
-    """The constructor is collective. It raises ValueError on all replicas if the records are not of
-    one run or not of these parameters."""
+    """Maps saved records onto a parameter set's current shards. The constructor is collective, and
+    raises ValueError on all replicas if the records come from different runs or other parameters.
+    """
 
     def __init__(
         self,
@@ -58,9 +62,10 @@ class Resharding:
         record: Callable[[int], Record],
         replicas: Communicator,
     ) -> None:
-        """`indices` are those of the set's parameters in the saved layouts. `summaries` are of the
-        old ranks whose reader this rank is; one without a reader is lost. `record` opens an old
-        rank's record."""
+        """`indices` gives each parameter's position in the saved layouts. `summaries` describes the
+        saved ranks that this rank verifies; a saved rank that no rank describes counts as lost.
+        `record` opens a saved rank's record.
+        """
         self._parameters, self._record, self._replicas = parameter_set.parameters, record, replicas
         layout, node = layout_of(parameter_set), parameter_set.comm.rank
         every = objects_of(replicas.group, (summaries, None if node else layout))
@@ -81,9 +86,12 @@ class Resharding:
     def read(
         self, engine: Engine, first: int, exchange: bool, reached: tuple[int, int] | None = None
     ) -> Validated:
-        """Opens the record of old rank `first`, and others as needed. With `exchange` the call is
-        collective, and each rank has only that of its own number. After a failed step, the run
-        continues with the steps and skipped steps that it has `reached`."""
+        """Reads the engine's new shard, starting with the record of saved rank `first`.
+
+        With `exchange`, each rank holds only its own record, and the ranks exchange data
+        collectively. Otherwise this rank opens other records as needed. After a failed step,
+        `reached` has the (taken, skipped) step counts to resume from.
+        """
         target = engine.core, engine.stream(), self._map
         if exchange:
             loaded = _core.read_from_peers(*target, self._open(first), *in_rounds(self._replicas))
@@ -111,7 +119,9 @@ class Resharding:
     def _compare_tensors(
         self, layout: Layout, indices: Sequence[int], offsets: Sequence[int]
     ) -> list[_core.TransposedTensor]:
-        """Refuses other shapes, and returns the parameters that have another memory format now."""
+        """Returns the parameters whose memory format has changed. Raises ValueError if a shape
+        has.
+        """
         transposed, other = [], []
         for i, (p, j) in enumerate(zip(self._parameters, indices)):
             ranges = sorted((old.starts[j], old.lengths[j]) for old in self._old if old.lengths[j])
@@ -129,7 +139,9 @@ class Resharding:
         return transposed
 
     def _open(self, rank: int) -> _core.Record:
-        """Compares the record with its reader's, since the ranks may have different states."""
+        """Opens a saved rank's record and checks it against the summary from the rank that verified
+        it, since the ranks may have been given different states.
+        """
         record, facts = self._record(rank), self._summaries[rank].facts
         same_layout = record.layout == self._old[rank % len(self._old)]
         if not same_layout or any(record.header[k] != facts[k] for k in COMMON if k in facts):
@@ -138,7 +150,7 @@ class Resharding:
 
 
 def in_rounds(comm: Communicator) -> tuple[_core.ProcessGroup, int]:
-    """The group over which C++ exchanges bytes in host memory, and the size of a round."""
+    """Returns a group over which C++ exchanges host memory, and the bytes per all-to-all round."""
     return _core.host_group(comm.rank, comm.size, partial(all_to_all, comm)), 4 * CHUNK
 
 

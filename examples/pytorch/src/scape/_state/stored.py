@@ -21,15 +21,17 @@ import torch
 
 from .._torch import internals
 
-Read = Callable[[int, int], bytes]  # from a begin to an end
+Read = Callable[[int, int], bytes]  # read(begin, end) returns that range of bytes
 
 _COPY_BYTES = 1 << 24
-_LOCAL_HEADER = struct.Struct("<26xHH")  # of a zip member: the lengths of two fields that follow
+# A zip member's local header, which ends with the lengths of the file name and the extra field.
+_LOCAL_HEADER = struct.Struct("<26xHH")
 
 
 class Stored:
-    """Stands for a tensor of bytes in a state_dict, and becomes it when pickled or deep-copied.
-    Slicing it reads from the file, or raises ValueError."""
+    """A lazy stand-in for a byte tensor in a state_dict. Slicing it reads from the file, or raises
+    ValueError. Pickling or deep-copying it yields the real tensor.
+    """
 
     def __init__(self, read: Read, size: int) -> None:
         self._read, self._size = read, size
@@ -41,7 +43,7 @@ class Stored:
         begin, end, _ = part.indices(self._size)
         try:
             data = self._read(begin, end) if begin < end else b""
-        except Exception as error:  # each kind of storage has its own
+        except Exception as error:  # each storage backend has its own exception types
             raise ValueError(f"the state's file is corrupt or cannot be read ({error})") from error
         if len(data) < end - begin:
             raise ValueError("the state is corrupt: its file was cut short")
@@ -68,7 +70,9 @@ def in_memory(entry: Entry) -> torch.Tensor:
 
 
 def stored_tensor(read: Read, offset: int, length: int, size: int) -> Stored:
-    """The tensor of `size` bytes whose torch.save is `length` bytes at `offset`. Reads nothing."""
+    """Returns a lazy reader for a tensor of `size` bytes, which torch.save wrote into the `length`
+    bytes at `offset`. This call reads nothing.
+    """
     inner = cache(lambda: read_saved(_shifted(read, offset), length))
     return Stored(lambda begin, end: inner()._read(begin, end), size)
 
@@ -111,7 +115,7 @@ def _shifted(read: Read, offset: int) -> Read:
 
 
 class _File:
-    """As much of a file as zipfile needs."""
+    """The minimal file interface that zipfile needs, on top of a function that reads ranges."""
 
     def __init__(self, read: Read, size: int) -> None:
         self._read, self._size, self._at = read, size, 0

@@ -68,9 +68,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             )
         self._conversion = conversion
         self._uses_scape = dist.is_initialized()
-        self._total_steps: int | None = None  # where a Trainer knows them
-        self._max_grad_norm: float | None = None  # likewise
-        self._arguments: tuple[Any, ...] = ()  # of the current call of prepare
+        self._total_steps: int | None = None  # set by scape's Trainer, if one is used
+        self._max_grad_norm: float | None = None  # set by scape's Trainer, if one is used
+        self._arguments: tuple[Any, ...] = ()  # the arguments of the running prepare() call
         self._without_optimizer: WeakSet[torch.nn.Module] = WeakSet()
 
     def prepare(self, *args: Any, device_placement: list[bool | None] | None = None) -> Any:
@@ -96,7 +96,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             if any(hasattr(p, "device_mesh") for p in model.parameters()):
                 refuse_parallelism("a model with DTensor parameters")
             self._without_optimizer.add(model)
-        # Accelerate's evaluation mode does nothing but leave DDP out.
+        # Accelerate's evaluation mode has one effect: it does not wrap the model in DDP.
         return super().prepare_model(model, device_placement, evaluation_mode or self._uses_scape)
 
     def prepare_optimizer(
@@ -112,7 +112,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             follow_run_length(optimizer.optimizer, lambda: self._run_length(optimizer))
         else:
             optimizer = PreparedOptimizer(self._convert(optimizer, models), self.scaler)
-        if self._total_steps is None:  # a Trainer knows its last step itself
+        if self._total_steps is None:  # a Trainer detects its last step itself
             length = self._conversion.total_steps or self._run_length(optimizer)
             optimizer.total_steps = length or optimizer.total_steps
         self._without_optimizer -= set(models)
@@ -158,7 +158,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return found
 
     def _rank_local_of(self, models: list[torch.nn.Module]) -> list[Entry]:
-        """The option is for all prepared models. What none of them has is passed on and refused."""
+        """Translates the option `rank_local`, which covers all prepared models, into name patterns
+        for `models`. An entry that matches no prepared model is kept, for the optimizer to reject.
+        """
         entries: list[Entry] = []
         for entry in self._conversion.rank_local:
             if not any(patterns_of(entry, model) for model in self._models):
@@ -188,7 +190,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     @contextmanager
     def no_sync(self, model: torch.nn.Module) -> Iterator[None]:
-        """With overlap_backward, the optimizers of `model` only accumulate inside."""
+        """In this context, backward passes of `model` accumulate gradients without sending them.
+        This matters only with overlap_backward.
+        """
         with ExitStack() as stack:
             stack.enter_context(super().no_sync(model))
             for prepared in self._prepared_optimizers():
@@ -200,7 +204,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         with ExitStack() as stack:
             for prepared in self._prepared_optimizers():
                 stack.enter_context(prepared.clipping.announcing(self._max_grad_norm))
-                if not self.sync_gradients:  # no step follows, also with sync_each_batch
+                # No step follows this pass, so send nothing, even with sync_each_batch.
+                if not self.sync_gradients:
                     stack.enter_context(prepared.optimizer.no_sync())
             super().backward(loss, **kwargs)
         self._watch_gradients()
@@ -233,7 +238,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         tensors = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
         taking = [o for o in self._prepared_optimizers() if o.clipping.has_taken_gradients()]
         taken = {p for prepared in taking for p in prepared.clipping.parameters()}
-        if not (self._uses_scape and self.sync_gradients):  # DDP has not averaged yet either
+        # During accumulation, clip the local gradients: DDP would not have averaged them either.
+        if not (self._uses_scape and self.sync_gradients):
             if not taken.isdisjoint(tensors):
                 raise RuntimeError(
                     "scape: with overlap_backward the gradients of unfinished accumulation cannot "
@@ -272,7 +278,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def save_state(
         self, output_dir: rank_files.Location | None = None, *args: Any, **kwargs: Any
     ) -> Any:
-        """As Accelerate's, but every rank has to call it. A refused save changes no file."""
+        """Like Accelerate's `save_state`, but every rank has to call it. If scape refuses to save
+        the state, no file is changed.
+        """
         each_node = self.project_configuration.save_on_each_node
         writes = self.is_local_main_process if each_node else self.is_main_process
         automatic = self.project_configuration.automatic_checkpoint_naming
@@ -284,7 +292,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             for prepared, file in self._optimizer_files(folder):
                 self._save_shards(prepared, file, writes, is_new)
 
-        # Accelerate may choose the folder. The script's own hooks may read the optimizer's state.
+        # Save from a hook, because Accelerate may choose the folder. The hook runs first, because
+        # the script's own hooks may read the optimizer's state.
         with self._saving(), self.register_save_state_pre_hook(save_shards) as hook:
             self._save_model_state_pre_hook.move_to_end(hook.id, last=False)
             folder = super().save_state(output_dir, *args, **kwargs)
@@ -294,7 +303,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def load_state(self, *args: Any, **kwargs: Any) -> Any:
         if self._uses_scape:  # a file with the state of all ranks may not fit on a GPU
             kwargs.setdefault("map_location", "cpu")
-        folders: list[str] = []  # Accelerate may choose it
+        folders: list[str] = []  # filled by the hook, since Accelerate may choose the folder
 
         def note_folder(_models: object, folder: str) -> None:
             folders.append(folder)
@@ -313,7 +322,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return result
 
     def end_training(self) -> None:
-        """Also applies a delayed step that is still in flight."""
+        """Applies any pending delayed weight update, then ends the run as Accelerate does."""
         for prepared in self._prepared_optimizers():
             if _host.in_flight(prepared.optimizer):
                 _host.warn(
@@ -338,7 +347,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def _expect_saveable(
         self, place: rank_files.Location | None, writes: bool, untrained: dict[str, torch.Tensor]
     ) -> None:
-        """Collective. `place` is the checkpoint's folder, or the one in which that will be made."""
+        """Collective. Raises if the state cannot be saved. `place` is the checkpoint's folder, or
+        the parent in which that folder will be created.
+        """
         if optimizers := [prepared.optimizer for prepared in self._prepared_optimizers()]:
             folder = None if place is None else rank_files.Folder(place)
             _expect_saveable(optimizers, folder, writes, self._conversion.consolidate, untrained)
@@ -347,7 +358,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Encloses `_save_shards` and the framework's own saving."""
+        """Wraps a save, and afterwards drops the states that `_save_shards` prepared for it."""
         try:
             yield
         finally:
@@ -357,8 +368,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def _save_shards(
         self, prepared: PreparedOptimizer, file: Path, writes: bool, is_new: bool
     ) -> None:
-        """Collective. Where `writes` is true, `state_dict` then gives what belongs into `file`. If
-        this fails, a folder that `is_new` is deleted, or a restart would take it for the latest."""
+        """Collective. Writes or gathers the ranks' shards, so that `prepared.state_dict()` returns
+        the content for `file` on the ranks where `writes` is true. On failure, a new folder
+        (`is_new`) is deleted, so that a restart does not mistake it for the latest checkpoint.
+        """
         folder, stem = rank_files.Folder.of(file)
         consolidate = self._conversion.consolidate
         try:
@@ -379,8 +392,9 @@ def refuse_parallelism(what: str) -> NoReturn:
 
 
 def _end_of(scheduler: Any) -> int | None:
-    """Returns a schedule's length where it is certain to count batches. Others, such as
-    CosineAnnealingLR's T_max, may count epochs or one of several periods."""
+    """Returns a schedule's length if it is known to be in batches, and otherwise None. For example,
+    CosineAnnealingLR's T_max is not used, since it may count epochs or a single period.
+    """
     if isinstance(scheduler, torch.optim.lr_scheduler.OneCycleLR):
         return int(scheduler.total_steps)
     function = getattr(scheduler, "lr_lambdas", [None])[0]
@@ -391,7 +405,7 @@ def _end_of(scheduler: Any) -> int | None:
 
 
 def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
-    """Call it for an optimizer that the script has made itself."""
+    """Applies DDP's broadcast_buffers=False to a SparseOptimizer that the script built itself."""
     if _host.stop_broadcasting_buffers(optimizer):
         _host.warn(
             optimizer,

@@ -40,8 +40,11 @@ STRATEGY_ARGUMENTS = (
 
 
 def _deliver_keeping_zeros(optimizer: SparseOptimizer) -> None:
-    """After an early stop, the hooks that mask weights have run, and they cannot be called outside
-    their batch. So pruned weights stay zero. A tensor of only zeros has yet to be trained."""
+    """Applies the pending delayed weight update, but keeps pruned (zero) weights at zero.
+
+    After an early stop, the pruning hooks have already run, and cannot be called again outside
+    their batch. A tensor that is entirely zero counts as untrained rather than pruned.
+    """
     groups = optimizer.param_groups if _host.in_flight(optimizer) else []
     weights = [p.detach() for group in groups for p in group["params"] if p.requires_grad]
     pruned = [(weight, weight == 0) for weight in weights if weight.any() and not weight.all()]
@@ -72,18 +75,20 @@ class ScapeStrategy(CheckpointingStrategy):
         launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
         self._conversion = Conversion(options)
         self._clippings: dict[SparseOptimizer, DeferredClipping] = {}
-        self._converted: list[SparseOptimizer] = []  # as opposed to the script's own
+        # The optimizers that this strategy created from AdamWs, not those that the script built.
+        self._converted: list[SparseOptimizer] = []
         super().__init__(self._conversion.consolidate, **launch)
 
     @classmethod
     def register_strategies(cls, strategy_registry: Any) -> None:
-        """DDPStrategy's names keep their meaning."""
+        """Registers nothing, so that names such as "ddp" still select DDPStrategy."""
 
     def setup(self, trainer: Trainer) -> None:
         if trainer.state.fn == TrainerFn.FITTING:
             super().setup(trainer)
             return
-        # Before evaluating, DDPStrategy broadcasts all that is not in this list.
+        # Before evaluating, DDPStrategy broadcasts every tensor that is not on DDP's ignore list.
+        # Put the rank-local tensors on that list for the duration of the call.
         module = self.lightning_module
         own = self._rank_local().tensors()
         named = (*module.named_parameters(), *module.named_buffers())
@@ -101,7 +106,8 @@ class ScapeStrategy(CheckpointingStrategy):
         module = self.lightning_module
         if module.trainer.state.fn == TrainerFn.FITTING:
             return
-        # The model's state is rank 0's, and no optimizer will restore the other ranks' own.
+        # The model's state comes from rank 0. Outside of fit() no optimizer is loaded, so each
+        # rank's rank-local tensors have to be restored here.
         states = checkpoint.get("optimizer_states", ())
         restored = [
             restore_rank_local(module, rank_files.with_rank_local(state)) for state in states
@@ -114,7 +120,9 @@ class ScapeStrategy(CheckpointingStrategy):
         return RankLocal(self.lightning_module, self._conversion.rank_local, all_buffers)
 
     def on_train_start(self) -> None:
-        """A callback such as LearningRateFinder may have changed the length of the run."""
+        """Prepares the optimizers for the run. The run's length is read again, because a callback
+        such as LearningRateFinder may have changed it.
+        """
         super().on_train_start()
         callbacks = self.lightning_module.trainer.callbacks
         for optimizer in self._clippings:
@@ -125,7 +133,9 @@ class ScapeStrategy(CheckpointingStrategy):
         self.lightning_module.trainer.fit_loop.on_run_end = self._end_run
 
     def _end_run(self) -> None:
-        """Callbacks save or replace the weights in on_train_end, which a strategy gets last."""
+        """Applies pending weight updates before callbacks save or replace the weights in
+        on_train_end. The strategy's own on_train_end would be too late, since it runs last.
+        """
         for optimizer in self._clippings:
             _deliver_keeping_zeros(optimizer)
         loop = self.lightning_module.trainer.fit_loop
@@ -221,7 +231,7 @@ class ScapeStrategy(CheckpointingStrategy):
             return self._clippings[unwrapped(optimizer)].norm()
 
     def post_backward(self, closure_loss: torch.Tensor) -> None:
-        if self._scaler is None:  # unscaling changes the gradients too
+        if self._scaler is None:  # with a scaler, unscaling would be mistaken for clipping
             for clipping in self._clippings.values():
                 clipping.watch()
 
@@ -236,17 +246,22 @@ class ScapeStrategy(CheckpointingStrategy):
                 "every optimizer from configure_optimizers"
             )
         if self.lightning_module.trainer.fit_loop._skip_backward:
-            return closure()  # SWA's epoch for BatchNorm: error feedback would move the average
+            # SWA's last epoch only updates BatchNorm statistics. Take no step, because the
+            # error-feedback residual would move the averaged weights.
+            return closure()
         self._clippings[optimizer].check()
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
         self._clippings[optimizer].warn_if_clipped_locally()
         self._clippings[optimizer].finish()
-        if _host.in_flight(optimizer) and self._is_last_step():  # before it validates and saves
+        # Apply the last delayed weight update before Lightning validates and saves.
+        if _host.in_flight(optimizer) and self._is_last_step():
             optimizer.deliver()
         return result
 
     def _is_last_step(self) -> bool:
-        """Lightning counts the steps of all optimizers, and this one only afterwards."""
+        """Whether the current batch is the run's last. Lightning's `global_step` sums the steps of
+        all optimizers, and does not include the current step yet.
+        """
         trainer = self.lightning_module.trainer
         if 0 <= trainer.max_steps <= trainer.global_step + len(self._clippings):
             return True
@@ -262,7 +277,9 @@ class ScapeStrategy(CheckpointingStrategy):
             vars(self.lightning_module.trainer.fit_loop).pop("on_run_end", None)
         for clipping in self._clippings.values():
             clipping.close()
-        for optimizer in self._converted:  # or it would take the gradients of any later pass
+        # Detach the optimizers, or their hooks would consume the gradients of later backward
+        # passes.
+        for optimizer in self._converted:
             _host.stop_taking_gradients(optimizer)
         self._clippings, self._converted = {}, []
         super().teardown()

@@ -40,8 +40,11 @@ class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
             return super().call_event(event, *args, **kwargs)
 
     def _call_after_step(self, event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
-        """Callbacks may mask the weights. The last step is delivered before them, and after an
-        early stop deliver() repeats those that have written to the weights."""
+        """Runs the callbacks that follow a step, which may edit the weights, as pruning does.
+
+        In the last step, the delayed weight update is applied before they run. After an early stop
+        it is applied later, so deliver() then reruns the callbacks that wrote to the weights.
+        """
         sparse = self.optimizer.optimizer
         if event == "on_optimizer_step" and state.global_step + 1 >= state.max_steps:
             with allowing_gradients():
@@ -73,7 +76,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         self._conversion = Conversion(scape)
-        self._new_folder: Path | None = None  # while a checkpoint is saved into one
+        self._new_folder: Path | None = None  # the folder that the running save creates, if any
         if "max_grad_norm" in (scape or {}):
             raise ValueError("scape: set max_grad_norm in TrainingArguments")
         super().__init__(*args, **kwargs)
@@ -92,13 +95,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 "have to save the sharded optimizer state together; use save_steps"
             )
         super().create_accelerator_and_postprocess()
-        self.accelerator.__class__ = Accelerator  # Trainer has no way to name another class
+        # transformers.Trainer has no option for the accelerator's class.
+        self.accelerator.__class__ = Accelerator
         self.accelerator._start(self._conversion)
 
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
         optimizer = self.optimizer
         if isinstance(optimizer, PreparedOptimizer) and optimizer.clipping.has_taken_gradients():
-            optimizer.optimizer.zero_grad()  # the last run ended within a step
+            optimizer.optimizer.zero_grad()  # the previous run was interrupted in mid-step
         values = super().set_initial_training_values(*args, **kwargs)
         self.accelerator._total_steps = values[-1]
         self.accelerator._max_grad_norm = self.args.max_grad_norm
@@ -110,7 +114,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return super().create_scheduler(*args, **kwargs)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        """A run that stops early may be resumed, so its checkpoint keeps the step in flight."""
+        """Applies the delayed weight update before the final save and evaluation. A run that stops
+        early may be resumed, so its checkpoint keeps the update pending.
+        """
         interval = self.args.torch_empty_cache_steps
         if is_frequent(interval) and isinstance(self.optimizer, PreparedOptimizer):
             setting = f"torch_empty_cache_steps={interval}"
@@ -124,7 +130,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return super()._finalize_training(*args, **kwargs)
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:
-        """Trainer writes the model first, and a restart takes any such folder for a checkpoint."""
+        """Checks that the optimizer can be saved before anything is written. Trainer writes the
+        model first, and a restart would mistake a folder with only the model for a checkpoint.
+        """
         run = Path(self._get_output_dir(trial=trial))
         folder = run / f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}"
         self._new_folder = None if folder.exists() else folder
@@ -137,13 +145,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         writes, is_new = self.args.should_save, Path(output_dir) == self._new_folder
-        self.accelerator._expect_saveable(None, writes, {})  # a script may call this method itself
+        # Check again, since a script may call this method directly.
+        self.accelerator._expect_saveable(None, writes, {})
         with self.accelerator._saving():
             if isinstance(self.optimizer, PreparedOptimizer):
                 file = Path(output_dir, OPTIMIZER_NAME)
                 self.accelerator._save_shards(self.optimizer, file, writes, is_new)
             super()._save_optimizer_and_scheduler(output_dir)
-        if self.args.load_best_model_at_end:  # which may read the file on every rank
+        if self.args.load_best_model_at_end:  # every rank may then read the optimizer's file
             self.accelerator.wait_for_everyone()
 
     def _load_best_model(self) -> None:
@@ -151,7 +160,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._restore_rank_local(self.state.best_model_checkpoint)
 
     def _restore_rank_local(self, checkpoint: str) -> None:
-        """The model's file is rank 0's, so rank-local tensors come from the optimizer's."""
+        """Restores rank-local tensors from the optimizer's file; the model's has only rank 0's."""
         if not isinstance(self.optimizer, PreparedOptimizer):
             return
         if not (own := _host.rank_local_tensors(self.optimizer.optimizer)):
@@ -174,6 +183,6 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
 
 def _read(file: Path, mmap: bool = False) -> Any:
-    """Trainer would load a file with the state of all ranks into every GPU."""
+    """Loads a file onto the CPU. Trainer would load the state of all ranks onto every GPU."""
     check_torch_load_is_safe()
     return torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What several integrations share."""
+"""Helpers that several framework integrations share."""

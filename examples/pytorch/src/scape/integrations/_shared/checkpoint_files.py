@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Ties rank files to a Lightning checkpoint, which is one file in a folder that others share.
+"""Tracks the per-rank state files of a Lightning checkpoint.
 
-Their stem has a random part, so an interrupted save leaves the earlier checkpoint whole. They are
-deleted with the file that refers to them, and stay if a script has moved that away.
+A checkpoint is one file in a folder that it shares with other checkpoints. The names of its rank
+files begin with a stem that has a random part, so an interrupted save cannot overwrite the files of
+an earlier one. Rank files are deleted with the checkpoint that refers to them, and are kept if a
+script has moved that checkpoint away.
 """
 
 from __future__ import annotations
@@ -22,11 +24,13 @@ class CheckpointFiles:
         return f"{self._name}.{uuid.uuid4().hex[:8]}"
 
     def stems_in_use(self) -> set[str]:
-        """Returns the stems of the rank files with the checkpoint's name that it refers to."""
+        """Returns the stems of the rank files that are named after the checkpoint and to which it
+        currently refers.
+        """
         stems = set(self._all().values())
         if not (stems and self.folder.has(self._name)):
             return set()
-        # A search in the pickle, since loading it would read all weights and might run code.
+        # Search the pickle's bytes, since loading it would read all weights and might run code.
         try:
             with self.folder.fs.open(self.folder.path(self._name), "rb") as file:
                 archive = zipfile.ZipFile(file)

@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Defers a framework's gradient clipping to the optimizer's step, which knows the ranks' mean."""
+"""Defers a framework's gradient clipping to the optimizer's step.
+
+The mean gradient over the ranks does not exist before that step.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,19 @@ from ...optimizer import SparseOptimizer
 
 
 class DeferredClipping:
-    """Clipping requests for one optimizer's current gradients. They end with its next step, or when
-    the script clears the gradients without one."""
+    """Holds the clipping requests for one optimizer's current gradients. A request expires after
+    the next step, or when the script clears the gradients without taking a step.
+    """
 
     def __init__(self, optimizer: SparseOptimizer, with_norm: bool = True) -> None:
-        """With overlap_backward, `with_norm` costs a pass over each gradient before it is freed."""
+        """`with_norm` makes `norm()` available even with overlap_backward, at the cost of a pass
+        over each gradient before it is freed.
+        """
         self._optimizer = optimizer
         self._estimate = _host.NormEstimate(optimizer, of_freed=with_norm)
         self._limit_is_announced = self._norm_is_late = False
         self._norm: torch.Tensor | None = None
-        self._limit: float | None = None  # as requested
+        self._limit: float | None = None  # the limit in effect while a request is pending
         self._own_limit: float | None = None
         self._gradients = GradientWatch(optimizer)
         self._watched: tuple[torch.Tensor, int] | None = None
@@ -43,8 +49,10 @@ class DeferredClipping:
 
     @contextmanager
     def announcing(self, max_norm: float | None) -> Iterator[None]:
-        """Encloses a backward pass after which `max_norm` will be requested. overlap_backward clips
-        spikes during that pass, by the limit that it finds with the step's first gradient."""
+        """Sets the clipping limit early, for a backward pass after which `max_norm` will be
+        requested. overlap_backward clips gradient spikes during that pass, so it needs the limit
+        when the step's first gradient arrives.
+        """
         optimizer = self._optimizer
         own = optimizer.max_grad_norm
         if not (optimizer.overlap_backward and max_norm and max_norm > 0 and self._limit is None):
@@ -58,8 +66,9 @@ class DeferredClipping:
             optimizer.max_grad_norm = own
 
     def request(self, max_norm: float) -> None:
-        """The smallest of the requests and the optimizer's own `max_grad_norm` applies, as if each
-        had clipped in turn."""
+        """Makes the next step clip to `max_norm`. If there are several requests, or the optimizer
+        has its own `max_grad_norm`, the smallest limit applies.
+        """
         if not max_norm > 0:
             raise ValueError(f"scape: the norm to clip to is {max_norm}, expected more than 0")
         self.check()
@@ -85,15 +94,16 @@ class DeferredClipping:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def norm(self) -> torch.Tensor:
-        """Collective. Returns an estimate of the mean gradient's norm before clipping. If the step
-        clips and sends the whole gradient unquantized, `finish` writes the exact norm into it.
+        """Collective. Returns an estimate of the mean gradient's norm before clipping.
 
-        The estimate waits for the other ranks. So a delayed step gets the norm of the last step
-        that was delivered, which `finish` brings up to date."""
+        If the step clips and sends the whole gradient unquantized, `finish` overwrites the returned
+        tensor with the exact norm. With a delay, an estimate would stall on the other ranks, so the
+        tensor instead holds the norm of the last applied step, and `finish` refreshes it.
+        """
         self.check()
         self._norm_is_late = _host.delays(self._optimizer)
         if self._norm_is_late:
-            self.request(math.inf)  # without a limit, the step measures nothing
+            self.request(math.inf)  # the step computes the norm only if it has a limit
         self._norm = self._optimizer.gradient_norm() if self._norm_is_late else self._estimate()
         if self._norm is None:
             raise RuntimeError(
@@ -104,11 +114,15 @@ class DeferredClipping:
         return self._norm
 
     def check(self) -> None:
-        """Call it before the step."""
+        """Checks whether the gradients were cleared or added to since clipping was requested. Call
+        it before the step.
+        """
         self._gradients.check()
 
     def finish(self) -> None:
-        """Call it after the step, also if GradScaler has left that out."""
+        """Updates the tensor that `norm` returned, and withdraws the requests. Call it after the
+        step, even if GradScaler skipped the step.
+        """
         optimizer, norm = self._optimizer, self._norm
         if norm is not None and self._norm_is_late:
             norm.copy_(optimizer.gradient_norm())
@@ -117,7 +131,9 @@ class DeferredClipping:
         self.withdraw()
 
     def withdraw(self) -> None:
-        """Ends the requests. A limit that the script has set meanwhile stays."""
+        """Cancels the requests and restores the optimizer's own `max_grad_norm`, unless the script
+        has set a new one in the meantime.
+        """
         if self._limit is not None and self._optimizer.max_grad_norm == self._limit:
             self._optimizer.max_grad_norm = self._own_limit
         self._limit = self._norm = self._watched = None
@@ -142,7 +158,9 @@ class DeferredClipping:
             )
 
     def watch(self) -> None:
-        """Call it when the gradients are as the step expects them: after backward or unscaling."""
+        """Records a gradient's version counter, to detect later in-place edits. Call it after the
+        backward pass and after unscaling.
+        """
         groups = self._optimizer.param_groups
         gradients = (p.grad for group in groups for p in group["params"] if p.grad is not None)
         gradient = next(gradients, None)

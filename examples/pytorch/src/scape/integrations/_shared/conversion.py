@@ -21,12 +21,16 @@ _follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 
 
 class Conversion:
-    """Holds the user's options: SparseAdamW's keyword-only arguments except `model`, and
+    """Converts a script's AdamW to a sparse optimizer, with the user's options.
 
-    total_steps: the run's optimizer steps. Without `damping`, `ramp_steps` defaults to a quarter;
-        a run of unknown length is damped instead.
-    optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
-    consolidate_checkpoints: whether the framework's file holds the state of all ranks.
+    The options are SparseAdamW's keyword-only arguments except `model`, and three more:
+
+    `total_steps` is the number of optimizer steps in the run. Without `damping`, `ramp_steps`
+    defaults to a quarter of it. If it is unknown, damping replaces the sparsity warm-up.
+
+    `optimizer_class` is scape.SparseAdamW or scape.SparseAdamS.
+
+    `consolidate_checkpoints` says whether the framework's file holds the state of all ranks.
     """
 
     def __init__(self, options: Mapping[str, Any] | None) -> None:
@@ -118,23 +122,28 @@ def _warm_up(total_steps: int) -> int:
 
 
 def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int | None]) -> None:
-    """Collective. Call it when a run begins with a converted optimizer: a warm-up that came from
-    the framework's length of an earlier run gets that of this one, if it is known."""
+    """Collective. Adapts the sparsity warm-up to the length of the run that is starting, if that is
+    known. This affects only optimizers whose warm-up was derived from the framework's run length,
+    not set by the user.
+    """
     if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
         _host.set_ramp_steps(optimizer, _warm_up(steps))
         _host.set_run_length(optimizer, steps)
 
 
 def repoint(scheduler: Any, optimizer: torch.optim.Optimizer) -> None:
-    """Attaches a scheduler to `optimizer` if it was made for the AdamW that this replaced."""
+    """Attaches a scheduler to `optimizer` if it was made for the AdamW that `optimizer`
+    replaced.
+    """
     groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
     if groups is optimizer.param_groups and isinstance(scheduler.optimizer, torch.optim.AdamW):
         scheduler.optimizer = optimizer
 
 
 def share_loss_scale(scaler: torch.amp.GradScaler | None, optimizer: SparseOptimizer) -> None:
-    """Makes the framework's scaler keep one scale on all ranks. After an overflow on any rank it
-    does not call `step`, which is how frameworks recognise a skipped step."""
+    """Makes the framework's scaler keep the same loss scale on all ranks. After an overflow on any
+    rank, the scaler does not call `step`, which is how frameworks recognise a skipped step.
+    """
     if scaler is None:
         return
     if type(scaler) in (torch.amp.GradScaler, torch.cuda.amp.GradScaler):

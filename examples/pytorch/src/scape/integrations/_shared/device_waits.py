@@ -6,16 +6,19 @@ from __future__ import annotations
 from ... import _host
 from ...optimizer import SparseOptimizer
 
-_HARMLESS_INTERVAL = 10  # A wait in every tenth step keeps most of what the delay saves.
+# Synchronizing the GPU only once in this many steps preserves most of the speedup from `delay`.
+_HARMLESS_INTERVAL = 10
 
 
 def is_frequent(interval: int | None) -> bool:
-    """Whether a wait every so many steps deserves a warning. None and 0 mean no wait."""
+    """Whether a device sync every `interval` steps deserves a warning. None and 0 mean never."""
     return 0 < (interval or 0) < _HARMLESS_INTERVAL
 
 
 def warn_of_device_wait(optimizer: SparseOptimizer, setting: str, remedy: str) -> None:
-    """Warns once per optimizer and setting, if the optimizer has a delay and runs on a GPU."""
+    """Warns that `setting` synchronizes the GPU and so defeats `delay`. The warning comes once per
+    optimizer and setting, and only for an optimizer that has a delay and runs on a GPU.
+    """
     if _host.has_delay(optimizer) and _host.device_of(optimizer).type == "cuda":
         _host.warn(
             optimizer,

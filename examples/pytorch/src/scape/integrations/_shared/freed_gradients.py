@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Refuses callbacks that use gradients which `overlap_backward` has freed.
+"""Raises an error when a callback uses gradients that `overlap_backward` has freed.
 
-They would find None, and most then do nothing without a word.
+Otherwise the callback would find `p.grad` to be None, and would usually do nothing silently.
 """
 
 from __future__ import annotations
@@ -43,12 +43,14 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
 
 
 def refusing_gradients(optimizers: Iterable[object], hook: str) -> AbstractContextManager[Any]:
-    """Inside, `grad` of a parameter whose gradient one of `optimizers` frees is a RuntimeError."""
+    """Returns a context in which accessing `p.grad` raises RuntimeError if one of `optimizers`
+    frees that gradient during the backward pass. `hook` names the callback in the message.
+    """
     freeing = [o for o in optimizers if isinstance(o, SparseOptimizer) and o.overlap_backward]
     return _Guard(freeing, hook) if freeing else nullcontext()
 
 
 def allowing_gradients() -> AbstractContextManager[Any]:
-    """Lifts the refusal for scape's own functions, which a callback may call."""
+    """Suspends `refusing_gradients` for scape's own functions, which a callback may call."""
     context: AbstractContextManager[Any] = internals.disable_torch_function()
     return context

@@ -20,13 +20,15 @@ from ...optimizer import SparseOptimizer
 from .checkpoint_files import CheckpointFiles
 from .saving import _expect_saveable, state_to_save, whole_state
 
-LARGE_STATE_BYTES = 8 << 30  # about a minute at 1 Gbit/s
+# Gathering more than this on rank 0 causes a warning. It takes about a minute at 1 Gbit/s.
+LARGE_STATE_BYTES = 8 << 30
 
 
 class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
     def __init__(self, consolidate: bool | None, **launch: Any) -> None:
         self._consolidate = consolidate
-        self._new_stems: set[str] = set()  # of rank files whose checkpoint is not written yet
+        # The stems of rank files that are written while their checkpoint file is not yet.
+        self._new_stems: set[str] = set()
         super().__init__(**launch)
 
     def optimizer_state(self, optimizer: Any) -> Any:
@@ -34,7 +36,8 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         if not isinstance(sparse, SparseOptimizer):
             return super().optimizer_state(optimizer)
         path = _path_being_saved()
-        # Of all optimizers, or the rank files of the first would stay when the second is refused.
+        # Check all optimizers first. Otherwise the first one's rank files would be left behind if
+        # the second one cannot be saved.
         every = dict.fromkeys([sparse, *map(unwrapped, self.optimizers)])
         own = [other for other in every if isinstance(other, SparseOptimizer)]
         _expect_saveable(own, None, self.is_global_zero, not path or self._consolidate is not False)
@@ -47,7 +50,9 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         return state
 
     def _consolidates(self, optimizer: SparseOptimizer) -> bool:
-        """The default is yes, because scripts, plugins and loggers copy a .ckpt file alone."""
+        """Whether to gather the state of all ranks into the .ckpt file. This is the default,
+        because scripts, plugins and loggers copy that file without the rank files.
+        """
         if self._consolidate is False and type(self.checkpoint_io) is not TorchCheckpointIO:
             raise ValueError(
                 "scape: with consolidate_checkpoints=False the ranks' files would bypass "
@@ -74,7 +79,7 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
 
     @contextmanager
     def _removing_rank_files(self, path: rank_files.Location) -> Iterator[None]:
-        """Deletes the rank files to which the checkpoint does not refer any more afterwards."""
+        """Wraps the saving or removal of a checkpoint, and then deletes its orphaned rank files."""
         new, self._new_stems = self._new_stems, set()
         if not (self.is_global_zero and type(self.checkpoint_io) is TorchCheckpointIO):
             yield
@@ -98,8 +103,10 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
 
 
 def _path_being_saved() -> rank_files.Location | None:
-    """Lightning collects the optimizers' states before it tells the strategy the path. None where
-    a script collects them, which may put them anywhere."""
+    """Finds the path of the running `Trainer.save_checkpoint` call on the stack, because Lightning
+    collects the optimizers' states before it tells the strategy the path. Returns None if the
+    script collects the states itself.
+    """
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if frame.f_code is inspect.unwrap(Trainer.save_checkpoint).__code__:
             path: rank_files.Location | None = frame.f_locals.get("filepath")

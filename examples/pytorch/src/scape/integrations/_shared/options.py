@@ -26,6 +26,6 @@ def pop_optimizer_class(options: dict[str, Any]) -> type[SparseOptimizer]:
 
 
 def keyword_arguments() -> list[str]:
-    """The keyword-only ones of the optimizers, except those of torch.optim.AdamW."""
+    """Returns SparseOptimizer's keyword-only argument names, except those that AdamW also has."""
     arguments = inspect.signature(SparseOptimizer.__init__).parameters.values()
     return [a.name for a in arguments if a.kind is a.KEYWORD_ONLY and a.name not in TORCH_FLAGS]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Accelerate's wrapper around an optimizer of scape's."""
+"""Accelerate's optimizer wrapper, adapted to a SparseOptimizer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .conversion import share_loss_scale
 
 
 class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
-    """What `prepare` returns for an optimizer. Its attribute `optimizer` is scape's."""
+    """The wrapper that `prepare` returns. Its attribute `optimizer` is the SparseOptimizer."""
 
     def __init__(self, optimizer: SparseOptimizer, scaler: torch.amp.GradScaler | None) -> None:
         share_loss_scale(scaler, optimizer)
@@ -25,7 +25,8 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         self.clipping = DeferredClipping(optimizer)
         self.state_to_save: dict[str, Any] | None = None
         self.file_to_load: Path | None = None
-        self.total_steps: int | None = None  # the last one delivers its own changes
+        # The run's length. The last step applies its delayed weight update at once.
+        self.total_steps: int | None = None
         self._left_out = 0  # steps for which the scaler did not call the optimizer
 
     def trains(self, model: torch.nn.Module) -> bool:
@@ -48,7 +49,7 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
             self.deliver()
 
     def deliver(self) -> None:
-        """See scape.SparseAdamW.deliver."""
+        """Applies the pending weight update of a delayed step; see scape.SparseAdamW.deliver."""
         self.optimizer.deliver()
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:

@@ -36,13 +36,13 @@ class Options:
     ValueError for two that exclude each other.
 
     Attributes:
-        arguments: for the constructor of `optimizer_class`.
+        arguments: the keyword arguments for the constructor of `optimizer_class`.
         optimizer_class: scape.SparseAdamW or scape.SparseAdamS.
         save_adamw_state: whether checkpoints also get the entries of the framework's AdamW.
     """
 
     def __init__(self, options: Mapping[str, Any] | None, with_nodes: bool = False) -> None:
-        """`with_nodes` allows ranks_per_node."""
+        """The option ranks_per_node is accepted only if `with_nodes` is true."""
         self.arguments = as_dict(options)
         self.optimizer_class = pop_optimizer_class(self.arguments)
         self.save_adamw_state = self.arguments.pop("save_adamw_state", False)

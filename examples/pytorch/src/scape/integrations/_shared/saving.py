@@ -32,9 +32,13 @@ def state_to_save(
     writes: bool,
     consolidate: bool | None,
 ) -> dict[str, Any]:
-    """Collective. Returns what the framework is to put into `folder` where `writes` is true: the
-    index of the ranks' files, or the whole state. Without `consolidate` that depends on whether
-    all ranks reach the folder: files elsewhere would be neither found nor deleted with it."""
+    """Collective. Returns the optimizer state for the framework to save into `folder`.
+
+    `writes` is true on the ranks that write the framework's file. They get either the whole state,
+    or an index of the per-rank files that this call writes. If `consolidate` is None, rank files
+    are used only if all ranks can access the folder, since files elsewhere would be neither found
+    nor deleted with the checkpoint.
+    """
     if not _may_write_rank_files(optimizer, consolidate):
         return whole_state(optimizer, writes)
     save, stem, reached = _probe(folder, stem, writes, required=consolidate is False)
@@ -60,23 +64,27 @@ def _expect_saveable(
     consolidate: bool | None,
     other_tensors: dict[str, torch.Tensor] | None = None,
 ) -> None:
-    """Collective. Raises on all ranks what state_to_save() would refuse on one, so call it before
-    the framework touches a file. `folder` is the checkpoint's or one above it, or None to leave it
-    untested. `other_tensors` are rank-local ones that are saved too."""
-    wait_for_all_ranks()  # first, since following changes of the groups may be collective
+    """Collective. Raises on all ranks if state_to_save() would refuse to save on any of them.
+
+    Call it before the framework touches a file. `folder` is the checkpoint's folder or a parent, or
+    None to skip the access test. `other_tensors` are rank-local tensors that will also be saved.
+    """
+    # Wait first, because the checks below may run collectives if param_groups has changed.
+    wait_for_all_ranks()
     try:
         for optimizer in optimizers:
             _host.expect_saveable(optimizer)
             if not _may_write_rank_files(optimizer, consolidate):
                 _host.expect_consolidation(optimizer, dist.get_rank() if writes else 0)
         expect_in_memory(other_tensors or {})
-    except Exception as e:  # the others are to hear of it, whatever it is
+    except Exception as e:  # any error must be reported to the other ranks
         _meet(f"scape: rank {dist.get_rank()} cannot save: {str(e).removeprefix('scape: ')}")
         raise
     _meet()
     if consolidate is False and folder is not None and dist.get_world_size() > 1:
         _probe(folder, "", writes, required=True)
-        _meet()  # the framework may count the folder's entries, and the probe's files are gone now
+        # Wait until all probe files are deleted: the framework may count the folder's entries.
+        _meet()
 
 
 def remove_earlier_files(folder: rank_files.Folder, stem: str, state: dict[str, Any]) -> None:
@@ -89,15 +97,18 @@ def remove_earlier_files(folder: rank_files.Folder, stem: str, state: dict[str, 
 def _probe(
     folder: rank_files.Folder, stem: str, writes: bool, required: bool
 ) -> tuple[str, str, list[list[bool]]]:
-    """Collective. Returns rank 0's id for this save and its stem, and for each rank whether it
-    reaches the folder of each rank that `writes`. If `required`, each has to reach one. After an
-    error, the folders that it has made are gone again."""
+    """Collective. Tests with marker files which ranks can access the writing ranks' folders.
+
+    Returns rank 0's random id for this save, rank 0's stem, and a matrix that says for each rank
+    and each writer whether the rank sees the writer's marker. If `required`, raises ValueError
+    unless every rank sees at least one. On an error, it removes the folders that it created.
+    """
     own, error, made = uuid.uuid4().hex, None, []
     try:
         if writes:
             made = _missing_folders(folder)
             folder.create(f".scape-{own}")
-    except Exception as e:  # the others are to hear of it, whatever it is
+    except Exception as e:  # any error must be reported to the other ranks
         error = f"scape, rank {dist.get_rank()}: cannot write into {folder.location} ({e})"
     try:
         ids, stems, writers, errors = zip(*rank_files.gather((own, stem, writes, error)))
@@ -142,14 +153,19 @@ def whole_state(optimizer: SparseOptimizer, writes: bool) -> dict[str, Any]:
 
 
 def wait_for_all_ranks() -> None:
-    """Under DDP a script may save on the main process alone. The ranks meet in the store, because
-    a collective would then pair up with the next step's, and hang or fail without a reason."""
+    """Waits until all ranks have begun to save, and explains the problem if some do not.
+
+    Scripts written for DDP may save on the main process alone. A collective would then be matched
+    with the other ranks' next step and hang or fail obscurely, so this barrier uses the store.
+    """
     _meet()
 
 
 def _meet(refusal: str | None = None) -> None:
-    """Raises RuntimeError with another rank's `refusal`. A rank that gives up waiting withdraws, so
-    that a later save of all ranks works."""
+    """Runs a barrier through the store. If a rank passes an error message as `refusal`, the other
+    ranks raise it as a RuntimeError. A rank that times out undoes its arrival, so that a later save
+    on all ranks still works.
+    """
     global _meetings
     store, key = c10d.default_store(), f"scape/save/{_meetings}"
     problem = (

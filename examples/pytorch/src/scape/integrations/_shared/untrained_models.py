@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Rank-local tensors of models that have no optimizer to save them, such as MoCo's key encoder.
+"""Saves the rank-local tensors of models without an optimizer, such as MoCo's key encoder.
 
-Each rank writes a file into the checkpoint's folder: torch.save of local_state's bytes.
+Each rank writes one file into the checkpoint's folder, with the bytes of `_state.local.encode`.
 """
 
 from __future__ import annotations

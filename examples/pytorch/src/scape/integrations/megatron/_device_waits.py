@@ -12,11 +12,13 @@ from .._shared.device_waits import is_frequent
 
 
 def device_waits(model: Any, run: Any) -> Iterator[tuple[str, str]]:
-    """Yields each setting with its remedy. `model` is the TransformerConfig. `run` is the
-    configuration of Megatron-LM's `pretrain`, or None in any other loop."""
+    """Yields (setting, remedy) for each setting that often synchronizes the GPU. `model` is the
+    TransformerConfig. `run` is the configuration of Megatron-LM's `pretrain`, or None in any other
+    training loop.
+    """
     if model.pipeline_model_parallel_size > 1 and model.batch_p2p_comm and model.batch_p2p_sync:
         yield "batch_p2p_sync", "set it to False in the model's TransformerConfig"
-    # Megatron's schedules ask for this timer too. At level 0 they get a dummy.
+    # Request the timer that Megatron's schedules use. At log level 0 it is a harmless dummy.
     if model.timers and isinstance(model.timers("forward-backward", log_level=1), Timer):
         yield "a timer of level 1 or 2", "set --timing-log-level, or the log_level of Timers, to 0"
     if run is None:

@@ -37,7 +37,9 @@ class AdamEntries:
         return self._has(keys, MOMENTS[0])
 
     def to_load(self, keys: Sequence[str]) -> dict[int, dict[str, Any]]:
-        """Maps each parameter's number to its moments, and to "master" if that was saved."""
+        """Returns the sharded tensors to load into, by parameter index: the two moments, and the
+        master weight ("master") if the checkpoint's `keys` include it.
+        """
         master = next((name for name in _MASTER_WEIGHTS if self._has(keys, name)), None)
         entries = {}
         for i, p in enumerate(self._parameters):
@@ -51,7 +53,9 @@ class AdamEntries:
         return entries
 
     def to_save(self, optimizer: SparseOptimizer | None, steps: int, bf16: bool) -> dict[str, Any]:
-        """Collective. What sharded_state_dict() of Megatron's optimizer would return."""
+        """Collective. Exports the state in the format of sharded_state_dict() of Megatron's
+        Adam.
+        """
         entries = {} if optimizer is None else _host.adamw_entries(optimizer)
         state: dict[Any, Any] = {
             i: {name: self._entry(i, name, entries[p][name]) for name in MOMENTS}
@@ -85,12 +89,14 @@ class AdamEntries:
 
 
 def saved_groups(groups: Groups) -> list[dict[str, Any]]:
-    """The options are the same on all ranks, and the numbers of the parameters are not saved."""
+    """Returns the parameter groups as Megatron saves them: with their options, which are equal on
+    all ranks, but without their lists of parameters.
+    """
     return [{**group, "params": LocalNonpersistentObject([])} for group in groups]
 
 
 def steps_of(state: Mapping[str, Any]) -> int:
-    """Returns the step count of a loaded state of Adam's, which has "param_groups"."""
+    """Returns the step count from a loaded Adam state, which must contain "param_groups"."""
     counts = [state.get("state", {}).get("common_step")]
     counts += [group.get("step") for group in state["param_groups"]]
     return next((int(count) for count in counts if count is not None), 0)

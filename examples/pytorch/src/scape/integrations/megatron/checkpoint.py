@@ -34,13 +34,14 @@ from ..._host import KEY, find_parts, rank_of, ranks_to_load, replicas_in
 from ...optimizer import SparseOptimizer
 from .adam_entries import AdamEntries, saved_groups, steps_of
 
-_directory = ""  # that dist_checkpointing has opened last
+_directory = ""  # the checkpoint directory that dist_checkpointing opened last
 
 
 @dataclass
 class Section:
-    """The groups of the dense parameters or of the experts. All ranks have all groups, also empty
-    ones, and an optimizer if one has parameters."""
+    """The parameter groups and optimizer of either the dense parameters or the experts. Every rank
+    has all groups, even empty ones. `optimizer` is None if all are empty on this rank.
+    """
 
     groups: list[dict[str, Any]]
     optimizer: SparseOptimizer | None = None
@@ -51,7 +52,7 @@ class Section:
 
 @cache
 def _watch_loads() -> None:
-    """Wraps the function with which `load` begins, once."""
+    """Patches the first function that dist_checkpointing.load calls, to record the directory."""
     verify = serialization.verify_checkpoint
 
     @wraps(verify)
@@ -68,7 +69,9 @@ def _prefix(number: int) -> str:
 
 
 class _Request:
-    """What one section loads: {"parts": scape's} or {"adam": AdamEntries.to_load()}."""
+    """Builds one section's load request once the checkpoint is known. The request is {"parts":
+    scape's state} or, to load Adam's state, {"adam": AdamEntries.to_load()}.
+    """
 
     def __init__(self, section: Section, number: int, model_state: dict[str, Any]) -> None:
         self._section, self._number = section, number
@@ -102,7 +105,7 @@ class _Request:
             )
         request = {"adam": adam.to_load([*saved])}
         nested, _ = extract_matching_values(request, lambda x: isinstance(x, ShardedTensorFactory))
-        self._factories.update(nested)  # such as those of gated linear units
+        self._factories.update(nested)  # gated linear units, for example, have nested factories
         apply_factories(request)
         return request
 
@@ -123,8 +126,11 @@ def _empty(sizes: Mapping[str, Any]) -> dict[str, torch.Tensor]:
 
 
 def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> dict[str, Any]:
-    """The parts stay in their files, from which the optimizer reads the ranges that it needs. One
-    replica requests zero bytes of each, or a strict load would report them as left out."""
+    """Builds the load request for a checkpoint with a different number of replicas.
+
+    The parts stay in their files, from which the optimizer reads the ranges that it needs. Replica
+    0 requests zero bytes of each part, so that a strict load does not report it as unused.
+    """
     reader = _get_filesystem_reader(_directory)
     stored = _host.stored_entries(reader, reader.read_metadata(), [prefix + key for key in sizes])
     if len(stored) < len(sizes):
@@ -141,8 +147,10 @@ def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> d
 
 
 def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
-    """Pads the parts to constant lengths, since Megatron may reuse the plan of an earlier save.
-    The notes vary, and zlib ignores what follows them. With a delay the records vary too."""
+    """Returns this rank's state entries, padded to constant lengths, since Megatron may reuse the
+    plan of an earlier save. The compressed notes vary in length, and zlib ignores their padding.
+    With a delay, the records vary in length too.
+    """
     parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
     del parts["ranks"]
     if _host.has_delay(optimizer):
@@ -155,7 +163,7 @@ def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
 
 
 def _sharded(parts: Mapping[str, torch.Tensor], prefix: str, copy: int) -> dict[str, Any]:
-    """`copy` numbers the ranks that read the same parts."""
+    """Wraps each part in a ShardedTensor. `copy` is this rank's index among those that read it."""
     return {
         key: ShardedTensor.from_rank_offsets(prefix + key, values, replica_id=copy)
         for key, values in parts.items()
@@ -163,14 +171,16 @@ def _sharded(parts: Mapping[str, torch.Tensor], prefix: str, copy: int) -> dict[
 
 
 class Checkpoints:
-    """As with Megatron's ChainedOptimizer, the state of several sections is a dict by number."""
+    """Saves and loads the sections' states. With several sections, the state is a dict keyed by
+    section number, as in Megatron's ChainedOptimizer.
+    """
 
     def __init__(self, sections: Sequence[Section], bf16: bool, with_adam: bool) -> None:
         self._sections, self._bf16, self._with_adam = sections, bf16, with_adam
         _watch_loads()
 
     def to_save(self, model_state: dict[str, Any], metadata: Mapping[str, Any]) -> dict[Any, Any]:
-        """Collective."""
+        """Collective. Returns the sharded state dict for dist_checkpointing to save."""
         prefixed = len(self._sections) > 1 and not metadata.get("chained_optim_avoid_prefix")
         states = []
         for number, section in enumerate(self._sections):
@@ -192,10 +202,11 @@ class Checkpoints:
         )
 
     def restore(self, loaded: dict[Any, Any]) -> None:
-        """Collective."""
+        """Collective. Restores all sections from the result of dist_checkpointing.load."""
         states = [loaded] if len(self._sections) == 1 else [loaded.get(n, {}) for n in range(2)]
         pairs = [(s, state, self._options(s, state)) for s, state in zip(self._sections, states)]
-        steps = steps_of(states[0].get("optimizer", states[0]))  # rank 0 may have had no experts
+        # Use the dense section's step count, since rank 0 may have had no experts when it saved.
+        steps = steps_of(states[0].get("optimizer", states[0]))
         for section, state, options in pairs:
             if section.optimizer is None:
                 for group, saved in zip(section.groups, options):
@@ -204,7 +215,7 @@ class Checkpoints:
                 _restore(section, state[KEY], options, steps)
 
     def _steps(self) -> int:
-        """Megatron has one count for all parameters."""
+        """Returns the dense optimizer's step count, which Megatron uses for all parameters."""
         optimizer = self._sections[0].optimizer
         assert optimizer is not None
         return _host.steps_taken(optimizer)
@@ -215,7 +226,9 @@ class Checkpoints:
 
     @staticmethod
     def _options(section: Section, state: dict[str, Any]) -> list[dict[str, Any]]:
-        """The saved groups in the order of the section's, with the numbers of its parameters."""
+        """Returns the saved options of each of the section's groups, in the section's order. As in
+        a state_dict, "params" lists the indices of the group's parameters.
+        """
         saved = state.get("optimizer", state).get("param_groups")
         request = state.get(KEY, {})
         if saved is None or (section.optimizer and request.keys().isdisjoint(("parts", "adam"))):
@@ -236,7 +249,9 @@ class Checkpoints:
 def _restore(
     section: Section, loaded: dict[str, Any], groups: list[dict[str, Any]], steps: int
 ) -> None:
-    """`loaded` answers a _Request. `steps` are those of Adam."""
+    """Restores a section from the data that was `loaded` for its _Request. The step count `steps`
+    is used only if that data is an Adam state.
+    """
     optimizer = section.optimizer
     assert optimizer is not None
     if (parts := loaded.get("parts")) is not None:

@@ -20,8 +20,8 @@ from ...optimizer import SparseOptimizer
 _CANNOT_DROP = "a step cannot be dropped after its last backward pass; call step() first"
 _CANNOT_CHANGE = "scale the loss instead, or turn overlap_grad_reduce off"
 
-# The methods of a gradient buffer that write or free it: the chunk's method that calls each, and
-# what to do if gradients have been sent.
+# The methods that overwrite or free a gradient buffer. For error messages, each maps to the model
+# chunk's method that calls it, and to advice for when gradients have already been sent.
 _WRITERS = {
     "reset": ("zero_grad_buffer()", _CANNOT_DROP),
     "scale_gradients": ("scale_gradients()", _CANNOT_CHANGE),
@@ -54,8 +54,10 @@ def changes_after_backward(name: str, p: torch.Tensor, chunk: Any) -> bool:
 
 
 def _why_passes_may_be_repeated(config: Any) -> str | None:
-    """Megatron throws the gradients of such passes away."""
-    machine = reruns._GLOBAL_RERUN_STATE_MACHINE  # the getter would make one
+    """Names the setting with which Megatron may discard a backward pass's gradients and repeat the
+    pass, or returns None. With such a setting, gradients must not be sent before step().
+    """
+    machine = reruns._GLOBAL_RERUN_STATE_MACHINE  # the getter would create a state machine
     drives_the_loop = machine is not None and machine.state != reruns.RerunState.NOT_RUNNING_YET
     if drives_the_loop and machine.get_mode() != reruns.RerunMode.DISABLED:
         return f"rerun_mode is {machine.get_mode().value!r}; pass --rerun-mode disabled"
@@ -65,21 +67,22 @@ def _why_passes_may_be_repeated(config: Any) -> str | None:
 
 
 class Handover:
-    """Takes the place of the collectives of the chunks' bucket groups, and guards their buffers.
+    """Passes Megatron's gradients to scape, in place of the bucket groups' collectives.
 
-    With overlap_grad_reduce, Megatron reports each gradient of the last micro-batch. Like Megatron,
-    this learns in the first step how many reports complete a parameter. What is not handed over by
-    the step is read then, so results do not depend on it.
+    With overlap_grad_reduce, Megatron reports each gradient of the last micro-batch as ready. Like
+    Megatron, this class learns in the first step how many reports complete a parameter, and later
+    sends the gradient at that point. step() reads any gradients that were not sent early, so the
+    results are the same. Modifying a buffer after its gradients were sent raises an error.
 
-    Attributes:
-        ended_early: the step for the gradients in the buffers has been taken before its call.
+    `ended_early` is true if prepare_grads() has already run the step for the current gradients.
     """
 
     def __init__(
         self, chunks: Sequence[Any], early: Mapping[torch.Tensor, SparseOptimizer]
     ) -> None:
-        """`early` has the parameters that may be handed over before the step."""
-        self._early = {p: weakref.ref(owner) for p, owner in early.items()}  # the model has self
+        """`early` maps each parameter whose gradient may be sent before step() to its optimizer."""
+        # The model refers to this object, so strong references would keep the optimizers alive.
+        self._early = {p: weakref.ref(owner) for p, owner in early.items()}
         self._config, self._replicas = chunks[0].config, chunks[0].dp_cp_group.size()
         self._buffers = [b for c in chunks for b in (*c.buffers, *c.expert_parallel_buffers)]
         self._parameters: list[torch.Tensor] = []
@@ -96,7 +99,8 @@ class Handover:
         for p in self._parameters:
             p.main_grad = p.main_grad.data  # the same memory, with a version counter of its own
         self._expected: Counter[torch.Tensor] = Counter()
-        self._given: dict[torch.Tensor, tuple[torch.Tensor, int]] = {}  # main_grad and its version
+        # For each parameter already sent in this step: its main_grad and that tensor's version.
+        self._given: dict[torch.Tensor, tuple[torch.Tensor, int]] = {}
         self._buffers_when_given: list[int] = []
         self._held_because: str | None = None
         self._has_warned = False
@@ -106,8 +110,9 @@ class Handover:
         return bool(self._given)
 
     def has_new_gradients(self) -> bool:
-        """Since the last step, and since the buffers were zeroed. Fused kernels change no version,
-        so finish_grad_sync counts too."""
+        """Whether gradients were written since the last step or the last zeroing of the buffers.
+        Fused kernels do not bump version counters, so a call of finish_grad_sync also counts.
+        """
         return self._finished or self._versions() != self._old_versions
 
     def expect_none_sent(self, action: str, advice: str = "call step() first") -> None:
@@ -189,7 +194,9 @@ class Handover:
                 _host.add_gradient(owner, p)
 
     def _finish(self, group: Any, force_all_reduce: bool = False) -> None:
-        """Megatron's own check of this rank's gradients, which it makes before reducing them."""
+        """Replaces finish_grad_sync. It reduces nothing, but keeps Megatron's check of this rank's
+        gradients for NaNs and large values.
+        """
         self._expect_no_all_reduce(force_all_reduce)
         self._finished, self.ended_early = True, False
         config = group.ddp_config

@@ -36,8 +36,8 @@ def get_megatron_optimizer(
     *,
     scape: Mapping[str, Any] | None = None,
 ) -> MegatronOptimizer:
-    """In place of megatron.core.optimizer's function of this name, with its arguments. Every rank
-    calls it. From then on the chunks no longer reduce their gradients between replicas.
+    """Replaces megatron.core.optimizer.get_megatron_optimizer, and takes the same arguments. Every
+    rank calls it. Afterwards the model chunks no longer reduce their gradients between replicas.
 
     Args:
         scape: `density`, `damping`, `ramp_steps`, `ramp_power`, `wire`, `block_length`, `lag`,
@@ -72,13 +72,14 @@ def get_megatron_optimizer(
 
 
 def _named_parameters(chunks: Sequence[Any]) -> tuple[dict[str, torch.Tensor], set[torch.Tensor]]:
-    """The trained ones in the reverse of the order in which they are sent, and those of them whose
-    gradients are final after the backward pass."""
+    """Returns the trainable parameters by name, in reverse sending order, and the set of those
+    whose gradients are final after the backward pass and so can be sent early.
+    """
     named, early = {}, set()
     for c, chunk in enumerate(chunks):
         for name, p in chunk.module.named_parameters():
             if p.requires_grad:
-                named[f"{c}.{name.removeprefix('module.')}"] = p  # of Float16Module
+                named[f"{c}.{name.removeprefix('module.')}"] = p  # Float16Module adds "module."
                 if not changes_after_backward(name, p, chunk):
                     early.add(p)
     return dict(sorted(named.items(), key=lambda item: item[1] in early)), early
@@ -104,8 +105,11 @@ def _ends_pretrain() -> bool:
 
 
 class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
-    """Its `optimizer` is scape's, for `report()` and `memory()`. With expert parallelism, `experts`
-    is that of the experts, or None on a stage without any."""
+    """The MegatronOptimizer that get_megatron_optimizer returns.
+
+    Its attribute `optimizer` is the SparseOptimizer, which offers `report()` and `memory()`. With
+    expert parallelism, `experts` is the experts' SparseOptimizer, or None on a stage without any.
+    """
 
     is_stub_optimizer = False
 
@@ -126,7 +130,8 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         common = {"gradient_divide_factor": factor, "overlap_backward": overlaps}
 
         def build(section: Section, **arguments: Any) -> SparseOptimizer:
-            # Not the whole model: scape would broadcast and audit what the other section trains.
+            # Pass a module with only this section's parameters. Given the whole model, scape would
+            # also broadcast and compare the parameters that the other section trains.
             model, own = torch.nn.Module(), set(section.parameters())
             internals.parameter_table(model).update({n: p for n, p in named.items() if p in own})
             kind = reading_main_grad(options.optimizer_class)
@@ -165,7 +170,8 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._all_ranks = first.dp_cp_group, first.tp_group, first.pp_group
         self._clip_grad, self._just_loaded = config.clip_grad, True
         self._model_config = first.config
-        self._has_reported_skip = False  # of the step in flight
+        # Whether prepare_grads() has already reported that the pending delayed step is skipped.
+        self._has_reported_skip = False
         if (model_parallel := getattr(groups, "mp", None)) is not None:
             self.grad_stats_parallel_group = model_parallel
 
@@ -179,7 +185,9 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
 
     @property
     def state(self) -> Any:
-        """Placeholders, since the moments are sharded. With experts, as ChainedOptimizer's."""
+        """The per-parameter state, which holds only placeholders because the moments are sharded.
+        With experts, it combines both optimizers' states, as ChainedOptimizer does.
+        """
         if self.experts is None:
             return self.optimizer.state
         return ProxyDict([self.optimizer.state, self.experts.state])
@@ -208,10 +216,12 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         return self._loss_scale
 
     def prepare_grads(self) -> bool:
-        """Collective. Whether a rank has an Inf or a NaN in its gradients; waits for the device.
+        """Collective. Returns whether any rank's gradients have an Inf or a NaN; syncs the device.
 
-        The caller may then leave the step out. Sent gradients need one, so if there are any, it is
-        taken here and skipped, and the caller's only returns False."""
+        If so, the caller may omit the step. But gradients that were already sent need a step to
+        finish, so in that case this method runs the step, which skips the update. A following
+        step_with_ready_grads() then only returns False.
+        """
         self._handover.expect_buffers()
         gradients = [p.main_grad for p in self.get_parameters() if p.numel()]
         largest = torch.stack([x.float() for x in internals.foreach_norm(gradients, math.inf)])
@@ -227,8 +237,10 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         return found
 
     def step_with_ready_grads(self) -> bool:
-        """Clips too. Returns False if all ranks have skipped the step, or with a delay the one
-        before; waits for the device."""
+        """Clips the gradients, takes the step and waits for the device. Returns False if the step
+        was skipped, which happens on all ranks alike. With a delay, the result refers to the
+        previous step.
+        """
         if self._handover.ended_early:
             self._handover.ended_early = False
             return False
@@ -246,11 +258,15 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         return reported or not _host.skipped(self.optimizer).item()
 
     def deliver(self) -> None:
-        """See scape.SparseAdamW.deliver. The last step of Megatron-LM's `pretrain` calls it."""
+        """Applies the pending delayed weight update; see scape.SparseAdamW.deliver. Under
+        Megatron-LM's `pretrain`, the last step does this automatically.
+        """
         self.optimizer.deliver()
 
     def step(self) -> tuple[bool, float | None, None]:
-        """Returns whether the step was taken, and the norm of the mean of what was sent."""
+        """Takes a step. Returns whether it was applied rather than skipped, the norm of the mean of
+        the sent gradients (None if skipped), and None for Megatron's count of zeros.
+        """
         taken = self.step_with_ready_grads()
         return taken, self.get_grad_norm() if taken else None, None
 
@@ -264,13 +280,17 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         return float(self.optimizer.gradient_norm())
 
     def _follow_clip_grad(self) -> None:
-        """Megatron reads it in every step. A script may also have set scape's own attribute."""
+        """Copies `config.clip_grad`, which may change in any step, to `max_grad_norm`. It does so
+        only after a change, to preserve a `max_grad_norm` that the script has set directly.
+        """
         if self.config.clip_grad != self._clip_grad:
             self._clip_grad = self.config.clip_grad
             self.optimizer.max_grad_norm = _max_grad_norm(self.config)
 
     def quantize_and_sync_model_params_from_main_params(self) -> None:
-        """Has nothing to do for float32 weights, nor directly after a load."""
+        """Does nothing for float32 weights or directly after a load. Otherwise it raises
+        RuntimeError, because scape has no separate master weights to copy from.
+        """
         if not self._just_loaded and any(p.dtype != torch.float32 for p in self.get_parameters()):
             raise RuntimeError(
                 "scape: a master weight is kept as its difference from the model's weight, which "
@@ -278,7 +298,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
             )
 
     def reload_model_params(self, state_dict: object = None) -> None:
-        """The master weights become the model's, and changes that were not yet sent are dropped."""
+        """Resets the master weights to the model's weights, which drops unsent weight updates."""
         if state_dict is not None:
             raise ValueError("scape: master weights cannot be loaded from a model's state_dict")
         self._handover.expect_none_sent("reload_model_params()")
@@ -293,14 +313,16 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         is_loading: bool = False,
         metadata: Mapping[str, Any] | None = None,
     ) -> dict[Any, Any]:
-        """For dist_checkpointing; every rank calls it. Its `load` needs `is_loading=True`."""
+        """Returns the sharded state for dist_checkpointing. Every rank calls it. Pass
+        `is_loading=True` if the result is for dist_checkpointing.load.
+        """
         self._handover.expect_none_sent("sharded_state_dict()")
         if is_loading:
             return self._checkpoints.to_load(model_sharded_state_dict)
         return self._checkpoints.to_save(model_sharded_state_dict, metadata or {})
 
     def load_state_dict(self, state_dict: dict[Any, Any]) -> None:
-        """Takes what dist_checkpointing has loaded, after the model has its weights."""
+        """Restores the result of dist_checkpointing.load. Load the model's weights first."""
         self._handover.expect_none_sent("load_state_dict()")
         self._checkpoints.restore(state_dict)
         _host.deliver_after_load(self.optimizer)

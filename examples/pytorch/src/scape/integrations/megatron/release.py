@@ -11,7 +11,7 @@ from .._shared.pretraining import expect_release
 
 
 def _version() -> str | None:
-    """Returns the version that an import would find, often a checkout that pip does not know."""
+    """Returns the version of the importable Megatron-Core, often a checkout unknown to pip."""
     spec = find_spec("megatron") and find_spec("megatron.core")
     if spec is None or spec.origin is None:
         return None

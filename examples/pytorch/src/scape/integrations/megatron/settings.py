@@ -19,7 +19,7 @@ NO_MEAN = "no rank has the mean gradient before the update"
 _ONE_NORM = "scape clips all parameters by one norm"
 _UNTESTED = "scape does not know where it places the parameters"
 
-# By option: the value that it must have, and why.
+# Each table maps a Megatron option to the value that scape requires, and the reason.
 _OPTIMIZER: dict[str, tuple[object, str]] = {
     "optimizer": ("adam", "scape replaces Adam only"),
     "decoupled_weight_decay": (True, "scape's weight decay is decoupled"),
@@ -82,8 +82,9 @@ def _of_chunk(chunk: Any, clips: bool) -> Iterator[str]:
 
 
 def expect_supported(config: Any, chunks: Sequence[Any], groups: Any, options: Options) -> None:
-    """Raises TypeError or ValueError, which lists all that has to change. `groups` is a
-    ProcessGroupCollection."""
+    """Raises TypeError for invalid model chunks, or a ValueError that lists the unsupported
+    settings. `groups` is a ProcessGroupCollection.
+    """
     if not isinstance(chunks, (list, tuple)) or not chunks:
         raise TypeError("model_chunks must be a list of the model's chunks on this rank")
     for chunk in chunks:

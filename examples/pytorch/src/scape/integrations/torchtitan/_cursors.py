@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""torchtitan keeps the cursor of a streamed data set as a pickle, which its loader unpickles."""
+"""Detects data loader states that could run code when they are loaded.
+
+torchtitan stores the position (cursor) in a streamed data set as a pickle.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ _IMPORTS = {"GLOBAL", "STACK_GLOBAL", "INST", "EXT1", "EXT2", "EXT4"}
 
 
 def can_run_code(state: object) -> bool:
-    """Whether a cursor anywhere in `state` is more than plain data. Nothing is unpickled."""
+    """Whether any pickled cursor in `state` would import a name. Nothing is unpickled."""
     if not isinstance(state, Mapping):
         return isinstance(state, (list, tuple, deque)) and any(map(can_run_code, state))
     cursor = state.get(_KEY)

@@ -65,14 +65,18 @@ class SparseOptim(Optim):  # type: ignore[misc]
         skipped = _host.skipped(sparse)
         # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
         assert_on_device(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
-        if self._is_last:  # before the EMA, the checkpoint and the validation
+        # Apply the last delayed weight update before the EMA, checkpoint and validation use the
+        # weights.
+        if self._is_last:
             self.optimizers.expect_finite()
             sparse.deliver()
         return sparse.gradient_norm()
 
 
 class Engine(TrainingEngine):  # type: ignore[misc]
-    """Unlike torchtitan's Optim, it sees the whole config, the microbatches and each load."""
+    """Connects scape to torchtitan's engine. Replacing Optim alone would not suffice, because only
+    the engine sees the whole config, the microbatches and checkpoint loads.
+    """
 
     def __init__(self, config: Trainer.Config, **arguments: Any) -> None:
         self._options = options_of(config)
@@ -84,7 +88,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         super().initialize(**arguments)
         membership = membership_of(self.config)
         if membership is not None and not self.config.create_seed_checkpoint:
-            from .member import Member  # which needs torchft
+            from .member import Member  # imported late, because it needs torchft
 
             self.member = Member(self, arguments["extra_states"][DATALOADER], membership)
 
@@ -101,7 +105,8 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         return optimizers.sparse
 
     def _initialize_optim(self) -> None:
-        if self.config.create_seed_checkpoint:  # takes no step, and has its model on the CPU
+        # A run that creates a seed checkpoint takes no step and has its model on the CPU.
+        if self.config.create_seed_checkpoint:
             super()._initialize_optim()
             return
         self.optim = SparseOptim(
@@ -143,7 +148,8 @@ class Engine(TrainingEngine):  # type: ignore[misc]
 
     def _forward_backward(self, **arguments: Any) -> ForwardBackwardResult:
         if self._steps_here == 1 and self.member is None:
-            # torchtitan has just done so for the groups that it knows.
+            # After the first step, torchtitan sets the training timeout on its own process groups.
+            # Do the same for scape's groups.
             timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
             _host.set_timeout(self._sparse, timeout)
         self._steps_here += 1
@@ -151,8 +157,9 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         return super().forward_backward(**arguments)
 
     def _non_pp_forward_backward_microbatch(self, **arguments: Any) -> torch.Tensor:
-        """Like torchtitan's, but only the step's last backward pass sends. ChunkedLossWrapper runs
-        passes of its own while it computes the loss."""
+        """Like torchtitan's method, but only the step's last backward pass sends gradients. The
+        loss is computed under no_sync(), because ChunkedLossWrapper runs backward passes itself.
+        """
         sparse = self._sparse
         if not sparse.overlap_backward:
             return super()._non_pp_forward_backward_microbatch(**arguments)
@@ -175,7 +182,9 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         return loss
 
     def _close_head(self) -> None:
-        """Buckets leave from the last to the first, so all would wait for the end of the pass."""
+        """Marks the output head's gradients as complete. Buckets are sent from last to first, so
+        otherwise the head would hold up all buckets until the backward pass ends.
+        """
         _host.close_gradients(self._sparse, self._head)
 
     def _head_of_chunked_loss(self) -> list[torch.Tensor]:

@@ -23,22 +23,27 @@ from ..torchft._objects import warn_of_pickle
 from ._cursors import can_run_code
 from .optimizers import Optimizers
 
-_POSITIONS = 4  # a regrouping goes back by two steps at most, or ahead by the one that has failed
+# The number of recent steps whose data positions are kept. A regrouping goes back by at most two
+# steps, or forward past the step that failed.
+_POSITIONS = 4
 
 
 class Member:
-    """Its methods are collective.
+    """Keeps this job's step, data position and checkpoints consistent with the other replicas as
+    they join and leave. The methods are collective unless noted.
 
     Attributes:
         moves: how often the data loader has been set to another position.
     """
 
-    _scape_follows_step = True  # its state has the positions of several steps
+    # Tells Membership that this object can resume at whichever step the replicas agree on, because
+    # its state has the data positions of several steps.
+    _scape_follows_step = True
 
     def __init__(
         self, engine: TrainingEngine, dataloader: BaseDataLoader, options: Mapping[str, Any]
     ) -> None:
-        """`options` are Membership's."""
+        """`options` are keyword arguments for Membership."""
         self._engine, self._dataloader = engine, dataloader
         optimizers: Optimizers = engine.optim.optimizers
         self._optimizers = optimizers
@@ -56,20 +61,22 @@ class Member:
         )
         named = {**options, "run": f"{options.get('run', '')} ({settings})".lstrip()}
         self._membership = Membership(self._optimizers.sparse, state=[self], **named)
-        self._positions: dict[int, dict[str, Any]] = {}  # by the optimizer's count of steps
-        self._read_to: int | None = None  # the step whose data are next, once it has joined
+        # Recent states of the data loader, trainer and schedule, keyed by optimizer step.
+        self._positions: dict[int, dict[str, Any]] = {}
+        # The step whose data the loader yields next, or None before this replica has joined.
+        self._read_to: int | None = None
         self._saved_step, self._has_finished = 0, False
         self.moves = 0
 
     def join(self) -> None:
-        """Call it once the checkpoint is loaded."""
+        """Joins the other replicas. Call it after the checkpoint is loaded."""
         self._saved_step = self._engine.num_completed_steps
         self._note_position(ahead=0, tokens=0)
         self._read_to = None
         self.goes_on()
 
     def goes_on(self) -> bool:
-        """Between steps. Returns false once all replicas have taken the last one."""
+        """Handles membership changes between steps. Returns False once all replicas are done."""
         engine = self._engine
         while not self._has_finished:
             done = engine.num_completed_steps >= engine.config.training.steps
@@ -77,28 +84,29 @@ class Member:
                 self._has_finished = done
                 break
             has_trained = self._move()
-            # The failure may have come before a checkpoint was complete.
+            # Save after a regrouping, since the failure may have interrupted a checkpoint.
             last = engine.num_completed_steps == engine.config.training.steps
             if engine.num_completed_steps != self._saved_step or (last and has_trained):
                 engine.save_checkpoint(last_step=last)
         return not self._has_finished
 
     def attempt(self, action: Callable[[], object]) -> bool:
-        """Returns false if a peer was lost in it."""
+        """Runs `action`, and returns False if it failed because a peer was lost."""
         with self._membership.attempt():
             action()
             return True
         return False
 
     def computes(self, microbatch: int) -> bool:
-        """Whether this replica's share of a step has that one. Not collective."""
+        """Whether this replica computes the microbatch with this index. Not collective."""
         return microbatch % self._membership.size == self._membership.rank
 
     def forward_backward(
         self, run: Callable[..., ForwardBackwardResult], groups: list[Any], **arguments: Any
     ) -> ForwardBackwardResult:
-        """Runs this replica's share of a step's microbatch `groups`. The loss is that of the share,
-        for the log."""
+        """Runs this replica's share of a step's microbatch `groups`. The returned loss, which is
+        for the log, is extrapolated from that share to the whole batch.
+        """
         engine = self._engine
         tokens = engine.config.training.num_tokens_per_microbatch_per_dp_rank
         self._note_position(ahead=1, tokens=tokens * len(groups))
@@ -112,7 +120,9 @@ class Member:
         return result._replace(loss=result.loss * (_tokens(groups) / max(_tokens(own), 1)))
 
     def save(self, write: Callable[[], bool], last_step: bool) -> bool:
-        """Replica 0 gathers the optimizer's state, and calls `write` for all."""
+        """If a checkpoint is due, gathers the optimizer's state on replica 0, which alone calls
+        `write`. Returns whether this replica wrote a checkpoint.
+        """
         engine, optimizers = self._engine, self._optimizers
         step, checkpointer = engine.num_completed_steps, getattr(engine, "checkpointer", None)
         if self._has_finished or not (checkpointer and checkpointer._should_save(step, last_step)):
@@ -125,7 +135,7 @@ class Member:
                 gathered.append(_host.gathered_parts(optimizers.sparse))
 
         failed = torch.tensor([not self.attempt(gather)], dtype=torch.int32, device=engine.device)
-        _host.maximum_over(None, failed)  # the ranks of a replica write together
+        _host.maximum_over(None, failed)  # all ranks of a replica must write, or none
         if failed.item():
             _host.interrupt(optimizers.sparse)
             return False
@@ -139,7 +149,7 @@ class Member:
         self._membership.close()
 
     def state_dict(self) -> dict[str, Any]:
-        """What Membership copies from the leader."""
+        """Returns the state that Membership copies from the leader to the other replicas."""
         return {"positions": self._positions, "saved_step": self._saved_step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -150,7 +160,9 @@ class Member:
         self._positions, self._saved_step = state["positions"], state["saved_step"]
 
     def _note_position(self, ahead: int, tokens: int) -> None:
-        """Notes the data loader's position now, and the trainer's in so many steps and tokens."""
+        """Records a point to resume from: the data loader's current state, and the trainer's
+        counters as they will be after `ahead` more steps and `tokens` more tokens.
+        """
         engine, step = self._engine, _host.calls(self._optimizers.sparse) + ahead
         self._positions = {s: p for s, p in self._positions.items() if 0 < step - s < _POSITIONS}
         last_epoch = engine.optim.lr_schedulers.state_dict()["last_epoch"]
@@ -166,8 +178,9 @@ class Member:
         self._read_to = step
 
     def _move(self) -> bool:
-        """Moves to the step that the replicas agree on. Returns whether one has taken that step,
-        and not loaded it."""
+        """Sets the data loader, trainer and schedulers to the step that the replicas agreed on.
+        Returns whether that step was reached by training rather than by loading a checkpoint.
+        """
         engine, membership = self._engine, self._membership
         position, schedulers = self._positions[membership.step], engine.optim.lr_schedulers
         if self._read_to != membership.step:

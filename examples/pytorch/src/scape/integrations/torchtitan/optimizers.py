@@ -21,12 +21,14 @@ from ..._host import KEY, MOMENTS, Template, find_parts, ranks_to_load
 from ..._torch import internals
 from ...optimizer import SparseAdamW, SparseOptimizer
 
-_NOT_SAVED = ("params", "param_names", "capturable")  # of a group, by torchtitan
+_NOT_SAVED = ("params", "param_names", "capturable")  # group keys that torchtitan does not save
 
 
 class Optimizers(OptimizersContainer):  # type: ignore[misc]
-    """The configured AdamWs stay for the schedulers and never step. They share their groups with
-    `sparse`, one optimizer for all patterns and all of this rank's stages."""
+    """A container that steps `sparse`, a single optimizer for all of this rank's parameters. The
+    configured AdamWs never step. They remain for the schedulers, and share their parameter groups
+    with `sparse`.
+    """
 
     def __init__(
         self, dense: OptimizersContainer, sparse: SparseOptimizer, save_adamw_state: bool
@@ -50,13 +52,15 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         self.sparse.zero_grad(set_to_none)
 
     def expect_finite(self) -> None:
-        """Waits for a step in flight. A checkpoint with a skipped one would end every restart."""
+        """Waits for the pending delayed step, and raises RuntimeError if its gradient is not
+        finite. If such a step were saved, every restart from that checkpoint would fail.
+        """
         if _host.skips_in_flight(self.sparse):
             raise RuntimeError("scape: the gradient of the last step is not finite")
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Inside, state_dict() is only there to be loaded into, and adapts to the checkpoint."""
+        """In this context, state_dict() returns a load target that adapts to the checkpoint."""
         self._loading = True
         try:
             yield
@@ -65,7 +69,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
 
     @contextmanager
     def saving(self, parts: dict[str, Any] | None = None) -> Iterator[None]:
-        """Inside, state_dict() has these parts of all replicas in place of this rank's."""
+        """In this context, state_dict() holds the gathered `parts` instead of this rank's state."""
         self._gathered = parts
         try:
             yield
@@ -114,7 +118,8 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         parts = [key.removeprefix(f"{KEY}.") for key in saved if key.startswith(f"{KEY}.")]
         has_moments = all(f"state.{name}.step" in saved for name in self._named)
         own = _host.replica_key(self.sparse)
-        if parts and (not has_moments or ranks_to_load(parts, own)):  # the planner adds the rest
+        # These two entries suffice: the load planner adds the others from the checkpoint.
+        if parts and (not has_moments or ranks_to_load(parts, own)):
             marker = torch.zeros(1, dtype=torch.uint8, device="cpu")
             return {**entries, KEY: {"ranks": torch.tensor(0, device="cpu"), own.key: marker}}
         if parts:

@@ -13,8 +13,9 @@ from ..._torch import internals
 
 
 def take_over_replicas(model: torch.nn.Module, context: ParallelismContext) -> dist.ProcessGroup:
-    """Collective. Turns HSDP's all-reduce off, and returns the group that it was over."""
-    if not context.dp_replicate_enabled:  # torchtitan's group of one rank is a fake
+    """Collective. Turns off HSDP's all-reduce between replicas, and returns its process group."""
+    # For a single replica torchtitan has only a fake process group, so make a real one.
+    if not context.dp_replicate_enabled:
         return _host.group_of_one()
     modules = (module for module in model.modules() if isinstance(module, FSDPModule))
     if not internals.replace_fsdp_all_reduce(modules, lambda *_, **__: None):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Reads scape's options from a torchtitan config, and refuses what scape cannot follow."""
+"""Reads scape's options from a torchtitan config, and rejects unsupported settings."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def options_of(config: Trainer.Config) -> Options:
     if membership_of(config) is not None:
         if refused := list(_unsupported_by_members(config, options)):
             raise ValueError(f"scape does not support membership with {'; nor '.join(refused)}")
-        arguments.setdefault("save_mean_residual", True)  # one replica gathers the checkpoint
+        # One replica gathers the checkpoint, so keep it small with one averaged residual.
+        arguments.setdefault("save_mean_residual", True)
     if not arguments.get("damping"):
         arguments.setdefault("ramp_steps", config.training.steps // 4)
     refusal = _overlap_refusal(config)
@@ -50,7 +51,9 @@ def membership_of(config: Trainer.Config) -> Mapping[str, Any] | None:
 
 
 def lost_overlap(config: Trainer.Config, overlap_masks: bool) -> str | None:
-    """A warning for the log, if a setting has turned off the overlap that HSDP has."""
+    """Returns a warning if a setting prevents overlapping communication with the backward pass,
+    which HSDP would do. Returns None otherwise, or if the user has set overlap_backward.
+    """
     refusal = _overlap_refusal(config)
     if refusal is None or "overlap_backward" in (config.scape or {}):
         return None

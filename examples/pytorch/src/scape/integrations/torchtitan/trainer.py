@@ -15,8 +15,9 @@ from .engine import Engine
 
 
 class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
-    """torchtitan's Trainer, with sparse sync over `data_parallel_replicate_degree`. Building it
-    raises ValueError for a setting that scape cannot follow."""
+    """torchtitan's Trainer, with sparse sync between the `data_parallel_replicate_degree` replicas.
+    Building it raises ValueError for a setting that scape does not support.
+    """
 
     @dataclass(kw_only=True, slots=True)
     class Config(torchtitan.trainer.Trainer.Config):  # type: ignore[misc]
@@ -29,7 +30,7 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
         def from_config(
             cls, config: torchtitan.trainer.Trainer.Config, *, scape: dict[str, Any] | None = None
         ) -> Trainer.Config:
-            """Converts what a recipe returns. Both configs then share their parts."""
+            """Adds scape's options to a plain torchtitan config. The result is a shallow copy."""
             if type(config) is not torchtitan.trainer.Trainer.Config:
                 raise TypeError(
                     f"scape: expected a torchtitan.trainer.Trainer.Config, got {_name(config)}; "
@@ -39,13 +40,13 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
             return cls(**values, scape={} if scape is None else scape)
 
         def to_dict(self) -> dict[str, Any]:
-            """torchtitan writes this as JSON, which has no classes or dtypes."""
+            """Returns the config for writing as JSON, with classes and dtypes as strings."""
             values = torchtitan.trainer.Trainer.Config.to_dict(self)
             return {**values, "scape": json.loads(json.dumps(self.scape, default=str))}
 
     engine_cls = Engine
     engine: Engine
-    _moves = 0  # of the data loader, when `_batches` was made
+    _moves = 0  # the value of `Member.moves` when `_batches` was created
 
     def should_continue_training(self) -> bool:
         member = self.engine.member
@@ -57,14 +58,17 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
             super().train_step(data_iterator)
             return
         while True:
-            if self._moves != member.moves:  # as it is after joining
+            # Restart the iterator if the data loader was repositioned, as it always is on joining.
+            if self._moves != member.moves:
                 self._batches = self.microbatch_generator(self.dataloader)
                 self._moves = member.moves
             if member.attempt(partial(super().train_step, self._batches)) or not member.goes_on():
                 return
 
     def microbatch_generator(self, data_iterable: Any) -> Iterator[Any]:
-        """The throughput in the log counts only what this replica computes."""
+        """Yields all microbatches, but excludes those of other replicas from the logged
+        throughput.
+        """
         tokens = self.config.training.num_tokens_per_microbatch_per_dp_rank
         for i, microbatch in enumerate(super().microbatch_generator(data_iterable)):
             member = self.engine.member

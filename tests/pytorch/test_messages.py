@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from reference import mlp, ours, train
+from scape._comm.consistency import expect_agreement
 from scape._comm.failures import is_peer_lost
 from scape._comm.lifeline import Lifeline
 from torch import nn
@@ -52,6 +53,22 @@ def test_what_scape_knows_counts_before_the_text():
     for kind in ValueError, torch.cuda.OutOfMemoryError:
         assert not is_peer_lost(kind("Connection closed by peer"))
     assert not is_peer_lost(RuntimeError("DataLoader timed out"), from_script=True)
+
+
+def quoted_errors():
+    prefixes = "", "scape: ", "scape, rank 1: ", "scape::a::b: ", "scape::load [rank 1 of 2]: "
+    for prefix in prefixes:
+        error = RuntimeError(f"{prefix}bad: use scape.GradScaler") if dist.get_rank() else None
+        with pytest.raises(ValueError) as caught:
+            expect_agreement([None], {}, error)
+        assert str(caught.value) == "scape, rank 1: bad: use scape.GradScaler"
+    with pytest.raises(ValueError, match="density") as caught:
+        ours(mlp(), density=2.0)
+    assert str(caught.value).count("scape") == 1
+
+
+def test_an_error_has_one_prefix(ranks):
+    ranks(2, quoted_errors)
 
 
 def disagreements():

@@ -37,7 +37,7 @@ class Residual(NamedTuple):
 
 
 # The ways to store the residual, in order of preference. Later ones need less device memory.
-RESIDUALS = Residual(), Residual(torch.bfloat16), Residual(torch.bfloat16, True)
+RESIDUALS = Residual(), Residual(torch.bfloat16), Residual(torch.bfloat16, is_offloaded=True)
 
 
 class Need(NamedTuple):

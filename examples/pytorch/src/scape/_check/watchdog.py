@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
+from .._comm.error_text import without_prefix
 from .rendezvous import POLL_SECONDS, CheckError, Rendezvous
 
 # The watchdog waits this much longer, so that a wait with its own timeout fails first and gives a
@@ -67,7 +68,7 @@ class Watchdog:
             for peer, result in zip(peers, self._rendezvous.probe(peers))
             if isinstance(result, str)
         ]
-        cause = f"{type(error).__name__}: {error}"
+        cause = f"{type(error).__name__}: {without_prefix(error, self._launch.rank)}"
         return "\n".join(lost) or f"{own} failed while {self._activity}: {cause}", len(lost)
 
     def _try_store(self, function: Callable[[], None]) -> None:

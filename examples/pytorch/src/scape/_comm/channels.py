@@ -117,7 +117,7 @@ def advise(options: Any, machines: Sequence[str]) -> None:
         _has_warned = True
         warnings.warn(
             f"scape: with fewer than {channels} channels, NCCL serves the {len(machines)} ranks of "
-            "process_group in batches, at a one-way trip each. On a link with a long round trip, "
+            "process_group in batches, at a one-way latency each. On a high-latency link, "
             f"set NCCL_MIN_P2P_NCHANNELS={channels} on all ranks",
             stacklevel=2,
         )

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from .collectives import first_object, objects_of
 from .communicator import Communicator
+from .error_text import without_prefix
 from .failures import explain_errors
 from .lifeline import job_rank, job_ranks
 from .mailbox import mailbox_of
@@ -43,7 +44,7 @@ def expect_agreement(
     """
     groups = [*groups]
     rank = job_rank(groups[0] if groups else None)
-    text = None if error is None else f"rank {rank}: {error}"
+    text = None if error is None else f"rank {rank}: {without_prefix(error, rank)}"
     for group in groups:
         if mailbox_of(group) is not None:
             (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.checkpoint import CheckpointException
 
 from .connections import expect_no_error
+from .error_text import without_prefix
 from .handlers import handler
 from .lifeline import Lifeline, PeerError, job_rank, link_of
 
@@ -137,7 +138,7 @@ def guarded(group: dist.ProcessGroup | None) -> Iterator[None]:
                     expect_no_error(link.backend)
     except Exception as error:
         if is_peer_lost(error, lifeline):
-            lifeline.cut(f"a collective has failed ({error.__cause__ or error})")
+            lifeline.cut(f"a collective has failed ({without_prefix(error.__cause__ or error)})")
             if not isinstance(error, PeerError):
                 lifeline.check()  # raises PeerError with the reason why the group first closed
         raise

@@ -25,6 +25,7 @@ from .._torch import c10d
 from . import channels
 from .communicator import digest
 from .connections import disconnect
+from .error_text import without_prefix
 from .failures import explain_errors
 from .lifeline import Lifeline, Link, link_of, links
 from .rendezvous import connect_gloo, environment
@@ -75,7 +76,7 @@ def _make(
         with environment(SURVIVING if nccl else {}), explain_errors():
             made = lifeline.run(link)
     except RuntimeError as error:
-        lifeline.cut(f"its ranks could not connect ({error})")
+        lifeline.cut(f"its ranks could not connect ({without_prefix(error)})")
         raise
     group = c10d.register_group(made.backend, store, device, global_ranks, _is_open)
     links[group] = made

@@ -166,14 +166,16 @@ class OverwriteWarning:
         self._hooks = [
             module.register_load_state_dict_post_hook(self)
             for module in (() if model is None else model.modules())
-            if not own.isdisjoint([*module.parameters(False), *module.buffers(False)])
+            if not own.isdisjoint(
+                [*module.parameters(recurse=False), *module.buffers(recurse=False)]
+            )
         ]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return OverwriteWarning, ()  # a copied or pickled model gets an inactive hook
 
     def __call__(self, module: torch.nn.Module, _: object) -> None:
-        own = {*module.parameters(False), *module.buffers(False)}
+        own = {*module.parameters(recurse=False), *module.buffers(recurse=False)}
         here = (name for name, tensor in self._tensors.items() if tensor in own)
         now = {name: fingerprint(self._tensors[name]) for name in here}
         if lost := [name for name in now if now[name] not in (self._restored[name], OFFLOADED)]:

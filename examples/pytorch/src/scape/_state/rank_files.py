@@ -25,6 +25,7 @@ import torch.distributed as dist
 
 from .._comm.collectives import objects_of
 from .._comm.consistency import expect_agreement
+from .._comm.error_text import without_prefix
 from .._comm.lifeline import link_of
 from .._step.replica import Replica
 from .format import KEY, Parts
@@ -201,7 +202,7 @@ def load(
             optimizer.load_state_dict(own)
             return
         except ValueError as error:  # raised on all ranks before any change, so a retry is safe
-            reason = f". The ranks' own files did not suffice: {error}"
+            reason = f". The ranks' own files did not suffice: {without_prefix(error)}"
     optimizer.load_state_dict(_read(index, None, group, reason))
 
 

@@ -145,7 +145,7 @@ class Resharding:
         record, facts = self._record(rank), self._summaries[rank].facts
         same_layout = record.layout == self._old[rank % len(self._old)]
         if not same_layout or any(record.header[k] != facts[k] for k in COMMON if k in facts):
-            raise _not_of_one_run(rank, "another rank was given another one")
+            raise _not_of_one_run(rank, "the ranks were given different versions of it")
         return record.core
 
 

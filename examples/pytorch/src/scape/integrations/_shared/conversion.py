@@ -153,4 +153,4 @@ def share_loss_scale(scaler: torch.amp.GradScaler | None, optimizer: SparseOptim
             f"scape: the scaler is {type(scaler).__name__}, which would have another scale on each "
             "rank; derive it from scape.GradScaler"
         )
-    internals.set_step_unscales(optimizer, False)
+    internals.set_step_unscales(optimizer, unscales=False)

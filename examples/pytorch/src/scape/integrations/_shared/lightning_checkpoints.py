@@ -44,7 +44,9 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
         if path is None or self._consolidates(sparse):
             return whole_state(sparse, self.is_global_zero)
         files = CheckpointFiles(path)
-        state = state_to_save(sparse, files.folder, files.new_stem(), self.is_global_zero, False)
+        state = state_to_save(
+            sparse, files.folder, files.new_stem(), writes=self.is_global_zero, consolidate=False
+        )
         if rank_files.INDEX in state:
             self._new_stems.add(state[rank_files.INDEX]["stem"])
         return state

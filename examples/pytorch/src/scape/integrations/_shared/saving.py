@@ -78,7 +78,8 @@ def _expect_saveable(
                 _host.expect_consolidation(optimizer, dist.get_rank() if writes else 0)
         expect_in_memory(other_tensors or {})
     except Exception as e:  # any error must be reported to the other ranks
-        _meet(f"scape: rank {dist.get_rank()} cannot save: {str(e).removeprefix('scape: ')}")
+        rank = dist.get_rank()
+        _meet(f"scape: rank {rank} cannot save: {_host.without_prefix(e, rank)}")
         raise
     _meet()
     if consolidate is False and folder is not None and dist.get_world_size() > 1:

@@ -99,7 +99,7 @@ class _Request:
             raise ValueError(f"scape: {_directory} {_NOT_SPLIT_ALIKE if sizes else _NO_STATE}")
         if sizes:
             warnings.warn(
-                "scape: the model was split otherwise when it was saved, so the optimizer loads "
+                "scape: the model was split differently when it was saved, so the optimizer loads "
                 "Adam's moments, and the sparsity warm-up begins anew",
                 stacklevel=2,
             )

@@ -59,7 +59,7 @@ def get_megatron_optimizer(
         if dump_param_to_param_group_map is not None:
             raise ValueError("dump_param_to_param_group_map is not supported")
     except (TypeError, ValueError) as e:
-        error = type(e)(str(e).removeprefix("scape: "))
+        error = e
     expect_agreement([param_group_process_group], {}, error)
     config.validate()
     if config_overrides is None:

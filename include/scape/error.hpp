@@ -52,8 +52,30 @@ class error : public std::runtime_error {
     text += operation;
     if (rank >= 0) text += detail::concat({" [rank ", rank, " of ", size, "]"});
     text += ": ";
-    text += what;
-    return text;
+    return text + without_prefixes(what, rank);
+  }
+  //! Removes "scape::operation [rank r of n]: " from the errors that `what` quotes. Another rank's
+  //! number stays, unless the text before the quote has named that rank.
+  SCAPE_COLD static std::string without_prefixes(std::string_view what, int own_rank) {
+    constexpr auto none = std::string_view::npos;
+    std::string text;
+    for (auto begin = what.find("scape::"); begin != none; begin = what.find("scape::")) {
+      text += what.substr(0, begin);
+      what.remove_prefix(begin);
+      auto const name = what.substr(0, what.find_first_not_of("abcdefghijklmnopqrstuvwxyz_:"));
+      what.remove_prefix(name.size());
+      if (name.ends_with(':') && what.starts_with(' ')) {
+        what.remove_prefix(1);
+      } else if (auto const end = what.find("]: "); what.starts_with(" [rank ") && end != none) {
+        std::string const rank(what.substr(2, what.find(" of ") - 2));
+        if (rank != detail::concat({"rank ", own_rank}) && text.find(rank + ' ') == none)
+          text += rank + ": ";
+        what.remove_prefix(end + 3);
+      } else {
+        text += name;
+      }
+    }
+    return text += what;
   }
 
   std::string operation_;

@@ -31,6 +31,20 @@ TEST_CASE("an error names the operation and the rank") {
   CHECK(lost.size() == 4);
 }
 
+TEST_CASE("an error that quotes another has one prefix") {
+  auto const quoting = [](std::string const& what) {
+    return std::string(scape::error("load", what, 0, 2).what());
+  };
+  std::string const prefix = "scape::load [rank 0 of 2]: ";
+  CHECK(quoting("'file': scape::a::b: bad") == prefix + "'file': bad");
+  CHECK(quoting("scape::read [rank 0 of 2]: bad") == prefix + "bad");
+  CHECK(quoting("scape::read [rank 1 of 2]: bad") == prefix + "rank 1: bad");
+  CHECK(quoting("rank 1 failed: scape::read [rank 1 of 2]: bad") == prefix + "rank 1 failed: bad");
+  for (std::string const kept :
+       {"make a scape::layout first: now", "cut at scape::a [rank 1", "scape::"})
+    CHECK(quoting(kept) == prefix + kept);
+}
+
 TEST_CASE("checks name both numbers and pass what is right") {
   using namespace scape::detail;
   CHECK_NOTHROW(expect_equal("op", "the length", 3, 3));

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from .._comm.error_text import without_prefix
 from .._core import MOST_STEPS_APART
 from .._model.selection import named_tensors
 from .._regroup.admission import within_replica
@@ -52,7 +53,7 @@ def _own_refusal(training: Training) -> str | None:
         for parameter_set in training.replica.parameter_sets:
             parameter_set.table.expect_unchanged()
     except (RuntimeError, ValueError) as error:
-        return str(error).removeprefix("scape: ")
+        return without_prefix(error)
     return None
 
 

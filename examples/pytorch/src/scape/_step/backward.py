@@ -13,6 +13,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import PeerError
+from .._comm.error_text import without_prefix
 from .._model.parallel import is_distributed
 from .._model.parameters import Parameter
 from .._torch import internals
@@ -146,7 +147,7 @@ class BackwardHooks:
 
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
         if self._queue is not None and (self._counts or self._queue.count != taken_before):
-            text = str(error).partition("\n")[0]
+            text = without_prefix(error).partition("\n")[0]
             cause = f"a backward pass ended early ({type(error).__name__}: {text})"
             self._note_failure(self._queue, cause)
         if current_graph_task() < 0:

@@ -158,7 +158,7 @@ class StateObjects:
                 except Exception as error:
                     raise ValueError(
                         f"scape: this replica is refused: {name} cannot load the state of the "
-                        f"run's replicas ({type(error).__name__}: {error})"
+                        f"run's replicas ({type(error).__name__}: {_host.without_prefix(error)})"
                     ) from error
 
     def set_loss_scale(self, scale: float) -> None:

@@ -53,8 +53,8 @@ def _cause(error: BaseException) -> str:
     """
     while error.__cause__ is not None:
         error = error.__cause__
-    line = str(error).partition("\n")[0]
-    return line.partition(" This is typically")[0].removeprefix("scape: ")
+    line = _host.without_prefix(error).partition("\n")[0]
+    return line.partition(" This is typically")[0]
 
 
 class Membership:

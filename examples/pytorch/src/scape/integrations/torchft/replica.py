@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 import threading
 from contextlib import suppress
@@ -26,7 +25,7 @@ def of_all_ranks(own: T) -> list[T]:
     try:
         return _host.objects_of(None, own)
     except _host.PeerError as error:
-        cause = re.sub(r"^scape(, rank \d+)?: ", "", str(error))
+        cause = _host.without_prefix(error)
         raise RuntimeError(
             f"scape: a rank of this replica is gone or late; start the replica again ({cause})"
         ) from error

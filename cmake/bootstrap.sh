@@ -1,7 +1,8 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 #
-#   sh cmake/bootstrap.sh demo    build the example train_gpt, train, write scape-demo/report.html
+#   sh cmake/bootstrap.sh demo    train with dense and sparse AdamW, write scape-demo/report.html
+#   sh cmake/bootstrap.sh demo --all   twice the steps, AdamS too, and builds the whole example train_gpt
 #   sh cmake/bootstrap.sh test    build and run the tests, with MPI where it is installed
 #   sh cmake/bootstrap.sh test-all     the same with the long ones: sweeps, studies, each header, packaging
 #   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
@@ -74,15 +75,16 @@ build() {
   cmake --build "$@" --parallel "$jobs" || fail "the build in $1 failed"
 }
 
+# demo <program in build/demo/examples> <suite> <steps>
 demo() {
   out=${SCAPE_OUT:-scape-demo}
   # shellcheck disable=SC2086
   install_packages $build_tools $example_libraries
   configure "$source/build/demo" -DSCAPE_BUILD_TESTS=OFF -DSCAPE_BUILD_BENCH=OFF \
     -DSCAPE_REQUIRE_DEPENDENCIES=ON
-  build "$source/build/demo" --target train_gpt
+  build "$source/build/demo" --target "${1##*/}"
   say "training into $out"
-  "$source/build/demo/examples/train_gpt/train_gpt" --suite demo --steps 2000 --out "$out" ||
+  "$source/build/demo/examples/$1" --suite "$2" --steps "$3" --out "$out" ||
     fail 'the training failed'
   [ -s "$out/report.html" ] || fail "the training left no $out/report.html"
   say "done: $(cd "$out" && pwd)/report.html"
@@ -132,8 +134,14 @@ docs() {
 
 source=$(CDPATH='' cd -- "$(dirname -- "$0")/.." && pwd -P)
 jobs=${SCAPE_JOBS:-$(nproc 2>/dev/null || echo 2)}
+# With transparent huge pages, the compiler spends less time on page faults.
+export GLIBC_TUNABLES="glibc.malloc.hugetlb=1${GLIBC_TUNABLES:+:$GLIBC_TUNABLES}"
 case $#:${1:-} in
-  1:demo) demo ;;
+  1:demo) demo train_gpt_quick quick 1000 ;;
+  2:demo)
+    [ "$2" = --all ] || fail 'the only option of demo is --all'
+    demo train_gpt/train_gpt demo 2000
+    ;;
   1:test) run_tests OFF ;;
   1:test-all) run_tests ON ;;
   1:gpu-test | 1:gpu-bench) . "$source/cmake/gpu.sh" && gpu_command "$1" ;;

@@ -81,6 +81,16 @@ if(SCAPE_CUDA AND TARGET scape::nccl)
   target_compile_definitions(train_gpt_compat PRIVATE SCAPE_EXAMPLES_CUDA)
 endif()
 
+# The README's demo: train_gpt with only the optimizer that its suite `quick` needs.
+add_executable(train_gpt_quick EXCLUDE_FROM_ALL train_gpt/train_gpt.cpp)
+file(CONFIGURE OUTPUT quick_support.cpp CONTENT
+     "#include \"train_gpt/compat.cpp\"\n#include \"train_gpt/report.cpp\"\n")
+target_sources(train_gpt_quick PRIVATE ${CMAKE_CURRENT_BINARY_DIR}/quick_support.cpp)
+set_source_files_properties(${CMAKE_CURRENT_BINARY_DIR}/quick_support.cpp PROPERTIES COMPILE_OPTIONS -O0)
+target_link_libraries(train_gpt_quick PRIVATE scape_gpt)
+target_compile_definitions(train_gpt_quick PRIVATE SCAPE_EXAMPLES_QUICK SCAPE_NO_DEPRECATION_WARNINGS)
+set_source_files_properties(train_gpt/train_gpt.cpp PROPERTIES COMPILE_DEFINITIONS SCAPE_NO_DEPRECATED)
+
 add_subdirectory(basis_rotation)
 
 # The studies come with the examples, as in the releases; a short test run builds them on request.

@@ -15,7 +15,7 @@ headings() { # of a file, as anchors
   sed -n 's/^##* //p' "$1" | tr '[:upper:]' '[:lower:]' | sed 's/[^a-z0-9 _-]//g; s/ /-/g'
 }
 
-manual="README.md $(find docs bench -name '*.md')"
+manual="README.md $(find docs bench examples -name '*.md')"
 # A block's file is named after its page without the folder.
 twins=$(grep -lE '^```(cpp|cmake)' $manual | sed 's|.*/||' | sort | uniq -d)
 [ -z "$twins" ] || complain "two pages with C++ or CMake are named $twins"

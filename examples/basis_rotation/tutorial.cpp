@@ -90,6 +90,7 @@ int main() try {
     }
   });
   std::printf("resumed at step %d: the same weights after step %d\n", steps / 2, steps);
+  return 0;
 } catch (std::exception const& error) {
   std::fprintf(stderr, "%s\n", error.what());
   return 1;

@@ -47,6 +47,7 @@ int main() try {
       run<scape::adamw>(comm, delay, damping);
     }
   });
+  return 0;
 } catch (std::exception const& error) {
   std::fprintf(stderr, "%s\n", error.what());
   return 1;

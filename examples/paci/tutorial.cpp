@@ -90,6 +90,7 @@ int main() try {
     auto peers = group.communicator(world.rank() / stages);
     run_stage(world, peers);
   });
+  return 0;
 } catch (std::exception const& error) {
   std::fprintf(stderr, "%s\n", error.what());
   return 1;

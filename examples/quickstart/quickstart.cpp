@@ -41,4 +41,5 @@ int main() {
     }
     opt.deliver(weights);  // the last step's changes
   });
+  return 0;
 }

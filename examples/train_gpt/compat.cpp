@@ -15,8 +15,10 @@
 #endif
 
 #include "support/files.hpp"
-#include "train_gpt/compat_optimizer.hpp"
 #include "train_gpt/old_checkpoint.hpp"
+#ifndef SCAPE_EXAMPLES_QUICK
+#include "train_gpt/compat_optimizer.hpp"
+#endif
 
 namespace train_gpt::compat {
 namespace {
@@ -106,9 +108,10 @@ void apply(support::command_line const& options, settings& s) {
                       : "--damping"));
   }
   if (!s.compat.old_command) return;
-  if (s.optimizer == "scape-published" || s.suite == "demo") {
+  if (s.optimizer == "scape-published" || s.suite == "demo" || s.suite == "quick") {
     throw usage_error(
-        "scape-published and --suite demo do not work with --device cuda, --wire fp16 or a "
+        "--suite quick, scape-published and --suite demo do not work with --device cuda, --wire "
+        "fp16 or a "
         "--density below 1e-6");
   }
   if (s.sync.density == 0 && s.ramp.value_or(0) > 0) {
@@ -159,6 +162,7 @@ bool resumes_undamped_demo(settings const& s) {
   return has_checkpoint;
 }
 
+#ifndef SCAPE_EXAMPLES_QUICK
 template <class Comm>
 std::unique_ptr<rank_optimizer> make_optimizer(Comm& comm, scape::layout const& layout,
                                                settings const& s, run const& r) {
@@ -179,6 +183,7 @@ template std::unique_ptr<rank_optimizer> make_optimizer(scape::thread_communicat
 template std::unique_ptr<rank_optimizer> make_optimizer(scape::mpi_communicator&,
                                                         scape::layout const&, settings const&,
                                                         run const&);
+#endif
 #endif
 
 std::vector<step_record> resume(rank_optimizer& optimizer, std::span<float> weights,

@@ -47,6 +47,15 @@ std::unique_ptr<rank_optimizer> make_optimizer(Comm& comm, settings const& s, ru
   auto const layout = support::layout_of(
       s.shape, {0, parameter_count(s.shape)}, comm.size(), r.balanced ? r.sync.density : 1,
       published ? scape::topk_scope::tensor : scape::topk_scope::shard, s.block_length);
+#ifdef SCAPE_EXAMPLES_QUICK
+  // Every further rule and kind of step would lengthen the demo's build.
+  if (r.sync.legacy_recipe || s.buckets > 0 || !r.optimizer.ends_with("adamw")) {
+    throw support::usage_error(
+        "train_gpt_quick has only AdamW without --buckets; pass --suite quick, or build train_gpt");
+  }
+  using optimizer = scape::sparse_optimizer<scape::adamw, Comm>;
+  return std::make_unique<host_optimizer<optimizer>>(comm, layout, r.sync);
+#else
   if (r.sync.legacy_recipe) return compat::make_optimizer(comm, layout, s, r);
   auto const with = [&]<class Rule>(Rule) -> std::unique_ptr<rank_optimizer> {
     using optimizer = scape::sparse_optimizer<Rule, Comm>;
@@ -57,6 +66,7 @@ std::unique_ptr<rank_optimizer> make_optimizer(Comm& comm, settings const& s, ru
   };
   if (published) return with(scape::published_adams());
   return r.optimizer.ends_with("adamw") ? with(scape::adamw()) : with(scape::adams());
+#endif
 }
 
 // Micro-batch `index` of a batch.
@@ -159,21 +169,25 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
 
 recipe recipe_of_flags(settings const& s) { return {s.damping, s.delay, s.beta1}; }
 
-// That of release 0.5.0, where no flag says otherwise. --damping 0 turns all of it off.
+bool is_demo(settings const& s) { return s.suite == "quick" || s.suite == "demo"; }
+
+// Where no flag says otherwise, the suite `quick` has the recommended settings, and `demo` those of
+// release 0.5.0. --damping 0 turns all of them off.
 recipe demo_recipe(support::command_line const& options, settings const& s) {
   if (options.given("--damping") ? s.damping == 0 : compat::resumes_undamped_demo(s))
     return recipe_of_flags(s);
+  bool const keeps_adamw = s.suite == "quick";
   return {.damping = options.given("--damping") ? s.damping : 8,
           .delay = options.given("--delay") || s.sync.lag != 1 ? s.delay : 1,
-          .beta1 = options.given("--beta1") ? s.beta1 : 0.97,
-          .lr_factor = s.lr ? 1 : 1.5};
+          .beta1 = keeps_adamw || options.given("--beta1") ? s.beta1 : 0.97,
+          .lr_factor = keeps_adamw || s.lr ? 1 : 1.5};
 }
 
 // The number in a sparse run's name is the density in percent.
 run make_run(settings const& s, std::string const& optimizer, double density, std::uint64_t seed) {
   run r{.name = optimizer, .optimizer = optimizer, .sync = s.sync, .seed = seed};
   // The dense rules' rates. The demo's are the best for 2000 steps.
-  double const adamw_lr = s.suite == "demo" ? 1.1e-2 : 8e-3;
+  double const adamw_lr = is_demo(s) ? 1.1e-2 : 8e-3;
   r.lr = s.lr.value_or(optimizer.ends_with("adamw") ? adamw_lr : 2e-3);
   bool const dense = optimizer.starts_with("dense"), narrow = !dense && s.residual == "bfloat16";
   compat::set_buckets(r.sync, s.buckets, narrow ? scape::wire::bfloat16 : scape::wire::float32);
@@ -200,7 +214,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
 }
 
 std::vector<run> make_runs(settings const& s) {
-  auto const densities = s.suite == "demo" ? std::vector{0.1} : std::vector{0.1, 0.04, 0.01};
+  auto const densities = is_demo(s) ? std::vector{0.1} : std::vector{0.1, 0.04, 0.01};
   std::vector<run> runs;
   for (std::uint64_t seed = s.seed; seed - s.seed < s.seeds; ++seed) {
     if (!s.optimizer.empty()) {
@@ -208,6 +222,7 @@ std::vector<run> make_runs(settings const& s) {
       continue;
     }
     for (std::string const rule : {"adams", "adamw"}) {
+      if (s.suite == "quick" && rule != "adamw") continue;
       runs.push_back(make_run(s, "dense-" + rule, 1, seed));
       for (double const density : densities) {
         runs.push_back(make_run(s, "scape-" + rule, density, seed));
@@ -266,10 +281,11 @@ int train_all(Comm& comm, settings const& s, support::corpus const& text,
 
 void add_options(support::command_line& options, settings& s) {
   using support::count, support::one_of, support::positive, support::range;
-  options.add("--suite", &s.suite,
-              "runs to compare; demo: 10 % only, and its sparse AdamW defaults to --damping 8 "
-              "--delay 1 --beta1 0.97; quality: one more rule",
-              one_of({"default", "demo", "quality"}));
+  options.add(
+      "--suite", &s.suite,
+      "runs to compare; quick: dense AdamW, and sparse AdamW at 10 % with --damping 8 --delay 1; "
+      "demo: also AdamS, and --beta1 0.97 for sparse AdamW; quality: one more rule than default",
+      one_of({"default", "quick", "demo", "quality"}));
   options.add(
       "--optimizer", &s.optimizer, "a single run instead of a suite",
       one_of({"dense-adams", "dense-adamw", "scape-adams", "scape-adamw", "scape-published"}));
@@ -292,10 +308,10 @@ void add_options(support::command_line& options, settings& s) {
               range(1, 1024));
   options.add("--steps", &s.steps, "optimizer steps per run", range(1, 1e8));
   options.add("--batch", &s.batch, "sequences per rank and step", count());
-  options.add(
-      "--lr", &s.lr,
-      "peak learning rate [AdamS 2e-3, AdamW 8e-3; the demo's AdamW 1.1e-2, damped 1.65e-2]",
-      positive());
+  options.add("--lr", &s.lr,
+              "peak learning rate [AdamS 2e-3, AdamW 8e-3; in quick and demo 1.1e-2, damped in "
+              "demo 1.65e-2]",
+              positive());
   options.add("--wire", &s.wire, "of the values and weights that sparse runs send",
               one_of({"float32", "bfloat16", "float8", "float4", "ternary"}));
   options.add("--block-length", &s.block_length, "neighbours that are selected together",
@@ -356,7 +372,7 @@ int main(int argc, char** argv) {
     if (s.damping > 0 && s.optimizer.starts_with("dense")) {
       throw support::usage_error("--damping needs a sparse run");
     }
-    s.sparse_adamw = s.suite == "demo" ? demo_recipe(options, s) : recipe_of_flags(s);
+    s.sparse_adamw = is_demo(s) ? demo_recipe(options, s) : recipe_of_flags(s);
     s.sync.beta1 = static_cast<float>(s.beta1);
     s.sync.beta2 = static_cast<float>(s.beta2);
     s.sync.max_norm = static_cast<float>(s.clip);

@@ -53,6 +53,9 @@ in_demo() {
 in_demo scape-adams
 in_demo dense-adamw --lr 1.1e-2
 in_demo scape-adamw --lr 1.65e-2 --damping 8 --delay 1 --beta1 0.97
+"$program" $small --steps 4 --suite quick --out demo > /dev/null || fail quick
+[ "$(cut -d, -f1 demo/summary.csv | xargs)" = 'run dense-adamw scape-adamw-10' ] || fail "quick: runs"
+in_demo scape-adamw --lr 1.1e-2 --damping 8 --delay 1
 for flags in '--damping 0 --lr 0.01' '--damping 2 --delay 0 --beta1 0.9 --lr 0.01' \
   '--damping 2 --lag 0 --beta1 0.8 --lr 0.01 --ramp 2'; do
   "$program" $small --steps 4 --suite demo $flags --out demo > /dev/null || fail "demo $flags"

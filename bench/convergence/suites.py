@@ -92,7 +92,7 @@ FEWER_BYTES = (
     f"size=2 {FEW_SCAPE} density=0.009 ramp_power=0.1 lr=1.6e-3",
 )
 
-# The points of docs/results/loss_vs_bytes.svg.
+# These runs compare the methods by loss and bytes.
 PLOTTED = (
     "method=dense lr=6e-3",
     f"{WARM_UP} lr=6e-3 density=0.1,0.01",

@@ -54,12 +54,9 @@ endforeach()
 # Where the build is only for the tests, the matrix products are still worth optimizing.
 if(TARGET scape_gpt AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
   target_compile_options(scape_development INTERFACE ${SCAPE_LESS_GC})
-  target_compile_options(scape_gpt PRIVATE $<$<CONFIG:Release>:-O1>)
-  if(SCAPE_TEST_ALL)
-    target_compile_options(matrix_steps PRIVATE $<$<CONFIG:Release>:-O1>)
-  else()  # Only the tutorial's small matrices use it then.
-    target_compile_definitions(matrix_steps PRIVATE EIGEN_DONT_VECTORIZE)
-  endif()
+  foreach(library scape_gpt matrix_steps)
+    target_compile_options(${library} PRIVATE $<$<CONFIG:Release>:-O1>)
+  endforeach()
 endif()
 
 # The unit tests of the studies. Without SCAPE_TEST_ALL they are built on request.

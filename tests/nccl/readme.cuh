@@ -28,14 +28,9 @@
 
 namespace manual {
 
-#include "trainer_1.inc"  // its headers are included above
-
-void readme(ncclComm_t nccl, cudaStream_t stream, std::span<std::byte> scratch,
-            scape::layout const& layout, scape::send_plan const& plan,
-            std::span<scape::mask_word> mask, std::span<float> gradient, std::span<float> sums) {
+// Their headers are included above.
 #include "README_1.inc"
-  scape::synchronize(ctx, comm);
-}
+#include "trainer_1.inc"
 
 void train(ncclComm_t nccl, cudaStream_t stream, std::span<float> weights,
            std::span<float> gradient, int steps) {
@@ -79,8 +74,10 @@ TEST_CASE("the manual's all-reduces and optimizer work over a borrowed communica
     auto const plan = scape::plan_from_mask(ctx, layout, mask.span());
     scape::device_buffer const scratch(
         scape::sparse_all_reduce_bytes<scape::cuda_context>(layout, plan, scape::wire::float8));
-    readme(nccl, stream.get(), scratch.bytes(), layout, plan, mask.span(), gradient.span(),
-           sums.span());
+    scape::nccl_communicator_ref comm(nccl);
+    sum_selected(comm, {stream.get(), scratch.bytes()}, layout, plan, mask.span(), gradient.span(),
+                 sums.span());
+    scape::synchronize(ctx, comm);
     CHECK(sums.read() == std::vector<float>(100, 4));
 
     train(nccl, stream.get(), weights.span(), gradient.span(), 12);

@@ -148,7 +148,8 @@ class communicator_source {
   }
   [[nodiscard]] offer own_offer(std::string const& header) const {
     offer result;
-    // A loader with a tensor_map knows only one part of the new job, so it announces no target.
+    // Tell the others this loader's rank in the new job, and that job's size. A loader with a
+    // tensor_map knows only one part of the new job, so it leaves both fields unset.
     if (loader_ != nullptr && !loader_->has_map()) {
       result.target = loader_->rank();
       result.targets = loader_->target().ranks * loader_->target().part.count;

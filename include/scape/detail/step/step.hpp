@@ -85,8 +85,9 @@ struct optimizer_step {
     s.begin_exchange();
     subtract_loaded_weights(op, s, weights);
   }
-  //! Computes the norm of this rank's gradient. Returns a function object that counts the ranks
-  //! whose gradient has an Inf or a NaN. For `may_send` see whole_gradient::check().
+  //! Computes the norm of this rank's gradient, if clipping or skip_nonfinite needs it. With
+  //! skip_nonfinite, the returned function object counts the ranks whose gradient has an Inf or a
+  //! NaN; a delayed step counts only this rank or node. For `may_send` see whole_gradient::check().
   template <class Gradient>
   [[nodiscard]] add_terms check(Gradient const& gradient, bool may_send) const {
     abandon_on_failure const guard{s};

@@ -36,7 +36,7 @@ def _ranks_per_host(hosts: list[list[Peer]]) -> int | None:
 
 
 def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> Iterator[str]:
-    """Measures the links between all pairs of hosts or sites, and yields the report's lines. On a
+    """Measures the links between all pairs of hosts, and yields the report's lines. On a
     single host, it measures the link between the first two nodes.
     """
     size, peers, in_flight = job.ranks_per_node, rendezvous.peers, 0.0

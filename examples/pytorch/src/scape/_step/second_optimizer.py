@@ -61,7 +61,7 @@ class SecondOptimizer:
     def expect_usable(self) -> None:
         """Raises RuntimeError unless the parameters that have a gradient can be stepped."""
         device = self._replicas.memory.device
-        # Another library's optimizer may be the one that offloads the weights.
+        # Only torch's optimizers need the weights in memory. Another library's may offload them.
         needs_weights = type(self.optimizer).__module__.startswith("torch.optim.")
         for p in self.parameters():
             if (gradient := p.grad) is None:

@@ -296,8 +296,8 @@ TEST_CASE("a damaged set is passed over for an older one, on all ranks, and said
     REQUIRE(loaded);
     CHECK(loaded->set.step == 5);
     CHECK(loaded->passed_over.find(name.string()) != std::string::npos);
-    CHECK(loaded->passed_over.find("[rank 1 of 3]: the checksum does not match") !=
-          std::string::npos);
+    CHECK(loaded->passed_over.find("[rank 1 of 3]: '" + name.string() +
+                                   "': the checksum does not match") != std::string::npos);
     CHECK(r.state() == at_five[at(comm.rank())]);
     r.train(6);
     r.save();  // with one good set to keep, which is not the newest one

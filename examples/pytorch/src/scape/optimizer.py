@@ -168,8 +168,11 @@ class SparseOptimizer(torch.optim.Optimizer):
             run no longer follows the dense optimizer's trajectory, and the gradient norm is that of
             the damped mean. Vectors, rank-local parameters and a second optimizer's are not damped.
         maximize: as in torch.optim.
-        amsgrad, differentiable: are not implemented, so True raises ValueError.
-        foreach, fused, capturable: choose among torch's kernels, and have no effect here.
+        amsgrad: is not implemented, so True raises ValueError.
+        differentiable: is not implemented, so True raises ValueError.
+        foreach: chooses among torch's kernels, and has no effect here.
+        fused: has no effect, like `foreach`.
+        capturable: has no effect, like `foreach`.
     """
 
     _rule: str  # names the C++ update rule

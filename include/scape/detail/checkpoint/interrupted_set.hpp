@@ -104,9 +104,10 @@ class interrupted_reader {
         parts = part.count;
       });
     }
-    if (std::ssize(furthest) != parts)
+    if (std::ssize(furthest) != parts) {
       fail_checkpoint(
           who_, "one part of the model is missing from all files in '" + folder_.string() + "'");
+    }
     staged_weights weights(state_->target(), state_->who().rank);
     for (auto const& of_part : furthest) {
       with_file(of_part.second, [&](std::istream& in, model_part part) {

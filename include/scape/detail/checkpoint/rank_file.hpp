@@ -115,10 +115,11 @@ inline index_range read_weights_header(hashing_reader& from, checkpoint_set cons
   auto const count = from.number(), begin = got[6];
   from.hash();
   from.expect_same("the model size differs: the weight count n", got[5], n);
-  if (got != weights_identity(set, p, n, begin))
+  if (got != weights_identity(set, p, n, begin)) {
     from.fail(
         "the header does not match the filename, so the file is another one than its name says; "
         "was it renamed?");
+  }
   return checked_weights_range(from, n, begin, count);
 }
 //! Reads the weights' header in format 2, which holds only the magic, the total length n, and the

@@ -126,9 +126,10 @@ struct set_reader {
         if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())
           fail_checkpoint(who, "the file has extra data after its final checksum");
         auto const step = is_format2(set) ? state.header().step : state.calls();
-        if (step != set.step)
+        if (step != set.step) {
           fail_checkpoint(who,
                           "the optimizer state in the file is not from the step in the filename");
+        }
       });
     }
     if (begin != length_of(runs)) fail_checkpoint(who, "weights are missing");

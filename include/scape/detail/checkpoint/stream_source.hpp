@@ -174,13 +174,15 @@ void load_own_stream(Loader& loader, std::istream& in) {
   stream_source file(loader, in, loader.rank(), to.ranks * to.part.count);
   file.describe();
   file.read_all();
-  if (file.is_interrupted() && to.ranks * to.part.count > 1)
+  if (file.is_interrupted() && to.ranks * to.part.count > 1) {
     loader.fail(
         "the file holds the state of a failed step; load the files of all ranks that are left");
-  if (loader.old_part(loader.rank()) != to)
+  }
+  if (loader.old_part(loader.rank()) != to) {
     loader.fail(
         "the shards in the file begin elsewhere than this optimizer's; load the files of all "
         "ranks");
+  }
   if (loader.has_mean() && to.ranks > 1)
     loader.fail("the file has a shard of the residuals' mean; load the files of all ranks");
   loader.finish();

@@ -94,9 +94,10 @@ class reshard_plan {
         heirs_(std::move(heirs)) {
     expect_valid(from_);
     expect_valid(to_);
-    for (auto const rank : lost_)
+    for (auto const rank : lost_) {
       expect(rank >= 0 && rank < from_.ranks(), "reshard_plan",
              "a lost rank is not in the old job");
+    }
   }
 
   [[nodiscard]] job_geometry const& from() const noexcept { return from_; }

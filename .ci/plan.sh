@@ -26,7 +26,7 @@ schedule             0/1      3
 tidy                 3/4     60  include/
 package              3/4     15  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
 site                 0/2     40  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
-tests_extras         17/24  500  tests/@(consumer|compat/mpi)/ tests/optim/test_rotated \
+tests_extras         17/24 1150  tests/@(consumer|compat/mpi)/ tests/optim/test_rotated \
                                  tests/examples/!(cpp17_trainer.cpp)$ tests/fixtures/*/rotated \
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
@@ -39,14 +39,14 @@ pytorch_nvidia       0/1     80
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
 frameworks           0/2    150  tests/frameworks/!(test_*)$ README.md docs/pytorch/ docs/delay \
                                  docs/combinations
-megatron             1/2     35  tests/megatron_core/!(test_*)$ docs/combinations \
+megatron             0/2     35  tests/megatron_core/!(test_*)$ docs/combinations \
                                  tests/fixtures/*/megatron/ tests/pytorch/released_runs
 torchft              1/2     80  tests/torchft/!(test_*)$ docs/pytorch/member
 soak                 3/4    110  tests/torchft/@(soak_|test_soak|namespaces)
 torchtitan           1/2     80  tests/torchtitan/!(test_*)$ docs/combinations \
                                  tests/fixtures/*/torchtitan/ tests/pytorch/released_runs
 frameworks_gpu       0/4     80
-megatron_gpu         1/4     60
+megatron_gpu         5/8     60
 torchft_gpu          3/4     20
 torchtitan_gpu       3/4     50
 pytorch_gpu_extras   10/24  260
@@ -60,7 +60,7 @@ wheel_extras         18/24  180
 convergence          4/24   180  tests/convergence/
 convergence_extras   18/24  220  tests/convergence/test_@(convergence_command|time_to_loss)
 step_timer           5/24    80  tests/step_cli.sh
-bench                1/4     35
+bench                5/8     35
 cost_model           14/24   35  tests/scaling_cli.sh
 bench_extras         16/24  150  tests/network_cli.sh
 asan                 0/4    330
@@ -90,7 +90,7 @@ cuda_examples        21/24  850  tests/nccl/examples/!(paci*).sh tests/examples/
 cuda_c_interface     7/24   220  tests/c/
 cuda_recovery        12/24  270  tests/nccl/examples/paci
 cuda_benchmarks      20/24  170
-cuda_headers         1/4     40
+cuda_headers         5/8     40
 cuda_headers_extras  13/24  300
 cuda_oldest          never  300  tests/oldest_cuda/
 lint_changed         0/1     20

@@ -134,8 +134,9 @@ int main(int argc, char** argv) {
   check_nccl(ncclCommInitAll(comms, ranks, NULL));
   pthread_barrier_init(&all_ranks, NULL, (unsigned)ranks);
   pthread_t threads[most_gpus];
-  for (int r = 0; r < ranks; ++r)
+  for (int r = 0; r < ranks; ++r) {
     if (pthread_create(&threads[r], NULL, run_rank, (void*)&comms[r]) != 0)
       fail("cannot start a thread");
+  }
   for (int r = 0; r < ranks; ++r) pthread_join(threads[r], NULL);
 }

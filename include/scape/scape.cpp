@@ -252,6 +252,7 @@ scape_status create(scape_optimizer** optimizer, scape_tensor const* tensors, st
     caller const op = "create";
     *required(op, optimizer, "optimizer") = nullptr;
     auto model = describe(op, settings);
+    // NOLINTNEXTLINE(bugprone-unhandled-exception-at-new): status_of() catches it
     *optimizer = new scape_optimizer(op, backend(op, *settings, handles...), std::move(model),
                                      {required(op, tensors, "tensors"), count}, *settings);
   });

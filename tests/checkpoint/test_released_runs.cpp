@@ -219,10 +219,9 @@ record recorded(problem const& p, std::string const& name) {
 //! The bounds on later weights are fractions of the distance that the release's weights moved.
 void check_resumed(job& j, run const& r, fs::path const& directory, record const& want) {
   INFO(r.name, " on ", j.comm.size(), " ranks");
-  auto const loaded =
-      checkpoint_directory(directory).load(j.opt.context(), j.opt, j.weights).value();
+  auto const loaded = checkpoint_directory(directory).load(j.opt.context(), j.opt, j.weights);
   CHECK(j.opt.calls() == j.p.saved_at);
-  CHECK(loaded.lost == (r.is("failed") ? std::vector{2} : std::vector<int>{}));
+  CHECK((loaded && loaded->lost == (r.is("failed") ? std::vector{2} : std::vector<int>{})));
   auto const got = j.go_on();
   CHECK(got.saved == (r.delay > 0 ? want.saved : want.delivered));
   for (auto const i : j.p.totals) {

@@ -42,6 +42,7 @@ float uniform(std::mt19937& random) { return static_cast<float>(random() >> 8) *
 
 //! Returns a noisy gradient of the squared distance to a fixed target.
 std::vector<float> gradient_at(std::vector<float> weights, std::int64_t step, int rank) {
+  // NOLINTNEXTLINE(bugprone-random-generator-seed): every run needs the same target
   std::mt19937 target(0), noise(static_cast<unsigned>(1 + step * ranks + rank));
   for (auto& value : weights) value = value - uniform(target) + uniform(noise);
   return weights;

@@ -187,6 +187,7 @@ void scape_destroy(scape_optimizer* optimizer);
 //! Micro-batches are summed: pass `last = false` for all but a layer's last gradient of the step.
 //! `last` only lets a step without the delay begin to send before scape_finish_step().
 //! The gradient's memory may be reused at once; with NCCL, by later work on the stream.
+//! A gradient cannot be taken back: if you omit scape_finish_step(), it joins the next step.
 scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int layer,
                                 void const* gradient, size_t length, bool last);
 
@@ -195,6 +196,7 @@ scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int l
 //! this one in the background. With NCCL, only the first step waits for the stream.
 //!
 //! The learning rate and the weights must be equal on all ranks. Only the first step checks that.
+//! If the ranks differ, it returns SCAPE_BAD_ARGUMENT, and they must create new optimizers.
 scape_status scape_finish_step(scape_optimizer* optimizer, float learning_rate);
 
 //! Applies the delayed update, if there is one. Call it after the last step.

@@ -61,6 +61,7 @@ cuda_oldest() {
     touch "$tools/complete"
   fi
   cmake -S tests/oldest_cuda -B build/cuda_oldest -G Ninja -DCMAKE_CUDA_ARCHITECTURES=90-real \
+    -DCMAKE_CUDA_FLAGS=-O0 \
     "-DCMAKE_CUDA_COMPILER=$tools/toolkit/bin/nvcc" "-DNCCL_ROOT=$tools/nccl/nvidia/nccl"
   cmake --build build/cuda_oldest --parallel "$jobs"
 }

@@ -92,7 +92,7 @@ cuda_recovery        12/24  270  tests/nccl/examples/paci
 cuda_benchmarks      20/24  170
 cuda_headers         5/8     40
 cuda_headers_extras  13/24  300
-cuda_oldest          never  300  tests/oldest_cuda/
+cuda_oldest          23/24  240  tests/oldest_cuda/
 lint_changed         0/1     20
 lint_slice           0/2    110
 lint                 never 1000  .clang-tidy

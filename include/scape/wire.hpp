@@ -26,8 +26,8 @@ enum class wire : std::uint8_t { float32, bfloat16, float8, float4, ternary = 5 
 namespace detail {
 
 //! By the enumerators' values. 4 has none: programs of earlier releases expect it to be refused.
-inline constexpr auto wire_names =
-    std::to_array<std::string_view>({"float32", "bfloat16", "float8", "float4", "", "ternary"});
+inline constexpr std::array<std::string_view, 6> wire_names{"float32", "bfloat16", "float8",
+                                                            "float4",  "",         "ternary"};
 
 //! "float32, ... or ternary", for error messages.
 [[nodiscard]] inline std::string wire_list() {

@@ -121,7 +121,7 @@ TEST_CASE_TEMPLATE("a flush delivers the whole residual, and the next step is sp
                    Backend, COMMUNICATORS) {
   if (!Backend::has_ranks(2)) return;
   auto const l = model_layout(2);
-  for (auto const& [buckets, lag] : {std::pair{0, 0}, {0, 1}, {4, 2}}) {
+  for (auto const& [buckets, lag] : {std::pair{0, 0}, std::pair{0, 1}, std::pair{4, 2}}) {
     sparse_optimizer_options const o{
         .ramp_steps = 0, .format = wire::float32, .lag = lag, .buckets = buckets};
     Backend::ranks(2, [&](auto& comm) {

@@ -85,7 +85,7 @@ TEST_CASE_TEMPLATE("only rows and columns with a gradient count, and only they c
   Backend::ranks(1, []<class C>(C& comm) {
     for (bool const transposed : {false, true}) {
       auto const l = end_to_end({{.length = 1024, .columns = 32, .transposed = transposed}}, 1);
-      for (auto const& [rows, columns] : {std::pair{8, 32}, {9, 32}, {32, 7}}) {
+      for (auto const& [rows, columns] : {std::pair{8, 32}, std::pair{9, 32}, std::pair{32, 7}}) {
         auto g = sharp_gradient(l, 0, 0);
         std::vector<std::size_t> unused;
         for (int e = 0; e < 1024; ++e) {

@@ -41,7 +41,9 @@ template <class Backend>
 constexpr std::int64_t large = Backend::cuda ? 20011 : 100003;
 
 template <class Backend>
-std::vector<std::int64_t> const sizes{0, 1, 2, 63, 64, 65, 127, 1000, 4097, large<Backend>};
+std::vector<std::int64_t> sizes() {
+  return {0, 1, 2, 63, 64, 65, 127, 1000, 4097, large<Backend>};
+}
 
 inline std::vector<std::int64_t> ks_of(std::int64_t n) {
   std::vector<std::int64_t> ks;
@@ -201,7 +203,7 @@ TEST_CASE_TEMPLATE("a single group equals the sorted reference, with and without
   sweep points;
   for (auto const& entry : patterns) {
     auto const& name = entry.first;
-    for (auto const n : sizes<Backend>) {
+    for (auto const n : sizes<Backend>()) {
       if (points.skips()) continue;
       auto const scores = make<Backend>(entry.second, n);
       fixture<Backend> select(scape::layout(n, 1));
@@ -297,7 +299,7 @@ TEST_CASE_TEMPLATE("more equal values at the threshold than can be collected", B
 TEST_CASE_TEMPLATE("excluded elements come last", Backend, CONTEXTS) {
   int turn = 0;
   sweep points;
-  for (auto const n : sizes<Backend>) {
+  for (auto const n : sizes<Backend>()) {
     if (n == 0) continue;
     scape::layout const layout(n, 1);
     fixture<Backend> select(layout, 2);

@@ -47,7 +47,8 @@ struct row {
   std::string_view run;
   hashes want;
 };
-inline constexpr auto table = std::to_array<row>({
+// nvcc 12.4 cannot evaluate std::to_array of string views at compile time.
+inline auto const table = std::to_array<row>({
 #include "fixtures/427423d/weights.inc"
 });
 

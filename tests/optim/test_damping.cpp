@@ -321,6 +321,8 @@ TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
       return [&comm, l, directions] { host_trainer<> const r(comm, l, {.damping = directions}); };
     };
     CHECK(rejects(make({100, 1}, 8), {"'parameters'", "parameter_span::columns"}));
+    CHECK(rejects(make(end_to_end({{.length = 90, .columns = 9}, {.length = 10}}, 1), 8),
+                  {"the span at offset 90", "bias"}));
     CHECK(rejects(make(end_to_end({{.length = 9, .policy = span_policy::always}}, 1), 8),
                   {"no span"}));
     CHECK(rejects(make(end_to_end({{.length = 100, .columns = 7}}, 1), 8), {"100", "7 columns"}));

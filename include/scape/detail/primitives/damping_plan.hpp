@@ -29,22 +29,26 @@ inline void expect_directions(caller op, int directions) {
 //! Throws argument_error unless the spans say which of them are matrices.
 SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
   constexpr auto advice =
-      "; set parameter_span::columns to the length of a row, or to 1 to leave a span undamped";
+      "; set parameter_span::columns to the length of a row, or to 1 to leave a span undamped, "
+      "such as a bias";
   bool any = model.size() == 0;
   for (auto const& span : model.spans()) {
     any = any || span.columns > 0;
     if (span.policy == span_policy::frozen || span.length == 0) continue;
+    auto const name = [&span] {
+      return span.name.empty() ? concat({"the span at offset ", span.offset})
+                               : concat({"span '", span.name, "'"});
+    };
     if (span.columns == 0 && span.policy == span_policy::sparse)
-      op.fail(concat({"damping needs the shape of span '", span.name, "'", advice}));
+      op.fail(concat({"damping needs the shape of ", name(), advice}));
     if (span.columns < 0 || (span.columns > 0 && span.length % span.columns != 0)) {
-      op.fail(concat({"span '", span.name, "' has ", span.length,
-                      " elements, which are not whole rows of ", span.columns, " columns"}));
+      op.fail(concat({name(), " has ", span.length, " elements, which are not whole rows of ",
+                      span.columns, " columns"}));
     }
     if (span.rows < 0 ||
         (span.rows > 0 && (span.columns == 0 || span.length / span.columns % span.rows != 0))) {
-      op.fail(concat({"span '", span.name, "' has ", span.length,
-                      " elements, which are not whole matrices of ", span.rows, " rows and ",
-                      span.columns, " columns"}));
+      op.fail(concat({name(), " has ", span.length, " elements, which are not whole matrices of ",
+                      span.rows, " rows and ", span.columns, " columns"}));
     }
   }
   if (!any) op.fail(concat({"damping needs shapes, and no span has one", advice}));

@@ -55,6 +55,7 @@ build_wheel() {
   rm -rf "$1"
   CXXFLAGS=$(less_gc) "$env/bin/python" -m build --outdir "$1" examples/pytorch \
     -Ccmake.define.CMAKE_CUDA_ARCHITECTURES=75-virtual "${@:2}"
+  "$env/bin/python" -m zipfile --list "$1"/*.whl | grep LICENSE
 }
 
 # For the tests on CPUs and under the emulator. Its kernels are optimized, since the emulator spends

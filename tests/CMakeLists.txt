@@ -46,6 +46,7 @@ if(doctest_FOUND)
   endif()
 endif()
 
+include(merged_programs.cmake)
 add_subdirectory(c)
 add_subdirectory(compat)
 add_subdirectory(examples)

@@ -5,6 +5,7 @@ scape_dependency(fmt fmt::fmt libfmt-dev "examples and the benchmarks with repor
 if(CLI11_FOUND AND fmt_FOUND)
   add_library(scape_report STATIC chart.cpp command_line.cpp table.cpp)
   target_compile_options(scape_report PRIVATE -O0)  # compiled sooner, and they have little to do
+  set_target_properties(scape_report PROPERTIES UNITY_BUILD "${SCAPE_MERGE_TESTS}")
   target_include_directories(scape_report PUBLIC ${PROJECT_SOURCE_DIR}/examples)
   target_link_libraries(scape_report PUBLIC scape_development CLI11::CLI11 fmt::fmt)
 endif()

@@ -91,6 +91,7 @@ int main(int argc, char** argv) try {
   density_one_is_the_dense_run();
   the_recipe_learns();
   a_sparse_run_learns_skips_and_resumes(argv[1]);
+  return 0;
 } catch (std::exception const& error) {
   std::fprintf(stderr, "%s\n", error.what());
   return 1;

@@ -40,7 +40,7 @@ def test_channels_follow_the_machines(monkeypatch, size, per_machine, minor, giv
         store.set(f"machine {rank}", str(rank // per_machine))
     choice = channels.choose(options, store, 0, size, TIMEOUT)
     assert (options.config.min_ctas, options.config.max_ctas) == expected
-    channels.record(group := dist.ProcessGroup(store, 0, size), choice)
+    channels.record(group := dist.ProcessGroup(0, size), choice)
     channels.restore(options, group)
     assert (options.config.min_ctas, options.config.max_ctas) == given
 

@@ -3,32 +3,34 @@
 
 from __future__ import annotations
 
-from ..convergence.suites import DILOCO, MULOCO, RECIPE, SLOW_LINK, SPARSELOCO
+from ..convergence.suites import DILOCO, MULOCO, RECOMMENDED, RECOMMENDED_SLOW_LINK, SPARSELOCO
 
 FAST, SLOW = "1gbit:20ms", "100mbit:100ms"
 SIZE = 60  # million parameters
 COMPUTE_MS = 472  # 6 FLOP per parameter and token, 2^17 tokens per rank, 100 TFLOP/s
 TARGETS = [4.0, 3.8, 3.7]
 
-DDP = "method=dense lr=6e-3"
-SCAPE = "lr=9e-3 buckets=3"
-# The peers end at a higher loss, so they get up to twice the steps.
+SEED = "seed=5"  # No setting was chosen on this seed.
+DDP = f"method=dense lr=6e-3 steps=800 {SEED}"
+# The README's call has `overlap_backward=True`, which gives this small model one bucket.
+SCAPE = f"buckets=1 {SEED}"
+# Each schedule is so long that it ends a little below the last target on seed 1.
 RUNS = {
     FAST: [
         DDP,
-        f"{SPARSELOCO} steps=2000",
-        f"{DILOCO} overlap=1 steps=2000",
-        f"{MULOCO} overlap=1",
-        f"{SCAPE} {RECIPE}",
+        f"{MULOCO} overlap=1 steps=1000 {SEED}",
+        f"{SCAPE} {RECOMMENDED} lr=6e-3 steps=800",
+        f"{DILOCO} overlap=1 steps=2000 {SEED}",
+        f"{SPARSELOCO} steps=1600 {SEED}",
     ],
     SLOW: [
-        f"{SPARSELOCO} steps=2000",
-        f"{DILOCO} overlap=1,8 steps=2000",
-        f"{MULOCO} overlap=8 steps=2000",
-        f"{MULOCO} overlap=1",
         DDP,
-        f"{SCAPE} {SLOW_LINK}",
+        f"{MULOCO} overlap=8 steps=1300 {SEED}",
+        f"{SPARSELOCO} steps=1600 {SEED}",
+        f"{SCAPE} {RECOMMENDED_SLOW_LINK} lr=1.2e-2 steps=900",
+        f"{DILOCO} overlap=8 steps=2400 {SEED}",
     ],
 }
-# This would take over four hours, so only so many steps are timed. The other link gives its losses.
+# DDP would take over three hours on the slow link, so only this many steps are timed there.
+# Its run on the other link gives the losses.
 SAMPLED = {SLOW: {DDP: 60}}

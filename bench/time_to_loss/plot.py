@@ -16,18 +16,23 @@ LOSS_RANGE = 1.0  # above the lowest loss; the first steps would flatten the res
 
 
 def draw_link(axes: Axes, link: str, records: dict[Trial, Record], highest: float) -> None:
-    """A line for each run, dashed if its times are extrapolated."""
+    """A line for each run: dashed if its times are extrapolated, dash-dotted if it is ternary."""
     for trial in (each for each in records if each.link == link):
         is_sampled = trial.steps < trial.run.steps
         record = extrapolated(trial, records) if is_sampled else records[trial]
+        label, style = METHODS[trial.run.method], "-"
+        if trial.run.wire == "ternary":
+            label, style = f"{label}, ternary", "-."
+        if is_sampled:
+            label, style = f"{label}, extrapolated", "--"
         first = next((i for i, (_, loss) in enumerate(record.losses) if loss <= highest), 0)
         shown = record.losses[max(first - 1, 0) :]
         axes.plot(
             [record.seconds[steps] for steps, _ in shown],
             [loss for _, loss in shown],
             color=STYLES[trial.run.method][2],
-            linestyle="--" if is_sampled else "-",
-            label=METHODS[trial.run.method] + (", extrapolated" if is_sampled else ""),
+            linestyle=style,
+            label=label,
         )
     title = link.replace("gbit", " Gbit/s").replace("mbit", " Mbit/s").replace("ms", " ms")
     axes.set_title(title.replace(":", ", round trip "), fontsize="medium")

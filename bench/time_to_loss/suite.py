@@ -14,12 +14,13 @@ SEED = "seed=5"  # No setting was chosen on this seed.
 DDP = f"method=dense lr=6e-3 steps=800 {SEED}"
 # The README's call has `overlap_backward=True`, which gives this small model one bucket.
 SCAPE = f"buckets=1 {SEED}"
+AS_IN_README = f"{SCAPE} {RECOMMENDED} lr=6e-3 steps=800"
 # Each schedule is so long that it ends a little below the last target on seed 1.
 RUNS = {
     FAST: [
         DDP,
         f"{MULOCO} overlap=1 steps=1000 {SEED}",
-        f"{SCAPE} {RECOMMENDED} lr=6e-3 steps=800",
+        AS_IN_README,
         f"{DILOCO} overlap=1 steps=2000 {SEED}",
         f"{SPARSELOCO} steps=1600 {SEED}",
     ],
@@ -29,6 +30,7 @@ RUNS = {
         f"{SPARSELOCO} steps=1600 {SEED}",
         f"{SCAPE} {RECOMMENDED_SLOW_LINK} lr=1.2e-2 steps=900",
         f"{DILOCO} overlap=8 steps=2400 {SEED}",
+        AS_IN_README,
     ],
 }
 # DDP would take over three hours on the slow link, so only this many steps are timed there.

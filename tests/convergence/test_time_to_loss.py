@@ -34,6 +34,15 @@ def test_times_are_interpolated_and_those_of_a_sampled_run_are_marked():
     assert line.get_label() == "DiLoCo, extrapolated"
 
 
+def test_the_plot_tells_scapes_wire_formats_apart():
+    record = Record(list(range(11)), [], [(2, 5.0), (10, 4.0)], 0)
+    runs = runs_of(["wire=float4 steps=10", "wire=ternary steps=10"])
+    axes = Figure().subplots()
+    draw_link(axes, "slow", {Trial(run, "slow", 1, 1, 10): record for run in runs}, highest=4.5)
+    styles = {line.get_label(): line.get_linestyle() for line in axes.lines}
+    assert styles == {"scape": "-", "scape, ternary": "-."}
+
+
 WITHOUT_MATPLOTLIB = """
 import sys
 sys.modules["matplotlib"] = None

@@ -17,6 +17,9 @@ WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
     "train_gpt": {},
     "finetune": {"steps": 150, "model": PYTHIA},
     "regression": {"batch": 64},
+    "linear_regression": {**TWO_RANKS, "steps": 400, "batch": 64},
+    "mlp": {**TWO_RANKS, "steps": 600, "batch": 128},
+    "wide": {**TWO_RANKS, "steps": 400, "batch": 128},
     "resnet": {**TWO_RANKS, "steps": 800, "batch": 64},
     "flow": {**TWO_RANKS, "steps": 1000, "batch": 256},
     "experts": {**TWO_RANKS, "steps": 600, "batch": 32},
@@ -54,6 +57,7 @@ CHOICES = {
     "workload": tuple(WORKLOAD_DEFAULTS),
     "method": tuple(METHOD_SETTINGS),
     "rule": ("adamw", "adams"),
+    "schedule": ("cosine", "linear"),
     "wire": ("float32", "bfloat16", "float8", "float4", "ternary"),
     "block_length": ("1", "8", "16"),
     "residual": ("float32", "bfloat16"),
@@ -87,9 +91,12 @@ RATES = {
     "train_gpt": {"adamw": (8e-3, 1.1e-2, 1.5e-2), "adams": (1e-3, 2e-3, 4e-3)},
     "finetune": {"adamw": (5e-5, 1e-4, 2e-4), "adams": (2.5e-5, 5e-5, 1e-4)},
     "regression": {"adamw": (5e-3, 1e-2, 2e-2), "adams": (2.5e-3, 5e-3, 1e-2)},
+    "linear_regression": dict.fromkeys(("adamw", "adams"), (5e-3, 1e-2, 2e-2)),
 }
 # Dense AdamW ends higher on seed 1 at half and at twice these rates. AdamS has not been tuned.
 BEST_RATES = {
+    "mlp": 1e-2,
+    "wide": 7.5e-4,
     "resnet": 1.6e-2,
     "flow": 8e-3,
     "experts": 6e-3,
@@ -114,6 +121,7 @@ class Run:
     steps: int = 2000
     batch: int = 16
     warmup: float = 0.08
+    schedule: str = "cosine"
     beta1: float = 0.9
     beta2: float = 0.95
     weight_decay: float = 0.1
@@ -207,10 +215,12 @@ class Run:
         return [replace(self, method="dense", lr=lr, **unused).canonical() for lr in self.rates()]
 
     def lr_at(self, step: int) -> float:
-        """Linear warm-up, then a cosine to a tenth of the peak, as in train_gpt."""
+        """Linear warm-up, then a cosine to a tenth of the peak, or a straight line to 0."""
         warmup = self.warmup * self.steps
         if step < warmup:
             return self.lr * min(1, (step + 1) / warmup)
+        if self.schedule == "linear":
+            return self.lr * (self.steps - step) / (self.steps - warmup)
         return self.lr * (0.55 + 0.45 * math.cos(math.pi * (step - warmup) / (self.steps - warmup)))
 
     def words(self) -> dict[str, str]:
@@ -240,6 +250,8 @@ def make_run(**given: Any) -> Run:
         raise ValueError("train_gpt supports only the methods dense and scape, without skew")
     if run.workload == "train_gpt" and run.flush:
         raise ValueError("train_gpt does not flush")
+    if run.workload == "train_gpt" and run.schedule != "cosine":
+        raise ValueError("train_gpt has only the cosine schedule")
     if run.skew and run.workload not in WITH_SOURCES:
         raise ValueError(f"skew needs several data sources, and {run.workload} has one")
     if run.method == "muon" and run.workload != "llama":

@@ -42,8 +42,9 @@ class Store:
 
     def key(self, run: Run) -> dict[str, object]:
         key = {name: value for name, value in asdict(run).items() if run.uses(name)}
-        if run.weights == Run.weights:
-            del key["weights"]  # results from before this setting stay valid
+        for name in ("weights", "schedule"):
+            if key[name] == getattr(Run, name):
+                del key[name]  # results from before this setting stay valid
         key["revision"] = REVISION
         if run.workload == "train_gpt":
             key.update(corpus=self.corpus.gpt_version, model=self.gpt_version)

@@ -129,6 +129,11 @@ def against_dense(settings: str, *models: Model, rate_factor: float = 1) -> list
     return [line for pair in pairs for line in pair]
 
 
+def at_rate(factor: float, *models: Model) -> list[str]:
+    """Dense AdamW and the recommended settings, both at `factor` times each model's best rate."""
+    return against_dense(RECOMMENDED, *(replace(each, rate=factor * each.rate) for each in models))
+
+
 SMALL = Model(SMALL_LLAMA, 6e-3)
 MEDIUM = Model(MEDIUM_LLAMA, 3e-3)
 LARGE = Model(LARGE_LLAMA, 1.5e-3, seeds="1")
@@ -138,6 +143,13 @@ SKEWED = replace(SMALL.changed("ranks=16 skew=1"), seeds="2")
 WORKLOADS = {name: Model(f"workload={name}", rate) for name, rate in BEST_RATES.items()}
 VARIANTS = ("beta2=0.999", "weights=bfloat16")
 SMALL_MUON = Model(SMALL_LLAMA, 1.2e-2)
+LINEAR = Model("workload=linear_regression", 1e-2)
+RATE_FACTORS = (1, 1 / 5, 1 / 30)
+# These are the defaults of Hugging Face's Trainer, which takes 8 sequences per rank.
+TRAINER_SETTINGS = "ranks=2 beta2=0.999 weight_decay=0 warmup=0 schedule=linear"
+TRAINER = Model(f"{DISTILGPT2} {TRAINER_SETTINGS}", 5e-5, seeds="1")
+# The larger batch sees the same tokens in fewer steps.
+LOW_RATE_MODELS = (MEDIUM, SKEWED, *map(SMALL.changed, ("batch=256 steps=250", "weights=bfloat16")))
 
 SUITES = {
     "damping": against_dense(
@@ -147,6 +159,16 @@ SUITES = {
         RECOMMENDED, *WORKLOADS.values(), *map(WORKLOADS["lora"].changed, VARIANTS)
     ),
     "damping_large": against_dense(RECOMMENDED, LARGE, PRETRAINED),
+    "rates": [
+        line
+        for model in (SMALL, *WORKLOADS.values(), LINEAR)
+        for factor in RATE_FACTORS
+        for line in at_rate(factor, model)
+    ],
+    "low_rates": [
+        *at_rate(1 / 5, *(replace(model, seeds="2") for model in LOW_RATE_MODELS)),
+        *at_rate(1, TRAINER),
+    ],
     "slow_links": against_dense(
         RECOMMENDED_SLOW_LINK, replace(MEDIUM, seeds="3"), LARGE, rate_factor=2
     ),

@@ -22,12 +22,12 @@ from .peers import PEERS
 from .prototype import prototype
 from .ranks import Scape
 from .recommender import Recommender
-from .regression import Regression
+from .regression import LinearRegression, Regression
 from .settings import Run
 from .small_language import Experts, ShortFinetune
 from .snapshots import Done, Snapshots
 from .store import Result, Store
-from .vision import FlowMatching, ResNet
+from .vision import FlowMatching, Perceptron, ResNet
 from .workload import Workload, distribute
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # from glibc's malloc.h
@@ -46,6 +46,10 @@ def tune_process() -> None:
 def float32_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
     if run.workload == "regression":
         return Regression()
+    if run.workload == "linear_regression":
+        return LinearRegression()
+    if run.workload in ("mlp", "wide"):
+        return Perceptron(labelled_images(), wide=run.workload == "wide")
     if run.workload == "recommender":
         return Recommender()
     if run.workload == "resnet":

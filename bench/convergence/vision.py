@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A classifier and a generative model of small images."""
+"""Classifiers and a generative model of small images."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from .fashion_mnist import CLASSES, PIXELS, SIDE
 
 HELD_OUT = 4096
 FLOW_WIDTH, TIME_FEATURES = 256, 12
+MLP_WIDTH, WIDE_WIDTH = 128, 1024
 
 
 class Residual(nn.Sequential):  # type: ignore[misc,unused-ignore]
@@ -21,6 +22,21 @@ class Residual(nn.Sequential):  # type: ignore[misc,unused-ignore]
 def convolution(inputs: int, outputs: int, stride: int = 1) -> list[nn.Module]:
     layer = nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False)
     return [layer, nn.BatchNorm2d(outputs), nn.ReLU()]
+
+
+class Perceptron(DatasetWorkload):
+    """A classifier with two hidden layers. The `wide` one also has LayerNorm, and uses GELU."""
+
+    def __init__(self, images: Tensor, wide: bool) -> None:
+        width = WIDE_WIDTH if wide else MLP_WIDTH
+        layers: list[nn.Module] = []
+        for inputs in (PIXELS, width):
+            layers.append(nn.Linear(inputs, width))
+            layers += [nn.LayerNorm(width), nn.GELU()] if wide else [nn.ReLU()]
+        super().__init__(nn.Sequential(*layers, nn.Linear(width, CLASSES)), images, HELD_OUT)
+
+    def loss(self, batch: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(self.module(batch[:, :PIXELS]), batch[:, PIXELS].long())
 
 
 class ResNet(DatasetWorkload):

@@ -147,7 +147,10 @@ class composed_adam {
 
     // 4. The quantized changes travel to all ranks. The owner keeps the quantization error.
     weights_ = weights;
-    if (damper_) fill_copy(weights_);
+    if (damper_) {
+      fill_copy(weights_);
+      damper_->begin_change(ctx_, weights_, {&arguments_, 1});  // adapts the boosts
+    }
     gathering_ = scape::sparse_all_gather_start(
         beside(), comm_, layout_, plan(), masks_.global(step_), packed(updated_), weights, format_,
         scape::gather_mode::delta, state_.weight_residual);
@@ -176,8 +179,8 @@ class composed_adam {
   }
 
  private:
-  //! With damping it holds the gradient, and then the weights before their change. begin_change()
-  //! would spare the latter, but rounds differently from sparse_optimizer.
+  //! With damping it holds the gradient, and then the weights before their change. damp_change()
+  //! also works without the latter, but then rounds differently from sparse_optimizer.
   [[nodiscard]] std::span<float> copy() { return span<float>(damped_); }
   void fill_copy(std::span<float const> from) {
     if (from.size() != damped_.size())

@@ -38,13 +38,14 @@ namespace scape {
 //!     if (d.observes(t)) d.observe(ctx, gradient);
 //!     d.damp(ctx, gradient, t);
 //!     if (d.refreshes(t - 1)) d.adopt(ctx);
+//!     d.begin_change(ctx, weights, groups);
 //!     ...                                              // the optimizer's step
 //!     d.damp_change(ctx, weights, t, groups, weights_before);
 //!     if (d.refreshes(t)) d.refresh(ctx, comm);
 //!
 //! Vectors are real_ranges of layout.size() elements. Calls block on the host, and on CUDA enqueue
 //! on ctx.stream. They take no scratch memory, and throw argument_error before anything is changed.
-//! Unlike the optimizer, this class cannot save its bases. After a restart, count t from 0 again,
+//! Unlike the optimizer, this class cannot save its state. After a restart, count t from 0 again,
 //! so that the frequent early refreshes relearn them.
 template <communicator C>
 class direction_damping {
@@ -144,21 +145,34 @@ class direction_damping {
 
   //! Call this before updating the weights; damp_change() then damps whatever was added to them in
   //! between. It stores only the weights' projections onto the bases, not a copy of the weights.
+  //!
+  //! Pass the update's `groups` (in host memory, one per parameter group) in every step to boost
+  //! the update as the optimizer does. Each matrix is then damped less while its learning rate is
+  //! too low to overshoot; without the boost, training at such a rate lags. All ranks must pass the
+  //! same weights and rates.
   template <class Weights>
-  void begin_change(context_type const& ctx, Weights const& weights) {
+  void begin_change(context_type const& ctx, Weights const& weights,
+                    std::span<group_arguments const> groups = {}) {
     auto const all = checked(ctx, detail::read_reals<C>(weights));
+    if (!groups.empty()) {
+      set_arguments(ctx, groups);
+      damper_.boost(who_, ctx, all.data(), {0, size_});
+    }
     change_of(ctx, all.data(), {}).begin();
     changing_ = true;
+    boosted_ = !groups.empty();
   }
   //! Damps, in place, the weight update that was made since begin_change().
   //!
   //! Pass `groups` (in host memory, one per parameter group) if the update came from a rule with
   //! rebuild_options::damped. Spans of 4 or more columns then get their weight decay, a factor of 1
   //! - lr * weight_decay. Matrices of at least 32 x 32 are then also damped less: a direction is
-  //! scaled by k^(3/4) instead of the class comment's k.
+  //! scaled by k^(3/4) instead of the class comment's k. This also holds after a begin_change()
+  //! with `groups`.
   //!
-  //! Instead of calling begin_change(), you may pass a copy of the old weights as `before`. That is
-  //! slower, but the result is bitwise identical to that of the optimizer's fused pass.
+  //! You may pass a copy of the old weights as `before`, and then need begin_change() only for the
+  //! boost. That is slower, but the result is bitwise identical to that of the optimizer's fused
+  //! pass.
   template <class Weights>
   void damp_change(context_type const& ctx, Weights&& weights, std::int64_t step,
                    std::span<group_arguments const> groups = {},
@@ -170,8 +184,9 @@ class direction_damping {
                    "`before` is the weights themselves; pass a copy from before the change");
     detail::expect(changing_ || has_copy, who_,
                    "no weight update has begun; call begin_change() first");
-    set_decay(ctx, groups);
-    detail::row_pass const pass{.step = step, .is_update = !groups.empty(), .has_gains = has_copy};
+    set_arguments(ctx, groups);
+    bool const is_update = std::exchange(boosted_, false) || !groups.empty();
+    detail::row_pass const pass{.step = step, .is_update = is_update, .has_gains = has_copy};
     if (has_copy) {
       change_of(ctx, before.data(), pass).begin();
       for (auto const& m : damper_.plan().matrices) {
@@ -202,7 +217,7 @@ class direction_damping {
                                                              detail::row_pass const& pass) {
     return {who_, ctx, damper_, pass, weights, {0, size_}};
   }
-  void set_decay(context_type const& ctx, std::span<group_arguments const> groups) {
+  void set_arguments(context_type const& ctx, std::span<group_arguments const> groups) {
     if (!groups.empty()) {
       detail::expect_equal(who_, "the number of group arguments", std::ssize(groups),
                            std::ssize(groups_), "give one per parameter group of the layout");
@@ -217,7 +232,7 @@ class direction_damping {
     } else {
       std::ranges::copy(staged_, groups_.begin());
     }
-    damper_.set_decay(who_, ctx, groups_.data());
+    damper_.set_arguments(who_, ctx, groups_.data());
   }
   static detail::caller checked(layout const& layout, int rank) {
     detail::expect(
@@ -242,7 +257,7 @@ class direction_damping {
   std::span<group_arguments> groups_;
   std::vector<group_arguments> staged_;
   detail::damper<C> damper_;
-  bool refreshed_ = false, changing_ = false;
+  bool refreshed_ = false, changing_ = false, boosted_ = false;
 };
 
 }  // namespace scape

@@ -124,6 +124,9 @@ struct rule_scalars {
   bool damped = false;          //!< the optimizer has damping
   //! Bounds how much of the second moment is replaced per step in which a coordinate waits.
   float idle_weight = 1;
+  //! With damping, the least weight in the first moment of each step that a sent value covers. It
+  //! is that of a plain mean over the run so far, and matters only in the first steps.
+  float least_weight = 0;
 
   rule_scalars() = default;
   SCAPE_HOST_DEVICE rule_scalars(float first_beta, float second_beta, float eps,
@@ -139,12 +142,14 @@ struct rule_scalars {
         idle_weight(with_damping ? detail::damped_idle_weight : 1) {}
   //! For the t-th step, from 1 on.
   SCAPE_HOST_DEVICE void correct(std::int64_t t) noexcept {
-    first_correction = static_cast<float>(1 / detail::one_minus_power(beta1, t));
+    auto const first = detail::one_minus_power(beta1, t);
+    first_correction = static_cast<float>(1 / first);
     auto const second = detail::one_minus_power(beta2, t);
     second_correction = static_cast<float>(1 / std::sqrt(second));
     if (damped) {  // a mean over more than half of the run would still be biased towards 0
       auto const early = static_cast<float>(2 / static_cast<double>(t));
       idle_weight = early > detail::damped_idle_weight ? early : detail::damped_idle_weight;
+      least_weight = static_cast<float>(first / static_cast<double>(t));
     }
     legacy.first_correction = first_correction;
     legacy.second_correction = static_cast<float>(1 / second);

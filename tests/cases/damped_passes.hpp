@@ -35,7 +35,7 @@ class pass_rig {
     damper_.refresh(who, ctx_, comm, {});
     damper_.adopt(who, ctx_, nullptr);
     vector<group_arguments> const groups = {{.lr = 0.25F, .weight_decay = 0.1F}};
-    damper_.set_decay(who, ctx_, groups.data());
+    damper_.set_arguments(who, ctx_, groups.data());
     finish();
     serial_.add_part<Backend>(l_, {{0, l_.size()}}, 1, directions);
     serial_.observe(l_, 0, 1);

@@ -6,6 +6,7 @@
 //! header first.
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cmath>
 #include <cstdint>
@@ -126,10 +127,7 @@ void check_step(Ranks& ranks, int parts, sparse_optimizer_options o) {
   delays::trainer<Backend, Ranks> damped(ranks, l, o);
   o.damping = o.delay = 0;
   delays::trainer<Backend, Ranks> plain(ranks, l, o);
-  rule_scalars const rule(o.beta1, o.beta2, o.epsilon, true);
-  detail::runtime<typename Backend::context>::copy(
-      "check_step", &detail::internals::part_state(plain.opt).arrays.state->scalars, &rule,
-      sizeof(rule));
+  use_damped_rule<Backend>(plain, o);
   constexpr int steps = 5;
   for (int t = 0; t < steps; ++t) {
     auto const before = plain.read();
@@ -137,6 +135,7 @@ void check_step(Ranks& ranks, int parts, sparse_optimizer_options o) {
     if (t % 2 == 0) serial.observe(l, t, 0.25F);
     t % 2 == 0 ? serial.refresh() : serial.adopt();
     auto const a = delays::arguments_at(t);
+    serial.follow(plain.read(), before, std::array{group_arguments{a.lr}});
     plain.set_weights(serial.updated(l, plain.read(), before, a.lr * a.weight_decay));
   }
   plain.opt.synchronize();
@@ -194,7 +193,7 @@ void check_resume(Ranks& ranks, sparse_optimizer_options const& o, layout const&
   CHECK(straight.opt.report().skipped_steps == 1);
   auto const last = straight.saved();
   auto const version = last[last.find("scapeopt") + detail::checkpoint_magic.size()];
-  CHECK(int{version} >= 14);  // earlier releases would misread the bases
+  CHECK(int{version} >= 18);  // earlier releases would misread the bases
   for (int t = 0; t < 4; ++t) {
     auto &from = t % 2 == 0 ? a : b, &to = t % 2 == 0 ? b : a;
     step(from);

@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
 #include <scape/hierarchy/mpi.hpp>
 
+#include "cases/boost.hpp"
 #include "cases/damping.hpp"

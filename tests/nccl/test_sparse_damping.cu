@@ -4,6 +4,7 @@
 #include <scape/hierarchy/nccl.hpp>
 #include <scape/scape.cuh>
 
+#include "cases/boost.hpp"
 #include "cases/damped_passes.hpp"
 #include "cases/damping.hpp"
 #include "cases/message_memory.hpp"

@@ -161,13 +161,13 @@ TEST_CASE("the owner keeps the rounding errors of damped 16-bit weights") {
 
 TEST_CASE("the damped rule follows its equations") {
   rule_scalars c(0.9F, 0.95F, 1e-8F, true);
-  for (double const t : {30, 100, 1000}) {
+  for (double const t : {26, 100, 1000}) {
     c.correct(static_cast<std::int64_t>(t));
     for (double const tau : {1, 2, 10, 26}) {
       float m = 0.5F, v = 2, w = 0;
       adamw::update(c, {.lr = 1}, static_cast<float>(-0.1 * tau), static_cast<float>(tau), m, v, w);
       auto const c1 = 1 / (1 - std::pow(0.9, t)), c2 = 1 / (1 - std::pow(0.95, t));
-      auto const b1 = 0.9 * std::pow(0.97, tau - 1);
+      auto const b1 = std::min(0.9 * std::pow(0.97, tau - 1), 1 - tau / (t * c1));
       auto const b2 = std::max(std::pow(0.95, tau), 0.95 - (tau - 1) * std::max(0.01, 2 / t));
       auto const s = std::pow(-1 - 0.5 * c1, 2) * (1 + b1) / 2;
       auto const first = b1 * 0.5 - (1 - b1), second = b2 * 2 + (1 - b2) * (1 + (tau - 1) * s);
@@ -312,7 +312,7 @@ TEST_CASE("a crafted table of bases is refused or harmless") {
       }
     }
   }
-  CHECK(refused == 28);  // all that could lead out of the section, and two NaNs as the decay
+  CHECK(refused == 40);  // all that could lead out of the section, and invalid decays and boosts
 }
 
 TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
@@ -350,7 +350,7 @@ TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
   });
 }
 
-TEST_CASE("damping allocates nothing in a step, and takes at most 0.2 bytes per parameter") {
+TEST_CASE("damping allocates nothing in a step, and takes at most 0.22 bytes per parameter") {
   thread_backend::ranks(1, [](auto& comm) {
     host_trainer<> r(comm, square(), {.damping = 8});
     train_until(r, 2);
@@ -367,7 +367,7 @@ TEST_CASE("damping allocates nothing in a step, and takes at most 0.2 bytes per 
         .ramp_steps = 100, .buckets = 4, .delay = 1, .damping = directions};
     return optimizer::storage_bytes(l, o) + optimizer::scratch_bytes(l, o);
   };
-  CHECK(bytes(8) - bytes(0) <= at(l.size() / 5));
+  CHECK(bytes(8) - bytes(0) <= at(l.size() * 22 / 100));
 }
 
 }  // namespace

@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <vector>
 
@@ -61,6 +62,13 @@ inline std::vector<float> sharp_gradient(layout const& l, int node, std::int64_t
   return g;
 }
 
+//! sharp_gradient() with a part that keeps its course, which makes the boosts grow.
+inline std::vector<float> drifting_gradient(layout const& l, int node, std::int64_t t) {
+  auto g = sharp_gradient(l, node, t);
+  std::ranges::transform(g, sharp_gradient(l, 0, 0), g.begin(), std::plus{});
+  return g;
+}
+
 //! Returns a span for each trained matrix, also for those of a stack.
 inline std::vector<parameter_span> single_matrices(layout const& l) {
   std::vector<parameter_span> result;
@@ -77,6 +85,7 @@ inline std::vector<parameter_span> single_matrices(layout const& l) {
 struct serial_damping {
   std::vector<reference_matrix> matrices;
   std::vector<int> observers;
+  std::vector<parameter_span> spans;  //!< Each matrix's span.
 
   //! Adds the matrices within the runs of one node part.
   template <class Backend>
@@ -93,6 +102,7 @@ struct serial_damping {
         matrices.emplace_back(at(begin), at(span.transposed ? span.columns : rows),
                               at(span.transposed ? rows : span.columns), at(directions),
                               Backend::cuda || detail::has_fused_multiply_add, span.transposed);
+        spans.push_back(span);
         auto const fewest = std::ranges::min_element(bytes);
         *fewest += matrices.back().message_bytes();
         observers.push_back(static_cast<int>(fewest - bytes.begin()));
@@ -100,9 +110,22 @@ struct serial_damping {
     }
   }
 
-  void observe(layout const& l, std::int64_t t, float scale) {
-    for (std::size_t i = 0; auto& m : matrices)
-      m.observe(sharp_gradient(l, observers[i++], t), scale);
+  void observe(layout const& l, std::int64_t t, float scale,
+               decltype(&sharp_gradient) gradient = sharp_gradient) {
+    for (std::size_t i = 0; auto& m : matrices) m.observe(gradient(l, observers[i++], t), scale);
+  }
+  //! Adapts the boosts. Call it before updated().
+  void follow(std::span<float const> after, std::span<float const> before,
+              std::span<group_arguments const> groups) {
+    for (auto span = spans.begin(); auto& m : matrices) {
+      m.follow(after, before, groups[at(span->group)].lr * span->lr_scale);
+      ++span;
+    }
+  }
+  [[nodiscard]] std::vector<float> boosts() const {
+    std::vector<float> result(matrices.size());
+    std::ranges::transform(matrices, result.begin(), &reference_matrix::boost);
+    return result;
   }
   void refresh() { std::ranges::for_each(matrices, &reference_matrix::refresh); }
   void adopt() { std::ranges::for_each(matrices, &reference_matrix::adopt); }
@@ -118,7 +141,7 @@ struct serial_damping {
     for (auto const& span : l.spans()) {
       if (span.columns < 4 || span.policy == span_policy::frozen) continue;
       for (auto& w : std::span(x).subspan(at(span.offset), at(span.length)))
-        w *= 1 - decay * span.decay_scale;
+        w *= 1 - decay * span.lr_scale * span.decay_scale;
     }
     return x;
   }
@@ -162,6 +185,12 @@ struct damping_rig {
     damper.damp_change(ctx, put(after), 0, {&group, 1}, copy);
     return read();
   }
+  std::vector<float> boosted(std::vector<float> const& before, std::vector<float> const& after,
+                             group_arguments const& group) {
+    damper.begin_change(ctx, put(before), {&group, 1});
+    finish();
+    return updated(before, after, group);
+  }
 
  private:
   void finish() { detail::runtime<typename Backend::context>::finish("damping_rig", ctx); }
@@ -176,14 +205,27 @@ struct damping_rig {
   }
 };
 
+//! Gives an undamped delays::trainer with the options `o` the update rule of a damped one.
+template <class Backend, class Trainer>
+void use_damped_rule(Trainer& r, sparse_optimizer_options const& o) {
+  rule_scalars const rule(o.beta1, o.beta2, o.epsilon, true);
+  detail::runtime<typename Backend::context>::copy(
+      "use_damped_rule", &detail::internals::part_state(r.opt).arrays.state->scalars, &rule,
+      sizeof(rule));
+}
+
 //! One step of a delays::trainer with this gradient.
 template <class Trainer>
-void step_with(Trainer& r, std::vector<float> const& gradient) {
+void step_with(Trainer& r, std::vector<float> const& gradient, step_arguments const& arguments) {
   using T = typename decltype(r.gradient)::value_type;
   std::ranges::transform(gradient, r.gradient.begin(), [](float x) { return T(x); });
-  r.opt.set_arguments(delays::arguments_at(r.opt.calls()));
+  r.opt.set_arguments(arguments);
   r.enqueue();
   r.finish();
+}
+template <class Trainer>
+void step_with(Trainer& r, std::vector<float> const& gradient) {
+  step_with(r, gradient, delays::arguments_at(r.opt.calls()));
 }
 
 }  // namespace scape::testing::damping

@@ -11,6 +11,7 @@
 #include <cstdint>
 #include <functional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include <scape/detail/update/accumulate.hpp>
@@ -57,12 +58,28 @@ class reference_matrix {
   void damp(std::span<float> x, std::span<float const> before, bool is_update) const {
     for (std::size_t p = 0; auto const gained : gains(x, before, is_update)) {
       auto const k = kept_[p % r_];
-      auto const shrink =
-          narrow(1 - (is_update && std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k));
+      auto const shrink = narrow(1 - (is_update ? boosted(k) : k));
       auto const factor = std::abs(gained) < 0x1p100F ? -gained * shrink : 0;
       for (std::size_t j = 0; j < n_; ++j) add(x[at(p / r_, j)], factor, u_[p % r_][j]);
       ++p;
     }
+  }
+
+  [[nodiscard]] float boost() const { return boost_; }
+  //! Adapts the boost for an update from the weights `before` to `after`, before it is damped.
+  void follow(std::span<float const> after, std::span<float const> before, float rate) {
+    if (rate > peak_rate_) {
+      auto const safe = 0.3 * rms(before) / (double{rate} * std::sqrt(static_cast<double>(n_)));
+      auto const same_step = double{boost_} * double{peak_rate_} / double{rate};
+      set_boost(peak_rate_ == 0 ? safe : std::max(same_step, std::min(safe, double{boost_})));
+      peak_rate_ = rate;
+    }
+    if (rate > 0 && updates_++ == 16) {
+      follow_drift();
+      peak_rate_ = rate;
+      updates_ = 1;
+    }
+    std::ranges::transform(drift_, gains(after, before, true), drift_.begin(), std::plus{});
   }
 
   void observe(std::span<float const> g, float scale) {
@@ -128,6 +145,34 @@ class reference_matrix {
   }
 
  private:
+  [[nodiscard]] double unboosted(double k) const {
+    return std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k;
+  }
+  [[nodiscard]] double boosted(double k) const {
+    if (boost_ == 1) return unboosted(k);
+    return std::min(double{boost_} * double{narrow(unboosted(k))}, 1 / std::sqrt(k));
+  }
+  void set_boost(double boost) { boost_ = narrow(std::clamp(boost, 1.0, 182.0)); }
+  [[nodiscard]] double rms(std::span<float const> weights) const {
+    auto const size = rows_ * n_;
+    floats sample(std::min<std::size_t>(size, 4096));
+    for (std::uint32_t i = 0; i < sample.size(); ++i) {
+      auto const first = begin_ + i * size / sample.size();
+      sample[i] = weights[first + detail::scrambled(i) % (size / sample.size())];
+    }
+    return std::sqrt(dot(sample, sample) / static_cast<double>(sample.size()));
+  }
+  void follow_drift() {
+    auto const squares = dot(drift_, drift_) * dot(last_drift_, last_drift_);
+    auto const along = dot(drift_, last_drift_);
+    last_drift_ = std::exchange(drift_, floats(rows_ * r_));
+    if (squares == 0) return;
+    auto const base = std::max(along / std::sqrt(squares) + (1 - 0.45), 0.0);
+    auto const grown = double{boost_} * std::min((base * base) * (base * base), 2.0);
+    auto const least = std::ranges::min(kept_);
+    set_boost(std::min(grown, 1 / std::sqrt(least) / unboosted(least)));
+  }
+
   template <class Element>
   [[nodiscard]] floats project(std::size_t lane_count, Element const& x) const {
     floats result(rows_ * r_);
@@ -184,6 +229,9 @@ class reference_matrix {
   floats shares_, next_shares_;
   std::vector<double> kept_;
   std::vector<floats> u_, next_, sketch_;
+  float boost_ = 1, peak_rate_ = 0;
+  int updates_ = 0;
+  floats drift_ = floats(rows_ * r_), last_drift_ = drift_;
 };
 
 }  // namespace scape::testing

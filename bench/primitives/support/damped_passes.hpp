@@ -53,7 +53,7 @@ class damped_passes {
     shards_.mask = upload(mask);
     messages_.data = upload(messages);
     detail::mask_index<context>::build(who, ctx, shards_, memory_);
-    damper_.set_decay(who, ctx, upload<group_arguments>({{.lr = 1e-3F, .weight_decay = 0.1F}}));
+    damper_.set_arguments(who, ctx, upload<group_arguments>({{.lr = 1e-3F, .weight_decay = 0.1F}}));
   }
 
   //! Adds the values, as a gradient, to a residual of To.

@@ -21,7 +21,8 @@ namespace scape {
 //! Averaging over tau steps keeps a gradient's signal but divides its variance by tau; (tau - 1) s
 //! restores it. With tau = 1 this is AdamW. docs/update.md has the derivation.
 //! With damping, both moments fade slowly in all of the tau steps but one, and n is always
-//! Nesterov's, since a delay makes every value stale.
+//! Nesterov's, since a delay makes every value stale. Early in a run, m takes in g at least as a
+//! plain mean would, or the momentum would build up slowly.
 //! A v of -0 was lost with its rank, and restarts as if all earlier gradients had been like this
 //! one.
 struct single_buffer_adamw {
@@ -35,7 +36,9 @@ struct single_buffer_adamw {
                                                            float tau, float& m, float& v,
                                                            float& w) noexcept {
     auto const g = u * c.inverse_one_minus_beta1 / tau;
-    auto const first = c.first_decay.after(tau), dense = c.second_decay.after(tau);
+    auto const faded = c.first_decay.after(tau), dense = c.second_decay.after(tau);
+    auto const share = select(tau * c.least_weight < 1, tau * c.least_weight, 1);
+    auto const first = select(faded < share, share, faded);
     auto const most = detail::fmadd(tau - 1, c.idle_weight, 1 - c.beta2);
     auto const second = select(dense < most, dense, most);
     auto const deviation = detail::fmadd(-m, c.first_correction, g);

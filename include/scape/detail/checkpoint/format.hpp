@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Formats 6 to 17, in which an optimizer's state is saved, one file per rank.
+//! Formats 6 to 21, in which an optimizer's state is saved, one file per rank.
 //!
 //! A file is little-endian, and all numbers except the version have 64 bits. The header holds
 //! "scapeopt" and the version (32 bits); the rank, the number of ranks P, the lag, the steps and
@@ -24,8 +24,8 @@
 //! Formats 10 to 13 are formats 6 to 9 with a section that some release before 0.5 would silently
 //! skip. The higher version number makes those releases reject the file instead of losing data.
 //!
-//! Formats 14 to 17 are formats 6 to 9 with damping, whose section has grown since 0.5: see
-//! stored_damping.hpp.
+//! Formats 18 to 21 are formats 6 to 9 with damping. Release 0.6 wrote a shorter section for it as
+//! formats 14 to 17: see stored_damping.hpp.
 //!
 //! The functions are templates so that only a program that saves or loads compiles them.
 
@@ -118,14 +118,14 @@ inline constexpr magic_bytes checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', '
 inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version = 7;
 inline constexpr std::uint32_t mean_checkpoint_version = 8, nameless_checkpoint_version = 2;
 inline constexpr std::uint32_t interrupted_checkpoint_version = 9;
-inline constexpr std::uint32_t latest_checkpoint_version = 17;
-//! Adding this offset to formats 6 to 9 gives formats 10 to 13, and adding it twice gives 14 to 17.
+inline constexpr std::uint32_t latest_checkpoint_version = 21;
+//! Adding this offset to formats 6 to 9 gives formats 10 to 13, and so on.
 inline constexpr std::uint32_t extended_version_offset = 4;
 
 //! Returns how much the format version is raised when a file contains `section`, so that older
 //! releases reject the file instead of misreading it.
 [[nodiscard]] inline std::uint32_t version_offset_of(std::string_view section) noexcept {
-  if (section == damping_section) return 2 * extended_version_offset;
+  if (section == damping_section) return 3 * extended_version_offset;
   bool const is_original =
       section != master_section && stored_flight::kind_of(section) == stored_flight::none;
   return is_original ? 0 : extended_version_offset;
@@ -133,7 +133,7 @@ inline constexpr std::uint32_t extended_version_offset = 4;
 
 //! The header of one file. The loader validates it.
 struct stored_header {
-  std::uint32_t version = 0;  //!< read_header() maps formats 10 to 17 to their base formats 6 to 9
+  std::uint32_t version = 0;  //!< read_header() maps formats 10 to 21 to their base formats 6 to 9
   std::int64_t rank = 0;
   std::int64_t lag = 0;
   std::int64_t step = 0;

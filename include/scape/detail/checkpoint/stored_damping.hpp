@@ -8,14 +8,18 @@
 //! the old matrix that overlaps it most and has the same number of columns. If some matrix inherits
 //! no basis, the refresh schedule restarts with the frequent refreshes of the first training steps.
 //!
-//! Release 0.5 stored a damped_matrix without the fields from `transposed` on, and a sketch without
-//! its row count. Its delayed weight updates already include weight decay, so the default values of
-//! the missing fields are correct.
+//! The boost comes with the basis, and its drift sums too if the matrix is the same.
+//!
+//! Release 0.6 stored a damped_matrix without the fields from `lr_scale` on, and no drift sums. Its
+//! matrices continue with a boost of 1. Release 0.5 also lacked the fields from `transposed` on,
+//! and a sketch's row count. Its delayed weight updates already include weight decay, so the
+//! default values of those fields are correct.
 
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <limits>
 #include <span>
 #include <vector>
 
@@ -48,12 +52,12 @@ class stored_damping {
       for (auto const& whole : runs) {
         auto const run = whole.cut(old.begin - whole.from, old.rows * old.columns);
         for (auto const& m : plan_->touching({run.to, run.to + run.length})) {
-          if (gives_bases) take_decay(old, m);
+          if (gives_bases) take_arguments(old, m);
           auto const shared = std::min(m.end(), run.to + run.length) - std::max(m.begin, run.to);
           bool const is_same = m.rows == old.rows && shared == m.rows * m.columns;
           if (m.columns != old.columns || m.transposed != old.transposed) continue;
           if (m.directions == 0 || old.directions == 0 || (m.transposed != 0 && !is_same)) continue;
-          if (gives_bases) offer_basis(from, old, m, shared);
+          if (gives_bases) offer_basis(from, old, m, shared, is_same);
           if (old.observer == node && m.observer == who_.rank && is_same &&
               m.directions == old.directions) {
             std::memcpy(&state_[plan_->header.sketches() + at(m.sketch) * sizeof(float)],
@@ -74,17 +78,23 @@ class stored_damping {
   }
 
  private:
-  static constexpr std::size_t short_record = offsetof(damped_matrix, transposed);
+  static constexpr std::size_t short_record = offsetof(damped_matrix, transposed),
+                               unboosted_record = offsetof(damped_matrix, lr_scale);
 
   struct section_parts {
     damping_header header;
     std::size_t record;  //!< the bytes of a matrix in the table
     std::byte const *table, *current, *next, *sketches;
+    std::span<std::byte const> drift;  //!< The sums of the current window, then those of the last.
 
     [[nodiscard]] damped_matrix matrix(std::size_t i) const noexcept {
-      damped_matrix m;
+      // Without a stored boost, a peak above 0 keeps the next step from counting as the first.
+      damped_matrix m{.boost = {.peak_rate = std::numeric_limits<float>::min()}};
       std::memcpy(static_cast<void*>(&m), table + i * record, record);
       return m;
+    }
+    [[nodiscard]] std::int64_t window_floats() const noexcept {
+      return static_cast<std::int64_t>(drift.size() / 2 / sizeof(float));
     }
     [[nodiscard]] std::int64_t sketch_floats(damped_matrix const& m) const noexcept {
       return record == short_record ? m.shape().used_rows_offset() : m.shape().sketch_floats();
@@ -106,16 +116,23 @@ class stored_damping {
     auto const size = std::ssize(section);
     expect_sound(h.start >= 0 && within(h.matrices, size) && within(h.message_bytes, size) &&
                  within(h.sketch_floats, size));
-    auto const record = h.end() == section.size() ? sizeof(damped_matrix) : short_record;
-    auto const missing = at(h.matrices) * (sizeof(damped_matrix) - record);
-    expect_sound(h.end() == section.size() + missing);
+    auto const missing_with = [&](std::size_t record) {
+      return at(h.matrices) * (sizeof(damped_matrix) - record);
+    };
+    auto record = sizeof(damped_matrix);
+    for (auto const older : {short_record, unboosted_record}) {
+      if (h.matrices > 0 && h.drift() == section.size() + missing_with(older)) record = older;
+    }
+    auto const missing = missing_with(record);
+    expect_sound(h.drift() <= section.size() + missing);
     auto const part = [&](std::size_t offset) { return section.data() + (offset - missing); };
     return {h,
             record,
             section.data() + sizeof(h),
             part(h.current()),
             part(h.next()),
-            part(h.sketches())};
+            part(h.sketches()),
+            section.subspan(h.drift() - missing)};
   }
   void expect_within(section_parts const& from, damped_matrix const& m) const {
     auto const& h = from.header;
@@ -125,17 +142,41 @@ class stored_damping {
                  within(m.message, h.message_bytes - m.message_bytes()) &&
                  within(m.sketch, h.sketch_floats - from.sketch_floats(m)) &&
                  is_finite(m.decay_factor));
+    if (from.record != sizeof(damped_matrix)) return;
+    auto const is_magnitude = [](float x) { return bit_cast<std::uint32_t>(x) <= infinity_bits; };
+    auto const [factor, peak_rate, updates] = m.boost;
+    expect_sound(within(m.rows, longest / max_damping) &&
+                 within(m.projections, from.window_floats() - m.rows * m.directions) &&
+                 is_magnitude(m.rate) && is_magnitude(peak_rate) && is_magnitude(factor) &&
+                 factor >= 1 && factor <= boost_state::most &&
+                 within(updates, boost_state::window));
   }
 
-  //! Copies the saved weight decay factor, which is applied together with the pending delayed
-  //! update.
-  void take_decay(damped_matrix const& old, damped_matrix const& m) {
+  //! Sets the field at byte `offset` of the new state's record of `m`.
+  void write(damped_matrix const& m, std::size_t offset, auto const& value) {
     auto const record = sizeof(damping_header) + number_of(m) * sizeof(damped_matrix);
-    std::memcpy(&state_[record + offsetof(damped_matrix, decay_factor)], &old.decay_factor,
-                sizeof(float));
+    std::memcpy(&state_[record + offset], &value, sizeof(value));
+  }
+  //! Copies the weight decay and the learning rate of the pending delayed update.
+  void take_arguments(damped_matrix const& old, damped_matrix const& m) {
+    write(m, offsetof(damped_matrix, decay_factor), old.decay_factor);
+    write(m, offsetof(damped_matrix, rate), old.rate);
+  }
+  //! Copies the boost. Another set of rows begins with empty drift sums, so its boost stays as it
+  //! is until they cover two windows.
+  void take_boost(section_parts const& section, damped_matrix const& old, damped_matrix const& m,
+                  bool is_same) {
+    write(m, offsetof(damped_matrix, boost), old.boost);
+    if (!is_same || m.directions != old.directions || section.drift.empty()) return;
+    for (int const window : {0, 1}) {
+      auto const from = at(window * section.window_floats() + old.projections) * sizeof(float);
+      auto const to = at(window * plan_->projection_floats + m.projections) * sizeof(float);
+      std::memcpy(&state_[plan_->header.drift() + to], &section.drift[from],
+                  at(m.rows * m.directions) * sizeof(float));
+    }
   }
   void offer_basis(section_parts const& section, damped_matrix const& old, damped_matrix const& m,
-                   std::int64_t shared) {
+                   std::int64_t shared, bool is_same) {
     auto& best = shared_[number_of(m)];
     if (shared <= best) return;
     best = shared;
@@ -151,6 +192,7 @@ class stored_damping {
     };
     copy(section.current, plan_->header.current());
     copy(section.next, plan_->header.next());
+    take_boost(section, old, m, is_same);
   }
 
   caller who_;

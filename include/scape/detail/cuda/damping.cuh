@@ -176,6 +176,7 @@ __global__ void __launch_bounds__(sketch_warps* warp_size)
 struct block_team {
   double* lanes;  //!< one partial sum per thread, in shared memory
 
+  __device__ static void synchronize() { __syncthreads(); }
   template <class F>
   __device__ void each(std::int64_t n, F const& f) const {
 #pragma unroll 1

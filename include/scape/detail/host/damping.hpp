@@ -350,6 +350,7 @@ void add_to_sketches(caller, host_context const& ctx, std::span<row_job<T> const
 //! Runs the loops of update/damping_basis.hpp on one thread. It sums in the same order as CUDA's
 //! block_team.
 struct serial_team {
+  SCAPE_HOST_DEVICE static void synchronize() noexcept {}
   template <class F>
   SCAPE_HOST_DEVICE void each(std::int64_t n, F const& f) const {
     for (std::int64_t j = 0; j < n; ++j) f(j);
@@ -365,9 +366,9 @@ struct serial_team {
   }
 };
 
-template <class = void>
+template <class Job>
 SCAPE_NOINLINE void for_each_basis(caller, host_context const&, std::int64_t matrices,
-                                   basis_job const& job) {
+                                   Job const& job) {
   for (std::int64_t number = 0; number < matrices; ++number) job(serial_team{}, number);
 }
 

@@ -50,7 +50,7 @@ class stored_arguments {
   //! If not null, each parameter group's own betas and epsilon: see use_group_scalars().
   rule_scalars const* group_scalars = nullptr;
   //! If not null, one flag per parameter group, in the context's memory. The damped matrices of a
-  //! flagged group get no weight decay in this step.
+  //! flagged group get no weight decay in this step, and keep their boost.
   bool const* paused_groups = nullptr;
 
  private:

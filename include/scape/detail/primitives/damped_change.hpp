@@ -87,7 +87,10 @@ struct damped_change {
       auto const row_at = [&](std::int64_t element) {
         return mode == row_mode::project ? m.rows_begun(element) : m.rows_ended(element);
       };
-      jobs.add(job_of(m, {row_at(range.begin), row_at(range.end)}));
+      index_range const rows{row_at(range.begin), row_at(range.end)};
+      auto job = job_of(m, rows);
+      if (mode == row_mode::in_place) job.drift = bases.drift_from(m, rows.begin);
+      jobs.add(job);
       if (jobs.full()) jobs.damp(op, ctx, each);
     }
     jobs.damp(op, ctx, each);
@@ -123,7 +126,11 @@ struct damped_change {
       auto& job = add(job_of(m, rows), m.begin + rows.begin * m.columns, rows.size() * m.columns);
       job.corrects = finishes;
       if (job.origin < 0) job.carry_in = carry.in;
-      if (!finishes) job.carry_out = carry.out;
+      if (finishes) {
+        job.drift = bases.drift_from(m, rows.begin);
+      } else {
+        job.carry_out = carry.out;
+      }
     };
     for (auto const& m : bases.plan().touching({begin, end})) {
       if (m.transposed != 0) continue;

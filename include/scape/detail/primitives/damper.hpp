@@ -18,6 +18,7 @@
 #include <scape/detail/host/damping.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/detail/primitives/damping_plan.hpp>
+#include <scape/detail/update/damping_boost.hpp>
 #include <scape/span.hpp>
 #include <scape/workspace.hpp>
 
@@ -60,7 +61,7 @@ class damper {
   SCAPE_COLD static void add_storage(workspace_size& size, std::vector<damped_matrix> matrices,
                                      int ranks) {
     damping_plan const plan(std::move(matrices), ranks);
-    size.add_bytes(plan.header.end()).add<float>(plan.basis_floats);
+    size.add_bytes(plan.state_bytes()).add<float>(plan.basis_floats);
     size.add<float>(plan.projection_floats).add<float>(plan.observed_floats);
     size.add<float>(2 * plan.carry_floats).add<std::byte>(gather_bytes(plan, ranks));
   }
@@ -69,7 +70,7 @@ class damper {
   SCAPE_COLD damper(caller who, std::vector<damped_matrix> matrices, arena& storage)
       : plan_(std::move(matrices), who.size),
         who_(who),
-        state_(take_bytes(storage, plan_.header.end())),
+        state_(take_bytes(storage, plan_.state_bytes())),
         bases_(storage.take<float>(plan_.basis_floats)),
         projections_(storage.take<float>(plan_.projection_floats)),
         observed_(storage.take<float>(plan_.observed_floats)),
@@ -129,14 +130,37 @@ class damper {
     return job;
   }
 
-  //! Sets the weight decay that is applied with the next weight update; see set_decay_factor.
-  void set_decay(caller op, context_type const& ctx, group_arguments const* groups,
-                 bool const* paused = nullptr, bool const* skip = nullptr) const {
+  //! Sets the learning rate and weight decay of the next weight update; see set_matrix_arguments.
+  void set_arguments(caller op, context_type const& ctx, group_arguments const* groups,
+                     bool const* paused = nullptr, bool const* skip = nullptr) const {
     runtime::for_each_index(op, ctx, plan_.header.matrices,
-                            set_decay_factor{table(), groups, paused}, skip);
+                            set_matrix_arguments{table(), groups, paused}, skip);
   }
   [[nodiscard]] float const* decay_factor(damped_matrix const& m) const noexcept {
     return &table()[&m - plan_.matrices.data()].decay_factor;
+  }
+  //! Adapts the boosts of the matrices that begin in `range`. Call it once per weight update, after
+  //! set_arguments() and before the update changes those matrices. `weights` is the context's view
+  //! of the weights, in which the optimizer's vector starts at index `shift`.
+  template <class Weights>
+  void boost(caller op, context_type const& ctx, Weights const& weights, index_range range,
+             std::int64_t shift = 0, bool const* skip = nullptr) const {
+    auto matrices = plan_.touching(range);
+    if (!matrices.empty() && matrices.front().begin < range.begin) matrices = matrices.subspan(1);
+    if (matrices.empty()) return;
+    boost_job<Weights> const job{table() + (matrices.data() - plan_.matrices.data()),
+                                 state_.data() + plan_.header.current(),
+                                 bases_.data(),
+                                 drift(),
+                                 drift() + plan_.projection_floats,
+                                 weights,
+                                 shift,
+                                 skip};
+    for_each_basis(op, ctx, std::ssize(matrices), job);
+  }
+  //! Returns the current window's drift sums of `m`, starting at `row`.
+  [[nodiscard]] float* drift_from(damped_matrix const& m, std::int64_t row) const noexcept {
+    return drift() + m.projections + row * m.directions;
   }
   struct carry {
     float *in, *out;
@@ -233,6 +257,9 @@ class damper {
   //! The plan's matrices, in the context's memory.
   [[nodiscard]] damped_matrix* table() const noexcept {
     return reinterpret_cast<damped_matrix*>(state_.data() + sizeof(damping_header));
+  }
+  [[nodiscard]] float* drift() const noexcept {
+    return reinterpret_cast<float*>(state_.data() + plan_.header.drift());
   }
   [[nodiscard]] std::span<std::byte> sketch_of(damped_matrix const& m) const noexcept {
     return state_.subspan(plan_.header.sketches() + at(m.sketch) * sizeof(float),

@@ -73,6 +73,7 @@ SCAPE_COLD inline void add_matrices(std::vector<damped_matrix>& to, parameter_sp
       std::swap(m.rows, m.columns);
     }
     m.group = span.group;
+    m.lr_scale = span.lr_scale;
     m.decay_scale = span.lr_scale * span.decay_scale;
     next += m.rows * m.columns;
     to.push_back(m);
@@ -80,7 +81,7 @@ SCAPE_COLD inline void add_matrices(std::vector<damped_matrix>& to, parameter_sp
 }
 
 //! The header of a rank's damping state. It is followed by the table of matrices, the current
-//! bases, the next bases, and the rank's gradient sketches.
+//! bases, the next bases, the rank's gradient sketches, and the drift sums of two windows.
 struct damping_header {
   //! The step from which the schedule of observations and refreshes counts.
   std::int64_t start = 0;
@@ -92,7 +93,7 @@ struct damping_header {
   }
   [[nodiscard]] std::size_t next() const noexcept { return current() + at(message_bytes); }
   [[nodiscard]] std::size_t sketches() const noexcept { return next() + at(message_bytes); }
-  [[nodiscard]] std::size_t end() const noexcept {
+  [[nodiscard]] std::size_t drift() const noexcept {
     return sketches() + at(sketch_floats) * sizeof(float);
   }
 };
@@ -146,6 +147,9 @@ struct damping_plan {
     header.matrices = std::ssize(matrices);
   }
 
+  [[nodiscard]] std::size_t state_bytes() const noexcept {
+    return header.drift() + 2 * at(projection_floats) * sizeof(float);
+  }
   [[nodiscard]] bool has_bases() const noexcept { return header.message_bytes > 0; }
 
   //! Returns the group of bases to refresh in `step`, if any. Each basis is refreshed once per
@@ -181,7 +185,7 @@ struct damping_plan {
 
   //! Returns the initial damping state, whose bases damp nothing yet.
   [[nodiscard]] SCAPE_COLD std::vector<std::byte> first_state() const {
-    std::vector<std::byte> state(header.end());
+    std::vector<std::byte> state(state_bytes());
     std::memcpy(state.data(), &header, sizeof(header));
     std::ranges::copy(std::as_bytes(std::span(matrices)), state.data() + sizeof(header));
     for (auto const& m : matrices) {

@@ -28,6 +28,7 @@ void apply_changes(caller op, typename C::context_type const& ctx, optimizer_sta
     auto messages = b.flight.changes;
     messages.omit_own = b.flight.writes_weights;
     if (s.damping) {
+      boost_matrices(op, ctx, s, b, weights, skip);
       change_of(op, ctx, s, b, runs, step, skip).apply(b.flight.shards, messages);
     } else if (s.ranks() > 1 || !messages.omit_own) {
       unpack<Codes>(
@@ -51,7 +52,10 @@ SCAPE_COLD void apply_loaded_changes(caller op, typename C::context_type const& 
   };
   std::optional<loaded_gains<C>> gains;
   if (s.damping && s.loaded.flight.kind != stored_flight::sums) {
-    for (auto const& b : s.buckets) change(b).begin();
+    for (auto const& b : s.buckets) {
+      boost_matrices(op, ctx, s, b, weights, nullptr);
+      change(b).begin();
+    }
     runtime::synchronize(op, ctx, *s.comm);
     gains.emplace(op, s);
   }

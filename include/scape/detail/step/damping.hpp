@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! The parts of a step that options.damping adds: refreshing the bases, and damping the weight
-//! update. accumulate.hpp damps the gradient.
+//! The parts of a step that options.damping adds: refreshing the bases, and boosting and damping
+//! the weight update. accumulate.hpp damps the gradient.
 //!
 //! Bases that step t refreshes are all-gathered concurrently with the next mask. Step t + 1
 //! switches to them after adding its gradient and before applying its weight update. That is the
@@ -34,6 +34,14 @@ template <communicator C>
 void adopt_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   if (s.damping && s.damping->refreshes(s.call() - 1))
     s.damping->adopt(op, ctx, &s.arrays.state->broken);
+}
+
+//! Adapts the boosts of the matrices that begin in a bucket. Call it before applying the bucket's
+//! weight update. `weights` starts at the model's first element.
+template <communicator C, class Weights>
+void boost_matrices(caller op, typename C::context_type const& ctx, optimizer_state<C> const& s,
+                    bucket<C> const& b, Weights const& weights, bool const* skip) {
+  s.damping->boost(op, ctx, read_only(weights), {b.begin, b.end()}, b.model_begin - b.begin, skip);
 }
 
 //! Returns the object that applies and damps the weight update of step number `step` for one

@@ -131,7 +131,8 @@ struct weight_update {
     b.flight.own_changes = message;
     timed const rebuilding("scape::rebuild", s.running.milliseconds.rebuild);
     if (s.damping && &b == s.buckets.data())
-      s.damping->set_decay(op, ctx, groups, s.arguments.paused_groups, &s.arrays.state->skipped);
+      s.damping->set_arguments(op, ctx, groups, s.arguments.paused_groups,
+                               &s.arrays.state->skipped);
     auto const first = b.layout->begin(s.rank());
     update_job<Gradient, Weights> const job{
         .state = s.arrays.state,

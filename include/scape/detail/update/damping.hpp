@@ -32,7 +32,7 @@ inline constexpr int projection_lanes = 16, sketch_rows = 32, segment_columns = 
 inline constexpr int direction_group = 8;
 
 //! The memory layout of a damping basis, in floats. It holds one zero-padded row per direction,
-//! then the shrink factors for gradients, then the smaller ones for weight updates, and finally a
+//! then the shrink factors for gradients, then those for weight updates, and finally a
 //! transposed copy of the directions: see by_column().
 struct basis_shape {
   static constexpr int column_unit = 32;
@@ -97,6 +97,8 @@ struct row_job {
   int verdict = 0;          //!< The index of this gradient's entry in accumulation::verdicts.
   bool transposed = false;  //!< the job is a whole column-major matrix
   float const* decay_factor = nullptr;  //!< multiplies the rows in row_mode::in_place
+  //! If not null, the pass adds the projections that it damps to these sums: see damping_boost.hpp.
+  float* drift = nullptr;
 
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t element(std::int64_t row,
                                                        std::int64_t column) const noexcept {
@@ -145,7 +147,7 @@ struct row_pass {
   }
 
   //! Given a row's projection onto direction k, returns the multiple of that direction to add to
-  //! the row. Depending on the mode, it also reads or writes job.projections.
+  //! the row. Depending on the mode, it also reads or writes job.projections and job.drift.
   template <class T>
   [[nodiscard]] SCAPE_HOST_DEVICE float factor(row_job<T> const& job, std::int64_t row, int k,
                                                float projection) const noexcept {
@@ -160,6 +162,7 @@ struct row_pass {
     }
     // Ignore a huge or NaN projection, which could overflow an element or fill the row with NaNs.
     if (magnitude_bits(projection) >= bit_cast<std::uint32_t>(0x1p100F)) return 0;
+    if (job.drift != nullptr) job.drift[row * job.shape.directions + k] += projection;
     return -projection * job.basis[job.shape.shrinks() + (is_update ? max_damping : 0) + k];
   }
 };

@@ -8,7 +8,7 @@
 //!
 //! A Team is the group of threads that runs a function. team.each(n, f) calls f(j) for all j < n,
 //! and team.sum(n, f) adds the resulting doubles over sum_lanes lanes, as norm.hpp defines. The
-//! same thread always handles the same index j.
+//! same thread always handles the same index j. team.sum() and team.synchronize() are barriers.
 
 #include <algorithm>
 #include <bit>
@@ -16,7 +16,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/update/damping.hpp>
+#include <scape/detail/update/damped_matrix.hpp>
 #include <scape/detail/update/norm.hpp>
 
 namespace scape::detail {
@@ -38,80 +38,6 @@ namespace scape::detail {
 [[nodiscard]] constexpr bool observes_at(std::int64_t age) noexcept {
   return age >= 0 && age % observation_interval(age) == 0;
 }
-
-//! Describes one matrix within the optimizer's flat vector. A matrix with no directions is not
-//! damped, and only gets weight decay. Checkpoints store this struct: see docs/formats.md.
-struct damped_matrix {
-  std::int64_t begin = 0, rows = 0, columns = 0, directions = 0;
-  std::int64_t observer = 0;  //!< The rank that estimates the basis from its gradients.
-  //! The byte offset of the encoded basis. The offsets below count floats.
-  std::int64_t message = 0;
-  //! The offsets of the sketch and of the gradient's projections in the observer's arrays.
-  std::int64_t sketch = 0, observed = 0;
-  //! The offsets of the decoded basis and of the weights' projections in every rank's arrays.
-  std::int64_t basis = 0, projections = 0;
-  std::int32_t transposed = 0;  //!< 1 if the matrix is column-major
-  std::int32_t group = 0;
-  float decay_scale = 1;   //!< its span's lr_scale times decay_scale
-  float decay_factor = 1;  //!< 1 - lr * weight decay, for the next weight update to be applied
-
-  //! Returns the number of rows that end before the vector's `element`. In a column-major matrix,
-  //! all rows count as ending with the matrix.
-  [[nodiscard]] std::int64_t rows_ended(std::int64_t element) const noexcept {
-    if (element >= end()) return rows;
-    return element <= begin || transposed != 0 ? 0 : (element - begin) / columns;
-  }
-  //! Returns the number of rows that begin before the vector's `element`. In a column-major matrix,
-  //! all rows count as beginning with the matrix.
-  [[nodiscard]] std::int64_t rows_begun(std::int64_t element) const noexcept {
-    if (element <= begin) return 0;
-    return element >= end() || transposed != 0 ? rows : (element - begin - 1) / columns + 1;
-  }
-  [[nodiscard]] SCAPE_HOST_DEVICE bool is_observed_by(int rank) const noexcept {
-    return observer == rank && directions > 0;
-  }
-  [[nodiscard]] std::int64_t end() const noexcept { return begin + rows * columns; }
-  [[nodiscard]] SCAPE_HOST_DEVICE basis_shape shape() const noexcept {
-    return {static_cast<int>(columns), static_cast<int>(directions)};
-  }
-  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t message_bytes() const noexcept {
-    return (directions * (std::int64_t{sizeof(float)} + columns) + 15) / 16 * 16;
-  }
-};
-
-//! Sets the decay_factor of matrix i. Pointers are to the context's memory.
-struct set_decay_factor {
-  damped_matrix* matrices;
-  group_arguments const* groups;
-  bool const* paused;  //!< If not null, a flag per parameter group that turns its weight decay off.
-
-  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept {
-    auto& m = matrices[i];
-    bool const is_paused = paused != nullptr && paused[m.group];
-    m.decay_factor = is_paused ? 1 : groups[m.group].decayed(1, m.decay_scale);
-  }
-};
-
-//! The wire format of a damping basis. Each element is an 8-bit code, and decodes to a multiple of
-//! code * |code|. This quadratic scale preserves small elements when a direction has an outlier.
-struct basis_message {
-  float* shares;       //!< each direction's eigenvalue, over the sum of all eigenvalues
-  std::int8_t* codes;  //!< directions x columns
-
-  SCAPE_HOST_DEVICE basis_message(std::byte* messages, damped_matrix const& m) noexcept
-      : shares(reinterpret_cast<float*>(messages + m.message)),
-        codes(reinterpret_cast<std::int8_t*>(shares + m.directions)) {}
-
-  //! Returns code i of the pseudo-random initial basis. Its shares are 0, so it damps nothing.
-  [[nodiscard]] SCAPE_HOST_DEVICE static std::int8_t first_code(std::int64_t i) noexcept {
-    auto const hash = scrambled(scrambled(static_cast<std::uint32_t>(i) + 1));
-    return static_cast<std::int8_t>(static_cast<int>((hash >> 24) | 1U) - 128);
-  }
-  //! Returns direction k's share, or 0 if it is not in [0, 2], as in a corrupt checkpoint.
-  [[nodiscard]] SCAPE_HOST_DEVICE float share(std::int64_t k) const noexcept {
-    return bit_cast<std::uint32_t>(shares[k]) <= bit_cast<std::uint32_t>(2.0F) ? shares[k] : 0;
-  }
-};
 
 enum class basis_task : std::uint8_t {
   forget,   //!< clears this rank's sketches after a skipped step
@@ -150,21 +76,10 @@ struct basis_job {
   }
 
  private:
-  //! Damping keeps at least this fraction of the component along each direction. Otherwise a matrix
-  //! with low-rank gradients would not learn.
-  static constexpr double least_kept = 1.0 / 32;
   //! Each estimate mixes in the pseudo-random initial basis with this weight, to ensure full rank.
   static constexpr double admixture = 0x1p-21;
   //! A matrix is a lookup table if at most this fraction of its rows has a gradient.
   static constexpr double table_share = 0.25;
-  //! Weight updates are normally damped less than gradients. A matrix with fewer rows or columns
-  //! than this, such as a LoRA factor, has too few directions for that, and damps both equally.
-  static constexpr std::int64_t thin_side = 32;
-
-  SCAPE_HOST_DEVICE static double product(float a, float b) noexcept {
-    // The product of two floats is exact in double.
-    return static_cast<double>(a) * static_cast<double>(b);
-  }
 
   template <class Team>
   SCAPE_HOST_DEVICE bool is_new(Team const& team, damped_matrix const& m) const {
@@ -183,31 +98,20 @@ struct basis_job {
   template <class Team>
   SCAPE_HOST_DEVICE void decode(Team const& team, damped_matrix const& m,
                                 basis_message from) const {
-    double others = 1;
+    if (m.directions == 0) return;
     for (std::int64_t k = 0; k < m.directions; ++k) {
       auto const* const codes = from.codes + k * m.columns;
       auto* const u = bases + m.basis + k * m.shape().stride();
       auto const square = team.sum(m.columns, [&](std::int64_t j) {
         u[j] = static_cast<float>(codes[j] * (codes[j] < 0 ? -codes[j] : codes[j]));
-        return product(u[j], u[j]);
+        return exact_product(u[j], u[j]);
       });
       auto const unit = static_cast<float>(square > 0 ? 1 / std::sqrt(square) : 0);
       auto const within = k % direction_group;
       auto* const by_column = bases + m.basis + m.shape().by_column(k - within) + within;
       team.each(m.columns, [&](std::int64_t j) { by_column[j * direction_group] = u[j] *= unit; });
-      others -= static_cast<double>(from.share(k));
     }
-    auto const mean = (others > 0 ? others : 0) / static_cast<double>(m.columns - m.directions);
-    team.each(m.directions, [&](std::int64_t k) {
-      auto const share = static_cast<double>(from.share(k));
-      auto const ratio = share > mean ? std::sqrt(mean / share) : 1;
-      auto const kept = ratio > least_kept ? ratio : least_kept;
-      auto* const shrinks = bases + m.basis + m.shape().shrinks();
-      shrinks[k] = static_cast<float>(1 - kept);
-      bool const is_thin = m.rows < thin_side || m.columns < thin_side;
-      shrinks[max_damping + k] =
-          static_cast<float>(1 - (is_thin ? kept : std::sqrt(kept * std::sqrt(kept))));
-    });
+    damping_strength(m, from).write_shrinks(team, m.boost.factor, bases);
   }
 
   //! Returns how many directions may be damped, given the numbers of rows and columns that had a
@@ -241,8 +145,8 @@ struct basis_job {
       auto const seen = static_cast<float>(0.5 / trace), known = last.share(k) / 2;
       auto const mixed = static_cast<float>(admixture / std::sqrt(static_cast<double>(n)));
       team.each(n, [&](std::int64_t j) {
-        v[j] = static_cast<float>(product(seen, v[j]) + product(known, u[j]) +
-                                  product(mixed, basis_message::first_code(k * n + j)));
+        v[j] = static_cast<float>(exact_product(seen, v[j]) + exact_product(known, u[j]) +
+                                  exact_product(mixed, basis_message::first_code(k * n + j)));
         // Keep columns without a gradient out of the basis. Otherwise damping would leak small
         // values into them, which Adam would amplify.
         if (energy[j] == 0) v[j] = 0;
@@ -268,12 +172,12 @@ struct basis_job {
                                                 std::int64_t n) {
     auto* const v = rows + k * n;
     auto const dot = [&](float const* with) {
-      return team.sum(n, [&](std::int64_t j) { return product(v[j], with[j]); });
+      return team.sum(n, [&](std::int64_t j) { return exact_product(v[j], with[j]); });
     };
     for (auto const* q = rows; q != v; q += n) {
       auto const along = static_cast<float>(dot(q));
       team.each(n, [&](std::int64_t j) {
-        v[j] = static_cast<float>(static_cast<double>(v[j]) - product(along, q[j]));
+        v[j] = static_cast<float>(static_cast<double>(v[j]) - exact_product(along, q[j]));
       });
     }
     auto const length = std::sqrt(dot(v));
@@ -290,12 +194,12 @@ struct basis_job {
                                        std::int8_t* codes) {
     auto const eighth_powers = team.sum(n, [&](std::int64_t j) {
       auto const square = v[j] * v[j];
-      return product(square * square, square * square);
+      return exact_product(square * square, square * square);
     });
     auto const norm = std::sqrt(std::sqrt(std::sqrt(eighth_powers)));
     auto const scale = static_cast<float>(norm > 0 ? 127 * 127 / norm : 0);
     team.each(n, [&](std::int64_t j) {
-      auto const twice = static_cast<int>(2 * std::sqrt(product(scale, std::fabs(v[j]))));
+      auto const twice = static_cast<int>(2 * std::sqrt(exact_product(scale, std::fabs(v[j]))));
       codes[j] = static_cast<std::int8_t>((v[j] < 0 ? -1 : 1) * ((twice + 1) / 2));
     });
   }

@@ -1,0 +1,123 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Adapts each matrix's boost: the factor b >= 1 by which its weight update is damped less.
+//!
+//! Damping a weight update prevents overshooting. At a learning rate that is too low to overshoot,
+//! it would only slow the run. So b starts from the ratio of the weights' scale to the rate, and
+//! then follows the drift of the updates: it grows while they keep their course from one window of
+//! steps to the next, and shrinks while they are noise or oscillate. docs/damping.md has the rule.
+//!
+//! Every rank computes b from the weights and their updates, which are the same on all ranks, with
+//! correctly rounded operations in a fixed order. So b needs no message. damping_basis.hpp
+//! describes the Team.
+
+#include <cmath>
+#include <cstddef>
+#include <cstdint>
+
+#include <scape/detail/update/damped_matrix.hpp>
+#include <scape/detail/update/norm.hpp>
+
+namespace scape::detail {
+
+//! Sets the boost of one matrix per call, for the weight update that is applied next. Pointers are
+//! to the context's memory. Weights is a pointer or a tensor_view.
+template <class Weights>
+struct boost_job {
+  damped_matrix* matrices;
+  std::byte* current;  //!< The encoded bases that are in use.
+  float* bases;
+  //! The drift sums of the current and the previous window. They add up the weight updates'
+  //! projections onto the basis, as rows x directions for each matrix.
+  float *drift, *last_drift;
+  Weights weights;     //!< The weights before the update, indexed like the optimizer's vector.
+  std::int64_t shift;  //!< The index in `weights` of that vector's first element.
+  bool const* skip;
+
+  template <class Team>
+  SCAPE_HOST_DEVICE void operator()(Team const& team, std::int64_t number) const {
+    auto const m = matrices[number];
+    if ((skip != nullptr && *skip) || m.directions == 0 || m.rate == 0) return;
+    damping_strength const strength(m, {current, m});
+    auto next = m.boost;
+    if (m.rate > next.peak_rate) {
+      next.factor = at_higher_rate(team, m);
+      next.peak_rate = m.rate;
+    }
+    if (next.updates == boost_state::window) {
+      next = {after_window(team, m, next.factor, strength), m.rate};
+    }
+    ++next.updates;
+    if (next.factor != m.boost.factor) strength.write_shrinks(team, next.factor, bases);
+    team.synchronize();  // All threads must have read the old state.
+    team.each(1, [&](std::int64_t) { matrices[number].boost = next; });
+  }
+
+ private:
+  //! A step of safe_step * rms(W) / sqrt(columns) per element is taken not to overshoot.
+  static constexpr double safe_step = 0.3;
+  //! The boost stays as it is at this cosine between two drift sums. Noise gives less.
+  static constexpr double target_cosine = 0.45;
+  static constexpr double most_growth = 2;  //!< per window
+  static constexpr std::int64_t most_samples = 4096;
+
+  SCAPE_HOST_DEVICE static double smaller(double a, double b) noexcept { return a < b ? a : b; }
+  SCAPE_HOST_DEVICE static float bounded(double boost) noexcept {
+    return static_cast<float>(boost > 1 ? smaller(boost, double{boost_state::most}) : 1);
+  }
+
+  //! Returns the root mean square of the matrix's weights, from one pseudo-random element in each
+  //! of up to most_samples equal ranges. Non-finite weights count as 0.
+  template <class Team>
+  SCAPE_HOST_DEVICE double weight_scale(Team const& team, damped_matrix const& m) const {
+    auto const n = m.rows * m.columns, samples = n < most_samples ? n : most_samples;
+    auto const squares = team.sum(samples, [&](std::int64_t i) {
+      auto const offset =
+          i * n / samples + scrambled(static_cast<std::uint32_t>(i)) % (n / samples);
+      auto const w = static_cast<float>(weights[m.begin + shift + offset]);
+      return magnitude_bits(w) < infinity_bits ? exact_product(w, w) : 0.0;
+    });
+    return std::sqrt(squares / static_cast<double>(samples));
+  }
+
+  //! Returns the boost for a rate above the window's peak, as in a warm-up or after a restart. The
+  //! boosted step does not grow with the rate, unless it stays safe.
+  template <class Team>
+  SCAPE_HOST_DEVICE float at_higher_rate(Team const& team, damped_matrix const& m) const {
+    bool const is_first = m.boost.peak_rate == 0;
+    if (!is_first && m.boost.factor == 1) return 1;
+    auto const rate = static_cast<double>(m.rate);
+    auto const safe =
+        safe_step * weight_scale(team, m) / (rate * std::sqrt(static_cast<double>(m.columns)));
+    if (is_first) return bounded(safe);
+    auto const same_step = exact_product(m.boost.factor, m.boost.peak_rate) / rate;
+    return bounded(safe > same_step ? smaller(safe, double{m.boost.factor}) : same_step);
+  }
+
+  //! Returns `boost` adapted to the last two windows' drift, and begins a new window. One cosine
+  //! covers all directions, so that those that hardly move cannot outvote one that drifts. The
+  //! basis changes so slowly that the sums need no conversion when it is refreshed.
+  template <class Team>
+  SCAPE_HOST_DEVICE float after_window(Team const& team, damped_matrix const& m, float boost,
+                                       damping_strength const& strength) const {
+    auto *const now = drift + m.projections, *const before = last_drift + m.projections;
+    auto const n = m.rows * m.directions;
+    auto const dot = [&](float const* a, float const* b) {
+      return team.sum(n, [&](std::int64_t i) { return exact_product(a[i], b[i]); });
+    };
+    auto const squares = dot(now, now) * dot(before, before), along = dot(now, before);
+    team.each(n, [&](std::int64_t i) {
+      before[i] = now[i];
+      now[i] = 0;
+    });
+    if (!is_finite(squares) || squares == 0) return boost;
+    auto const base = along / std::sqrt(squares) + (1 - target_cosine);
+    auto const square = base > 0 ? base * base : 0;
+    auto const grown = static_cast<double>(boost) * smaller(square * square, most_growth);
+    return bounded(smaller(grown, strength.useful_boost()));
+  }
+};
+
+}  // namespace scape::detail

@@ -43,9 +43,12 @@ def report(runs: list[Run], store: Store, out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
     (out / "table.md").write_text(text)
     from .plot import plot  # --help and --list work without matplotlib
+    from .rate_plot import plot_rates
 
     plot(sections, out / "plot.svg")
     print(f"Wrote {out / 'table.md'} and {out / 'plot.svg'}")
+    if plot_rates(sections, out / "rates.svg"):
+        print(f"Wrote {out / 'rates.svg'}")
 
 
 def main() -> int:

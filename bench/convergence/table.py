@@ -12,7 +12,10 @@ from .settings import METHOD_SPECIFIC, Run
 from .store import Result, dense_bytes
 
 ROW_KEYS = {"method", "ranks", "skew", "lr", *METHOD_SPECIFIC}
-HEADER = ("run", "loss", "gap", "dense lr", "bytes/step", "of dense", "ms/step", "seed: loss")
+HEADER = (
+    *("run", "loss", "gap", "dense lr", "at equal lr"),
+    *("bytes/step", "of dense", "ms/step", "seed: loss"),
+)
 BEST_HEADER = ("best setting per budget", "loss", "gap", "of dense", "inside the grid in")
 TUNED = ("lr", "outer_lr", "outer_momentum", "error_decay", "muon_scale")
 
@@ -50,13 +53,30 @@ def sections_of(results: dict[Run, Result]) -> dict[str, list[Row]]:
     return sections
 
 
-def gap_to_dense(row: Row, section: list[Row]) -> tuple[str, str]:
-    """The gap to the best dense rate on the row's own seeds, and that rate with any caveat."""
-    losses = {
+def loss_text(loss: float) -> str:
+    return f"{loss:.2e}" if loss < 0.01 else f"{loss:.4f}"
+
+
+def dense_losses(row: Row, section: list[Row]) -> dict[float, float]:
+    """Dense training's mean loss on the row's own seeds, by learning rate."""
+    return {
         dense.run.lr: fmean(dense.by_seed[seed].loss for seed in row.by_seed)
         for dense in section
         if dense.run.method == "dense" and dense.by_seed.keys() >= row.by_seed.keys()
     }
+
+
+def gap_at_equal_rate(row: Row, section: list[Row]) -> str:
+    """The gap to dense training at the row's own rate, relative to the dense loss."""
+    dense = dense_losses(row, section).get(row.run.lr)
+    if row.run.method == "dense" or not dense or not math.isfinite(dense):
+        return "-"
+    return f"{100 * (row.mean('loss') / dense - 1):+.2f} %"
+
+
+def gap_to_dense(row: Row, section: list[Row]) -> tuple[str, str]:
+    """The gap to the best dense rate on the row's own seeds, and that rate with any caveat."""
+    losses = dense_losses(row, section)
     finite = [(loss, lr) for lr, loss in losses.items() if math.isfinite(loss)]
     if not finite:
         return "-", "-"
@@ -107,12 +127,13 @@ def cells(row: Row, section: list[Row]) -> tuple[str, ...]:
     traffic = row.mean("traffic")
     return (
         row.label,
-        f"{row.mean('loss'):.4f}",
+        loss_text(row.mean("loss")),
         *gap_to_dense(row, section),
+        gap_at_equal_rate(row, section),
         f"{traffic * dense_bytes(int(row.mean('parameters')), row.run.ranks):.0f}",
         row.percent,
         f"{row.mean('step_ms'):.1f}",
-        ", ".join(f"{seed}: {result.loss:.4f}" for seed, result in row.by_seed.items()),
+        ", ".join(f"{seed}: {loss_text(result.loss)}" for seed, result in row.by_seed.items()),
     )
 
 

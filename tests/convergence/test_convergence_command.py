@@ -12,10 +12,11 @@ import pytest
 from bench.convergence.corpus import Corpus
 from bench.convergence.files import ROOT
 from bench.convergence.native import Library
+from bench.convergence.rate_plot import plot_rates
 from bench.convergence.settings import parse_runs
 from bench.convergence.store import Result, Store
 from bench.convergence.suites import select
-from bench.convergence.table import gap_to_dense, sections_of
+from bench.convergence.table import gap_at_equal_rate, gap_to_dense, sections_of
 
 
 @pytest.mark.slow
@@ -66,8 +67,28 @@ def test_the_gap_is_to_the_best_dense_rate_on_the_same_seeds():
     assert gap_to_dense(rows[3], rows[2:]) == ("-0.5000", "3 (only 1 tried)")
 
 
+def test_a_sweep_compares_at_equal_rates_and_plots_a_panel_per_workload(tmp_path):
+    runs = select(["rates"], only="workload=mlp,llama")
+    results = {
+        run: Result((1.02 if run.method == "scape" else 1) / run.lr, 1, 1, 1) for run in runs
+    }
+    sections = sections_of(results)
+    for rows in sections.values():
+        assert [gap_at_equal_rate(row, rows) for row in rows] == 3 * ["-"] + 3 * ["+2.00 %"]
+    assert plot_rates(sections, tmp_path / "rates.svg")
+    plot = (tmp_path / "rates.svg").read_text()
+    assert plot.count('id="axes_') == 2 and "<!-- small -->" in plot and "<!-- mlp -->" in plot
+    dense_only = {run: result for run, result in results.items() if run.method == "dense"}
+    assert not plot_rates(sections_of(dense_only), tmp_path / "none.svg")
+
+
+def test_the_linear_schedule_is_that_of_hugging_faces_trainer():
+    (run,) = parse_runs("schedule=linear warmup=0 steps=4 lr=1")
+    assert [run.lr_at(step) for step in range(4)] == [1, 0.75, 0.5, 0.25]
+
+
 def test_the_recommended_settings_keep_the_rate_and_betas_of_a_dense_run():
-    runs = select(["damping", "damping_workloads", "damping_large"])
+    runs = select(["damping", "damping_workloads", "damping_large", "rates", "low_rates"])
     for run in runs:
         assert replace(run.baselines()[0], lr=run.lr, beta1=run.beta1) in runs
 
@@ -91,6 +112,7 @@ def test_filters_pick_runs_and_baselines():
         ("workload=resnet ranks=4 skew=1", "several data sources"),
         ("workload=lora method=muon", "only the workload llama"),
         ("workload=train_gpt weights=bfloat16", "another workload"),
+        ("workload=train_gpt schedule=linear", "only the cosine"),
         ("rule=adams weights=bfloat16", "needs rule=adamw"),
         ("residual=bfloat16", "needs buckets"),
         ("delay_start=5", "needs delay=1"),

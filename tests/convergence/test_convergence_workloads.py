@@ -66,6 +66,11 @@ def test_a_workload_learns_with_the_recommended_settings(name):
     assert (method.replicas == method.weights).all()
 
 
+def test_the_linear_regression_converges_with_the_recommended_settings():
+    run, workload, method = set_up("linear_regression", f"{RECOMMENDED} steps=400 batch=64")
+    assert fit(run, workload, method, print).loss < 1e-4
+
+
 @pytest.mark.parametrize("name", ["resnet", "experts", "flow"])
 def test_dense_and_sparse_ranks_see_the_same_batches(name):
     def last_gradient(settings):

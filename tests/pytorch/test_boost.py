@@ -1,0 +1,99 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Damped training at low learning rates. The C++ tests compare the boost with a serial reference."""
+
+import copy
+
+import machine
+import pytest
+import torch
+import torch.distributed as dist
+from reference import equal_on_all_ranks, flat, ours, theirs, train
+from torch import nn
+
+RECOMMENDED = {"damping": 8, "delay": 1}
+OVERLAP = {"overlap_backward": True, "buckets": 3}
+on_host = pytest.mark.gloo_only("it does not depend on the device")
+
+
+def layers(count):
+    torch.manual_seed(0)
+    return nn.ModuleList(nn.Linear(64, 32, bias=False) for _ in range(count))
+
+
+def errors(model, step):
+    """Each layer learns the same linear map, from inputs whose mean is a sharp direction."""
+    target = torch.randn(64, 32, generator=torch.Generator().manual_seed(0)) / 50
+    random = torch.Generator().manual_seed(1 + 100 * step + dist.get_rank())
+    x = torch.randn(32, 64, generator=random) + 2
+    return torch.stack([(layer(x) - x @ target).square().mean() for layer in model])
+
+
+def loss(model, step):
+    return errors(model, step).sum()
+
+
+def fractions_left(make_optimizer, rates):
+    """Each layer has its own group and rate. The warm-up begins with a rate of 0."""
+    model = layers(len(rates))
+    first = errors(model, 0)
+    groups = [{"params": layer.parameters(), "lr": lr} for layer, lr in zip(model, rates)]
+    optimizer = make_optimizer(model, params=groups)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda t: min(t / 20, 1 - t / 300))
+    for step in range(1, 301):
+        train(model, optimizer, [step], loss)
+        schedule.step()
+    if hasattr(optimizer, "deliver"):
+        optimizer.deliver()
+    assert equal_on_all_ranks(model)
+    return (errors(model, 0) / first).detach()
+
+
+def keep_up(options):
+    rates = [1e-2, 1e-3, 2e-4]
+    dense = fractions_left(theirs, rates)
+    sparse = fractions_left(lambda model, params: ours(model, options, params), rates)
+    assert (sparse < dense + 0.02).all(), (sparse, dense)
+
+
+@on_host
+@pytest.mark.parametrize("more", [{}, OVERLAP])
+def test_every_group_keeps_up_with_adamw_at_its_own_rate(ranks, more):
+    ranks(2, keep_up, {**RECOMMENDED, **more})
+
+
+def resume():
+    model, options = layers(2), {**RECOMMENDED, **OVERLAP, "lr": 1e-3}
+    optimizer = ours(model, options)
+    train(model, optimizer, 40, loss)
+    state, twin = copy.deepcopy(optimizer.state_dict()), layers(2)
+    twin.load_state_dict(model.state_dict())
+    resumed = ours(twin, options)
+    resumed.load_state_dict(state)
+    for each in (model, optimizer), (twin, resumed):
+        train(*each, range(40, 70), loss)
+        each[1].deliver()
+    assert torch.equal(flat(model), flat(twin))
+
+
+@on_host
+def test_a_resume_within_a_window_is_bitwise(ranks):
+    ranks(2, resume)
+
+
+def on_both_devices():
+    results = []
+    for device, group in (machine.device(), None), ("cpu", dist.new_group(backend="gloo")):
+        torch.manual_seed(0)
+        model = nn.ParameterList([torch.randn(8, 16)]).to(device)
+        optimizer = ours(model, RECOMMENDED, lr=0.05, process_group=group)
+        for _ in range(34):  # The drift first counts in the 33rd update.
+            model[0].grad = (torch.randn(8, 16) + 3).to(device)
+            optimizer.step()
+        optimizer.deliver()
+        results.append(flat(model).cpu())
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+@pytest.mark.gpu_only
+def test_a_device_boosts_as_the_host_does(ranks):
+    ranks(1, on_both_devices)

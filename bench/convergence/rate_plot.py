@@ -33,6 +33,10 @@ def curves_of(section: list[Row]) -> list[Curve]:
     return curves if any(rows[0].run.method != "dense" for rows in curves) else []
 
 
+def rate_text(rate: float) -> str:
+    return f"{rate:.1e}".replace(".0e", "e").replace("e-0", "e-")
+
+
 def draw_curves(axes: Axes, curves: list[Curve]) -> None:
     """Draws each curve through its means, with a bar from the lowest to the highest seed."""
     methods = [rows[0].run.method for rows in curves]
@@ -61,7 +65,7 @@ def draw_panel(axes: Axes, curves: list[Curve]) -> None:
     axes.set_title(LLAMA_NAMES[run.size] if run.uses("size") else run.workload, fontsize="medium")
     axes.set_xscale("log")
     rates = sorted({row.run.lr for row in curves[-1]})
-    axes.set_xticks(rates, [f"{rate:.1e}".replace(".0e", "e").replace("e-0", "e-") for rate in rates])
+    axes.set_xticks(rates, [rate_text(rate) for rate in rates])
     axes.xaxis.set_minor_locator(NullLocator())
     losses = [loss for row in rows if math.isfinite(loss := row.mean("loss"))]
     if losses and max(losses) > 100 * min(losses) > 0:
@@ -84,7 +88,9 @@ def plot_rates(sections: dict[str, list[Row]], path: Path) -> bool:
         axes = figure.add_subplot(lines, columns, number)
         draw_panel(axes, curves)
         handles.update({line.get_label(): line for line in axes.lines})
-    figure.legend(handles=list(handles.values()), loc="outside upper center", ncols=2, frameon=False)
+    figure.legend(
+        handles=list(handles.values()), loc="outside upper center", ncols=2, frameon=False
+    )
     figure.supxlabel("peak learning rate", fontsize="medium")
     figure.supylabel("validation loss", fontsize="medium")
     save(figure, path)

@@ -148,8 +148,8 @@ class composed_adam {
     // 4. The quantized changes travel to all ranks. The owner keeps the quantization error.
     weights_ = weights;
     if (damper_) {
-      fill_copy(weights_);
       damper_->begin_change(ctx_, weights_, {&arguments_, 1});  // adapts the boosts
+      fill_copy(weights_);
     }
     gathering_ = scape::sparse_all_gather_start(
         beside(), comm_, layout_, plan(), masks_.global(step_), packed(updated_), weights, format_,

@@ -137,25 +137,28 @@ TEST_CASE("a pool's threads change no bit of damping") {
   });
 }
 
+//! Returns the rms distance of bfloat16 weights from float ones after 400 steps, in bfloat16's
+//! ulps. A first step from weights of 0 leaves the boost at 1.
+double rounding_drift(thread_communicator& comm, bool boosted) {
+  sparse_optimizer_options const o{.density = 1, .format = wire::float8, .damping = 2};
+  host_trainer<> wide(comm, square(), o);
+  host_trainer<bfloat16> narrow(comm, square(), o);
+  auto const run = [&](auto& r) {
+    r.set_weights(std::vector(square_size, boosted ? 1.5F : 0));
+    step_with(r, std::vector(square_size, 0.0F), {.lr = 2e-3F});
+    r.set_weights(std::vector(square_size, 1.5F));
+    for (int t = 0; t < 400; ++t) step_with(r, sharp_gradient(square(), 0, t), {.lr = 2e-3F});
+    return r.read();
+  };
+  auto error = run(wide);
+  std::ranges::transform(error, run(narrow), error.begin(), std::minus{});
+  return norm_of(error) / side / 0x1p-7;
+}
+
 TEST_CASE("the owner keeps the rounding errors of damped 16-bit weights") {
   thread_backend::ranks(1, [](auto& comm) {
-    sparse_optimizer_options const o{.density = 1, .format = wire::float8, .damping = 2};
-    host_trainer<> wide(comm, square(), o);
-    host_trainer<bfloat16> narrow(comm, square(), o);
-    auto const run = [](auto& r) {
-      using T = typename decltype(r.gradient)::value_type;
-      r.set_weights(std::vector(square_size, 1.5F));
-      for (int t = 0; t < 400; ++t) {
-        std::ranges::transform(sharp_gradient(square(), 0, t), r.gradient.begin(),
-                               [](float x) { return T(x); });
-        r.opt.step(r.weights, r.gradient, {.lr = 2e-3F});
-      }
-      return r.read();
-    };
-    auto error = run(wide);
-    std::ranges::transform(error, run(narrow), error.begin(), std::minus{});
-    constexpr double ulp = 0x1p-7;  // a random walk of roundings would reach 3 of them
-    CHECK(norm_of(error) / side < 1.5 * ulp);
+    CHECK(rounding_drift(comm, false) < 1.5);  // A random walk of roundings would reach 3.
+    CHECK(rounding_drift(comm, true) < 2);     // The boost amplifies them along its directions.
   });
 }
 

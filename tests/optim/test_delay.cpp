@@ -171,8 +171,8 @@ TEST_CASE("a state has a format that earlier releases refuse only while changes 
       CHECK(int{state[version_at]} == (count == 0 ? 10 : 11));
       r.deliver();
       CHECK(int{r.saved()[version_at]} == (count == 0 ? 6 : 7));
-      state[version_at] = 18;
-      CHECK(raises<checkpoint_error>([&] { r.load(state, r.read()); }, {"18", "a later release"}));
+      state[version_at] = 22;
+      CHECK(raises<checkpoint_error>([&] { r.load(state, r.read()); }, {"22", "a later release"}));
     }
   });
 }

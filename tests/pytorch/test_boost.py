@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Damped training at low learning rates. The C++ tests compare the boost with a serial reference."""
+"""Damped training at low learning rates. The C++ tests have the serial reference."""
 
 import copy
 

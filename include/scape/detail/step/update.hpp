@@ -130,9 +130,10 @@ struct weight_update {
   void rebuild(bucket<C>& b, std::byte* message) const {
     b.flight.own_changes = message;
     timed const rebuilding("scape::rebuild", s.running.milliseconds.rebuild);
-    if (s.damping && &b == s.buckets.data())
+    if (s.damping && &b == s.buckets.data()) {
       s.damping->set_arguments(op, ctx, groups, s.arguments.paused_groups,
                                &s.arrays.state->skipped);
+    }
     auto const first = b.layout->begin(s.rank());
     update_job<Gradient, Weights> const job{
         .state = s.arrays.state,

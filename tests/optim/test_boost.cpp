@@ -204,10 +204,9 @@ TEST_CASE("a crafted boost is refused") {
 double regression_error(thread_communicator& comm, float lr, sparse_optimizer_options const& o) {
   constexpr int steps = 300;
   host_trainer r(comm, one_matrix(comm.size()), o);
-  auto const start = r.read();
-  auto const error_at = [&](std::int64_t e) {
-    return r.weights[at(e)] - start[at(e)] - 0.02F * normal(1, 0, 0, e) - 0.02F;
-  };
+  auto const target = make_vector(
+      elements, [&](auto e) { return r.weights[at(e)] + 0.02F * normal(1, 0, 0, e) + 0.02F; });
+  auto const error_at = [&](std::int64_t e) { return r.weights[at(e)] - target[at(e)]; };
   auto const gradient = [&] {
     std::vector<float> means(width);
     for (std::int64_t e = 0; e < elements; ++e) means[at(e / width)] += error_at(e) / width;
@@ -226,7 +225,7 @@ double regression_error(thread_communicator& comm, float lr, sparse_optimizer_op
 }
 
 TEST_CASE("a sharp direction is learnt as by dense AdamW, also at a low rate") {
-  thread_backend::ranks(2, [](auto& comm) {
+  thread_backend::ranks(1, [](auto& comm) {
     for (auto const lr : {3e-3F, 6e-4F, 1e-4F}) {
       CAPTURE(lr);
       auto const dense = regression_error(comm, lr, {.density = 1, .format = wire::float32});

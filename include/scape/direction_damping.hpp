@@ -149,7 +149,7 @@ class direction_damping {
   //! Pass the update's `groups` (in host memory, one per parameter group) in every step to boost
   //! the update as the optimizer does. Each matrix is then damped less while its learning rate is
   //! too low to overshoot; without the boost, training at such a rate lags. All ranks must pass the
-  //! same weights and rates.
+  //! same weights and rates. Each such call counts as one update, so do not repeat it on a retry.
   template <class Weights>
   void begin_change(context_type const& ctx, Weights const& weights,
                     std::span<group_arguments const> groups = {}) {

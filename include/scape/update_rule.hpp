@@ -124,8 +124,8 @@ struct rule_scalars {
   bool damped = false;          //!< the optimizer has damping
   //! Bounds how much of the second moment is replaced per step in which a coordinate waits.
   float idle_weight = 1;
-  //! With damping, the least weight in the first moment of each step that a sent value covers. It
-  //! is that of a plain mean over the run so far, and matters only in the first steps.
+  //! With damping, (1 - beta1^t) / t. A value that covers tau steps gets at least tau times this
+  //! weight in the first moment, as in a plain mean. That matters only in the first steps.
   float least_weight = 0;
 
   rule_scalars() = default;

@@ -115,6 +115,21 @@ TEST_CASE("noise lowers the boost, drift raises it, and a restart takes it back"
   });
 }
 
+//! The sharp direction swings back in every second step, and a flatter one keeps its course.
+std::vector<float> flat_drift(layout const& l, int node, std::int64_t t) {
+  auto g = sharp_gradient(l, node, t / 2);
+  for (std::size_t e = 0; e < g.size(); ++e)
+    g[e] = (t % 2 == 0 ? g[e] : -g[e]) + (e % 2 == 0 ? 0.03F : -0.03F);
+  return g;
+}
+
+TEST_CASE("a flat direction that drifts far does not boost a sharp one that oscillates") {
+  thread_backend::ranks(1, [](auto& comm) {
+    matrix_run run(comm);
+    CHECK(run.boost_after(256, safe_step, flat_drift) < 1.5F);
+  });
+}
+
 TEST_CASE("a start from AdamW's moments is a first step") {
   thread_backend::ranks(1, [](auto& comm) {
     matrix_run run(comm);

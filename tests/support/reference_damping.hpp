@@ -163,11 +163,27 @@ class reference_matrix {
     return std::sqrt(dot(sample, sample) / static_cast<double>(sample.size()));
   }
   void follow_drift() {
-    auto const squares = dot(drift_, drift_) * dot(last_drift_, last_drift_);
-    auto const along = dot(drift_, last_drift_);
+    double all_now = 0, all_before = 0, all_along = 0, cosines = 0, sharpness = 0;
+    for (std::size_t k = 0; k < r_; ++k) {
+      floats now, before;
+      for (auto p = k; p < drift_.size(); p += r_) {
+        now.push_back(drift_[p]);
+        before.push_back(last_drift_[p]);
+      }
+      all_now += dot(now, now);
+      all_before += dot(before, before);
+      all_along += dot(now, before);
+      auto const lengths = std::sqrt(dot(now, now) * dot(before, before));
+      if (lengths == 0) continue;
+      double const weight = std::sqrt(shares_[k]);
+      cosines += weight * double{narrow(dot(now, before) / lengths)};
+      sharpness += weight;
+    }
     last_drift_ = std::exchange(drift_, floats(rows_ * r_));
-    if (squares == 0) return;
-    auto const base = std::max(along / std::sqrt(squares) + (1 - 0.45), 0.0);
+    if (all_now * all_before == 0) return;
+    auto cosine = all_along / std::sqrt(all_now * all_before);
+    if (sharpness > 0) cosine = std::min(cosine, cosines / sharpness);
+    auto const base = std::max(cosine + (1 - 0.45), 0.0);
     auto const grown = double{boost_} * std::min((base * base) * (base * base), 2.0);
     auto const least = std::ranges::min(kept_);
     set_boost(std::min(grown, 1 / std::sqrt(least) / unboosted(least)));

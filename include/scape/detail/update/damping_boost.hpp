@@ -60,6 +60,7 @@ struct boost_job {
   static constexpr double safe_step = 0.3;
   //! The boost stays as it is at this cosine between two drift sums. Noise gives less.
   static constexpr double target_cosine = 0.45;
+  static constexpr double no_cosine = 2;
   static constexpr double most_growth = 2;  //!< per window
   static constexpr std::int64_t most_samples = 4096;
 
@@ -96,24 +97,50 @@ struct boost_job {
     return bounded(safe > same_step ? smaller(safe, double{m.boost.factor}) : same_step);
   }
 
-  //! Returns `boost` adapted to the last two windows' drift, and begins a new window. One cosine
-  //! covers all directions, so that those that hardly move cannot outvote one that drifts. The
-  //! basis changes so slowly that the sums need no conversion when it is refreshed.
+  //! Returns the cosine between the two drift sums, or no_cosine if they are zero or not finite.
+  //!
+  //! It is the smaller of two measures. The cosine of the whole sums follows the direction that
+  //! moves farthest. In an output layer, that is where the rows of rare tokens drift at any rate.
+  //! The weighted mean of the directions' cosines follows the sharpest direction, which overshoots
+  //! first, but it is noisier.
+  template <class Team>
+  SCAPE_HOST_DEVICE double drift_cosine(Team const& team, damped_matrix const& m) const {
+    auto const *const now = drift + m.projections, *const before = last_drift + m.projections;
+    basis_message const basis(current, m);
+    double all_now = 0, all_before = 0, all_along = 0, cosines = 0, sharpness = 0;
+    for (std::int64_t k = 0; k < m.directions; ++k) {
+      auto const dot = [&](float const* a, float const* b) {
+        return team.sum(m.rows, [&](std::int64_t row) {
+          return exact_product(a[row * m.directions + k], b[row * m.directions + k]);
+        });
+      };
+      auto const of_now = dot(now, now), of_before = dot(before, before), along = dot(now, before);
+      all_now += of_now;
+      all_before += of_before;
+      all_along += along;
+      if (of_now * of_before == 0) continue;
+      auto const weight = static_cast<float>(std::sqrt(static_cast<double>(basis.share(k))));
+      cosines += exact_product(weight, static_cast<float>(along / std::sqrt(of_now * of_before)));
+      sharpness += static_cast<double>(weight);
+    }
+    auto const squares = all_now * all_before;
+    if (!is_finite(squares) || squares == 0) return no_cosine;
+    auto const whole = all_along / std::sqrt(squares);
+    return sharpness > 0 ? smaller(cosines / sharpness, whole) : whole;
+  }
+
+  //! Returns `boost` adapted to the last two windows' drift, and begins a new window. The basis
+  //! changes so slowly that the sums need no conversion when it is refreshed.
   template <class Team>
   SCAPE_HOST_DEVICE float after_window(Team const& team, damped_matrix const& m, float boost,
                                        damping_strength const& strength) const {
-    auto *const now = drift + m.projections, *const before = last_drift + m.projections;
-    auto const n = m.rows * m.directions;
-    auto const dot = [&](float const* a, float const* b) {
-      return team.sum(n, [&](std::int64_t i) { return exact_product(a[i], b[i]); });
-    };
-    auto const squares = dot(now, now) * dot(before, before), along = dot(now, before);
-    team.each(n, [&](std::int64_t i) {
-      before[i] = now[i];
-      now[i] = 0;
+    auto const cosine = drift_cosine(team, m);
+    team.each(m.rows * m.directions, [&](std::int64_t i) {
+      last_drift[m.projections + i] = drift[m.projections + i];
+      drift[m.projections + i] = 0;
     });
-    if (!is_finite(squares) || squares == 0) return boost;
-    auto const base = along / std::sqrt(squares) + (1 - target_cosine);
+    if (cosine == no_cosine) return boost;
+    auto const base = cosine + (1 - target_cosine);
     auto const square = base > 0 ? base * base : 0;
     auto const grown = static_cast<double>(boost) * smaller(square * square, most_growth);
     return bounded(smaller(grown, strength.useful_boost()));

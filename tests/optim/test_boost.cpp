@@ -130,6 +130,17 @@ TEST_CASE("a flat direction that drifts far does not boost a sharp one that osci
   });
 }
 
+TEST_CASE("only at a very low rate does the boost undo all of the gradient's damping") {
+  thread_backend::ranks(1, [](auto& comm) {
+    auto const highest = [&](float lr) {
+      return matrix_run(comm).boost_after(128, lr, drifting_gradient);
+    };
+    constexpr float k = 1.0F / 32;
+    CHECK(is_near(highest(safe_step / 5), std::pow(k, -1.25F)));
+    CHECK(is_near(highest(safe_step / 100), std::pow(k, -1.75F)));
+  });
+}
+
 TEST_CASE("a start from AdamW's moments is a first step") {
   thread_backend::ranks(1, [](auto& comm) {
     matrix_run run(comm);
@@ -209,8 +220,13 @@ TEST_CASE("a crafted boost is refused") {
   CHECK_NOTHROW(load({2, 1, 16}));
   CHECK_THROWS_AS(load({2, 1, 16}, sizeof(float)), checkpoint_error);
   constexpr auto nan = std::numeric_limits<float>::quiet_NaN();
-  for (auto const& boost : std::vector<detail::boost_state>{
-           {0.5F, 1, 0}, {1e3F, 1, 0}, {nan, 1, 0}, {2, -1, 0}, {2, nan, 0}, {2, 1, 17}})
+  for (auto const& boost : std::vector<detail::boost_state>{{0.5F, 1, 0},
+                                                            {2e3F, 1, 0},
+                                                            {nan, 1, 0},
+                                                            {2, -1, 0},
+                                                            {2, nan, 0},
+                                                            {2, 1, 17},
+                                                            {2, 1, 0, nan}})
     CHECK_THROWS_AS(load(boost), checkpoint_error);
 }
 

@@ -68,13 +68,16 @@ class reference_matrix {
   [[nodiscard]] float boost() const { return boost_; }
   //! Adapts the boost for an update from the weights `before` to `after`, before it is damped.
   void follow(std::span<float const> after, std::span<float const> before, float rate) {
+    auto const safe = 0.3 * rms(before) / (double{rate} * std::sqrt(static_cast<double>(n_)));
     if (rate > peak_rate_) {
-      auto const safe = 0.3 * rms(before) / (double{rate} * std::sqrt(static_cast<double>(n_)));
+      if (peak_rate_ == 0 || boost_ > 1) safe_ = bounded(safe);
       auto const same_step = double{boost_} * double{peak_rate_} / double{rate};
-      set_boost(peak_rate_ == 0 ? safe : std::max(same_step, std::min(safe, double{boost_})));
+      boost_ =
+          peak_rate_ == 0 ? safe_ : bounded(std::max<double>(same_step, std::min(safe_, boost_)));
       peak_rate_ = rate;
     }
     if (rate > 0 && updates_++ == 16) {
+      safe_ = bounded(safe);
       follow_drift();
       peak_rate_ = rate;
       updates_ = 1;
@@ -150,12 +153,15 @@ class reference_matrix {
   }
   [[nodiscard]] double boosted(double k) const {
     if (boost_ == 1) return unboosted(k);
-    return std::min(double{boost_} * double{narrow(unboosted(k))}, 1 / std::sqrt(k));
+    return std::min(double{boost_} * double{narrow(unboosted(k))}, bound(k));
   }
-  void set_boost(double boost) { boost_ = narrow(std::clamp(boost, 1.0, 182.0)); }
+  [[nodiscard]] double bound(double k) const {
+    return std::min(std::max(double{safe_} / 8, 1.0) / std::sqrt(k), 1 / k);
+  }
+  static float bounded(double boost) { return narrow(std::clamp(boost, 1.0, 1024.0)); }
   [[nodiscard]] double rms(std::span<float const> weights) const {
     auto const size = rows_ * n_;
-    floats sample(std::min<std::size_t>(size, 4096));
+    floats sample(std::min<std::size_t>(size, 1024));
     for (std::uint32_t i = 0; i < sample.size(); ++i) {
       auto const first = begin_ + i * size / sample.size();
       sample[i] = weights[first + detail::scrambled(i) % (size / sample.size())];
@@ -186,7 +192,7 @@ class reference_matrix {
     auto const base = std::max(cosine + (1 - 0.45), 0.0);
     auto const grown = double{boost_} * std::min((base * base) * (base * base), 2.0);
     auto const least = std::ranges::min(kept_);
-    set_boost(std::min(grown, 1 / std::sqrt(least) / unboosted(least)));
+    boost_ = bounded(std::min(grown, bound(least) / unboosted(least)));
   }
 
   template <class Element>
@@ -245,7 +251,7 @@ class reference_matrix {
   floats shares_, next_shares_;
   std::vector<double> kept_;
   std::vector<floats> u_, next_, sketch_;
-  float boost_ = 1, peak_rate_ = 0;
+  float boost_ = 1, safe_ = 1, peak_rate_ = 0;
   int updates_ = 0;
   floats drift_ = floats(rows_ * r_), last_drift_ = drift_;
 };

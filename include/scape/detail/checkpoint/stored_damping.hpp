@@ -144,11 +144,11 @@ class stored_damping {
                  is_finite(m.decay_factor));
     if (from.record != sizeof(damped_matrix)) return;
     auto const is_magnitude = [](float x) { return bit_cast<std::uint32_t>(x) <= infinity_bits; };
-    auto const [factor, peak_rate, updates] = m.boost;
+    auto const [factor, peak_rate, updates, safe] = m.boost;
     expect_sound(within(m.rows, longest / max_damping) &&
                  within(m.projections, from.window_floats() - m.rows * m.directions) &&
                  is_magnitude(m.rate) && is_magnitude(peak_rate) && is_magnitude(factor) &&
-                 factor >= 1 && factor <= boost_state::most &&
+                 factor >= 1 && factor <= boost_state::most && is_magnitude(safe) &&
                  within(updates, boost_state::window));
   }
 

@@ -21,13 +21,15 @@ SCAPE_HOST_DEVICE inline double exact_product(float a, float b) noexcept {
 //! The state of a matrix's boost, which damping_boost.hpp explains.
 struct boost_state {
   //! No direction gains from a larger factor: see damping_strength::useful_boost().
-  static constexpr float most = 182;
+  static constexpr float most = 1024;
   static constexpr std::int32_t window = 16;  //!< The weight updates that one drift sum covers.
 
   float factor = 1;
   //! The highest learning rate in the current window. It is 0 before the first weight update.
   float peak_rate = 0;
   std::int32_t updates = 0;  //!< The weight updates so far in the current window.
+  //! The boost that the ratio of the weights' scale to the rate allowed when it was last measured.
+  float safe = 1;
 };
 
 //! Describes one matrix within the optimizer's flat vector. A matrix with no directions is not
@@ -49,7 +51,6 @@ struct damped_matrix {
   float lr_scale = 1;
   float rate = 0;  //!< The magnitude of the learning rate of that weight update.
   boost_state boost = {};
-  std::int32_t unused = 0;  //!< Takes the place of padding, whose bytes would be undefined.
 
   //! Returns the number of rows that end before the vector's `element`. In a column-major matrix,
   //! all rows count as ending with the matrix.
@@ -122,17 +123,18 @@ class damping_strength {
   }
 
   //! Returns the boost from which on every direction of a weight update is at its upper bound.
-  [[nodiscard]] SCAPE_HOST_DEVICE double useful_boost() const noexcept {
+  [[nodiscard]] SCAPE_HOST_DEVICE double useful_boost(boost_state const& boost) const noexcept {
     double least = 1;
     for (std::int64_t k = 0; k < m_.directions; ++k) {
       if (auto const kept = of_gradient(k); kept < least) least = kept;
     }
-    return upper_bound(least) / of_update(least);
+    return upper_bound(least, boost) / of_update(least);
   }
 
   //! Writes the shrink factors for gradients and weight updates into the matrix's part of `bases`.
   template <class Team>
-  SCAPE_HOST_DEVICE void write_shrinks(Team const& team, float boost, float* bases) const {
+  SCAPE_HOST_DEVICE void write_shrinks(Team const& team, boost_state const& boost,
+                                       float* bases) const {
     auto* const shrinks = bases + m_.basis + m_.shape().shrinks();
     team.each(m_.directions, [&](std::int64_t k) {
       auto const kept = of_gradient(k);
@@ -148,6 +150,8 @@ class damping_strength {
   //! Weight updates are normally damped less than gradients. A matrix with fewer rows or columns
   //! than this, such as a LoRA factor, has too few directions for that, and damps both equally.
   static constexpr std::int64_t thin_side = 32;
+  //! A rate counts as very low if a boost above this is safe.
+  static constexpr double low_rate_boost = 8;
 
   [[nodiscard]] SCAPE_HOST_DEVICE double of_gradient(std::int64_t k) const noexcept {
     auto const share = static_cast<double>(basis_.share(k));
@@ -159,14 +163,20 @@ class damping_strength {
     bool const is_thin = m_.rows < thin_side || m_.columns < thin_side;
     return is_thin ? kept : std::sqrt(kept * std::sqrt(kept));
   }
-  //! A boosted weight update may undo the square root of the gradient's damping.
-  [[nodiscard]] SCAPE_HOST_DEVICE static double upper_bound(double kept) noexcept {
-    return 1 / std::sqrt(kept);
+  //! A boosted weight update may undo the square root of the gradient's damping. At a very low
+  //! rate it may undo more, and finally all of it.
+  [[nodiscard]] SCAPE_HOST_DEVICE static double upper_bound(double kept,
+                                                            boost_state const& boost) noexcept {
+    auto const room = static_cast<double>(boost.safe) / low_rate_boost;
+    auto const bound = (room > 1 ? room : 1) / std::sqrt(kept);
+    return bound < 1 / kept ? bound : 1 / kept;
   }
-  [[nodiscard]] SCAPE_HOST_DEVICE double boosted(double kept, float boost) const noexcept {
-    if (boost == 1) return of_update(kept);
-    auto const raised = exact_product(boost, static_cast<float>(of_update(kept)));
-    return raised < upper_bound(kept) ? raised : upper_bound(kept);
+  [[nodiscard]] SCAPE_HOST_DEVICE double boosted(double kept,
+                                                 boost_state const& boost) const noexcept {
+    if (boost.factor == 1) return of_update(kept);
+    auto const raised = exact_product(boost.factor, static_cast<float>(of_update(kept)));
+    auto const bound = upper_bound(kept, boost);
+    return raised < bound ? raised : bound;
   }
 
   damped_matrix const& m_;

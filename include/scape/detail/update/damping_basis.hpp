@@ -111,7 +111,7 @@ struct basis_job {
       auto* const by_column = bases + m.basis + m.shape().by_column(k - within) + within;
       team.each(m.columns, [&](std::int64_t j) { by_column[j * direction_group] = u[j] *= unit; });
     }
-    damping_strength(m, from).write_shrinks(team, m.boost.factor, bases);
+    damping_strength(m, from).write_shrinks(team, m.boost, bases);
   }
 
   //! Returns how many directions may be damped, given the numbers of rows and columns that had a

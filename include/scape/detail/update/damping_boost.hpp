@@ -42,15 +42,16 @@ struct boost_job {
     if ((skip != nullptr && *skip) || m.directions == 0 || m.rate == 0) return;
     damping_strength const strength(m, {current, m});
     auto next = m.boost;
-    if (m.rate > next.peak_rate) {
-      next.factor = at_higher_rate(team, m);
-      next.peak_rate = m.rate;
+    bool const is_first = next.peak_rate == 0, rises = m.rate > next.peak_rate;
+    bool const ends_window = next.updates == boost_state::window;
+    if (is_first || ends_window || (rises && next.factor > 1)) next.safe = safe_boost(team, m);
+    if (rises) next.factor = is_first ? next.safe : at_higher_rate(next, m.rate);
+    if (rises || ends_window) next.peak_rate = m.rate;
+    if (ends_window) next.factor = after_window(team, m, next, strength);
+    next.updates = ends_window ? 1 : next.updates + 1;
+    if (next.factor != m.boost.factor || next.safe != m.boost.safe) {
+      strength.write_shrinks(team, next, bases);
     }
-    if (next.updates == boost_state::window) {
-      next = {after_window(team, m, next.factor, strength), m.rate};
-    }
-    ++next.updates;
-    if (next.factor != m.boost.factor) strength.write_shrinks(team, next.factor, bases);
     team.synchronize();  // All threads must have read the old state.
     team.each(1, [&](std::int64_t) { matrices[number].boost = next; });
   }
@@ -62,7 +63,7 @@ struct boost_job {
   static constexpr double target_cosine = 0.45;
   static constexpr double no_cosine = 2;
   static constexpr double most_growth = 2;  //!< per window
-  static constexpr std::int64_t most_samples = 4096;
+  static constexpr std::int64_t most_samples = 1024;
 
   SCAPE_HOST_DEVICE static double smaller(double a, double b) noexcept { return a < b ? a : b; }
   SCAPE_HOST_DEVICE static float bounded(double boost) noexcept {
@@ -83,18 +84,18 @@ struct boost_job {
     return std::sqrt(squares / static_cast<double>(samples));
   }
 
+  template <class Team>
+  SCAPE_HOST_DEVICE float safe_boost(Team const& team, damped_matrix const& m) const {
+    auto const step = static_cast<double>(m.rate) * std::sqrt(static_cast<double>(m.columns));
+    return bounded(safe_step * weight_scale(team, m) / step);
+  }
+
   //! Returns the boost for a rate above the window's peak, as in a warm-up or after a restart. The
   //! boosted step does not grow with the rate, unless it stays safe.
-  template <class Team>
-  SCAPE_HOST_DEVICE float at_higher_rate(Team const& team, damped_matrix const& m) const {
-    bool const is_first = m.boost.peak_rate == 0;
-    if (!is_first && m.boost.factor == 1) return 1;
-    auto const rate = static_cast<double>(m.rate);
-    auto const safe =
-        safe_step * weight_scale(team, m) / (rate * std::sqrt(static_cast<double>(m.columns)));
-    if (is_first) return bounded(safe);
-    auto const same_step = exact_product(m.boost.factor, m.boost.peak_rate) / rate;
-    return bounded(safe > same_step ? smaller(safe, double{m.boost.factor}) : same_step);
+  SCAPE_HOST_DEVICE static float at_higher_rate(boost_state const& boost, float rate) noexcept {
+    auto const same_step = exact_product(boost.factor, boost.peak_rate) / static_cast<double>(rate);
+    auto const safe = smaller(double{boost.safe}, double{boost.factor});
+    return bounded(safe > same_step ? safe : same_step);
   }
 
   //! Returns the cosine between the two drift sums, or no_cosine if they are zero or not finite.
@@ -129,21 +130,22 @@ struct boost_job {
     return sharpness > 0 ? smaller(cosines / sharpness, whole) : whole;
   }
 
-  //! Returns `boost` adapted to the last two windows' drift, and begins a new window. The basis
+  //! Returns the boost adapted to the last two windows' drift, and begins a new window. The basis
   //! changes so slowly that the sums need no conversion when it is refreshed.
   template <class Team>
-  SCAPE_HOST_DEVICE float after_window(Team const& team, damped_matrix const& m, float boost,
+  SCAPE_HOST_DEVICE float after_window(Team const& team, damped_matrix const& m,
+                                       boost_state const& boost,
                                        damping_strength const& strength) const {
     auto const cosine = drift_cosine(team, m);
     team.each(m.rows * m.directions, [&](std::int64_t i) {
       last_drift[m.projections + i] = drift[m.projections + i];
       drift[m.projections + i] = 0;
     });
-    if (cosine == no_cosine) return boost;
+    if (cosine == no_cosine) return boost.factor;
     auto const base = cosine + (1 - target_cosine);
     auto const square = base > 0 ? base * base : 0;
-    auto const grown = static_cast<double>(boost) * smaller(square * square, most_growth);
-    return bounded(smaller(grown, strength.useful_boost()));
+    auto const grown = static_cast<double>(boost.factor) * smaller(square * square, most_growth);
+    return bounded(smaller(grown, strength.useful_boost(boost)));
   }
 };
 

@@ -87,12 +87,12 @@ TEST_CASE("the boost begins with the first rate above 0, and keeps a warm-up's s
   });
 }
 
-TEST_CASE("weights that are zero or not finite give no boost") {
+TEST_CASE("weights that are zero, huge or not finite give no boost") {
   thread_backend::ranks(1, [](auto& comm) {
-    for (auto const odd : {0.0F, std::numeric_limits<float>::infinity()}) {
+    for (auto const odd : {0.0F, -1e4F, std::numeric_limits<float>::infinity()}) {
       matrix_run run(comm);
       std::vector weights(elements, 0.0F);
-      weights[7] = odd;
+      std::fill_n(weights.begin(), 8, odd);
       run.r.set_weights(weights);
       CHECK(run.boost_after(1, 1e-6F) == 1);
     }

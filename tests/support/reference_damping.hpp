@@ -165,6 +165,7 @@ class reference_matrix {
     for (std::uint32_t i = 0; i < sample.size(); ++i) {
       auto const first = begin_ + i * size / sample.size();
       sample[i] = weights[first + detail::scrambled(i) % (size / sample.size())];
+      if (std::abs(sample[i]) >= 16) sample[i] = 0;
     }
     return std::sqrt(dot(sample, sample) / static_cast<double>(sample.size()));
   }

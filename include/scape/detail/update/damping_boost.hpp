@@ -64,6 +64,8 @@ struct boost_job {
   static constexpr double no_cosine = 2;
   static constexpr double most_growth = 2;  //!< per window
   static constexpr std::int64_t most_samples = 1024;
+  //! A weight of this magnitude, such as a masked score of -1e4, says nothing about the others.
+  static constexpr float huge_weight = 16;
 
   SCAPE_HOST_DEVICE static double smaller(double a, double b) noexcept { return a < b ? a : b; }
   SCAPE_HOST_DEVICE static float bounded(double boost) noexcept {
@@ -71,7 +73,7 @@ struct boost_job {
   }
 
   //! Returns the root mean square of the matrix's weights, from one pseudo-random element in each
-  //! of up to most_samples equal ranges. Non-finite weights count as 0.
+  //! of up to most_samples equal ranges. Huge and non-finite weights count as 0.
   template <class Team>
   SCAPE_HOST_DEVICE double weight_scale(Team const& team, damped_matrix const& m) const {
     auto const n = m.rows * m.columns, samples = n < most_samples ? n : most_samples;
@@ -79,7 +81,7 @@ struct boost_job {
       auto const offset =
           i * n / samples + scrambled(static_cast<std::uint32_t>(i)) % (n / samples);
       auto const w = static_cast<float>(weights[m.begin + shift + offset]);
-      return magnitude_bits(w) < infinity_bits ? exact_product(w, w) : 0.0;
+      return magnitude_bits(w) < magnitude_bits(huge_weight) ? exact_product(w, w) : 0.0;
     });
     return std::sqrt(squares / static_cast<double>(samples));
   }

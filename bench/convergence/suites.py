@@ -170,7 +170,7 @@ SUITES = {
         *at_rate(1, TRAINER),
     ],
     "slow_links": against_dense(
-        RECOMMENDED_SLOW_LINK, replace(MEDIUM, seeds="3"), LARGE, rate_factor=2
+        RECOMMENDED_SLOW_LINK, replace(MEDIUM, seeds="2"), LARGE, rate_factor=2
     ),
     "previous_recipe": against_dense(RECIPE, SMALL, MEDIUM, rate_factor=1.5),
     "dense_damped": against_dense(DENSE_DAMPED, SMALL, MEDIUM),

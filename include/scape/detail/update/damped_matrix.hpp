@@ -28,7 +28,7 @@ struct boost_state {
   //! The highest learning rate in the current window. It is 0 before the first weight update.
   float peak_rate = 0;
   std::int32_t updates = 0;  //!< The weight updates so far in the current window.
-  //! The boost that the ratio of the weights' scale to the rate allowed when it was last measured.
+  //! The latest estimate of a boost that does not overshoot, from the weights' scale and the rate.
   float safe = 1;
 };
 
@@ -164,7 +164,7 @@ class damping_strength {
     return is_thin ? kept : std::sqrt(kept * std::sqrt(kept));
   }
   //! A boosted weight update may undo the square root of the gradient's damping. At a very low
-  //! rate it may undo more, and finally all of it.
+  //! rate the bound is higher, up to 1 / kept, which undoes all of that damping.
   [[nodiscard]] SCAPE_HOST_DEVICE static double upper_bound(double kept,
                                                             boost_state const& boost) noexcept {
     auto const room = static_cast<double>(boost.safe) / low_rate_boost;

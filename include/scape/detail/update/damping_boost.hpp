@@ -61,7 +61,7 @@ struct boost_job {
   static constexpr double safe_step = 0.3;
   //! The boost stays as it is at this cosine between two drift sums. Noise gives less.
   static constexpr double target_cosine = 0.45;
-  static constexpr double no_cosine = 2;
+  static constexpr double no_cosine = 2;    //!< No cosine has this value.
   static constexpr double most_growth = 2;  //!< per window
   static constexpr std::int64_t most_samples = 1024;
   //! A weight of this magnitude, such as a masked score of -1e4, says nothing about the others.
@@ -86,6 +86,7 @@ struct boost_job {
     return std::sqrt(squares / static_cast<double>(samples));
   }
 
+  //! Returns the boost at which the matrix's rate gives a step of safe_step's size.
   template <class Team>
   SCAPE_HOST_DEVICE float safe_boost(Team const& team, damped_matrix const& m) const {
     auto const step = static_cast<double>(m.rate) * std::sqrt(static_cast<double>(m.columns));

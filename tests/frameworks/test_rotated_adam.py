@@ -229,6 +229,32 @@ def test_replicas_share_the_state_and_step_on_the_clipped_mean(launch, tensors):
     assert sorted(name for _, names in results for name in names) == [*map(str, range(tensors))]
 
 
+def torchs_adamw(folder):
+    """Rank 2 owns nothing. Step 3 has an Inf, and the run is reloaded after it."""
+    rank, options = dist.get_rank(), {"eps": 1e-2, "lr": 0.01, "amsgrad": True}
+    module, alone = nn.ParameterList(weights()[:2]), weights()[:2]
+    sharded = sharded_over_all(module, torch.optim.AdamW, **options)
+    reference = torch.optim.AdamW(alone, **options)
+    for step in range(8):
+        for p, q, gradient in zip(module, alone, randoms(step)):
+            p.grad, q.grad = (rank + 1) * gradient, 2 * gradient
+        if step == 3 and rank == 1:
+            module[0].grad[0, 0] = math.inf
+        sharded.step()
+        if step == 3:
+            dcp.save({"optimizer": sharded}, checkpoint_id=folder / "state")
+            sharded = sharded_over_all(module, torch.optim.AdamW, amsgrad=True)
+            dcp.load({"optimizer": sharded}, checkpoint_id=folder / "state")
+        else:
+            nn.utils.clip_grad_norm_(alone, 1.0)
+            reference.step()
+    torch.testing.assert_close([*module], alone)
+
+
+def test_torchs_adamw_skips_and_resumes(launch):
+    launch(torchs_adamw, count=3)
+
+
 def save_and_misuse(folder):
     module = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6)).to(machine.device())
     first, second = sharded_over_all(module, lr=0.25), sharded_over_all(module)
@@ -245,8 +271,8 @@ def save_and_misuse(folder):
     with pytest.raises(ValueError, match="cannot change"):
         plain = sharded_over_all(layers(), dimension_limit=0)
         dcp.load({"optimizer": plain}, checkpoint_id=folder / "rotated")
-    with pytest.raises(TypeError, match="dimension_limit=0"):
-        sharded_over_all(module, torch.optim.AdamW)
+    with pytest.raises(TypeError, match="no state that a checkpoint could load into"):
+        sharded_over_all(module, torch.optim.NAdam)
     with pytest.raises(ValueError, match="that one group"):
         sharded_over_all(module, lambda _: RotatedAdam(module.parameters()))
     with pytest.raises(ValueError, match="different parameters"):

@@ -18,15 +18,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 Group = dict[str, Any]
+_TORCH_ADAMS = torch.optim.Adam, torch.optim.AdamW
 
 
 class ShardedOptimizer:
     """Collective over `replicas`, which hold the same module. Replaces DDP and clipping.
 
     `groups` are parameter groups of `module`, on one device. `make(group)` returns the optimizer
-    for this rank's part of a group, which may be empty. Like RotatedAdam, that optimizer must make
-    its state at once and skip NaN gradients. All replicas start from the owners' weights, and
-    follow the first replica's persistent buffers.
+    for this rank's part of a group, which may be empty. That is torch's Adam or AdamW, or like
+    RotatedAdam it must make its state at once and skip NaN gradients. All replicas start from the
+    owners' weights, and follow the first replica's persistent buffers.
 
     Attributes:
         optimizers: one for each of `groups`, for learning-rate schedulers.
@@ -74,7 +75,8 @@ class ShardedOptimizer:
 
     def step(self) -> None:
         """Collective. A missing gradient counts as 0. If one is not finite, all optimizers get NaN.
-        On a GPU the current stream waits for the collectives, and the host does not."""
+        On a GPU the current stream waits for the collectives. The host waits only for torch's Adam
+        and AdamW, which cannot skip such a step themselves."""
         shards = [[p for p in shard if p.requires_grad] for shard in self._shards]
         rank = dist.get_rank(self._replicas)
         sums = [
@@ -93,7 +95,8 @@ class ShardedOptimizer:
         for p, gradient in zip(shards[rank], _views(mean, shards[rank])):
             p.grad = gradient.to(p.dtype)
         for optimizer in self.optimizers:
-            optimizer.step()
+            if not isinstance(optimizer, _TORCH_ADAMS) or square.isfinite():
+                optimizer.step()
         self._broadcast(shards)
 
     def state_dict(self) -> dict[str, Any]:
@@ -132,12 +135,26 @@ class ShardedOptimizer:
 def _checked(optimizer: torch.optim.Optimizer, params: list[Tensor]) -> torch.optim.Optimizer:
     if [set(group["params"]) for group in optimizer.param_groups] != [set(params)]:
         raise ValueError("make(group) must return an optimizer of that one group")
+    if isinstance(optimizer, _TORCH_ADAMS) and not optimizer.state:
+        _start_adam(optimizer)
     if any(p.requires_grad and p.numel() and p not in optimizer.state for p in params):
         raise TypeError(
             f"a new {type(optimizer).__name__} has no state that a checkpoint could load into; "
-            "for AdamW, use RotatedAdam([group], dimension_limit=0)"
+            "make that in its constructor, and skip steps with NaN gradients"
         )
     return optimizer
+
+
+def _start_adam(optimizer: torch.optim.Optimizer) -> None:
+    """Gives torch's Adam the state of step 0. Loading puts the step counts on their device."""
+    (group,), saved = optimizer.param_groups, optimizer.state_dict()
+    moments = ["exp_avg", "exp_avg_sq", *(["max_exp_avg_sq"] if group["amsgrad"] else [])]
+    saved["state"] = {
+        i: {"step": torch.tensor(0.0), **{name: torch.zeros_like(p) for name in moments}}
+        for i, p in enumerate(group["params"])
+        if p.requires_grad
+    }
+    optimizer.load_state_dict(saved)
 
 
 def _views(flat: Tensor, like: list[Tensor]) -> list[Tensor]:

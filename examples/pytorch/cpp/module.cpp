@@ -211,6 +211,7 @@ NB_MODULE(_core, m) {
       .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
       .def("forget_observed", &optimizer::forget_observed, "begin"_a, "end"_a, "stream"_a)
+      .def("forget_norms", &optimizer::forget_norms, "stream"_a)
       .def("memory",
            [](optimizer const& self) {
              auto const s = self.memory();

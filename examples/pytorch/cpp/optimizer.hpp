@@ -54,7 +54,7 @@ class optimizer {
   //! What caller and step tell each other, in the memory of the optimizer.
   struct shared {
     double* nonfinite;           //!< behind check(): how many ranks want to skip the step
-    double* squared_norm;        //!< behind reduce(): of the mean gradient
+    double* squared_norm;        //!< behind reduce(): of the mean; its least and most follow
     group_arguments* arguments;  //!< written before update(): one for every tensor
     tensor_settings* settings;   //!< likewise
     std::int64_t* steps;         //!< of every tensor; no part of save()
@@ -101,6 +101,8 @@ class optimizer {
   virtual void wait_for_masks(address stream) = 0;
   //! See embedded_optimizer::forget_observed().
   virtual void forget_observed(std::int64_t begin, std::int64_t end, address stream) = 0;
+  //! See embedded_optimizer::forget_norms().
+  virtual void forget_norms(address stream) = 0;
 
   //! Whether the step that has begun, or else the next one, is delayed. It is then deliver(),
   //! check() and hand_over(), and the three calls after these on any thread or stream.
@@ -289,6 +291,7 @@ class optimizer_of final : public optimizer {
   void forget_observed(std::int64_t begin, std::int64_t end, address stream) override {
     optimizer_.forget_observed(context(stream), {begin, end});
   }
+  void forget_norms(address stream) override { optimizer_.forget_norms(context(stream)); }
 
   [[nodiscard]] bool delays() const override { return optimizer_.delays(); }
   bool deliver(addresses weights, address stream) override {

@@ -83,6 +83,11 @@ class embedded_optimizer {
     if (s.damping && s.damping->observes(s.slots.calls()))
       s.damping->forget(s.who(), ctx, elements);
   }
+  //! Leaves the gradients that the step has got so far out of step_state::least_square and
+  //! most_square. Call it during a step with buckets, once the trainer has discarded them all.
+  void forget_norms(context_type const& ctx) {
+    state_type::runtime::run(state().who(), ctx, detail::forget_norms{state().intake->scalars});
+  }
   //! Sets the allocator for steps whose messages exceed the optimizer's memory, such as a flush.
   void use_allocator(extra_allocator allocator) { state().extra.allocator = std::move(allocator); }
   //! Sets the per-group flags, in the context's memory, that pause the decay of damped matrices.

@@ -58,6 +58,7 @@ class gradient_adder {
     if (gradient.empty() || span.policy == span_policy::frozen) return;
     auto const draw = s_->intake->added[tensor]++;
     if constexpr (Topology::is_flat) {
+      micro_batches_ = std::max(micro_batches_, draw + 1);
       add_to_residual(gradient, span.offset, draw);
     } else {
       topology.add(*this, tensor, gradient, draw);
@@ -176,7 +177,7 @@ class gradient_adder {
       std::span<std::span<T const> const> const all(gradients_.data(), verdict_count_);
       own_norms(op_, ctx_, all.subspan(first), scalars->norms,
                 clip_or_drop{s_->trainer_state(), scalars, scalars->verdicts + first,
-                             s_->own_norm_bound, s_->options().skip_nonfinite});
+                             s_->own_norm_bound, s_->options().skip_nonfinite, micro_batches_});
     }
     return verdict_count_ == 0 ? nullptr : scalars->verdicts;
   }
@@ -189,6 +190,7 @@ class gradient_adder {
   std::array<addition<T>, capacity> additions_ = {};
   row_jobs<context_type, T> damped_, observed_;
   std::size_t verdict_count_ = 0, measured_ = 0, addition_count_ = 0;
+  int micro_batches_ = 1;
   bool to_float_ = true;
 };
 

@@ -77,9 +77,10 @@ struct bucket_exchange {
     }
   }
   //! Waits for the all-to-alls of all buckets. Returns a function object that computes two totals
-  //! over the ranks: the squared norm of the mean gradient, and how many ranks have set `dropped`.
-  [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
-    return gather_norm_and_skip(op, ctx, s, s.intake->squares, dropped, [&] {
+  //! over the ranks: the squared norm of the mean gradient, and how many gradients were not finite.
+  //! For `scalars` see gather_norm_and_skip().
+  [[nodiscard]] add_terms finish_exchanges(bucket_scalars* scalars = nullptr) const {
+    return gather_norm_and_skip(op, ctx, s, s.intake->squares, scalars, [&] {
       while (s.intake->unsummed > 0) s.in_pieces() ? measure_next_piece() : sum_next();
     });
   }

@@ -44,40 +44,41 @@ struct partial_sums {
     auto const all = s.arrays.exchanged.first(at(stride * s.ranks()));
     return gather_blocks(s, ctx, std::as_writable_bytes(all));
   }
-  //! Returns a function object that writes the totals over the ranks to `first` and `second`. The
+  //! Returns a function object that writes the totals over the ranks to `total` and `checked`. The
   //! next phase runs it within its first kernel, which saves a launch.
-  [[nodiscard]] add_terms totals(double* first, double* second = nullptr) const noexcept {
-    return {s.arrays.exchanged.data(), s.ranks(), first, second, static_cast<int>(stride)};
+  [[nodiscard]] add_terms totals(double* total, step_state* checked = nullptr) const noexcept {
+    return {s.arrays.exchanged.data(), s.ranks(), total, checked, static_cast<int>(stride)};
   }
 };
 
-//! All-gathers each rank's squared norm (the sum of `squares`) and its non-finite flag `dropped`.
-//! measure() must wait for the all-to-all and fill `squares`. Without max_norm no norm is needed,
-//! so the host gathers the flag concurrently with the all-to-all, which saves a one-way latency.
+//! All-gathers each rank's squared norm (the sum of `squares`) and its own_check, which comes from
+//! `scalars` unless the step is delayed. measure() must wait for the all-to-all and fill `squares`.
+//! Without max_norm no norm is needed, so the host gathers the check concurrently with the
+//! all-to-all, which saves a one-way latency.
 template <communicator C, class Measure>
 [[nodiscard]] add_terms gather_norm_and_skip(caller op, typename C::context_type const& ctx,
                                              optimizer_state<C>& s, std::span<double const> squares,
-                                             bool* dropped, Measure const& measure) {
+                                             bucket_scalars* scalars, Measure const& measure) {
   bool const clips = s.options().max_norm > 0;
   // Overlap gains nothing on CUDA, because NCCL runs the two collectives in sequence anyway.
   bool const in_turn = clips || !optimizer_state<C>::on_host;
   partial_sums<C> const sums{s, 2};
+  auto* const state = s.arrays.state;
   if (in_turn) measure();
   optimizer_state<C>::runtime::run(
       op, ctx,
-      write_norm_and_skip{squares.data(), clips ? static_cast<int>(squares.size()) : 0, dropped,
-                          sums.own()});
+      write_norm_and_skip{squares.data(), clips ? static_cast<int>(squares.size()) : 0, state,
+                          scalars, sums.own()});
   sums.gather(ctx).wait(ctx);
   if (!in_turn) measure();
-  auto* const state = s.arrays.state;
-  return sums.totals(&state->squared_norm, &state->nonfinite);
+  return sums.totals(&state->squared_norm, state);
 }
 
 //! Computes the totals of `add` now instead of in the next phase's first kernel, for a caller that
 //! reads them between the phases of a step.
 template <communicator C>
 void add_now(optimizer_state<C>& s, typename C::context_type const& ctx, add_terms const& add) {
-  if (add.total == nullptr) return;
+  if (add.empty()) return;
   s.order.guarded([&] { optimizer_state<C>::runtime::run(s.who(), ctx, add); });
 }
 

@@ -107,8 +107,7 @@ struct delayed_step {
     }
   }
   [[nodiscard]] add_terms sum() const {
-    auto* const state = s.arrays.state;
-    return topology.add_up(op, ctx, sender.finish_exchanges(&state->dropped), share_norm{state});
+    return topology.add_up(op, ctx, sender.finish_exchanges(), share_norm{s.arrays.state});
   }
   void finish(add_terms const& sums) const {
     decide(op, ctx, s, sums, /*may_skip=*/true);

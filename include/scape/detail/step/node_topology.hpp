@@ -130,7 +130,7 @@ class node_topology {
   //! Runs `sum`, which adds up the terms of all nodes, and then all-reduces the result within this
   //! node. `share` is a share_check or a share_norm. Returns an add_terms that does nothing.
   [[nodiscard]] add_terms add_up(caller op, context_type const& ctx, add_terms sum, auto share) {
-    if (sum.total != nullptr) runtime::run(op, ctx, sum);
+    if (!sum.empty()) runtime::run(op, ctx, sum);
     node_.all_reduce(op, ctx, share);
     return {};
   }

@@ -144,7 +144,7 @@ struct optimizer_step {
   //! and the number of ranks with a non-finite gradient to the step_state.
   void exchange() const {
     tensors().finish();
-    auto const sums = buckets(ctx).finish_exchanges(&s.intake->scalars->nonfinite);
+    auto const sums = buckets(ctx).finish_exchanges(s.intake->scalars);
     add_now(s, ctx, topology.add_up(op, ctx, sums, share_norm{s.arrays.state}));
     s.order.end_exchange();
   }

@@ -43,7 +43,7 @@ struct whole_gradient {
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
              bound_gradient{state, sums.own(), s.own_norm_bound});
     if (!s.options().skip_nonfinite) return {};
-    add_terms const own{sums.own(), 1, &state->nonfinite};
+    add_terms const own{sums.own(), 1, nullptr, state};
     if (!gathers) return own;
 
     bool const early = may_send && sends_early();
@@ -57,7 +57,7 @@ struct whole_gradient {
     // The mask and the early all-to-all have their own timers, so do not count their time twice.
     auto& times = s.running.milliseconds;
     if (early) times.check -= times.mask + times.reduce_scatter;
-    return sums.totals(&state->nonfinite);
+    return sums.totals(nullptr, state);
   }
 
   //! Adds the gradient to the residual, packs the selected values, and runs the all-to-all, which
@@ -89,9 +89,9 @@ struct whole_gradient {
     prepare(nonfinite, /*copies_mask=*/true);
     start(/*only_messages=*/false, {1, &s.comm_stream, true});
   }
-  [[nodiscard]] add_terms finish_exchanges(bool* dropped) const {
+  [[nodiscard]] add_terms finish_exchanges() const {
     auto* const square = &s.arrays.state->squared_norm;
-    return gather_norm_and_skip(op, ctx, s, {square, 1}, dropped, [&] {
+    return gather_norm_and_skip(op, ctx, s, {square, 1}, nullptr, [&] {
       finish_exchange<codes>(op, ctx, s, s.buckets[0], s.arrays.state, square);
     });
   }

@@ -22,9 +22,32 @@ struct bucket_scalars {
   gradient_verdict verdicts[batch_tensors] = {};
   //! Whether this rank dropped a gradient with an Inf or a NaN in this step.
   bool nonfinite = false;
+  //! The squared norms of this step's gradients before clipping. Each place in a batch has its own
+  //! sum, because a batch is measured concurrently.
+  double squares[batch_tensors] = {};
+  int micro_batches = 0;
   //! A step_state that assumes no skip and no clipping. The received messages are summed with it,
   //! because both decisions are made only afterwards.
   step_state for_sums = {};
+
+  SCAPE_HOST_DEVICE void forget_norms() {
+    for (auto& square : squares) square = 0;
+    micro_batches = 0;
+  }
+  //! Sums up the step's gradients for the other ranks, and starts over for the next step.
+  [[nodiscard]] SCAPE_HOST_DEVICE own_check take_check() {
+    double sum = 0;
+    for (auto const square : squares) sum += square;
+    auto const check = own_check::of(!nonfinite, std::sqrt(sum), micro_batches);
+    forget_norms();
+    nonfinite = false;
+    return check;
+  }
+};
+
+struct forget_norms {
+  bucket_scalars* scalars;
+  SCAPE_HOST_DEVICE void operator()() const { scalars->forget_norms(); }
 };
 
 //! Decides from its norm whether gradient i is dropped or clipped. Calls for different gradients
@@ -35,27 +58,29 @@ struct clip_or_drop {
   gradient_verdict* verdicts;
   double most;
   bool skips;
+  int micro_batches;  //!< The most gradients that a tensor of the batch has had in this step.
   SCAPE_HOST_DEVICE void operator()(int i) const {
     auto const square = scalars->norms[i].square;
     bool const dropped = (skips || state->broken) && !state->is_finite_gradient(square);
-    auto const clip = clip_to(most, state->gradient_norm(square));
-    verdicts[i] = {state->gradient_coefficient(clip), dropped};
+    auto const norm = state->gradient_norm(square);
+    verdicts[i] = {state->gradient_coefficient(clip_to(most, norm)), dropped};
     if (dropped) scalars->nonfinite = true;
+    if (!dropped) scalars->squares[i] += norm * norm;
+    if (i == 0 && micro_batches > scalars->micro_batches) scalars->micro_batches = micro_batches;
   }
 };
 
-//! Writes this rank's two partial sums: of the squared norm, and of the count of non-finite
-//! gradients.
+//! Writes this rank's partial sum of the mean gradient's squared norm, and its own_check.
 struct write_norm_and_skip {
   double const* squares;  //!< the squared norm of each bucket
   int count;
-  bool* dropped;
+  step_state const* state;
+  bucket_scalars* scalars;  //!< Null in a delayed step, whose check is in `state`.
   double* own;
   SCAPE_HOST_DEVICE void operator()() const {
     own[0] = 0;
     for (int b = 0; b < count; ++b) own[0] += squares[b];
-    own[1] = *dropped ? 1 : 0;
-    *dropped = false;
+    (scalars != nullptr ? scalars->take_check() : state->own).write(own + 1);
   }
 };
 
@@ -80,7 +105,7 @@ struct decide_step {
   }
 };
 
-//! Moves this rank's non-finite flag into the delayed step's state, and advances the trainer's step
+//! Moves this rank's own_check into the delayed step's state, and advances the trainer's step
 //! count, so that the trainer can add the next gradient. See delay_state::trainer_state.
 struct hand_over_step {
   step_state* state;
@@ -88,10 +113,9 @@ struct hand_over_step {
   bucket_scalars* scalars;  //!< null for an optimizer without buckets
   SCAPE_HOST_DEVICE void operator()() const {
     ++trainer_state->steps;
-    state->dropped = state->unsent = scalars == nullptr && state->skipped;
-    if (scalars == nullptr) return;
-    state->dropped = scalars->nonfinite;
-    scalars->nonfinite = false;
+    state->unsent = scalars == nullptr && state->skipped;
+    state->own = scalars != nullptr ? scalars->take_check()
+                                    : own_check::of(!state->unsent, state->own_norm, 1);
   }
 };
 

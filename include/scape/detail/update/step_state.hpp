@@ -7,6 +7,7 @@
 
 #include <cmath>
 #include <cstdint>
+#include <cstring>
 
 #include <scape/config.hpp>
 #include <scape/detail/base/seal.hpp>
@@ -21,12 +22,43 @@ struct gradient_verdict {
   bool dropped = false;   //!< nothing is written
 };
 
+//! What a rank tells the others about its own gradient, in the place of one double: whether it is
+//! finite, and its norm before clipping. The two norms differ if micro-batches were measured apart.
+struct own_check {
+  float least = 0;  //!< The norm if the micro-batches are uncorrelated.
+  float most = 0;   //!< The norm if they are equal. It is negative after an Inf or a NaN.
+
+  //! `norm` is the root of the sum of the micro-batches' squared norms.
+  [[nodiscard]] SCAPE_HOST_DEVICE static own_check of(bool finite, double norm, int micro_batches) {
+    if (!finite) return {0, -1};
+    return {bounded(norm), bounded(norm * std::sqrt(static_cast<double>(micro_batches)))};
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE static own_check read(double const* slot) {
+    float values[2];
+    memcpy(values, slot, sizeof(values));
+    return {values[0], values[1]};
+  }
+  SCAPE_HOST_DEVICE void write(double* slot) const {
+    float const values[2] = {least, most};
+    memcpy(slot, values, sizeof(values));
+  }
+
+ private:
+  [[nodiscard]] SCAPE_HOST_DEVICE static float bounded(double norm) {
+    return static_cast<float>(is_finite(norm) && norm < 0x1p127 ? norm : 0x1p127);
+  }
+};
+
 struct step_state {
   rule_scalars scalars;
   std::int64_t steps = 0;  //!< taken
   std::int64_t skipped_steps = 0;
   double nonfinite = 0;     //!< ranks whose gradient has an Inf or a NaN
   double squared_norm = 0;  //!< of the mean gradient
+  //! The range of the dense mean gradient's squared norm, from the ranks' own norms before
+  //! clipping. The least holds for uncorrelated ranks. A binding sums these and squared_norm as one
+  //! array.
+  double least_square = 0, most_square = 0;
   double clip_factor = 1;
   float divisor = 1;      //!< of the gradient handed in
   float own_clip = 1;     //!< of this rank's gradient, by bound_gradient
@@ -41,9 +73,9 @@ struct step_state {
   std::int64_t* notice = nullptr;  //!< where end_step tells the host of a long such row
 
   // For a step that sends before it knows whether it is skipped.
-  bool stands = true;    //!< nothing that this rank has sent or counted is to be taken back
-  bool dropped = false;  //!< a delayed step: this rank's gradient had an Inf or a NaN
-  bool unsent = false;   //!< and so step() has packed nothing
+  bool stands = true;   //!< nothing that this rank has sent or counted is to be taken back
+  own_check own = {};   //!< a delayed step: what this rank will tell the others of its gradient
+  bool unsent = false;  //!< that gradient had an Inf or a NaN, and so step() has packed nothing
 
   bool broken = false;  //!< a collective has failed, and the host may not know: see alarm_of()
   gradient_verdict verdict = {};  //!< `coefficient` and `skipped`, for a damped whole gradient
@@ -72,24 +104,35 @@ struct step_state {
   return {&state->broken, {&state->skipped, &state->stands}};
 }
 
-//! Adds up the ranks' terms in rank order, unless `total` is null. Each rank has one, or with
-//! `second_total` two.
+//! Adds up the ranks' terms in rank order. Each rank has a double for `total`, and then an
+//! own_check for `checked`, but no term for a null pointer.
 struct add_terms {
   double const* terms = nullptr;
   int ranks = 0;
   double* total = nullptr;
-  double* second_total = nullptr;
+  step_state* checked = nullptr;
   int stride = 1;  //!< from one rank's terms to the next one's
+
+  [[nodiscard]] bool empty() const noexcept { return total == nullptr && checked == nullptr; }
   SCAPE_HOST_DEVICE void operator()() const {
+    if (checked != nullptr) add_checks(terms + (total != nullptr ? 1 : 0));
     if (total == nullptr) return;
-    double first = 0, second = 0;
+    double sum = 0;
     auto const* next = terms;
+    for (int r = 0; r < ranks; ++r, next += stride) sum += *next;
+    *total = sum;
+  }
+  SCAPE_HOST_DEVICE void add_checks(double const* next) const {
+    double nonfinite = 0, least = 0, most = 0;
     for (int r = 0; r < ranks; ++r, next += stride) {
-      first += next[0];
-      if (second_total != nullptr) second += next[1];
+      auto const own = own_check::read(next);
+      nonfinite += own.most < 0 ? 1 : 0;
+      least += double{own.least} * double{own.least};
+      most += own.most < 0 ? 0 : double{own.most} * double{own.most};
     }
-    *total = first;
-    if (second_total != nullptr) *second_total = second;
+    checked->nonfinite = nonfinite;
+    checked->least_square = least / ranks / ranks;
+    checked->most_square = most / ranks;
   }
 };
 
@@ -109,8 +152,8 @@ inline constexpr double largest_norm = 0x1p96;
   return static_cast<float>(is_finite(norm) && norm > limit ? limit / norm : 1.0);
 }
 
-//! Of the squared norm of this rank's gradient makes its verdict: 1 with an Inf or a NaN, else 0. A
-//! norm beyond `most` is clipped, if that is not 0.
+//! Replaces the squared norm of this rank's gradient with its own_check, and computes the factor
+//! that clips it to `most`, if that is not 0.
 struct bound_gradient {
   step_state* state;
   double* square;
@@ -119,7 +162,7 @@ struct bound_gradient {
     bool const finite = state->is_finite_gradient(*square);
     state->own_norm = state->gradient_norm(*square);
     state->own_clip = clip_to(most, state->own_norm);
-    *square = finite ? 0 : 1;
+    own_check::of(finite, state->own_norm, 1).write(square);
   }
 };
 

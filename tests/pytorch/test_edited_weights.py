@@ -208,6 +208,27 @@ def test_only_hooks_that_write_weights_run_again(ranks):
     ranks(2, kinds_of_hooks)
 
 
+def hooks_that_are_no_constraints():
+    def run_with(edit, end="deliver"):
+        model = mlp()
+        optimizer = ours(model, DAMPED, **UNDAMPED)
+        optimizer.register_step_post_hook(lambda *_: edit(model[0].weight.data))
+        train(model, optimizer, 4)
+        getattr(optimizer, end)()
+
+    for edit, end in (lambda w: w.mul_(0.9999), "deliver"), (lookahead(), "flush"):
+        with one_warning("'0.weight' once more", "shrinks or averages"):
+            run_with(edit, end)
+    for edit in mask, clamp, normalize, lambda w: w.copy_(w * (w.abs() > 0.05)):
+        with no_warning():
+            run_with(edit)
+
+
+@same_on_gpus
+def test_a_repeated_hook_warns_unless_it_is_a_constraint(ranks):
+    ranks(2, hooks_that_are_no_constraints)
+
+
 def sharded():
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     options = {"process_group": mesh["between"].get_group()}

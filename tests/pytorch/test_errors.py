@@ -67,9 +67,9 @@ def two_buffers() -> None:
 def unfrozen_later() -> None:
     model = Model()
     optimizer = make(model)
-    model.frozen.requires_grad_()
     if dist.get_rank() == 1:
-        loss(model, 0).backward()
+        model.frozen.double()
+    model.frozen.requires_grad_()
     optimizer.step()
 
 
@@ -123,7 +123,7 @@ def test_wrong_input_is_one_error_on_every_rank(ranks):
         (two_models, r"rank 1: .*'tokens.weight'.*\(50, 32\).* differs from .*\(50, 64\)"),
         (two_densities, r"rank 1: .*density.*0.2.* differs from .*0.1.* on rank 0"),
         (two_buffers, r"rank 1: .*buffer.*\(3,\).* differs from .*\(2,\)"),
-        (unfrozen_later, "make a new optimizer after unfreezing"),
+        (unfrozen_later, "rank 1: parameter 'frozen.weight' is torch.float64"),
         (two_rates, r"rank 1: .*lr of group 0.* 2.0, which differs from 1.0"),
         (backward_too_late, "modified by an inplace operation"),
         (another_memory_format, "no error"),
@@ -137,7 +137,7 @@ def test_wrong_input_is_one_error_on_every_rank(ranks):
         (lambda: make(Model(), lr=-1), "lr is -1, expected 0 or more"),
         (lambda: make(DistributedDataParallel(Model())), "hand over its module"),
         (lambda: scape.SparseAdamW([{"params": Model().parameters(), "eps": 0}]), "eps is 0"),
-        (lambda: make(Model()).add_param_group({"params": []}), "parameters cannot be added"),
+        (lambda: make(Model()).add_param_group({"params": [], "lr": -1}), "lr is -1"),
         (lambda: copy.deepcopy(make(Model())), "cannot be copied"),
         (lambda: make(Model()).load_state_dict({}), "not a state of scape"),
         (lambda: make(Model()).load_state_dict(None), "not a state of scape"),

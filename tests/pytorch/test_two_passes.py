@@ -61,6 +61,34 @@ def logging_and_dropping_a_batch():
         optimizer.zero_grad()
 
 
-@pytest.mark.parametrize("case", [through_grad, through_autograd, logging_and_dropping_a_batch])
+def with_dropout():
+    model = mlp().append(torch.nn.Dropout(0.1))
+    optimizer = ours(model, **OVERLAP)
+    with pytest.raises(RuntimeError, match="such as SAM"):
+        for step in range(8):
+            loss(model, step).backward()
+            sam_step(model, optimizer, step, [p.grad for p in model.parameters()])
+    assert step == 7
+
+
+def reading_only_a_bad_batch():
+    """The gradients are read before the first step, and before several in a row."""
+    models = mlp(), mlp()
+    for model, options in zip(models, ({}, OVERLAP)):
+        optimizer = ours(model, **options)
+        for step in range(12):
+            loss(model, step).backward()
+            if step in (0, 4, 6, 8, 9):
+                assert all(p.grad is None for p in model.parameters()) == bool(options)
+            else:
+                optimizer.step()
+            optimizer.zero_grad()
+    assert gap(*models) < CLOSE
+
+
+CASES = through_grad, through_autograd, logging_and_dropping_a_batch, with_dropout
+
+
+@pytest.mark.parametrize("case", [*CASES, reading_only_a_bad_batch])
 def test_two_passes(ranks, case):
     ranks(2, case)

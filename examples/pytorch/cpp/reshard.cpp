@@ -246,7 +246,7 @@ void bind_resharding(nb::module_& m) {
       .def(nb::init<std::int64_t, std::int64_t, decltype(transposed_tensor::dimensions)>(),
            "begin"_a, "end"_a, "dimensions"_a);
   nb::class_<detail::tensor_map>(m, "TensorMap")
-      .def(nb::new_(&map_tensors), "old"_a, "own"_a, "rank"_a, "transposed"_a);
+      .def(nb::new_(&map_tensors), "old"_a, "own"_a, "rank"_a, "transposed"_a, "selected"_a);
   m.def("read_ranges", read_ranges, "core"_a, "stream"_a, "map"_a, "first"_a, "open"_a, "lost"_a,
         "reached"_a.none(), keeps_optimizer, without_gil);
   m.def("read_from_peers", read_from_peers, "core"_a, "stream"_a, "map"_a, "own"_a, "peers"_a,

@@ -11,6 +11,7 @@
 #include <cstdint>
 #include <iterator>
 #include <map>
+#include <numeric>
 #include <utility>
 #include <vector>
 
@@ -115,11 +116,15 @@ class target_array {
 };
 
 //! Builds the map from a saved job's arrays to those of `rank`, whose optimizer has the vector
-//! `own`. `old` has one vector for each rank within a node of the saved job.
+//! `own`. `old` has one vector for each rank within a node of the saved job. `selected` lists the
+//! tensors of `own` that are new and always sent.
 [[nodiscard]] inline detail::tensor_map map_tensors(
     std::vector<placed_vector> const& old, placed_vector const& own, int rank,
-    std::vector<transposed_tensor> const& transposed) {
+    std::vector<transposed_tensor> const& transposed, std::vector<std::size_t> const& selected) {
   detail::tensor_map map;
+  std::vector<std::int64_t> ends(own.lengths.size());
+  std::partial_sum(own.lengths.begin(), own.lengths.end(), ends.begin());
+  for (auto const t : selected) map.selected.push_back({ends.at(t) - own.lengths[t], ends[t]});
   for (auto const& part : old) {
     detail::expect(part.ranks == old[0].ranks, "load_state_dict", "the numbers of nodes differ");
     map.from.parts.push_back(part.whole());

@@ -38,6 +38,7 @@ from ._model.rank_local import RankLocal as RankLocal
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
+from ._optimizer.parameter_change import train_new_parameters
 from ._optimizer.regrouper import Regrouping
 from ._regroup.leader_settings import set_options as set_options
 from ._regroup.roster import NobodyStaysError as NobodyStaysError
@@ -192,6 +193,11 @@ def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tenso
         queue.close([queue.places[id(p)] for p in parameters])
 
 
+def note_skip_by_norm(optimizer: SparseOptimizer) -> None:
+    """Tells the optimizer that the script has read its norm, and then discarded the gradients."""
+    optimizer._training.norm_reads.note_skip()
+
+
 def stop_taking_gradients(optimizer: SparseOptimizer) -> None:
     """Removes the hooks of overlap_backward for good."""
     displace_others(None, (p.tensor for p in optimizer._training.parameters))
@@ -227,7 +233,7 @@ class NormEstimate:
 
     def __call__(self) -> torch.Tensor | None:
         """Collective. Returns the estimate, or None if the gradients were freed unsketched."""
-        self._optimizer._training.follow_groups()
+        train_new_parameters(self._optimizer._training)
         replica = self._optimizer._replica
         own = replica.local.own_square() if replica.local.parameters else None
         if replica.queue is None or not replica.in_step:

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
 from ._comm.consistency import expect_agreement
+from ._model.groups import settings_of
 from ._model.options import DAMPING_NOT_GIVEN, Options
 from ._model.options import TORCH_FLAGS as TORCH_FLAGS
 from ._model.parameters import hidden_gradients, local
@@ -19,6 +20,7 @@ from ._model.rank_local import RankLocal
 from ._model.selection import Entry, entries_of
 from ._model.storage import expect_present
 from ._optimizer.checkpointer import Checkpointer
+from ._optimizer.parameter_change import train_new_parameters
 from ._optimizer.regrouper import Regrouper
 from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
@@ -80,8 +82,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups
             may have their own `lr`, `weight_decay`, `betas`, `eps`, `maximize` and `density`, and
             schedulers may change them, alike on all ranks: one that follows the loss needs the mean
-            over the ranks. What needs no gradient by now is left alone, and what is listed twice
-            is stepped once. A group with `"damping": 0` is not damped.
+            over the ranks. What needs no gradient is left alone until it does, and what is listed
+            twice is stepped once. A group with `"damping": 0` is not damped.
         lr: learning rate. Take that of the dense optimizer.
         betas: decay of the running means of gradient and squared gradient. torch.optim has 0.999 for
             the second by default.
@@ -165,7 +167,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         damping: the number of sharp directions, up to 32, that are shrunk in each matrix's gradient
             and change. If it is not given, it is 8, or 0 with `ramp_steps` or where everything is
             sent. With damping, sparsity and the delay can begin in step 0, but the
-            run no longer follows the dense optimizer's trajectory, and the gradient norm is that of
+            run no longer follows the dense optimizer's trajectory, and `max_grad_norm` applies to
             the damped mean. Vectors, rank-local parameters and a second optimizer's are not damped.
         maximize: as in torch.optim.
         amsgrad: is not implemented, so True raises ValueError.
@@ -234,13 +236,15 @@ class SparseOptimizer(torch.optim.Optimizer):
             if maximize:
                 defaults["maximize"] = True
             super().__init__(params, defaults)
+            before_damping = None
             if damping is DAMPING_NOT_GIVEN and ramp_steps is None:
-                options = options.with_default_damping(self.param_groups)
+                before_damping, options = options, options.with_default_damping(self.param_groups)
         except (TypeError, ValueError) as error:
             expect_agreement([process_group], {}, error)  # raises here, and in the others' build()
             raise
         followers = [other._training for other in self._followers]
         self._own_training: Training = Training(self, options, own, declared, followers)
+        self._training.before_damping = before_damping
         self._regrouper = Regrouper(self._training)
         self._checkpointer = Checkpointer(self._training, self._regrouper.note_loaded)
         self._training.build(process_group)
@@ -284,8 +288,13 @@ class SparseOptimizer(torch.optim.Optimizer):
         raise TypeError("scape: an optimizer cannot be copied or pickled; use state_dict()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if hasattr(self, "_training"):
-            raise RuntimeError("scape: parameters cannot be added; make a new optimizer with them")
+        """As in torch.optim. All ranks must add or unfreeze parameters before the same step.
+
+        That step gives them rank 0's weights, and moves the other parameters' state to new shards,
+        through host memory. It raises on all ranks if a new parameter is invalid on one, and then
+        changes nothing. Invalid options of the group raise ValueError here."""
+        if hasattr(self, "_training") and isinstance(param_group, dict):
+            settings_of({**self.defaults, **param_group}, self._training.options.density)
         super().add_param_group(param_group)
 
     @on_own_device
@@ -353,12 +362,14 @@ class SparseOptimizer(torch.optim.Optimizer):
         if self._gradient_name != "grad" and in_step and not self._replica.queue.is_abandoned():
             raise RuntimeError(f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}")
         super().zero_grad(set_to_none)
+        self._training.norm_reads.note_zeroed()
         for other in self._followers:
             other.zero_grad(set_to_none)
 
     def register_step_post_hook(self, hook: Callable[..., None]) -> RemovableHandle:
         """As in torch.optim. If the hook writes to the weights after a step, as a pruning mask
-        does, `deliver` and `flush` call it again once they have changed them."""
+        does, `deliver` and `flush` call it again once they have changed them. They warn if
+        its edit does not look like a mask, a clamp or a renormalization."""
 
         def watched(optimizer: SparseOptimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             others = args[1:]  # the first is the optimizer
@@ -408,6 +419,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             for parameter_set in optimizer._replica.parameter_sets:
                 parameter_set.table.expect_unchanged()
         changed = [opt for opt in optimizers if not opt._replica.edits.finds_replaced()]
+        for optimizer in changed:
+            optimizer._training.step_hooks.before_update(optimizer._training.parameters)
         for optimizer in optimizers:
             optimizer._replica.notice_edits(is_last=True)
             optimizer._replica.deliver()
@@ -416,7 +429,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         if optimizers:
             self._replica.end_call()
         for optimizer in changed:
-            optimizer._training.step_hooks.repeat(optimizer)
+            optimizer._training.step_hooks.repeat(optimizer, optimizer._replica.audit)
 
     @torch.no_grad()
     @on_own_device
@@ -439,11 +452,12 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._training.end_emptied_step()
         for optimizer in optimizers:
             optimizer._replica.settle("flush()")
+            optimizer._training.step_hooks.before_update(optimizer._training.parameters)
         self.zero_grad()
         with hidden_gradients([p for opt in optimizers for p in opt._training.parameters]):
             self._step_all(scaled=False, flush=True, lr_scale=lr_scale)
         for optimizer in optimizers:
-            optimizer._training.step_hooks.repeat(optimizer)
+            optimizer._training.step_hooks.repeat(optimizer, optimizer._replica.audit)
 
     @on_own_device
     def state_dict(self) -> dict[str, Any]:
@@ -528,6 +542,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         optimizers = [self, *self._followers]
         if take_repeated_step([opt._replica for opt in optimizers]):
             return
+        for optimizer in () if flush else optimizers:
+            train_new_parameters(optimizer._training)
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]
         for optimizer in optimizers:
             optimizer._checkpointer.end_overwrite_warning()
@@ -535,6 +551,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         take_step(requests, self._training.max_norm(), getattr(self, "grad_scale", None), flush)
         for optimizer in optimizers:
             optimizer._training.resets = 0
+            optimizer._training.norm_reads.note_step(optimizer._training.parameters)
         for optimizer, drop in zip(optimizers, drops):
             optimizer._training.account_for(drop)
 
@@ -561,7 +578,8 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     def gradient_norm(self) -> torch.Tensor:
         """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
-        return self._replica.gradient_norm()
+        norm = self._replica.gradient_norm()
+        return norm.zero_() if self._training.has_skipped_by_norm() else norm
 
     @on_own_device
     def report(self) -> dict[str, float]:
@@ -572,8 +590,15 @@ class SparseOptimizer(torch.optim.Optimizer):
         describes the last step that was delivered, and does not wait for the one in flight.
 
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
-        the dense collectives within the node."""
-        return self._replica.report()
+        the dense collectives within the node.
+
+        Below a density of 1, or with quantization, the norm is an estimate: that of what was sent,
+        kept within the range that the ranks' own norms before clipping allow. It is 0 once a script
+        has read it, discarded its gradients and made new ones, until the next step."""
+        report = self._replica.report()
+        if report["gradient_norm"] and self._training.has_skipped_by_norm():
+            report["gradient_norm"] = 0.0
+        return report
 
     def memory(self) -> dict[str, int]:
         """Bytes on this rank, besides the model's weights and gradients. With `offload_residual`,

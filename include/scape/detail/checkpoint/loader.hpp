@@ -76,6 +76,9 @@ struct tensor_map {
   //! Splits a run of the plan into runs of the optimizer's array, whose order of a tensor's
   //! elements may differ from the old one.
   std::function<void(route, reshard_run const&, visitor const&)> scatter;
+  //! Ranges of the optimizer's vector that the old job lacked, and that every step sends whole. Any
+  //! other new element starts like one of a lost shard, outside the masks.
+  run_list selected = {};
 };
 
 //! Validates and stages a saved state. Unless set_in_place() is used, the optimizer is unchanged
@@ -227,6 +230,7 @@ class basic_checkpoint_loader {
     // error.
     if (other_masks_) fail("the masks differ between the saved states");
     if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
+    if (map_) staged_.select(map_->selected);
     staged_.finish(*model_);
     if (damping_ != nullptr) assemble_damping();
     if (auto const v = index_of(second_moment_section); v < sections_.size()) {

@@ -110,6 +110,13 @@ class staged_state {
     add_bit_run(bits, first, masks_[slot].data(), offset, count);
   }
 
+  //! Adds `ranges` of the optimizer's vector to every mask.
+  void select(run_list const& ranges) noexcept {
+    for (auto& mask : masks_) {
+      for (auto const& range : ranges) set_range(mask, range);
+    }
+  }
+
   //! Converts the staged sections to the optimizer's types and memory layout. Clears the mask bits
   //! of tensors that are frozen in `model`.
   void finish(layout const& model) {

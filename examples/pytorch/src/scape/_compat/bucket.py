@@ -65,3 +65,19 @@ class Listing(GroupTracker):
         self, groups: Groups, buckets: Sequence[ParameterSet], local: Sequence[Parameter] = ()
     ) -> None:
         super().__init__(groups, buckets, local)
+
+    def expect_frozen(self) -> None:
+        if self.new_tensors():
+            raise RuntimeError(
+                "scape: a parameter needs a gradient that needed none when the optimizer was made; "
+                "make a new optimizer after unfreezing parameters"
+            )
+
+    def follow(self, groups: Groups) -> str | None:
+        """Also describes an added parameter, which today's optimizers accept."""
+        before = {p for tensors in self._lists for p in tensors}
+        if (unknown := super().follow(groups)) is not None:
+            return unknown
+        added = set(self.new_tensors()) - before
+        places = ((g, i, p) for g, each in enumerate(groups) for i, p in enumerate(each["params"]))
+        return next((f"parameter {i} of group {g}" for g, i, p in places if p in added), None)

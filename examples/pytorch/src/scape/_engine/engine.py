@@ -31,8 +31,8 @@ Validated = tuple[int, Callable[[], None]]
 RESIDUAL_SLACK = 512  # Extra bytes that allow an offloaded residual to be aligned.
 _ELEMENT_TYPES = {getattr(torch, element.name): element for element in ElementType}
 _VIEWS = (
-    *("nonfinite", "skipped", "squared_norm", "arguments", "settings", "steps", "divisor"),
-    *("first_moment", "second_moment", "weight_residual", "ages", "_residual"),
+    *("nonfinite", "skipped", "squares", "squared_norm", "arguments", "settings", "steps"),
+    *("divisor", "first_moment", "second_moment", "weight_residual", "ages", "_residual"),
 )
 
 
@@ -72,6 +72,9 @@ class Engine:
         buckets: the maximum number of ranges that are sent separately; 0 sends all at once.
         boundaries: the offsets that cut the flat vector into pieces. With P ranks, rank j % P owns
             piece j. Without buckets, each rank has one piece, which is its shard.
+        squares: three squared norms of the last step: of the mean that was sent, which
+            `squared_norm` views too, and the least and the most that the dense mean gradient can
+            have, given the ranks' own norms before clipping.
         has_moved: false as long as no weight update can be pending in error feedback.
     """
 
@@ -139,8 +142,21 @@ class Engine:
         }
 
     def outcome(self) -> torch.Tensor:
-        """A copy of the skip flag and the squared norm."""
-        return torch.cat([self.nonfinite, self.squared_norm])
+        """A copy of the skip flag and of reported_square()."""
+        return torch.cat([self.nonfinite, self.reported_square()])
+
+    def reported_square(self) -> torch.Tensor:
+        """Estimates the squared norm of the dense mean gradient; 0 if the step measured none.
+
+        What was sent lacks a spike that the ranks have clipped, and includes earlier gradients from
+        the residual. The ranks' own norms bound both errors.
+        """
+        sent, least, most = self.squares.split(1)
+        return sent.clamp(least, most) * sent.sign()
+
+    def report_as_sent(self) -> None:
+        """Makes reported_square() the squared norm of what this step has sent."""
+        self.squares[1:] = self.squared_norm
 
     def is_intact(self) -> torch.Tensor:
         """Returns a device flag that is false once a message has failed its checksum. The skip flag
@@ -234,6 +250,8 @@ class Engine:
     def _start(self, boundaries: Sequence[int]) -> None:
         """Makes the C++ optimizer and its views. Empty `boundaries` give balanced shards."""
         self.weight_residual_kept |= any(span.sparse and span.density < 1 for span in self.spans)
+        is_dense = all(span.density == 1 for span in self.spans)
+        self.is_lossless = is_dense and self._options["wire"] == "float32"
         self.first_delayed_step = first_delayed_step(self._options)
         self.core = self._make(self._comm, boundaries, self._offloaded.data_ptr())
 
@@ -244,7 +262,8 @@ class Engine:
         nonfinite, squared_norm, arguments, settings, steps, divisor, skipped = self.core.memory()
         self.nonfinite = view(nonfinite, 1, torch.float64)
         self.skipped = view(skipped, 1, torch.bool)
-        self.squared_norm = view(squared_norm, 1, torch.float64)
+        self.squares = view(squared_norm, 3, torch.float64)
+        self.squared_norm = self.squares[:1]
         self.arguments = view(arguments, 2 * tensors).view(-1, 2)
         self.settings = view(settings, 4 * tensors).view(-1, 4)
         self.steps = view(steps, tensors, torch.int64)

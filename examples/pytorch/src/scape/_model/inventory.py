@@ -20,7 +20,7 @@ class ModelInventory:
     """Classifies a model's tensors. The constructor raises ValueError for an untrainable one.
 
     Attributes:
-        entries: the parameters in the groups that require a gradient, including duplicates.
+        entries: the trained parameters in the groups, including duplicates.
         synced: the entries that are synced between replicas, without duplicates.
         local: the rank-local entries, without duplicates.
         others: the model's other tensors that all ranks share, by name. Those on the meta device
@@ -34,10 +34,11 @@ class ModelInventory:
         replicas: dist.ProcessGroup | None,
         declared: PlainSharding,
         elsewhere: set[torch.Tensor],
+        chosen: set[torch.Tensor] | None = None,
     ) -> None:
         """`elsewhere` holds the parameters of the optimizers in `also_steps`, which are left
-        out."""
-        self.entries = trained(groups, rank_local.model)
+        out. `chosen` are the parameters to train; by default, those that require a gradient."""
+        self.entries = trained(groups, rank_local.model, chosen)
         tensors = [p.tensor for p in self.entries]
         rank_local.note_replicas(tensors, replicas)
         own = rank_local.tensors(tensors)

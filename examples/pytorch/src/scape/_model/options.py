@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from numbers import Integral, Real
 from typing import Any
@@ -92,12 +92,16 @@ class Options(EngineOptions):
         given["buckets"] = engine_buckets(given["buckets"], overlaps, given, has_own_buffer)
         return Options(**{f.name: given[f.name] for f in fields(Options)})
 
-    def with_default_damping(self, groups: Sequence[Mapping[str, Any]]) -> Options:
+    def with_default_damping(
+        self, groups: Sequence[Mapping[str, Any]], chosen: Container[object] | None = None
+    ) -> Options:
         """Returns the options to use if neither damping nor ramp_steps was passed. Damping is then
-        enabled, unless every parameter is sent densely."""
+        enabled, unless every parameter is sent densely. `chosen` are the trained parameters; by
+        default, those that require a gradient."""
         for group in groups:
             is_sparse = (group.get("density") or self.density) != 1
-            has_matrix = any(p.requires_grad and p.dim() > 1 for p in group["params"])
+            matrices = (p for p in group["params"] if p.dim() > 1)
+            has_matrix = any(p.requires_grad if chosen is None else p in chosen for p in matrices)
             # A pipeline stage without matrices enables damping too, since all stages must agree.
             if is_sparse and (has_matrix or self.pipeline_group is not None):
                 return replace(self, damping=DEFAULT_DIRECTIONS, ramp_steps=0)

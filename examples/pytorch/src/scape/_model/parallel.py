@@ -150,14 +150,14 @@ class ModelParts:
     ) -> torch.Tensor:
         """Collective. Returns this stage's squared norm, the same on all its ranks.
 
-        `squares[i]` is a one-element tensor with the local squared norm of tensors that are sharded
-        over the groups `splits[i]`. Along other mesh dimensions they are replicated, and count
-        once.
+        `squares[i]` is a vector with the local squared norm of tensors that are sharded over the
+        groups `splits[i]`, or several estimates of it. Along other mesh dimensions the tensors are
+        replicated, and count once.
         """
-        total = torch.cat(list(squares))
+        total = torch.stack(torch.broadcast_tensors(*squares))
         for ranks, group in self.meshes.items():
             sum_over(group, total)
             for i, split in enumerate(splits):
                 if ranks not in split:
                     total[i] /= len(ranks)
-        return total.sum(0, keepdim=True)
+        return total.sum(0)

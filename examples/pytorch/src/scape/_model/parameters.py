@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Iterable, Iterator
+from typing import Any, Container, Iterable, Iterator
 
 import torch
 import torch.distributed as dist
@@ -93,40 +93,52 @@ def hidden_gradients(parameters: list[Parameter]) -> Iterator[None]:
             p.hides_gradient = False
 
 
-def trained(param_groups: list[dict[str, Any]], model: torch.nn.Module | None) -> list[Parameter]:
-    """The parameters that need a gradient; raises ValueError if one cannot be trained."""
+def named_entries(
+    param_groups: list[dict[str, Any]], model: torch.nn.Module | None
+) -> Iterator[tuple[str, torch.Tensor, int]]:
+    """Yields the name, the tensor and the group's index for each entry of the groups."""
     named = [] if model is None else model.named_parameters()
     names = {p: name for name, p in named}
-    layers = layers_of(model)
-    found: list[Parameter] = []
     for g, group in enumerate(param_groups):
         for i, p in enumerate(group["params"]):
-            if not p.requires_grad:
-                continue
             name = group["param_names"][i] if "param_names" in group else names.get(p, f"{g}.{i}")
-            name = plain_name(name)
-            if p.dtype not in DTYPES:
-                raise ValueError(
-                    f"parameter '{name}' is {p.dtype}, expected float32, bfloat16 or float16"
-                )
-            first = found[0] if found else Parameter(name, p, g)
-            if p.device != first.tensor.device:
-                raise ValueError(
-                    f"parameter '{name}' is on {p.device} and '{first.name}' on "
-                    f"{first.tensor.device}; put the whole model on one device"
-                )
-            if p.device.type not in ("cpu", "cuda"):
-                raise ValueError(f"parameter '{name}' is on {p.device}, expected a CPU or a GPU")
-            if p.is_cuda and p.get_device() != torch.cuda.current_device():
-                # At once: ranks that share a device cannot tell each other with NCCL.
-                raise RuntimeError(
-                    f"scape: parameter '{name}' is on {p.device}, which is not the current device; "
-                    "call torch.cuda.set_device first"
-                )
-            if any(placement.is_partial() for placement in getattr(p, "placements", ())):
-                raise ValueError(f"parameter '{name}' is a partial sum; replicate or shard it")
-            expect_present(p, f"parameter '{name}'", ValueError)
-            found.append(Parameter(name, p, g, layer=layers.get(p, Layer.UNKNOWN)))
+            yield plain_name(name), p, g
+
+
+def trained(
+    param_groups: list[dict[str, Any]],
+    model: torch.nn.Module | None,
+    chosen: Container[torch.Tensor] | None = None,
+) -> list[Parameter]:
+    """The `chosen` parameters, or else those that need a gradient; raises ValueError if one cannot
+    be trained."""
+    layers = layers_of(model)
+    found: list[Parameter] = []
+    for name, p, g in named_entries(param_groups, model):
+        if not (p.requires_grad if chosen is None else p in chosen):
+            continue
+        if p.dtype not in DTYPES:
+            raise ValueError(
+                f"parameter '{name}' is {p.dtype}, expected float32, bfloat16 or float16"
+            )
+        first = found[0] if found else Parameter(name, p, g)
+        if p.device != first.tensor.device:
+            raise ValueError(
+                f"parameter '{name}' is on {p.device} and '{first.name}' on "
+                f"{first.tensor.device}; put the whole model on one device"
+            )
+        if p.device.type not in ("cpu", "cuda"):
+            raise ValueError(f"parameter '{name}' is on {p.device}, expected a CPU or a GPU")
+        if p.is_cuda and p.get_device() != torch.cuda.current_device():
+            # At once: ranks that share a device cannot tell each other with NCCL.
+            raise RuntimeError(
+                f"scape: parameter '{name}' is on {p.device}, which is not the current device; "
+                "call torch.cuda.set_device first"
+            )
+        if any(placement.is_partial() for placement in getattr(p, "placements", ())):
+            raise ValueError(f"parameter '{name}' is a partial sum; replicate or shard it")
+        expect_present(p, f"parameter '{name}'", ValueError)
+        found.append(Parameter(name, p, g, layer=layers.get(p, Layer.UNKNOWN)))
     if not found:
         raise ValueError("no parameter needs a gradient")
     return found

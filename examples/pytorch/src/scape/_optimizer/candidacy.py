@@ -41,7 +41,7 @@ def _own_refusal(training: Training) -> str | None:
     if training.replica.second:
         return "regroup cannot move the state of the optimizer given to average_gradients"
     if unknown := training.tracker.follow(training.optimizer.param_groups):
-        return f"{unknown} is new, or has another shape, dtype or sharding"
+        return f"{unknown} has another shape, dtype or sharding"
     spans = training.replica.parts.spans
     if name := next((p.name for p in training.inventory.synced if spans(p.tensor)), None):
         return (

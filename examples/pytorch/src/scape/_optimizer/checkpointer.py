@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ import torch
 from .._comm.communicator import PeerError
 from .._comm.consistency import expect_agreement
 from .._model.groups import settings_of
+from .._model.parameters import named_entries
 from .._regroup.transfer import equalize_copies
 from .._state import rank_files
 from .._state.adamw import AdamWState, is_adamw_state
@@ -26,11 +28,13 @@ from .._state.format import (
     has_placeholders,
     merged,
     own_parts,
+    parameters_in,
     plain_options,
 )
 from .._state.load import SavedState
 from .._state.local import OverwriteWarning
 from .._step.replica import Replica
+from .parameter_change import trained_tensors, training_only
 from .training import Training, on_own_device
 
 
@@ -115,6 +119,30 @@ class Checkpointer:
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
             rank_files.load(training.optimizer, state_dict, group)
             return
+        chosen = self._trained_in(state_dict)
+        differs = chosen != trained_tensors(training)
+        expect_agreement([group], {"whether the state trains other parameters": differs})
+        with training_only(training, chosen) if differs else nullcontext():
+            self._load(state_dict, inherited)
+
+    def _trained_in(self, state_dict: Any) -> set[torch.Tensor]:
+        """Returns the parameters to train after loading the state. One that was frozen at the save
+        is left out, and joins at the next step if it needs a gradient. One that was trained is
+        included even if it is frozen now."""
+        training = self._training
+        present = trained_tensors(training)
+        states = state_dict if isinstance(state_dict, list) else [state_dict]
+        trained, untrained = parameters_in(states, self._replica)
+        if not trained:  # This is AdamW's state, or one of release 0.2.
+            return present.union(training.tracker.new_tensors())
+        entries = named_entries(training.optimizer.param_groups, training.rank_local.model)
+        names = {p: name for name, p, _ in entries}
+        kept = {p for p in present if names[p] not in untrained}
+        return kept.union(p for p, name in names.items() if name in trained) or present
+
+    def _load(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
+        training, replica = self._training, self._replica
+        group = replica.replicas.group
         if training.inventory.has_unsynced_entries():
             first = state_dict[0] if isinstance(state_dict, list) and state_dict else state_dict
             placeholders = has_placeholders(first, len(training.inventory.entries))
@@ -225,4 +253,7 @@ class Checkpointer:
         self._warn_of_replaced_weights()
         means = self._replica.saved.residual_means if training.options.save_mean_residual else None
         groups = training.optimizer.param_groups
-        return own_parts(self._replica, groups, self._replica.placeholders, means)
+        present = trained_tensors(training)
+        entries = named_entries(groups, training.rank_local.model)
+        untrained = [name for name, p, _ in entries if p not in present]
+        return own_parts(self._replica, groups, self._replica.placeholders, means, untrained)

@@ -4,6 +4,9 @@
 Other hooks may count steps or read gradients, and must not run twice. A hook is classified by the
 torch operations that it calls. Values and version counters would not suffice: a clamp may change no
 value, and a write through `.data` does not increment the version.
+
+The further call is right for a constraint, such as a mask. A hook that shrinks or averages the
+weights runs once too often, so the script gets a warning.
 """
 
 from __future__ import annotations
@@ -16,11 +19,13 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from .._model.parallel import is_distributed
-from .._model.parameters import Parameter
+from .._model.parameters import Parameter, local
+from .._step.audit import Audit, listed
 from .._torch import internals
 
 _ASSIGNMENTS = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__idiv__"}
 _KEEP_VALUES = {"requires_grad_", "share_memory_", "detach_"}
+_SAMPLE = 4096  # About this many elements of each weight are compared.
 
 
 def _storage(tensor: torch.Tensor) -> int:
@@ -63,14 +68,41 @@ class _Writes(TorchFunctionMode):  # type: ignore[misc]
         self.found = any(torch.is_tensor(t) and _storage(t) in self._storages for t in targets)
 
 
+def _weights(p: Parameter) -> torch.Tensor:
+    return local(p.tensor).detach()
+
+
+def _norm(p: Parameter) -> torch.Tensor:
+    return torch.linalg.vector_norm(_weights(p), dtype=torch.float64)
+
+
+def _sample(p: Parameter) -> torch.Tensor:
+    # An odd stride avoids hitting the same few columns of a matrix.
+    return _weights(p).flatten()[:: p.length // _SAMPLE | 1].clone()
+
+
+def _was_constrained(p: Parameter, sample: torch.Tensor, norm: torch.Tensor) -> bool:
+    """Returns whether the edits since `sample` was taken look like a mask, a clamp, or a
+    renormalization to `norm`. Waits for the device."""
+    now, (least, most) = _sample(p), _weights(p).aminmax()
+    is_clamped = (now == sample) | (now == 0) | (now == least) | (now == most)
+    return bool(is_clamped.all() or _norm(p).isclose(norm, rtol=1e-6, atol=0))
+
+
 class StepHooks:
     """Records which post-step hooks have written to the weights since the last step."""
 
     def __init__(self) -> None:
         self._editing: list[Callable[[Any], object]] = []
+        self._norms: dict[Parameter, torch.Tensor] = {}
 
     def forget(self) -> None:
-        self._editing = []
+        self._editing, self._norms = [], {}
+
+    def before_update(self, parameters: Sequence[Parameter]) -> None:
+        """Records the weights' norms for repeat(), if that has a hook to run."""
+        watched = parameters if self._editing else ()
+        self._norms = {p: _norm(p) for p in watched if p.listed and p.length}
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def run(
@@ -87,10 +119,19 @@ class StepHooks:
             self._editing.append(hook)
         return result
 
-    def repeat(self, optimizer: object) -> None:
-        """Reruns the recorded hooks. The list is empty meanwhile, so that a hook which calls
-        deliver() or flush() does not recurse."""
-        editing, self._editing = self._editing, []
+    def repeat(self, optimizer: object, audit: Audit) -> None:
+        """Reruns the recorded hooks, and warns unless they act like constraints. The list is empty
+        meanwhile, so that a hook which calls deliver() or flush() does not recurse."""
+        editing, norms = self._editing, self._norms
+        self.forget()
+        samples = {p: _sample(p) for p in norms}
         for hook in editing:
             hook(optimizer)
         self._editing = editing
+        if names := [p.name for p in norms if not _was_constrained(p, samples[p], norms[p])]:
+            audit.warn(
+                f"a post-step hook has edited {listed(names)} once more after deliver() or "
+                "flush(), as a constraint must. If it shrinks or averages the weights, that is one "
+                "call too many: remove the hook before these calls, or edit in the training loop",
+                "repeated hook",
+            )

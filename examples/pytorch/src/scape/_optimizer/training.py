@@ -39,6 +39,7 @@ from .._step.gradient_queue import GradientQueue, Observer, free_gradient
 from .._step.group_tracker import GroupTracker
 from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
+from .._step.norm_reads import NormReads
 from .._step.replica import OwnGroups, Replica
 from .._step.step import Request, take_step
 from .._step.worker import expect_no_capture
@@ -82,6 +83,8 @@ class Training:
         found_inf: the flag of a GradScaler, if the next step has to write it.
         all_scale: false if only some replicas have scape's GradScaler, which then sends nothing.
         node: identifies this rank's node across changes of ranks.
+        before_damping: the options before the default of damping was chosen, or None if the script
+            has chosen.
         run_length: the total number of training steps, if a framework has provided it.
     """
 
@@ -103,7 +106,8 @@ class Training:
         # The number of consecutive steps in which dropping gradients has lost information.
         self._costly_drops = 0
         self.run_length: int | None = None
-        self.health, self.step_hooks = Health(), StepHooks()
+        self.before_damping: Options | None = None
+        self.health, self.step_hooks, self.norm_reads = Health(), StepHooks(), NormReads()
         self.observers: list[Observer] = []
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:
@@ -132,6 +136,10 @@ class Training:
 
     def is_lossless(self) -> bool:
         return self.options.wire == "float32" and all(g.density == 1 for g in self.settings())
+
+    def has_skipped_by_norm(self) -> bool:
+        """Call it for each read of the gradient norm, which is 0 if it returns True."""
+        return self.norm_reads.has_skipped(self.replica, self.parameters)
 
     def tensors_of_followers(self) -> set[torch.Tensor]:
         groups = (group for other in self.followers for group in other.optimizer.param_groups)
@@ -179,7 +187,7 @@ class Training:
     def build(self, group: dist.ProcessGroup | None, old: Replica | None = None) -> None:
         """Collective. Builds a Replica for the parameters in `param_groups`. If any rank has
         invalid parameters or options, all ranks raise."""
-        inventory, parts = self._agree_between_replicas(group)
+        inventory, parts = self.agree_between_replicas(group)
         # Enable TCP keepalive now, because this group is idle while the other groups connect.
         Communicator(group, inventory.device).tune()
         self.node_size = size = self._agree_within_replica(group, inventory, parts)
@@ -213,14 +221,20 @@ class Training:
                 f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
                 "buffer and has no effect; rank_local also takes modules and patterns"
             )
-        hooked = options.overlap_backward and options.gradient_name == "grad"
-        self._graphs = CompiledGraphs(self.replica.parameter_sets, overlap=hooked)
+        self.watch_graphs()
         self.optimizer.state.clear()
         self.attach(has_state=False)
 
-    def _agree_between_replicas(
-        self, group: dist.ProcessGroup | None
+    def watch_graphs(self) -> None:
+        """Makes torch.compile keep the overlap for the present parameters."""
+        hooked = self.options.overlap_backward and self.options.gradient_name == "grad"
+        self._graphs = CompiledGraphs(self.replica.parameter_sets, overlap=hooked)
+
+    def agree_between_replicas(
+        self, group: dist.ProcessGroup | None, chosen: set[torch.Tensor] | None = None
     ) -> tuple[ModelInventory, ModelParts]:
+        """Collective. Checks the options and the `chosen` parameters, by default those that require
+        a gradient. If they are invalid or differ on any replica, all raise."""
         options, declared, error = self.options, self.declared, None
         facts = {**self.option_facts(), "max_grad_norm": self.optimizer.max_grad_norm or 0.0}
         facts["ranks_per_node"] = options.ranks_per_node
@@ -228,7 +242,7 @@ class Training:
             for g, values in enumerate(self.settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
             groups, elsewhere = self.optimizer.param_groups, self.tensors_of_followers()
-            inventory = ModelInventory(groups, self.rank_local, group, declared, elsewhere)
+            inventory = ModelInventory(groups, self.rank_local, group, declared, elsewhere, chosen)
             for p in inventory.entries:
                 p.gradient_name = options.gradient_name
             if options.delay and (names := [p.name for p in inventory.local]):
@@ -337,8 +351,8 @@ class Training:
         if (unknown := self.tracker.follow(self.optimizer.param_groups)) is not None:
             if self.has_state:
                 raise RuntimeError(
-                    f"scape: {unknown} is new, or has another shape, dtype or sharding; make a new "
-                    "optimizer with it"
+                    f"scape: {unknown} has another shape, dtype or sharding; add it in a new "
+                    "group, or make a new optimizer with it"
                 )
             self.build(self.replica.replicas.group, self.replica)
 
@@ -346,6 +360,8 @@ class Training:
         """Like follow_groups(), and resets the parameters whose entries have left `opt.state`."""
         self.follow_groups()
         replica, state = self.replica, self.optimizer.state
+        for tensor in self.tracker.new_tensors():
+            state[tensor] = {KEY: 0}
         for parameter_set in replica.parameter_sets:
             for i, p in enumerate(parameter_set.parameters):
                 if p.listed and not state.get(p.tensor):
@@ -426,9 +442,10 @@ class Training:
             # The optimizer must be rebuilt. Leave that to step(), because it changes the weights.
             return None
         self.follow_changes()
+        if self.tracker.new_tensors() and not self.replica.in_step:
+            return None  # The gradients wait for step(), which makes engines for all of them.
         if not any(p.tensor is tensor and p.listed for p in self.parameters):
             return None
-        self.tracker.expect_frozen()
         self._graphs.check()
         self.replica.begin(self.settings(), self.max_norm(), loss_scale.current())
         self.has_state = True
@@ -454,7 +471,6 @@ class Training:
         self.replica.expect_working()
         expect_no_capture(self.device)
         self.follow_changes()
-        self.tracker.expect_frozen()
         settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
         self._warn_of_ignored_options()
         self._warn_of_early_delay()

@@ -40,7 +40,7 @@ from .geometry import layout_of
 from .in_flight import delay_notes
 from .local import LocalState, expect_packable, pack
 from .record import Record, checksums_of
-from .replica_keys import replicas_in, this_replica
+from .replica_keys import all_replicas, replicas_in, this_replica
 from .reshard import in_rounds
 from .stored import Entry, in_memory
 
@@ -109,6 +109,7 @@ def own_parts(
     groups: Sequence[dict[str, Any]],
     placeholders: bool,
     means: list[np.ndarray] | None = None,
+    untrained: Sequence[str] = (),
 ) -> Parts:
     """Returns this rank's state entries, in the format that the module's docstring describes.
 
@@ -117,8 +118,11 @@ def own_parts(
 
     If `means` is given, each record stores this rank's shard of the mean error-feedback residual
     from that list. If the list is empty, the call is collective and fills it.
+
+    `untrained` names the parameters that the groups list, but that the optimizer has not trained.
     """
     expect_describable(replica)
+    local_names = [p.name for p in replica.local.parameters]
     notes = {
         "ranks_per_node": replica.ranks_per_node,
         "placeholders": placeholders,
@@ -134,6 +138,8 @@ def own_parts(
         ],
         **delay_notes(replica),
         **({"repeats": replica.repeats} if replica.repeats else {}),
+        **({"untrained": untrained} if untrained else {}),
+        **({"rank_local": local_names} if local_names else {}),
     }
     own_key = this_replica(replica)
     rank = own_key.rank
@@ -247,6 +253,21 @@ def has_placeholders(state_dict: Any, entries: int) -> bool:
         return bool(parts) and bool(notes.get("placeholders", places == entries))
     except (AttributeError, KeyError, TypeError, ValueError):
         return False
+
+
+def parameters_in(state_dicts: Sequence[Any], replica: Replica) -> tuple[set[str], set[str]]:
+    """Returns the names of the parameters that this rank's model partition was training when the
+    state was saved, and of those that it only listed. Both are empty for an invalid state.
+    """
+    own = this_replica(replica)
+    try:
+        parts = {k: v for each in state_dicts for k, v in (find_parts(each["state"]) or {}).items()}
+        ranks = [*all_replicas(parts, own.part), own.rank, *map(rank_of, parts)]
+        notes = read_notes(parts[next(f"{r}-notes" for r in ranks if f"{r}-notes" in parts)])
+        synced = {name for each in notes["buckets"] for name in each["sharding"]}
+        return synced.union(notes.get("rank_local", ())), set(notes.get("untrained", ()))
+    except (AttributeError, KeyError, RuntimeError, StopIteration, TypeError, ValueError):
+        return set(), set()
 
 
 def restore_rank_local(model: torch.nn.Module, state_dict: dict[str, Any]) -> bool:

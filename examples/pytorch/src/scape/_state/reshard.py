@@ -57,14 +57,16 @@ class Resharding:
     def __init__(
         self,
         parameter_set: ParameterSet,
-        indices: Sequence[int],
+        indices: Sequence[int | None],
         summaries: dict[int, Summary],
         record: Callable[[int], Record],
         replicas: Communicator,
+        by_name: bool = True,
     ) -> None:
-        """`indices` gives each parameter's position in the saved layouts. `summaries` describes the
-        saved ranks that this rank verifies; a saved rank that no rank describes counts as lost.
-        `record` opens a saved rank's record.
+        """`indices` gives each parameter's position in the saved layouts, or None for a new one,
+        whose state starts at zero. `summaries` describes the saved ranks that this rank verifies; a
+        saved rank that no rank describes counts as lost. `record` opens a saved rank's record.
+        `by_name` says that the indices rest on the tensors' names, which must then be unique.
         """
         self._parameters, self._record, self._replicas = parameter_set.parameters, record, replicas
         layout, node = layout_of(parameter_set), parameter_set.comm.rank
@@ -74,14 +76,17 @@ class Resharding:
         self._old = [told[rank] for rank in sorted(told, key=lambda rank: rank % len(told))]
         self._expect_one_run()
         new = [each for _, each in every if each is not None]
-        if len(self._old) != len(new) or not all(map(Layout.covers_alike, self._old, new)):
+        is_alike = len(self._old) == len(new) and all(map(Layout.covers_alike, self._old, new))
+        if by_name and not is_alike:
             expect_unique_names(self._parameters)
 
         offsets = [0, *accumulate(p.length for p in self._parameters)]
         transposed = self._compare_tensors(layout, indices, offsets)
-        saved_offsets = [offset for _, offset in sorted(zip(indices, offsets))]
+        saved_offsets = self._saved_offsets(indices, offsets)
         old = [each.placed(saved_offsets) for each in self._old]
-        self._map = _core.TensorMap(old, layout.placed(offsets), node, transposed)
+        spans = enumerate(parameter_set.engine.spans)
+        whole = [i for i, s in spans if indices[i] is None and (s.density == 1 or not s.sparse)]
+        self._map = _core.TensorMap(old, layout.placed(offsets), node, transposed, whole)
 
     def read(
         self, engine: Engine, first: int, exchange: bool, reached: tuple[int, int] | None = None
@@ -101,6 +106,17 @@ class Resharding:
             loaded = _core.read_ranges(*target, first, self._open, lost, reached)
         return loaded.calls, loaded.restore
 
+    def _saved_offsets(self, indices: Sequence[int | None], offsets: Sequence[int]) -> list[int]:
+        """Returns each saved tensor's offset in the flattened model. A tensor that matches no
+        parameter is placed past the model's end, so that nothing is read from it.
+        """
+        matched, end, found = dict(zip(indices, offsets)), offsets[-1], []
+        for j in range(len(self._old[0].names)):
+            found.append(matched.get(j, end))
+            if j not in matched:
+                end += max(old.starts[j] + old.lengths[j] for old in self._old)
+        return found
+
     def _expect_one_run(self) -> None:
         first = next(iter(self._summaries.values())).facts
         usual = next((each.sections for each in self._summaries.values() if each.sections), None)
@@ -117,13 +133,15 @@ class Resharding:
                 raise _not_of_one_run(rank, differences[0])
 
     def _compare_tensors(
-        self, layout: Layout, indices: Sequence[int], offsets: Sequence[int]
+        self, layout: Layout, indices: Sequence[int | None], offsets: Sequence[int]
     ) -> list[_core.TransposedTensor]:
         """Returns the parameters whose memory format has changed. Raises ValueError if a shape
         has.
         """
         transposed, other = [], []
         for i, (p, j) in enumerate(zip(self._parameters, indices)):
+            if j is None:
+                continue
             ranges = sorted((old.starts[j], old.lengths[j]) for old in self._old if old.lengths[j])
             ends = [0, *(start + length for start, length in ranges)]
             shape = p.packed().shape

@@ -132,6 +132,10 @@ class Audit:
         step PERIOD on, only the next step gets an extra audit, not steps 0, 1, 2, 4, ..."""
         self._warned, self._steps = earlier._warned, 0 if step < PERIOD else PERIOD
 
+    def ignore(self, tensors: set[torch.Tensor]) -> None:
+        """Adds to the parameters of other optimizers, which this audit ignores."""
+        self._elsewhere = self._elsewhere | tensors
+
     def warn(self, text: str, topic: object = None) -> None:
         """Issues a warning at most once per `topic`, which defaults to the text itself."""
         if (topic or text) not in self._warned:

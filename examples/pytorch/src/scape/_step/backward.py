@@ -62,6 +62,7 @@ class BackwardHooks:
         self._may_repeat = False  # whether the last pass has failed
         # The state of the current pass.
         self._counts: dict[int, int] = {}
+        self._loss: torch.Tensor | None = None
         self._pending: Counter[str] = Counter()
         self._sends_early = False
         self._tasks: set[int] = set()
@@ -141,6 +142,9 @@ class BackwardHooks:
     def gradients_taken(self) -> int:
         return 0 if self._queue is None else self._queue.count
 
+    def on_started_pass(self, loss: torch.Tensor | None) -> None:
+        self._loss = loss
+
     def on_finished_pass(self) -> None:
         if self._tasks:
             self._end_pass()
@@ -194,7 +198,7 @@ class BackwardHooks:
             self._may_repeat = False
             if queue.is_emptied:
                 if queue.failed_pass is None:
-                    queue.two_passes.expect_one_pass()
+                    queue.two_passes.expect_one_pass(self._loss)
                 queue.set_scale(loss_scale.current())
             if queue.closed[k]:
                 raise RuntimeError(self._too_late(p))
@@ -221,6 +225,7 @@ class BackwardHooks:
         )
 
     def _begin_pass(self, queue: GradientQueue) -> None:
+        queue.two_passes.note_pass(self._loss)
         self._pending = reentrant.pending()
         self._sends_early = reentrant.suspects(self._pending) in self._graphs
         # Close the parameters that will get no gradient, or they would block all earlier buckets.

@@ -60,6 +60,7 @@ class GradientQueue:
             are left to finish(), because the trainer has yet to sum their gradients.
         scale: the loss scale of this step's gradients.
         count: the number of gradients taken over all steps.
+        whole_drops: how often the script has dropped all gradients of a step, over all steps.
         drop: None unless the script has dropped gradients of this step, or repeated a pass.
         failed_pass: describes this step's last backward pass that has raised, if any.
         failure: the error message, once a failure prevents further gradients.
@@ -99,7 +100,7 @@ class GradientQueue:
         total = sum(t.nbytes for t in packed)
         self._batch_limit = max(BATCH_BYTES, total * BATCH_FRACTION if on_gpu else 0)
         self.observers: list[Observer] = []
-        self.in_step, self.count = False, 0
+        self.in_step, self.count, self.whole_drops = False, 0, 0
         self.closed: list[bool] = []
         self._turn = -1  # The highest index of a parameter that still accepts gradients.
         self._unsent: list[int] = []  # The entries of `_firsts` whose buckets are not yet sent.
@@ -372,7 +373,8 @@ class GradientQueue:
                 self.worker.submit(partial(parameter_set.remove_gradient, i))
         if not self._used:
             drop.is_whole = True
-            self.worker.submit(partial(self._observe, {}))
+            self.whole_drops += 1
+            self.worker.submit(self._forget_measurements)
 
     def _add(self, k: int, key: int, gradient: torch.Tensor, size: int, last: bool) -> None:
         if k in self._batch:
@@ -463,6 +465,11 @@ class GradientQueue:
     def _begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
         for parameter_set in self._parameter_sets:
             parameter_set.begin(max_norm, scale)
+
+    def _forget_measurements(self) -> None:
+        self._observe({})
+        for parameter_set in self._parameter_sets:
+            parameter_set.engine.core.forget_norms(parameter_set.engine.stream())
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _observe(self, batch: dict[int, torch.Tensor]) -> None:

@@ -33,19 +33,15 @@ class GroupTracker:
         ]
         self._remember(groups)
 
-    def expect_frozen(self) -> None:
-        """Raises RuntimeError if a parameter that is not trained needs a gradient by now."""
-        if any(p.requires_grad for p in self._untrained):
-            raise RuntimeError(
-                "scape: a parameter needs a gradient that needed none when the optimizer was made; "
-                "make a new optimizer after unfreezing parameters"
-            )
+    def new_tensors(self) -> list[torch.Tensor]:
+        """Returns the listed parameters that need a gradient by now, but are not trained yet."""
+        return [p for p in self._untrained if p.requires_grad]
 
     def follow(self, groups: Groups) -> str | None:
         """Adopts changes to `groups`, and returns None on success.
 
-        A parameter may move between groups, be removed, or be replaced by a tensor of the same
-        shape, dtype, device and sharding. For any other new trainable tensor, this method changes
+        A parameter may be added, move between groups, be removed, or be replaced by a tensor of
+        the same shape, dtype, device and sharding. For any other replacement, this method changes
         nothing and returns a description of that tensor.
         """
         if [[*map(id, group["params"])] for group in groups] == self._ids:
@@ -62,7 +58,7 @@ class GroupTracker:
                     continue
                 old = before[i] if i < len(before) else None
                 if old is None or old not in places or old in group_of:
-                    return f"parameter {i} of group {g}"
+                    continue
                 parameter_set, index = places[old]
                 if _kind(old) != _kind(new):
                     name = parameter_set.parameters[index].name

@@ -434,7 +434,8 @@ class Replica:
 
     def gradient_norm(self) -> torch.Tensor:
         engine = self.parameter_sets[0].engine
-        return (self.delay.delivered[1] if self.delay else engine.squared_norm[0]).sqrt().float()
+        square = self.delay.delivered[1] if self.delay else engine.reported_square()[0]
+        return square.sqrt().float()
 
     def skipped(self) -> torch.Tensor:
         """Whether the last step() reported a skip. With a delay, it reports on the step before."""
@@ -464,6 +465,8 @@ class Replica:
             report["step"] = self.calls - (2 if self.in_flight else 1)
             nonfinite, square = self.delay.delivered.tolist()
             report["skipped"], report["gradient_norm"] = nonfinite != 0, math.sqrt(square)
+        elif report["gradient_norm"]:
+            report["gradient_norm"] = math.sqrt(self.parameter_sets[0].engine.reported_square())
         lengths = [
             sum(p.length for p in parameter_set.parameters) for parameter_set in self.parameter_sets
         ]

@@ -343,7 +343,7 @@ class _Step:
         return total
 
     def squared_norm(self) -> torch.Tensor:
-        """Returns this pipeline stage's contribution to the model's squared gradient norm. A tied
+        """Returns this pipeline stage's contribution to the model's Engine.squares. A tied
         tensor's term is divided among its stages, so that it counts once."""
         # With buckets or a delay, nonfinite() has already verified the message checksums.
         if self._queue is None and self.delay is None:
@@ -351,7 +351,7 @@ class _Step:
                 self.replica.comm.expect_intact(is_intact)
         own: Squares = []
         for parameter_set in self._sets:
-            square = parameter_set.engine.squared_norm
+            square = parameter_set.engine.squares
             self._sum_within_node(square)
             tied = parameter_set.tied
             own.append((parameter_set.split, square if tied is None else square / tied.size()))
@@ -403,7 +403,8 @@ class _Step:
         """Clips the second optimizers' gradients, and clips and steps the rank-local parameters."""
         replica, scale, factor = self.replica, self._scale, None
         if self.max_norm > 0:
-            factor = (self.max_norm / replica.gradient_norm()).clamp(max=1).nan_to_num(1)
+            norm = self.engines[0].squared_norm[0].sqrt().float()
+            factor = (self.max_norm / norm).clamp(max=1).nan_to_num(1)
             for s in self._second:
                 s.scale(factor)
         if scale is not None:
@@ -445,10 +446,14 @@ def _share_skip_flag(steps: Sequence[_Step]) -> None:
 
 
 def _share_norm(steps: Sequence[_Step]) -> None:
+    engines = [engine for step in steps for engine in step.engines]
     if steps[0].shares and steps[0].max_norm > 0:
         total = _total(steps, _Step.squared_norm)
-        for engine in (engine for step in steps for engine in step.engines):
-            engine.squared_norm.copy_(total)
+        for engine in engines:
+            engine.squares.copy_(total)
+    if steps[0].flush or all(engine.is_lossless for engine in engines):
+        for step in steps:
+            step.engines[0].report_as_sent()
 
 
 def _start_tail(steps: Sequence[_Step]) -> None:

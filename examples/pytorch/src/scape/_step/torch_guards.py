@@ -12,7 +12,7 @@ import inspect
 import sys
 import warnings
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -40,6 +40,7 @@ class GradientConsumer(Protocol):
     def on_replaced(self, key: int) -> None: ...
     def register_before_own(self, key: int, register: Callable[[], Any]) -> Any: ...
     def gradients_taken(self) -> int: ...
+    def on_started_pass(self, loss: torch.Tensor | None) -> None: ...
     def on_finished_pass(self) -> None: ...
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None: ...
 
@@ -95,6 +96,8 @@ def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Runs a backward pass, and tells the consumers how it ended. Final callbacks cannot do this:
     autograd skips them after an exception, and compiled autograd never runs them."""
     before = [(weakref.ref(consumer), consumer.gradients_taken()) for consumer in consumers]
+    if current_graph_task() < 0:
+        _report_start(args[0] if args else ())
     try:
         result = run(*args, **kwargs)
     except BaseException as error:
@@ -106,6 +109,14 @@ def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     for each in list(consumers) if current_graph_task() < 0 else ():
         each.on_finished_pass()
     return result
+
+
+def _report_start(outputs: Sequence[Any]) -> None:
+    """Gives the consumers the loss of a backward pass, or None unless it is one plain number."""
+    first: Any = outputs[0] if len(outputs) == 1 else None
+    loss = first.detach() if type(first) is torch.Tensor and first.numel() == 1 else None
+    for consumer in consumers:
+        consumer.on_started_pass(loss)
 
 
 def _report_failure(consumer: GradientConsumer | None, error: BaseException, taken: int) -> None:
@@ -160,6 +171,12 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
     def read(tensor: torch.Tensor) -> torch.Tensor | None:
         nonlocal seen_empty
         value: torch.Tensor | None = grad.__get__(tensor)
+        if value is None and _clips_taken_gradient(id(tensor)):
+            raise RuntimeError(
+                "scape: with overlap_backward the gradients are freed during the backward pass, so "
+                "clip_grad_value_ sees none. Pass max_grad_norm to the optimizer instead, or clamp "
+                "each rank's gradient in a hook: p.register_hook(lambda g: g.clamp(-limit, limit))"
+            )
         if value is None and _script_misses_gradient(id(tensor)):
             seen_empty = id(tensor)
             consumer_of[seen_empty].on_missed()
@@ -182,8 +199,18 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
             consumer_of[key].on_replaced(key)
         seen_empty = 0
 
-    never_compile(read, assign, _script_misses_gradient)
+    never_compile(read, assign, _clips_taken_gradient, _script_misses_gradient)
     replace(Patch.GRAD, _WatchedGrad(read, assign, assign, grad.__doc__), subclass=kind)
+
+
+def _clips_taken_gradient(key: int) -> bool:
+    """Returns whether scape has taken this tensor's gradient, and clip_grad_value_ reads it. That
+    function calls nothing that a patch could wrap, and scripts import it by name."""
+    if (consumer := consumer_of.get(key)) is None or not consumer.has_taken(key):
+        return False
+    # Before Python 3.12, the list comprehension that reads the gradients has a frame of its own.
+    frames = sys._getframe(2), sys._getframe(2).f_back
+    return any(frame and frame.f_code.co_name == "clip_grad_value_" for frame in frames)
 
 
 def _script_misses_gradient(key: int) -> bool:

@@ -146,6 +146,8 @@ class DeferredClipping:
 
     def _on_new_gradients(self, cleared: bool) -> None:
         if cleared and not self.has_taken_gradients():
+            if self._norm is not None and self._norm_is_late:
+                _host.note_skip_by_norm(self._optimizer)
             self.withdraw()
             return
         self._norm = None

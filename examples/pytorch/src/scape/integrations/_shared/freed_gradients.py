@@ -27,11 +27,14 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
         self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         if getattr(function, "__self__", None) is internals.UNPATCHED_GRAD:
-            self._expect_kept(args[0])
+            is_cleared = len(args) > 1 and args[1] is None
+            if not is_cleared:
+                self._expect_kept(args[0])
         return function(*args, **kwargs or {})
 
     def _expect_kept(self, tensor: torch.Tensor) -> None:
-        for optimizer in self._optimizers:
+        # A callback that skips the step by zero_grad() has emptied it, and misses no gradient.
+        for optimizer in filter(_host.in_step, self._optimizers):
             name = _host.synced_name(optimizer, tensor)
             if name is not None and tensor.requires_grad:
                 raise RuntimeError(

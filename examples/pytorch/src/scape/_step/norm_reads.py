@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps a script that skips steps by their gradient norm from skipping all further ones.
+
+Before a step, the optimizer can only report the norm of an earlier one, and only a step refreshes
+it. A script that finds it too large and discards its gradients would thus read it again for ever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+
+from .._model.parameters import Parameter
+from .._torch import internals
+from .gradient_queue import get_gradient
+from .replica import Replica
+
+# This attribute marks a gradient as known. It holds the tensor's version once it was set to zeros,
+# and otherwise None. A mark, unlike a reference, does not keep the gradient in memory.
+_KNOWN = "_scape_known"
+
+
+class NormReads:
+    """Notices that a script has read the norm, discarded its gradients, and made new ones. It
+    watches one gradient, needs no communication, and does not wait for the device."""
+
+    def __init__(self) -> None:
+        self._watched: torch.Tensor | None = None
+        self._whole_drops: int | None = None
+        self._attempts = 0  # The sets of gradients since the last step for which the norm was read.
+
+    def note_step(self, parameters: Iterable[Parameter]) -> None:
+        self._whole_drops, self._attempts = None, 0
+        self._watch(parameters)
+
+    def note_skip(self) -> None:
+        self._attempts = 2
+
+    def note_zeroed(self) -> None:
+        """Call it after the gradients were set to zeros in place."""
+        if (gradient := self._gradient()) is not None:
+            setattr(gradient, _KNOWN, internals.version_of(gradient))
+
+    def has_skipped(self, replica: Replica, parameters: Iterable[Parameter]) -> bool:
+        """Records a read of the norm. Returns whether the script has skipped a step since the last
+        one that it took, and warns once if so."""
+        if (queue := replica.queue) is not None and queue.in_step:
+            if not queue.is_emptied and self._whole_drops != queue.whole_drops:
+                self._whole_drops, self._attempts = queue.whole_drops, self._attempts + 1
+        elif not self._is_known():
+            self._attempts += self._watch(parameters)
+        if self._attempts > 1:
+            replica.audit.warn(
+                "the script has read the gradient norm and skipped a step. That norm was of an "
+                "earlier step, which has been applied, so it is 0 until the next step(). Rely on "
+                "clipping, or skip by the ranks' mean loss"
+            )
+        return self._attempts > 1
+
+    def _gradient(self) -> torch.Tensor | None:
+        return None if self._watched is None else get_gradient(self._watched)
+
+    def _is_known(self) -> bool:
+        if (gradient := self._gradient()) is None:
+            return False
+        return getattr(gradient, _KNOWN, -1) in (None, internals.version_of(gradient))
+
+    def _watch(self, parameters: Iterable[Parameter]) -> bool:
+        """Marks the first gradient as known, and returns whether there is one."""
+        tensors = (p.tensor for p in parameters)
+        self._watched = next((t for t in tensors if get_gradient(t) is not None), None)
+        if (gradient := self._gradient()) is not None:
+            setattr(gradient, _KNOWN, None)
+        return gradient is not None

@@ -1,0 +1,161 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The reported norm shows a spike, and a script that skips steps by it goes on."""
+
+import math
+import warnings
+from contextlib import nullcontext
+
+import machine
+import pytest
+import torch
+import torch.distributed as dist
+from reference import flat, loss, mlp, no_warning, ours, scape_warnings, train
+from regrouping import everyone
+from saved_jobs import NODES, OVERLAP
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.utils import clip_grad_value_
+
+DAMPED = {"density": 0.1, "damping": 4, "delay": 1, "max_grad_norm": 1.0, "lr": 1e-3}
+SPIKE = 4
+on_host = pytest.mark.gloo_only("test_a_spike_shows_on_the_recommended_path covers GPUs")
+
+
+def norms_of_a_spike(options, model=None, micro_batches=1, steps=SPIKE + 5):
+    """Only the last rank has the spike. Returns the reported and the dense norms, by step."""
+    model, twin, reported, dense = model or mlp(), mlp(), {}, []
+    optimizer = ours(model, DAMPED, **options)
+    for step in range(steps):
+        has_spike = step == SPIKE and dist.get_rank() == dist.get_world_size() - 1
+        scale = (1000 if has_spike else 1) / micro_batches
+        nn.utils.vector_to_parameters(flat(model), twin.parameters())
+        gradient = flat(torch.autograd.grad(loss(twin, step), [*twin.parameters()]))
+        dist.all_reduce(gradient.mul_(scale * micro_batches / dist.get_world_size()))
+        dense.append(gradient.norm().item())
+        for left in reversed(range(micro_batches)):
+            with optimizer.no_sync() if left else nullcontext():
+                (scale * loss(model, step)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        report = optimizer.report()
+        assert optimizer.gradient_norm().item() == pytest.approx(report["gradient_norm"])
+        reported[report["step"]] = report["gradient_norm"]
+    optimizer.deliver()
+    assert all(other == reported for other in everyone(reported))
+    return [reported[step] for step in range(steps - 1)], dense[:-1]
+
+
+def spike(options, model=None, micro_batches=1, steps=SPIKE + 5):
+    with no_warning():
+        reported, dense = norms_of_a_spike(options, model, micro_batches, steps)
+    # Equal micro-batches are the worst case of the estimate, which assumes independent ones.
+    assert 0.95 / math.sqrt(micro_batches) < reported[SPIKE] / dense[SPIKE] < 1.05
+    most = math.sqrt(dist.get_world_size())
+    for step, (found, true) in enumerate(zip(reported, dense)):
+        assert 1 / most / math.sqrt(micro_batches) < found / true < most * 1.01, step
+
+
+def test_a_spike_shows_on_the_recommended_path(ranks):
+    ranks(2, spike, OVERLAP, None, 1, SPIKE + 3)
+
+
+def spikes():
+    undamped = {"damping": 0, "ramp_steps": 0, "delay": 0}
+    for options in {}, {"delay": 0}, {"max_grad_norm": math.inf}, NODES, undamped:
+        spike(options)
+        spike({**options, **OVERLAP})
+    spike(OVERLAP, micro_batches=3)
+    model = mlp()
+    model[2].register_forward_pre_hook(lambda _, x: x[0].bfloat16())
+    model[2].bfloat16()
+    spike(OVERLAP, model)
+
+
+@on_host
+def test_a_spike_shows_in_every_mode(ranks):
+    ranks(4, spikes)
+
+
+def sharded_spike():
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
+    for options in {"delay": 0}, OVERLAP:
+        fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
+        spike({**options, "process_group": mesh["between"].get_group()}, model)
+
+
+@on_host
+@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
+def test_a_spike_shows_with_fsdp2(ranks):
+    ranks(4, sharded_spike)
+
+
+def skipping_by_the_norm():
+    clears = [
+        lambda model, _: model.zero_grad(),
+        lambda _, optimizer: optimizer.zero_grad(set_to_none=False),
+    ]
+    modes = {}, OVERLAP, {"delay": 0}, {"max_grad_norm": math.inf}
+    for options, clear in ((options, clear) for options in modes for clear in clears):
+        model, skipped = mlp(), []
+        optimizer = ours(model, DAMPED, **options)
+        with scape_warnings() as texts:
+            for step in range(24):
+                ((1000 if step in (5, 15) else 1) * loss(model, step)).backward()
+                if optimizer.gradient_norm() > 1:
+                    assert optimizer.report()["gradient_norm"] > 1
+                    skipped.append(step)
+                else:
+                    optimizer.step()
+                clear(model, optimizer)
+        late = 1 + options.get("delay", 1)
+        assert skipped == [5 + late, 15 + late], (options, skipped)
+        assert sum("skipped a step" in text for text in texts) == 1
+        optimizer.deliver()
+
+
+def reading_without_skipping():
+    """Neither micro-batches, nor reads around zero_grad(), nor a discarded spike change it."""
+    for options, to_none in ({}, True), ({}, False), (OVERLAP, True):
+        model = mlp()
+        train(model, optimizer := ours(model, DAMPED, **options), 3)
+        with no_warning():
+            for step in range(3):
+                optimizer.zero_grad(to_none)
+                first = optimizer.gradient_norm()
+                for _ in range(2):
+                    with optimizer.no_sync():
+                        loss(model, step).backward()
+                    assert optimizer.gradient_norm() == first > 0
+                optimizer.step()
+                second = optimizer.gradient_norm()
+                optimizer.zero_grad(to_none)
+                assert optimizer.gradient_norm() == second > 0
+        (1000 * loss(model, 3)).backward()
+        optimizer.zero_grad()
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "scape: .*which was cleared")
+            train(model, optimizer, 2)
+        assert 0 < optimizer.gradient_norm() < 1
+        optimizer.deliver()
+
+
+def clipping_by_value():
+    model = mlp()
+    optimizer = ours(model, DAMPED, **OVERLAP)
+    loss(model, 0).backward()
+    for clip in clip_grad_value_, nn.utils.clip_grad_value_:
+        with pytest.raises(RuntimeError, match=r"scape: .*clip_grad_value_.*register_hook"):
+            clip(model.parameters(), 0.1)
+    loss(other := mlp(), 0).backward()
+    clip_grad_value_(other.parameters(), 1e-4)
+    assert flat(p.grad for p in other.parameters()).max() == pytest.approx(1e-4)
+    optimizer.step(), optimizer.deliver()
+
+
+@on_host
+@pytest.mark.parametrize(
+    "case", [skipping_by_the_norm, reading_without_skipping, clipping_by_value]
+)
+def test_scripts_that_use_the_gradients(ranks, case):
+    ranks(2, case)

@@ -63,7 +63,7 @@ ALIASES: dict[str, tuple[str, dict[str, str]]] = {
     "scape.integrations.sketch": ("_step.sketch", _from("sketch", "Sketch", "mean_gradient_norm")),
     "scape.integrations.untrained_models": ("integrations._shared.untrained_models", {}),
     "scape.joint": ("_compat.sync", {}),
-    "scape.listing": ("_step.group_tracker", _from("bucket", "Listing")),
+    "scape.listing": ("_step.group_tracker", _from("bucket", "GroupTracker", "Listing")),
     "scape.local_optimizer": ("_step.local_optimizer", {}),
     "scape.local_state": ("_state.local", {}),
     "scape.loss_scale": ("_step.loss_scale", {}),

@@ -16,7 +16,8 @@ from .._engine import engine, parameter_set
 from .._engine.parameter_set import Held, ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
-from .._step.group_tracker import Groups, GroupTracker
+from .._step import group_tracker
+from .._step.group_tracker import Groups
 
 
 class Engine(engine.Engine):
@@ -60,12 +61,7 @@ def sort_into_buckets(
     return parameter_set.sort_into_sets(parameters, order)
 
 
-class Listing(GroupTracker):
-    def __init__(
-        self, groups: Groups, buckets: Sequence[ParameterSet], local: Sequence[Parameter] = ()
-    ) -> None:
-        super().__init__(groups, buckets, local)
-
+class GroupTracker(group_tracker.GroupTracker):
     def expect_frozen(self) -> None:
         if self.new_tensors():
             raise RuntimeError(
@@ -81,3 +77,10 @@ class Listing(GroupTracker):
         added = set(self.new_tensors()) - before
         places = ((g, i, p) for g, each in enumerate(groups) for i, p in enumerate(each["params"]))
         return next((f"parameter {i} of group {g}" for g, i, p in places if p in added), None)
+
+
+class Listing(GroupTracker):
+    def __init__(
+        self, groups: Groups, buckets: Sequence[ParameterSet], local: Sequence[Parameter] = ()
+    ) -> None:
+        super().__init__(groups, buckets, local)

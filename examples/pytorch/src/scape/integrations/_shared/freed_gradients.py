@@ -27,9 +27,7 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
         self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         if getattr(function, "__self__", None) is internals.UNPATCHED_GRAD:
-            is_cleared = len(args) > 1 and args[1] is None
-            if not is_cleared:
-                self._expect_kept(args[0])
+            self._expect_kept(args[0])
         return function(*args, **kwargs or {})
 
     def _expect_kept(self, tensor: torch.Tensor) -> None:

@@ -114,7 +114,8 @@ struct legacy_policy {
              bound_gradient{nullptr, sums.own(), s.own_norm_bound});
     sums.gather(ctx).wait(ctx);
     auto const squares = sums.totals(&state->nonfinite);
-    clip_mean_square const clipping{state, sums.own(), s.own_norm_bound, op.size, o.skip_nonfinite};
+    clip_mean_square const clipping{state, sums.own(), s.own_norm_bound, s.ranks(),
+                                    o.skip_nonfinite};
     runtime<Context>::run(op, ctx, in_order(squares, clipping));
     return true;
   }

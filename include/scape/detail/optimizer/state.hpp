@@ -365,7 +365,7 @@ struct optimizer_state : optimizer_shape {
     slots.resume(steps + skipped);
     for (auto& b : buckets) b.resume(op, slots.calls());
     history.clear(op);
-    if (intake) intake->resume(op, fresh.scalars);
+    if (intake) intake->resume(op, fresh.scalars, ranks());
   }
   //! Adopts the global masks that a checkpoint holds for the next steps. `under_way` is in host
   //! memory, ordered by slot of the mask ring. Call it after resume().

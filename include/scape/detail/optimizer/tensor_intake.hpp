@@ -129,9 +129,9 @@ class tensor_intake {
   }
 
   //! Resets this object to its state between two steps, after construction or a load.
-  SCAPE_COLD void resume(caller op, rule_scalars const& rule) {
+  SCAPE_COLD void resume(caller op, rule_scalars const& rule, int ranks) {
     bucket_scalars fresh{.for_sums = {.scalars = rule}};
-    begin_step{&fresh.for_sums, op.size}();
+    begin_step{&fresh.for_sums, ranks}();
     runtime::copy(op, scalars, &fresh, sizeof(fresh));
     unsent = memory.size();
     pieces = flush_pieces::none;

@@ -23,6 +23,7 @@
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/base/warning.hpp>
 #include <scape/detail/checkpoint/folder.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
@@ -84,7 +85,8 @@ class checkpoint_directory {
   //! written theirs or failed to. Throws checkpoint_error, and every set is still there, if the
   //! file cannot be written; and before that, if the folder cannot be read, or has a complete set
   //! of a run that began no earlier than this one: then two trainings save there, or a newer one
-  //! has taken over.
+  //! has taken over. Rank 0 warns if the ranks' trained weights differ, since the files then mix
+  //! them.
   //!
   //! With saved_residuals::mean the ranks average their residuals over the communicator first. The
   //! running job keeps its own; after a load() every rank has the mean. Ranks that pass different
@@ -300,7 +302,11 @@ class checkpoint_directory {
     auto const all = checked_weights<false>(who, ctx, optimizer, weights);
     auto const own = share_of(optimizer);
     if (folder_.run.number == 0) folder_.run = run_of(optimizer);
-    auto const mean = begin_save(who, ctx, optimizer, residuals);
+    auto const& hasher = detail::internals::part_state(optimizer).hasher;
+    hasher.start(who, ctx, all.data());
+    auto const mean = begin_save(who, ctx, optimizer, residuals);  // waits for the stream
+    report saved;
+    saved.weights = hasher.result(who);
     checkpoint_set now{folder_.run.number, optimizer.calls(), folder_.run.id, who.size};
     if (now.run == 0 || now.step <= folder_.run.saved) {  // new, or it may have gone back
       listing there;
@@ -331,14 +337,26 @@ class checkpoint_directory {
     } catch (...) {  // of this rank alone; the others are waiting for it
       failure = std::current_exception();
     }
-    gather_reports(who, ctx, optimizer, {});  // so every rank that returns finds the others' files
+    // so every rank that returns finds the others' files
+    auto const savers = gather_reports(who, ctx, optimizer, saved);
     if (failure) std::rethrow_exception(failure);
+    if (who.rank == 0) warn_if_weights_differ(who, savers, now);
     if (there.first_save) folder_.end_first_save(who);
     folder_.discard(who, there, now);
     if (auto const before = there.complete(); who.rank == 0 && !before.empty()) {
       detail::remove_interrupted(who, folder_.path,
                                  [&](auto const& set) { return !set.follows(before.back()); });
     }
+  }
+  static void warn_if_weights_differ(detail::caller who, std::span<report const> ranks,
+                                     checkpoint_set const& set) {
+    auto const other = std::ranges::find_if(
+        ranks, [&](report const& rank) { return rank.weights != ranks[0].weights; });
+    if (other == ranks.end()) return;
+    detail::warn(who, detail::concat({"the weights of rank 0 and of rank ", other - ranks.begin(),
+                                      " differ, so the checkpoint of step ", set.step,
+                                      " mixes them: each rank has saved its own shard. Change "
+                                      "weights and learning rates alike on all ranks"}));
   }
   template <class Optimizer, class Weights>
   void save_interrupted(detail::caller who, typename Optimizer::context_type const& ctx,

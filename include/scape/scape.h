@@ -9,7 +9,7 @@
 //!
 //! Every rank has one optimizer, uses it from one thread at a time, and makes the same calls. With
 //! NCCL, weights and gradients are in device memory, and the communicator's device must be current.
-//! No exception leaves these functions.
+//! No exception leaves these functions. Warnings go to stderr, and change no status.
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -195,8 +195,9 @@ scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int l
 //! tensor needs a gradient first. With the delay, it applies the previous step's update and starts
 //! this one in the background. With NCCL, only the first step waits for the stream.
 //!
-//! The learning rate and the weights must be equal on all ranks. Only the first step checks that.
-//! If the ranks differ, it returns SCAPE_BAD_ARGUMENT, and they must create new optimizers.
+//! The learning rate and the weights must be equal on all ranks. If they differ in the first step,
+//! it returns SCAPE_BAD_ARGUMENT, and the ranks must create new optimizers. If they come to differ
+//! later, the ranks warn within 32 steps, and go on. Every rank then uses rank 0's learning rate.
 scape_status scape_finish_step(scape_optimizer* optimizer, float learning_rate);
 
 //! Applies the delayed update, if there is one. Call it after the last step.
@@ -214,7 +215,8 @@ scape_status scape_wait(scape_optimizer* optimizer);
 scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report);
 
 //! Writes weights and optimizer state to a folder that all ranks can access, and deletes all but
-//! one older checkpoint there. Call it between steps. It is collective, and blocks.
+//! one older checkpoint there. Call it between steps. It is collective, and blocks. Each rank
+//! writes its shard of the weights, so the call warns if the ranks' weights differ.
 scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 
 //! Restores weights and optimizer state if the folder has a checkpoint, and sets *step to the next

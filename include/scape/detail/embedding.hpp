@@ -28,7 +28,8 @@ namespace scape::detail {
 enum class delayed_phase : std::uint8_t { send, sum, update };
 
 //! Wraps a sparse_optimizer, and exposes the phases of its step to a framework's binding.
-//! operator-> gives access to the optimizer's public interface.
+//! operator-> gives access to the optimizer's public interface. The binding itself must detect
+//! ranks that drift apart.
 template <class Rule, communicator C>
 class embedded_optimizer {
   using state_type = optimizer_state<C>;
@@ -45,7 +46,9 @@ class embedded_optimizer {
   embedded_optimizer(C& comm, layout const& l, sparse_optimizer_options const& options,
                      state_placement const& within, std::span<std::byte> storage,
                      std::span<std::byte> residual)
-      : optimizer_(internals::make<type>(comm, layout(l), options, storage, residual, within)) {}
+      : optimizer_(internals::make<type>(comm, layout(l), options, storage, residual, within)) {
+    state().bind({.audits = false});
+  }
 
   type* operator->() noexcept { return &optimizer_; }
   type const* operator->() const noexcept { return &optimizer_; }

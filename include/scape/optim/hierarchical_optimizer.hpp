@@ -249,11 +249,12 @@ class hierarchical_optimizer {
                ? state_type::storage_bytes(part, config, within)
                : inner::storage_bytes(part, config.options) + tables_bytes(*within.model);
   }
-  //! Returns the storage for the tables of tensor addresses. They cover the whole model, although
+  //! Returns the storage for the tables of tensors. They cover the whole model, although
   //! the inner optimizer works on only one part of it.
   static std::size_t tables_bytes(layout const& whole) {
     workspace_size size;
     detail::tensor_tables<context_type>::add_storage(size, whole);
+    detail::weight_hasher<context_type>::add_storage(size, whole);
     return size.bytes();
   }
 

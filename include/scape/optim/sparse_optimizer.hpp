@@ -90,6 +90,7 @@ class sparse_optimizer {
 
   //! One step. Every rank passes its own gradient and its copy of the weights, n elements each.
   //! The copies must be equal: at the start, after load(), and if you change them between steps.
+  //! If they or the arguments come to differ later, the ranks warn on stderr within 32 steps.
   //! Throws argument_error before anything is changed. After a peer_error the communicator is of no
   //! more use: save(), or regroup() on a new one.
   //!
@@ -298,7 +299,7 @@ class sparse_optimizer {
   void replayed() noexcept {
     state_.report.step = calls();
     state_.slots.count_replay();
-    state_.warn_of_skips();
+    state_.show_notices();
   }
 
   //! Waits for the masks' all-gathers, which a step leaves running. Call it after a step and before

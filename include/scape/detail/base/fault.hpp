@@ -53,14 +53,18 @@ struct fault {
                    who.size);
 }
 
+//! What a step tells the host without a wait, so that the host can warn of it.
+enum class notice_kind : std::uint8_t { skipped_steps, other_rates, other_weights };
+inline constexpr int notice_kinds = 3;
+
 //! Reports a fault, and the operation in which it occurred, from a kernel to the host. It lives in
 //! memory that both can access.
 struct fault_flag {
   int raised = 0;  //!< set to 1 after the fields that describe the fault have been written
   fault what;
   caller who = "";  //!< the failed operation; its name must be a string literal
-  //! A value for the host that signals no fault; see fault_flags::take_notice.
-  std::int64_t notice = 0;
+  //! Values for the host that signal no fault; see fault_flags::take_notice.
+  std::int64_t notices[notice_kinds] = {};
 };
 
 }  // namespace scape::detail

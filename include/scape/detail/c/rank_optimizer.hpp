@@ -89,9 +89,11 @@ class typed_optimizer final : public rank_optimizer {
         gradient_divisor_(d.gradient_divisor) {
     for (std::size_t i = 0; i < d.spans.size(); ++i)
       weights_.emplace_back(static_cast<Real*>(d.weights[i]), at(d.spans[i].length));
+    auto& state = internals::part_state(optimizer_);
+    state.bind({.follows_first_rate = true});
     if (d.adamw_steps > 0) {
-      start_from_adamw("create", internals::part_state(optimizer_), d.adamw_steps,
-                       std::span(d.moments), std::span(std::as_const(weights_)));
+      start_from_adamw(state.who("create"), state, d.adamw_steps, std::span(d.moments),
+                       std::span(std::as_const(weights_)));
     }
     set_arguments(/*learning_rate=*/0);  // The first gradient needs the divisor.
   }

@@ -56,9 +56,9 @@ class fault_flags {
     throw_fault({operation, raised.who.rank, raised.who.size}, raised.what);
   }
 
-  //! Returns fault_flag::notice of a device, and resets it.
-  [[nodiscard]] std::int64_t take_notice(int device) noexcept {
-    std::atomic_ref const notice(flags_.value[slot(device)].notice);
+  //! Returns one of a device's fault_flag::notices, and resets it.
+  [[nodiscard]] std::int64_t take_notice(int device, notice_kind kind) noexcept {
+    std::atomic_ref const notice(flags_.value[slot(device)].notices[static_cast<int>(kind)]);
     return notice.load() == 0 ? 0 : notice.exchange(0);
   }
 

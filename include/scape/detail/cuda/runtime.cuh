@@ -173,18 +173,17 @@ struct runtime<cuda_context> {
     cuda_event ready_{"sparse_optimizer"};
     mutable bool forked_ = false;
   };
-  //! A number that kernels write and the host polls. All instances on one device share the same
-  //! number.
-  class notice {
+  //! Numbers that kernels write and the host polls. All instances on one device share them.
+  class notices {
    public:
     [[nodiscard]] std::int64_t* address(caller who) {
       fault_flag* flag = nullptr;
       check_cuda(cudaGetDevice(&device_), who, "cudaGetDevice");
       check_cuda(fault_flags::instance().device_address(&flag), who, "cudaHostRegister");
-      return &flag->notice;
+      return flag->notices;
     }
-    [[nodiscard]] std::int64_t take() const noexcept {
-      return fault_flags::instance().take_notice(device_);
+    [[nodiscard]] std::int64_t take(notice_kind kind) const noexcept {
+      return fault_flags::instance().take_notice(device_, kind);
     }
 
    private:

@@ -14,6 +14,7 @@
 
 #include <scape/context/host.hpp>
 #include <scape/detail/base/backend.hpp>
+#include <scape/detail/base/fault.hpp>
 #include <scape/detail/base/overlap.hpp>
 #include <scape/detail/host/background.hpp>
 #include <scape/error.hpp>
@@ -97,15 +98,18 @@ struct runtime<host_context> {
     host_context after(caller, host_context const& ctx) const noexcept { return ctx; }
     void join(caller, host_context const&) const noexcept {}
   };
-  //! A number that the context's work may write, and that the host polls without waiting.
-  class notice {
+  //! One number per notice_kind, which the context's work may write, and which the host polls
+  //! without waiting.
+  class notices {
    public:
-    [[nodiscard]] std::int64_t* address(caller) noexcept { return &value_; }
-    //! Returns the number and resets it. Returns 0 if nothing was written since the last call.
-    [[nodiscard]] std::int64_t take() noexcept { return std::exchange(value_, 0); }
+    [[nodiscard]] std::int64_t* address(caller) noexcept { return values_; }
+    //! Returns a number and resets it. Returns 0 if nothing was written since the last call.
+    [[nodiscard]] std::int64_t take(notice_kind kind) noexcept {
+      return std::exchange(values_[static_cast<int>(kind)], 0);
+    }
 
    private:
-    std::int64_t value_ = 0;
+    std::int64_t values_[notice_kinds] = {};
   };
   //! A point in a context's work that other contexts can wait for.
   struct marker {

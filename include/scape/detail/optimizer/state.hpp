@@ -34,6 +34,7 @@
 #include <scape/detail/optimizer/step_order.hpp>
 #include <scape/detail/optimizer/tensor_intake.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
+#include <scape/detail/optimizer/weight_hasher.hpp>
 #include <scape/detail/primitives/damper.hpp>
 #include <scape/detail/update/norm.hpp>
 
@@ -59,6 +60,15 @@ struct loaded_facts {
   std::int64_t delivered = 0;  //!< The number of words of `flight` that are already applied.
 };
 
+//! How the optimizer behind a binding differs from one that a C++ program uses.
+struct binding_choices {
+  //! Whether the optimizer warns of the mistakes that a framework's binding finds by itself.
+  bool audits = true;
+  //! Whether all groups take the first rank's learning rate in each step, so that ranks with other
+  //! rates keep equal weights. It suits a binding whose steps have one rate and no other argument.
+  bool follows_first_rate = false;
+};
+
 template <communicator C>
 struct optimizer_state : optimizer_shape {
   using context_type = typename C::context_type;
@@ -75,6 +85,7 @@ struct optimizer_state : optimizer_shape {
     stored_arguments<context_type>::add_storage(size, l);
     mask_history<context_type>::add_storage(size, sharded, config);
     tensor_tables<context_type>::add_storage(size, shape.model());
+    weight_hasher<context_type>::add_storage(size, shape.model());
     for (auto const& b : shape.bucket_layouts()) bucket<C>::add_storage(size, b);
     if (config.options.buckets > 0) tensor_intake<C>::add_storage(size, shape, config);
     if (config.options.delay > 0) delay_state<C>::add_storage(size, shape, config);
@@ -122,6 +133,7 @@ struct optimizer_state : optimizer_shape {
         arguments(who(), layout, config.options.weight_decay, storage),
         history(sharded(), config, storage),
         tables(model(), storage),
+        hasher(who(), model(), storage),
         spare(storage) {
     buckets.reserve(where.runs.size());
     for (auto const& l : bucket_layouts()) {
@@ -158,6 +170,10 @@ struct optimizer_state : optimizer_shape {
 
   [[nodiscard]] caller who(std::string_view operation = "sparse_optimizer") const noexcept {
     return {operation, comm->rank(), comm->size()};
+  }
+  //! Like who(), but with this rank's number in the whole job, whose ranks count node by node.
+  [[nodiscard]] caller who_in_job() const noexcept {
+    return {who().operation, noise_rank(), ranks() * where.part.count};
   }
   [[nodiscard]] int rank() const noexcept { return comm->rank(); }
   [[nodiscard]] int ranks() const noexcept { return comm->size(); }
@@ -344,6 +360,11 @@ struct optimizer_state : optimizer_shape {
     for (auto& b : buckets) b.densities.set_flush(slots.calls(), wanted);
   }
 
+  //! Call it only on a new optimizer.
+  void bind(binding_choices const& choices) {
+    binding = choices;
+    resume(who(), 0, 0);
+  }
   //! Resets the counters and per-step state to continue after `steps` taken and `skipped` skipped
   //! steps.
   void resume(caller op, std::int64_t steps, std::int64_t skipped) {
@@ -353,7 +374,8 @@ struct optimizer_state : optimizer_shape {
                      .skipped_steps = skipped,
                      .divisor = arguments.divisor(),
                      .bias_correction = o.bias_correction,
-                     .notice = skips.address(op)};
+                     .notice = notices.address(op)};
+    if (binding.audits) fresh.drift = new_drift_check(op);
     fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     if (delay) {
@@ -366,6 +388,15 @@ struct optimizer_state : optimizer_shape {
     for (auto& b : buckets) b.resume(op, slots.calls());
     history.clear(op);
     if (intake) intake->resume(op, fresh.scalars, ranks());
+  }
+  [[nodiscard]] drift_state new_drift_check(caller op) {
+    drift_state drift{notices.address(op), arguments.stored().data()};
+    drift.group_count = layout.parameter_groups();
+    drift.node = rank();
+    drift.local_rank = where.part.index;
+    drift.ranks_per_node = where.part.count;
+    drift.follows_first_rate = binding.follows_first_rate;
+    return drift;
   }
   //! Adopts the global masks that a checkpoint holds for the next steps. `under_way` is in host
   //! memory, ordered by slot of the mask ring. Call it after resume().
@@ -395,16 +426,32 @@ struct optimizer_state : optimizer_shape {
         within_step() || awaits_pieces())
       order.fail();
   }
-  //! Warns if many steps in a row were skipped. It does not synchronize, so on CUDA it sees only
-  //! the steps that the device has finished.
-  SCAPE_NOINLINE void warn_of_skips() {
-    if (auto const row = skips.take(); row != 0) {
+  //! Warns if many steps in a row were skipped, or if the ranks have come to differ. It does not
+  //! synchronize, so on CUDA it sees only the steps that the device has finished.
+  SCAPE_NOINLINE void show_notices() {
+    if (auto const row = notices.take(notice_kind::skipped_steps); row != 0) {
       warn(who(),
            concat({row,
                    " steps in a row were skipped, so the weights no longer change. In each, a "
                    "rank's gradient had an Inf or a NaN, or the trainer asked to skip. Check the "
                    "loss, the weights and the loss scale, or go back to a checkpoint"}));
     }
+    if (auto const peer = notices.take(notice_kind::other_rates); peer != 0) {
+      warn_of_drift(
+          "learning rates or weight decays", peer - 1,
+          binding.follows_first_rate
+              ? "All ranks use the learning rate of rank 0"
+              : "Each shard follows its owner's, and with damping the weights drift apart");
+    }
+    if (auto const peer = notices.take(notice_kind::other_weights); peer != 0) {
+      warn_of_drift("weights", peer - 1,
+                    "The ranks train different models, and a checkpoint would mix their shards");
+    }
+  }
+  SCAPE_COLD void warn_of_drift(char const* what, std::int64_t peer, char const* effect) const {
+    warn(who_in_job(),
+         concat({"the ", what, " of this rank and of rank ", peer, " have come to differ by step ",
+                 slots.calls(), ". ", effect, ". Change them alike on all ranks"}));
   }
   //! Returns `ctx` with the scratch memory in which masks are decoded.
   [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {
@@ -461,7 +508,7 @@ struct optimizer_state : optimizer_shape {
       order.guarded([&] { masks.ring().wait_all(for_masks(ctx)); });
     }
     finish(ctx);
-    warn_of_skips();
+    show_notices();
   }
   //! Waits for the context's work. If a collective failed, marks the step as failed and rethrows.
   void finish(context_type const& ctx) { finish(ctx, *comm); }
@@ -480,7 +527,7 @@ struct optimizer_state : optimizer_shape {
     if (config.observers_wait_for_masks && ctx.scratch.size() >= needed_scratch) synchronize(ctx);
     join(ctx);
     finish(ctx);
-    warn_of_skips();
+    show_notices();
     return read(arrays.state);
   }
   //! Returns the step_state of the last step whose update was applied to the weights. It does not
@@ -498,6 +545,7 @@ struct optimizer_state : optimizer_shape {
 
   C* comm;
   step_config config;
+  binding_choices binding;
   std::size_t needed_scratch;
   double own_norm_bound = norm_bound(config);
   bool lossy = config.is_lossy(model());
@@ -514,6 +562,7 @@ struct optimizer_state : optimizer_shape {
   stored_arguments<context_type> arguments;
   mask_history<context_type> history;
   tensor_tables<context_type> tables;
+  weight_hasher<context_type> hasher;
   std::vector<bucket<C>> buckets;
   std::unique_ptr<tensor_intake<C>> intake;  //!< null without options.buckets
   std::unique_ptr<damper<C>> damping;        //!< null without options.damping
@@ -526,8 +575,7 @@ struct optimizer_state : optimizer_shape {
   //! A moving average of the time spent waiting for the other ranks' non-finite flags.
   //! whole_gradient::sends_early() reads it.
   double flag_wait_ms = 0;
-  //! Through this value a kernel tells the host that many steps in a row were skipped.
-  typename runtime::notice skips;
+  typename runtime::notices notices;  //!< What kernels tell the host: see show_notices().
 
   // State that only checkpointing and regroup() set.
   loaded_facts<C> loaded;

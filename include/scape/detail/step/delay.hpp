@@ -65,7 +65,9 @@ struct delayed_step {
     runtime::enqueue_copy(op, ctx, delay.arguments.data(), s.arguments.stored().data(),
                           delay.arguments.size_bytes());
     auto* const scalars = has_buckets ? s.intake->scalars : nullptr;
-    runtime::run(op, ctx, hand_over_step{s.arrays.state, delay.trainer_state, scalars});
+    runtime::run(
+        op, ctx,
+        hand_over_step{s.arrays.state, delay.trainer_state, scalars, delay.arguments.data()});
     if (has_buckets && !s.in_pieces()) {
       arena joint(s.intake->blocks, op);
       std::int64_t const block = s.joint_block();

@@ -97,11 +97,11 @@ struct copy_flat {
   }
 };
 
-//! The squared gradient norm and the count of non-finite gradients for one rank's part of the
-//! model. The ranks of a node add these up.
+//! The squared gradient norm for one rank's part of the model, and whether that part is finite. The
+//! ranks of a node add these up.
 struct part_norm {
   double squared;
-  double nonfinite;
+  drift_record record;
 };
 
 //! Combines the results of check() within a node. All its ranks then agree on whether to skip the
@@ -110,13 +110,8 @@ struct share_check {
   step_state* state;
   double most;  //!< A node's gradient is clipped to this norm; 0 sets no bound.
 
-  [[nodiscard]] SCAPE_HOST_DEVICE part_norm own() const {
-    return {state->own_norm * state->own_norm, state->nonfinite};
-  }
-  SCAPE_HOST_DEVICE void take(part_norm const& sum) const {
-    state->nonfinite = sum.nonfinite;
-    state->own_clip = clip_to(most, std::sqrt(sum.squared));
-  }
+  [[nodiscard]] SCAPE_HOST_DEVICE double own() const { return state->own_norm * state->own_norm; }
+  SCAPE_HOST_DEVICE void take(double sum) const { state->own_clip = clip_to(most, std::sqrt(sum)); }
 };
 
 //! Combines the norms within a node after the all-to-all. All its ranks then have the norm of the
@@ -124,20 +119,17 @@ struct share_check {
 struct share_norm {
   step_state* state;
 
-  [[nodiscard]] SCAPE_HOST_DEVICE part_norm own() const {
-    return {state->squared_norm, state->nonfinite};
-  }
-  SCAPE_HOST_DEVICE void take(part_norm const& sum) const {
-    state->squared_norm = sum.squared;
-    state->nonfinite = sum.nonfinite;
-  }
+  [[nodiscard]] SCAPE_HOST_DEVICE double own() const { return state->squared_norm; }
+  SCAPE_HOST_DEVICE void take(double sum) const { state->squared_norm = sum; }
 };
 
 template <class Share>
 struct write_part_norm {
   Share share;
   part_norm* own;
-  SCAPE_HOST_DEVICE void operator()() const { *own = share.own(); }
+  SCAPE_HOST_DEVICE void operator()() const {
+    *own = {share.own(), share.state->drift.record(/*finite=*/share.state->nonfinite == 0)};
+  }
 };
 
 template <class Share>
@@ -147,10 +139,14 @@ struct add_part_norms {
   int ranks;
   std::int64_t stride;
   SCAPE_HOST_DEVICE void operator()() const {
-    part_norm sum = {};
+    auto& s = *share.state;
+    double sum = 0;
+    s.nonfinite = 0;
     for (int r = 0; r < ranks; ++r) {
-      sum.squared += all[r * stride].squared;
-      sum.nonfinite += all[r * stride].nonfinite;
+      auto const& [squared, record] = all[r * stride];
+      sum += squared;
+      s.nonfinite += record.rate < 0 ? 1 : 0;
+      if (!s.broken) s.drift.compare(record, s.drift.node, r, /*leading=*/r == 0);
     }
     share.take(sum);
   }

@@ -84,6 +84,7 @@ struct optimizer_step {
     s.order.begin(op, step_phase::idle);
     s.begin_exchange();
     subtract_loaded_weights(op, s, weights);
+    if (!s.delays()) watch_weights(weights);
   }
   //! Computes the norm of this rank's gradient, if clipping or skip_nonfinite needs it. With
   //! skip_nonfinite, the returned function object counts the ranks whose gradient has an Inf or a
@@ -154,6 +155,7 @@ struct optimizer_step {
     auto& in = *s.intake;
     s.order.begin(op, step_phase::update);
     check_weights(weights);
+    watch_weights(weights);
     apply_loaded_changes(op, ctx, s, weights.data(), runs_of(weights));
     decide(op, ctx, s, {}, /*may_skip=*/true);
 
@@ -256,7 +258,7 @@ struct optimizer_step {
       }
       s.end_messages(op, ctx);
     });
-    s.warn_of_skips();
+    s.show_notices();
     return true;
   }
   //! Applies a delayed step's pending weight update when the trainer asks for it between steps.
@@ -335,6 +337,14 @@ struct optimizer_step {
     }
     subtract_loaded_weights(op, s, weights);
   }
+  //! Hashes the weights for the drift check, in the steps in which that is due. Call it once per
+  //! step, after the previous step's update has reached the weights and before decide().
+  template <class Weights>
+  void watch_weights(Weights const& weights) const {
+    bool const gathers_checks = s.intake || s.delays() || s.options().skip_nonfinite;
+    if (s.binding.audits && gathers_checks && s.ranks() > 1 && s.slots.started())
+      s.hasher.add_if_due(op, ctx, weights.data(), s.arrays.state, s.slots.calls());
+  }
   void mark_weights() const {
     if (!s.intake->marked) return;
     for (auto const& each : s.intake->memory) each.weights_ready.record(op, ctx);
@@ -343,6 +353,7 @@ struct optimizer_step {
   template <class Sender, class Weights, class Gradient>
   [[nodiscard]] auto leave_in_flight(Sender sender, Weights const& weights,
                                      Gradient gradient) const {
+    watch_weights(weights);
     auto later = update_of(ctx, weights, gradient, s.delay->arguments.data());
     delayed_step<C, rule, Topology, Sender, decltype(later)> rest{op,       ctx,    s,
                                                                   topology, sender, later};
@@ -388,7 +399,7 @@ struct optimizer_step {
     report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
     s.slots.count_step(capturing);
     s.order.end_step();
-    s.warn_of_skips();
+    s.show_notices();
     return s.report;
   }
 };

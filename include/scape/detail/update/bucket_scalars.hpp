@@ -74,13 +74,14 @@ struct clip_or_drop {
 struct write_norm_and_skip {
   double const* squares;  //!< the squared norm of each bucket
   int count;
-  step_state const* state;
+  step_state* state;
   bucket_scalars* scalars;  //!< Null in a delayed step, whose check is in `state`.
   double* own;
   SCAPE_HOST_DEVICE void operator()() const {
     own[0] = 0;
     for (int b = 0; b < count; ++b) own[0] += squares[b];
-    (scalars != nullptr ? scalars->take_check() : state->own).write(own + 1);
+    if (scalars != nullptr) state->drift.take_fingerprint(state->calls());
+    state->write_check(scalars != nullptr ? scalars->take_check() : state->own, own + 1);
   }
 };
 
@@ -111,8 +112,10 @@ struct hand_over_step {
   step_state* state;
   step_state* trainer_state;
   bucket_scalars* scalars;  //!< null for an optimizer without buckets
+  group_arguments* groups;  //!< the step's copy of the learning rates and weight decays
   SCAPE_HOST_DEVICE void operator()() const {
     ++trainer_state->steps;
+    state->drift.take_fingerprint(state->calls(), groups);
     state->unsent = scalars == nullptr && state->skipped;
     state->own = scalars != nullptr ? scalars->take_check()
                                     : own_check::of(!state->unsent, state->own_norm, 1);

@@ -11,6 +11,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/base/seal.hpp>
+#include <scape/detail/update/drift.hpp>
 #include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
 
@@ -24,6 +25,7 @@ struct gradient_verdict {
 
 //! What a rank tells the others about its own gradient, in the place of one double: whether it is
 //! finite, and its norm before clipping. The two norms differ if micro-batches were measured apart.
+//! Only a binding reads the norms, so an optimizer with a drift check sends a drift_record instead.
 struct own_check {
   float least = 0;  //!< The norm if the micro-batches are uncorrelated.
   float most = 0;   //!< The norm if they are equal. It is negative after an Inf or a NaN.
@@ -79,7 +81,15 @@ struct step_state {
 
   bool broken = false;  //!< a collective has failed, and the host may not know: see alarm_of()
   gradient_verdict verdict = {};  //!< `coefficient` and `skipped`, for a damped whole gradient
+  drift_state drift = {};
 
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t calls() const { return steps + skipped_steps; }
+  //! Writes what this rank tells the others. Call drift.take_fingerprint() first.
+  SCAPE_HOST_DEVICE void write_check(own_check const& check, double* slot) const {
+    if (!drift.is_on()) return check.write(slot);
+    auto const record = drift.record(/*finite=*/check.most >= 0);
+    memcpy(slot, &record, sizeof(record));
+  }
   [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient(float clip) const {
     return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
                               static_cast<double>(divisor) * static_cast<double>(clip));
@@ -105,7 +115,7 @@ struct step_state {
 }
 
 //! Adds up the ranks' terms in rank order. Each rank has a double for `total`, and then an
-//! own_check for `checked`, but no term for a null pointer.
+//! own_check or a drift_record for `checked`, but no term for a null pointer.
 struct add_terms {
   double const* terms = nullptr;
   int ranks = 0;
@@ -122,7 +132,18 @@ struct add_terms {
     for (int r = 0; r < ranks; ++r, next += stride) sum += *next;
     *total = sum;
   }
+  SCAPE_HOST_DEVICE void compare_records(double const* next) const {
+    auto& drift = checked->drift;
+    checked->nonfinite = 0;
+    for (int r = 0; r < ranks; ++r, next += stride) {
+      drift_record theirs;
+      memcpy(&theirs, next, sizeof(theirs));
+      checked->nonfinite += theirs.rate < 0 ? 1 : 0;
+      if (!checked->broken) drift.compare(theirs, r, drift.local_rank, /*leading=*/r == 0);
+    }
+  }
   SCAPE_HOST_DEVICE void add_checks(double const* next) const {
+    if (checked->drift.is_on()) return compare_records(next);
     double nonfinite = 0, least = 0, most = 0;
     for (int r = 0; r < ranks; ++r, next += stride) {
       auto const own = own_check::read(next);
@@ -162,7 +183,8 @@ struct bound_gradient {
     bool const finite = state->is_finite_gradient(*square);
     state->own_norm = state->gradient_norm(*square);
     state->own_clip = clip_to(most, state->own_norm);
-    own_check::of(finite, state->own_norm, 1).write(square);
+    state->drift.take_fingerprint(state->calls());
+    state->write_check(own_check::of(finite, state->own_norm, 1), square);
   }
 };
 

@@ -184,6 +184,12 @@ struct group_arguments {
 //!     static void observe(rule_scalars const&, float h, float& v);
 //!
 //! h is its own gradient, clipped. See docs/cpp/extending.md.
+//!
+//! With damping, the step applies decoupled weight decay to matrices, and `update` gets a
+//! weight_decay of 0 for them. A rule that uses the decay otherwise, such as for an L2 penalty,
+//! declares `static constexpr bool applies_weight_decay = true`. It then gets the decay for all
+//! tensors, and the step applies none. The optimizer warns of such a rule unless it declares either
+//! value.
 template <class R>
 concept update_rule = requires(rule_scalars const& c, group_arguments const& g, float x,
                                float& out) {
@@ -214,6 +220,13 @@ using rule_of = typename recipe<R>::type;
 
 template <class R>
 concept bounded_rule = update_rule<R> && R::bounds_staleness;
+
+template <class R>
+concept declares_weight_decay = requires {
+  R::applies_weight_decay;
+};
+template <class R>
+concept decaying_rule = update_rule<R> && R::applies_weight_decay;
 
 template <class R>
 concept observing_rule = update_rule<R> && R::keeps_second_moment &&

@@ -27,6 +27,7 @@ struct step_config {
   bool scores_before_send = false;
   bool bounds_staleness = false;
   bool observes = false;
+  bool rule_decays_matrices = false;  //!< If so, damping's pass applies no weight decay.
   //! Whether the backend's passes use fused multiply-add, which affects rounding.
   bool fuses_products = has_fused_multiply_add;
 
@@ -123,7 +124,8 @@ template <update_rule Rule>
           Rule::keeps_second_moment,
           Rule::scores_before_send,
           bounded_rule<Rule>,
-          observing_rule<Rule>};
+          observing_rule<Rule>,
+          decaying_rule<Rule>};
 }
 
 }  // namespace scape::detail

@@ -151,6 +151,9 @@ struct optimizer_state : optimizer_shape {
       static_cast<void>(comm_lock::of(who(), *comm));
       delay = std::make_unique<delay_state<C>>(who(), *this, config, spare);
     }
+    if (config.rule_decays_matrices) {
+      for (auto& m : matrices) m.decay_scale = 0;
+    }
     if (config.options.damping > 0) damping = std::make_unique<damper<C>>(who(), matrices, spare);
     if (damping && !damping->plan().has_bases() && where.part.count == 1 &&
         within.slice_begins.empty())
@@ -575,6 +578,8 @@ struct optimizer_state : optimizer_shape {
   //! A moving average of the time spent waiting for the other ranks' non-finite flags.
   //! whole_gradient::sends_early() reads it.
   double flag_wait_ms = 0;
+  //! Whether damping replaces the rule's own kind of weight decay, and has yet to warn of that.
+  bool replaces_rule_decay = false;
   typename runtime::notices notices;  //!< What kernels tell the host: see show_notices().
 
   // State that only checkpointing and regroup() set.

@@ -9,12 +9,40 @@
 //! switches to them after adding its gradient and before applying its weight update. That is the
 //! earliest point at which a delayed step has them without an extra wait.
 
+#include <algorithm>
 #include <cstdint>
 
 #include <scape/detail/optimizer/state.hpp>
 #include <scape/detail/primitives/damped_change.hpp>
+#include <scape/detail/update/rule_decay.hpp>
 
 namespace scape::detail {
+
+//! Warns if damping's decoupled weight decay replaces another kind in Rule, in the first step that
+//! decays a matrix. Call it in every step, after the ranks have agreed on their first.
+template <class Rule, communicator C>
+void watch_rule_decay(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
+  using runtime = typename optimizer_state<C>::runtime;
+  if (declares_weight_decay<Rule> || !s.damping || !s.binding.audits || s.noise_rank() != 0) return;
+  if (!s.slots.started()) {
+    double decoupled = 0;
+    runtime::run(op, ctx, probe_decoupled_decay<Rule>{s.arrays.state, s.arrays.exchanged.data()});
+    runtime::synchronize(op, ctx, *s.comm);
+    runtime::copy(op, &decoupled, s.arrays.exchanged.data(), sizeof(decoupled));
+    s.replaces_rule_decay = decoupled == 0;
+  }
+  auto const decays = [&](parameter_span const& span) {
+    return has_matrices(span) &&
+           span.decay_scale * s.arguments.staged()[at(span.group)].weight_decay != 0;
+  };
+  if (!s.replaces_rule_decay || std::ranges::none_of(s.model().spans(), decays)) return;
+  s.replaces_rule_decay = false;
+  warn(op, concat({"the rule '", s.config.rule,
+                   "' does not use weight_decay as decoupled decay. With damping it gets 0 for "
+                   "matrices, and the step applies decoupled decay instead. Declare `static "
+                   "constexpr bool applies_weight_decay = true` in the rule to keep its own kind, "
+                   "or false to accept this"}));
+}
 
 //! Refreshes the damping bases that are due, and starts their all-gather. Call it before the mask's
 //! all-gather. With buckets, a skipped step has already added its gradients to the statistics from

@@ -81,6 +81,7 @@ struct optimizer_step {
     s.expect_lengths(op, weights.size(), gradient.size());
     s.expect_ready(op, ctx);
     expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
+    watch_rule_decay<rule>(op, ctx, s);
     s.order.begin(op, step_phase::idle);
     s.begin_exchange();
     subtract_loaded_weights(op, s, weights);
@@ -335,6 +336,7 @@ struct optimizer_step {
       expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
                              hash_of_weights(op, ctx, s, weights));
     }
+    watch_rule_decay<rule>(op, ctx, s);
     subtract_loaded_weights(op, s, weights);
   }
   //! Hashes the weights for the drift check, in the steps in which that is due. Call it once per

@@ -144,7 +144,8 @@ struct weight_update {
         .weights = weights + b.own_weights,
         .group_scalars = s.arguments.group_scalars,
         .writes_weights = b.flight.writes_weights,
-        .old_weights = static_cast<pointee<Weights> const*>(b.flight.old_weights)};
+        .old_weights = static_cast<pointee<Weights> const*>(b.flight.old_weights),
+        .rule_decays_matrices = s.config.rule_decays_matrices};
     encoded_values const values{b.flight.received, s.options().format, message, b.flight.sums};
     auto const shard = b.flight.shards.only(s.rank()).unless(&s.arrays.state->skipped);
     Policy::with_rule(s.config, [&](auto rule) {

@@ -39,16 +39,18 @@ struct update_job {
   //! `old_weights` is not null, the pass reads the selected weights from that packed copy.
   bool writes_weights = true;
   pointee<Weights> const* old_weights = nullptr;
+  bool rule_decays_matrices = false;
 
   [[nodiscard]] SCAPE_HOST_DEVICE rule_scalars const& scalars(int group) const noexcept {
     return group_scalars == nullptr ? state->scalars : group_scalars[group];
   }
-  //! Returns a range's learning rate and weight decay. The decay is 0 for damped matrices, because
-  //! the damping pass decays them.
+  //! Returns a range's learning rate and weight decay. The decay is 0 for the matrices that
+  //! the damping pass decays.
   [[nodiscard]] SCAPE_HOST_DEVICE group_arguments
   arguments(layout::group_range const& range) const noexcept {
     auto const given = groups[range.group];
-    return {given.lr, range.matrices && state->scalars.damped ? 0 : given.weight_decay};
+    bool const decayed_later = range.matrices && state->scalars.damped && !rule_decays_matrices;
+    return {given.lr, decayed_later ? 0 : given.weight_decay};
   }
   //! Returns the factor that turns a gradient sum over the ranks into the rule's input u. The sums
   //! already contain the global factor 1 - beta1, which is corrected for a group with its own

@@ -352,7 +352,8 @@ class sparse_optimizer {
   //! lengths in the same order; densities, policies, wires and scalars may have changed. What is
   //! frozen by now leaves the masks that were under way. The weights are yours to restore. Every
   //! rank must load; the next step makes sure that all continue alike. Asks nothing of the
-  //! communicator, so it works after a failure.
+  //! communicator, so it works after a failure. It warns if a damped matrix was saved with other
+  //! parameter_span::columns.
   void load(context_type const& ctx, std::istream& in) {
     auto state = read(ctx, in);
     restore(state);
@@ -394,7 +395,7 @@ class sparse_optimizer {
   }
   void restore(loaded_state& state) {
     detail::restore_state(state_, state.loader_);
-    detail::warn_if_interrupted(state.loader_);
+    detail::warn_of_loaded_state(state.loader_);
   }
 
  protected:

@@ -33,6 +33,7 @@
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/checkpoint/lost_shard.hpp>
+#include <scape/detail/checkpoint/shape_check.hpp>
 #include <scape/detail/checkpoint/staged_state.hpp>
 #include <scape/detail/checkpoint/stored_damping.hpp>
 #include <scape/detail/geometry/reshard_buckets.hpp>
@@ -123,6 +124,10 @@ class basic_checkpoint_loader {
   //! must agree with the headers, and the caller must split every old residual into the same pieces
   //! for take().
   void set_map(tensor_map map) { map_ = std::move(map); }
+  //! Compares the shapes that the files know with the model's: see shape_check. Not with a map.
+  void check_shapes(bool refuses_swaps) {
+    if (shape_check::applies_to(*model_)) shapes_.emplace(*model_, refuses_swaps);
+  }
 
   //! Validates and records the header of old rank `source`, one of `sources` ranks, which held
   //! `part` of the model. It may be called more than once for the same rank.
@@ -171,7 +176,7 @@ class basic_checkpoint_loader {
   //! bases may differ, so every node also reads the sections assigned to the first node.
   [[nodiscard]] bool takes_bases(int source, int target) const {
     auto const gives = [&](int to) { return plan().count(route::replicated, source, to) > 0; };
-    return damping_ != nullptr &&
+    return reads_damping() &&
            (gives(target) || (interrupted_ && gives(target % plan().to().ranks_per_node())));
   }
 
@@ -232,6 +237,7 @@ class basic_checkpoint_loader {
     if (stray_bits_) fail("a mask in the file goes beyond the end of a shard");
     if (map_) staged_.select(map_->selected);
     staged_.finish(*model_);
+    if (checks_shapes()) compare_shapes();
     if (damping_ != nullptr) assemble_damping();
     if (auto const v = index_of(second_moment_section); v < sections_.size()) {
       auto const restart = [&](auto const& run) { restart_second_moment(staged_.memory(v), run); };
@@ -303,6 +309,8 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<std::byte> const& damping_state() const noexcept {
     return damping_state_;
   }
+  //! Describes a tensor that the files have in another shape, or is empty.
+  [[nodiscard]] std::string changed_shape() const { return shapes_ ? shapes_->warning() : ""; }
   [[nodiscard]] stored_flight take_flight() noexcept { return std::exchange(flight_, {}); }
 
  private:
@@ -328,6 +336,10 @@ class basic_checkpoint_loader {
   void expect_size(std::uint64_t size, stored_array const& array) const {
     expect_in_file(who_, "the size of a part of the optimizer state", size,
                    std::uint64_t{array.element * at(array.length)});
+  }
+  [[nodiscard]] bool checks_shapes() const noexcept { return shapes_ && !map_; }
+  [[nodiscard]] bool reads_damping() const noexcept {
+    return damping_ != nullptr || checks_shapes();
   }
   [[nodiscard]] known_part const& part_of(int source) const {
     return parts_[at(source) % parts_.size()];
@@ -409,7 +421,7 @@ class basic_checkpoint_loader {
                                                      std::uint64_t size) {
     auto const shard = shard_length(source);
     if (name == master_section || name == rest_section) return owned_weights(source, name, size);
-    if (name == damping_section && damping_ != nullptr) {
+    if (name == damping_section && reads_damping()) {
       auto const words = static_cast<std::int64_t>(size / sizeof(float));
       return {{source, sections_.size() + 1, route::replicated, /*masks=*/false, sizeof(float),
                words, /*bases=*/true}};
@@ -512,6 +524,17 @@ class basic_checkpoint_loader {
       word = word == 0 ? 0 : stored_flight::word_of(scale * stored_flight::value_of(word));
   }
 
+  SCAPE_COLD void compare_shapes() {
+    damping_plan const none({}, 1);
+    stored_damping<Unused> const stored(who_, none, calls());
+    for (int source = 0; shapes_ && source < plan().from().ranks(); ++source) {
+      auto const& section = ranks_[at(source)].bases;
+      if (section.empty()) continue;
+      stored.for_each_matrix(section, [&](damped_matrix const& m, bool is_recent) {
+        shapes_->compare(who_, m, old_part(source).runs, /*may_refuse=*/is_recent);
+      });
+    }
+  }
   SCAPE_COLD void assemble_damping() {
     stored_damping<Unused> state(who_, *damping_, calls());
     auto const first = interrupted_ ? rank() % plan().to().ranks_per_node() : rank();
@@ -576,6 +599,7 @@ class basic_checkpoint_loader {
   std::vector<checkpoint_section> sections_;
   job_geometry new_job_;
   std::optional<tensor_map> map_;
+  std::optional<shape_check> shapes_;
   std::vector<int> lost_, heirs_;
   bool interrupted_ = false, in_place_ = false;
 

@@ -69,6 +69,16 @@ class stored_damping {
     }
   }
 
+  //! Calls f(matrix, whether the section is of a release after 0.6) for each stored matrix.
+  template <class F>
+  void for_each_matrix(std::span<std::byte const> section, F const& f) const {
+    auto const from = parts_of(section);
+    for (std::size_t i = 0; i < at(from.header.matrices); ++i) {
+      expect_within(from, from.matrix(i));
+      f(from.matrix(i), from.record == sizeof(damped_matrix));
+    }
+  }
+
   [[nodiscard]] std::vector<std::byte> finish() {
     for (auto const& m : plan_->matrices) {
       if (m.directions > 0 && shared_[number_of(m)] == 0) start_ = step_;

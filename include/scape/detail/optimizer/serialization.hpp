@@ -56,12 +56,10 @@ template <communicator C>
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
   s.drain(op, ctx);
   auto const& o = s.config.options;
-  return {op,
-          {std::string(s.config.rule), o.lag, 0, 0, o.beta1},
-          s.model(),
-          s.where,
-          sections_of(s),
-          s.damping ? &s.damping->plan() : nullptr};
+  checkpoint_loader loader(op, {std::string(s.config.rule), o.lag, 0, 0, o.beta1}, s.model(),
+                           s.where, sections_of(s), s.damping ? &s.damping->plan() : nullptr);
+  if (s.binding.audits) loader.check_shapes(s.binding.refuses_swapped_shapes);
+  return loader;
 }
 
 template <communicator C>
@@ -79,9 +77,11 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.order.recover();
 }
 
-//! Warns if the checkpoint that was just loaded had been saved after a failed step.
+//! Warns if the checkpoint that was just loaded had been saved after a failed step, or with other
+//! shapes.
 template <class Loader>
-void warn_if_interrupted(Loader const& loader) {
+void warn_of_loaded_state(Loader const& loader) {
+  if (auto const change = loader.changed_shape(); !change.empty()) warn(loader.who(), change);
   if (loader.is_interrupted())
     warn(loader.who(), describe_interruption(loader.calls(), loader.lost_ranks()));
 }

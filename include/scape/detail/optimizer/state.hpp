@@ -67,6 +67,7 @@ struct binding_choices {
   //! Whether all groups take the first rank's learning rate in each step, so that ranks with other
   //! rates keep equal weights. It suits a binding whose steps have one rate and no other argument.
   bool follows_first_rate = false;
+  bool refuses_swapped_shapes = false;  //!< See shape_check.
 };
 
 template <communicator C>

@@ -28,6 +28,7 @@
 #include <scape/detail/c/rank_optimizer.hpp>
 #include <scape/detail/c/settings.hpp>
 #include <scape/detail/c/status.hpp>
+#include <scape/detail/c/structs.hpp>
 #include <scape/detail/c/tensors.hpp>
 
 namespace scape::detail::c {
@@ -251,10 +252,11 @@ scape_status create(scape_optimizer** optimizer, scape_tensor const* tensors, st
   return status_of([&] {
     caller const op = "create";
     *required(op, optimizer, "optimizer") = nullptr;
-    auto model = describe(op, settings);
+    auto const s = read_settings(op, settings);
+    auto model = describe(op, s);
+    auto const list = read_tensors(op, tensors, count);
     // NOLINTNEXTLINE(bugprone-unhandled-exception-at-new): status_of() catches it
-    *optimizer = new scape_optimizer(op, backend(op, *settings, handles...), std::move(model),
-                                     {required(op, tensors, "tensors"), count}, *settings);
+    *optimizer = new scape_optimizer(op, backend(op, s, handles...), std::move(model), list, s);
   });
 }
 
@@ -271,6 +273,17 @@ scape_status call(caller op, scape_optimizer* optimizer, F const& f) noexcept {
 }  // namespace
 
 char const* scape_last_error(void) { return last_error.data(); }
+
+scape_status scape_init_settings(scape_settings* settings, size_t size) {
+  scape_settings const defaults = SCAPE_SETTINGS_INITIALIZER;
+  return status_of([&] { write_struct("init_settings", settings, size, "settings", defaults); });
+}
+
+scape_status scape_init_tensor(scape_tensor* tensor, size_t size, char const* name, void* weights,
+                               size_t layers, size_t rows, size_t columns) {
+  scape_tensor const defaults = SCAPE_TENSOR(name, weights, layers, rows, columns);
+  return status_of([&] { write_struct("init_tensor", tensor, size, "tensor", defaults); });
+}
 
 #ifdef SCAPE_C_NCCL
 scape_status scape_create_nccl(scape_optimizer** optimizer, ncclComm_t comm, cudaStream_t stream,
@@ -313,9 +326,11 @@ scape_status scape_wait(scape_optimizer* optimizer) {
 
 scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report) {
   return call("get_report", optimizer, [&](caller op, auto& self) {
-    expect_initialized(op, report, "report", "SCAPE_REPORT_INITIALIZER");
+    auto const size = size_of<scape_report>(op, report, "report");
     auto const last = self.optimizer().report();
-    *report = {report->size, last.step, last.skipped_steps, last.bytes.total(), last.gradient_norm};
+    write_struct(
+        op, report, size, "report",
+        scape_report{size, last.step, last.skipped_steps, last.bytes.total(), last.gradient_norm});
   });
 }
 

@@ -51,8 +51,8 @@ typedef enum {
 typedef struct scape_optimizer scape_optimizer;
 
 //! A row-major tensor of shape (layers, rows, columns). Start from SCAPE_TENSOR().
-typedef struct {
-  size_t size;       //!< sizeof(scape_tensor), which lets later releases append fields.
+typedef struct scape_tensor {  // nvcc 13 cannot compile a vector of a struct without a tag.
+  size_t size;                 //!< sizeof(scape_tensor), which lets later releases append fields.
   char const* name;  //!< Identifies the tensor in errors and checkpoints. NULL uses its index.
   void* weights;     //!< Keep them equal on all ranks. They must outlive the optimizer.
   size_t layers;     //!< The number of stacked layers. Each layer is damped on its own.
@@ -119,6 +119,9 @@ typedef struct {
   //! NCCL only: the timeout for connecting and for the first step. 0 derives it from the timeout
   //! above, as scape::nccl_options does.
   double startup_timeout_seconds;
+
+  //! Lets scape_load() continue, with a warning, if a matrix's rows and columns are swapped.
+  bool allow_reshape;
 } scape_settings;
 
 // clang-format off
@@ -131,7 +134,7 @@ typedef struct {
    /*ramp_steps=*/-1, /*ramp_power=*/1.0,                                                        \
    /*buckets=*/8, /*residual_format=*/SCAPE_FLOAT32, /*offload_residual=*/false,                 \
    /*ranks_per_node=*/1, /*threads=*/1,                                                          \
-   /*timeout_seconds=*/60.0, /*startup_timeout_seconds=*/0.0}
+   /*timeout_seconds=*/60.0, /*startup_timeout_seconds=*/0.0, /*allow_reshape=*/false}
 // clang-format on
 
 //! A value of scape_settings::ranks_per_node.
@@ -155,6 +158,13 @@ typedef struct {
 
 //! Returns the message of the calling thread's last failed call, which lasts until the next one.
 char const* scape_last_error(void);
+
+//! Does what SCAPE_SETTINGS_INITIALIZER does, for a caller without macros, such as Fortran. `size`
+//! is that of the caller's struct, which may be an earlier release's. No more bytes are written.
+scape_status scape_init_settings(scape_settings* settings, size_t size);
+//! Likewise does what SCAPE_TENSOR() does.
+scape_status scape_init_tensor(scape_tensor* tensor, size_t size, char const* name, void* weights,
+                               size_t layers, size_t rows, size_t columns);
 
 #if defined(SCAPE_C_MPI) || defined(SCAPE_DOXYGEN)
 //! Creates an optimizer on a duplicate of `comm`. The call is collective, and sets *optimizer to
@@ -222,6 +232,10 @@ scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 //! Restores weights and optimizer state if the folder has a checkpoint, and sets *step to the next
 //! step's number. A missing folder is no error, so that one command both starts and resumes a run.
 //! Call it between steps. It is collective, and blocks.
+//!
+//! It warns if it passes over a newer checkpoint that is corrupt or incomplete, or if a damped
+//! matrix was saved in another shape. If that matrix's rows and columns are swapped, it returns
+//! SCAPE_BAD_CHECKPOINT instead, unless allow_reshape is set or the files are of 0.6.0 or earlier.
 scape_status scape_load(scape_optimizer* optimizer, char const* folder, int64_t* step);
 
 #ifdef __cplusplus

@@ -32,6 +32,7 @@ struct description {
   float gradient_divisor = 1;
   int block_length = 1;
   std::int64_t adamw_steps = 0;  //!< Above 0, the optimizer starts from `moments`.
+  bool allow_reshape = true;
 
   // These three have one entry per span.
   std::vector<parameter_span> spans = {};
@@ -50,6 +51,23 @@ struct description {
     moments.push_back(its_moments);
   }
 };
+
+//! Warns of the checkpoints that a load has passed over, since a C caller gets no
+//! loaded_checkpoint.
+inline void warn_of_newer_checkpoints(caller who, std::string const& folder,
+                                      loaded_checkpoint const& loaded) {
+  auto why = loaded.passed_over;
+  try {
+    for (auto const& [set, ranks] : list_checkpoints(who, folder, {}).sets) {
+      if (set <= loaded.set || is_complete(set, ranks)) continue;
+      why += concat({why.empty() ? "" : "; ", "step ", set.step, " has only ", ranks.size(),
+                     " of its ", set.ranks, " files"});
+    }
+  } catch (checkpoint_error const&) {  // NOLINT(bugprone-empty-catch): the load has succeeded
+  }
+  if (why.empty()) return;
+  warn(who, concat({"a newer checkpoint in '", folder, "' was passed over: ", why}));
+}
 
 //! The members behave as those of owning_optimizer and checkpoint_directory.
 class rank_optimizer {
@@ -90,7 +108,7 @@ class typed_optimizer final : public rank_optimizer {
     for (std::size_t i = 0; i < d.spans.size(); ++i)
       weights_.emplace_back(static_cast<Real*>(d.weights[i]), at(d.spans[i].length));
     auto& state = internals::part_state(optimizer_);
-    state.bind({.follows_first_rate = true});
+    state.bind({.follows_first_rate = true, .refuses_swapped_shapes = !d.allow_reshape});
     if (d.adamw_steps > 0) {
       start_from_adamw(state.who("create"), state, d.adamw_steps, std::span(d.moments),
                        std::span(std::as_const(weights_)));
@@ -116,7 +134,11 @@ class typed_optimizer final : public rank_optimizer {
     checkpoint_directory(folder).save(optimizer_.context(), optimizer_, weights_);
   }
   std::int64_t load(std::string const& folder) override {
-    (void)checkpoint_directory(folder).load(optimizer_.context(), optimizer_, weights_);
+    auto const loaded =
+        checkpoint_directory(folder).load(optimizer_.context(), optimizer_, weights_);
+    if (ranks_.rank() == 0)
+      warn_of_newer_checkpoints({"load", 0, ranks_.size()}, folder,
+                                loaded.value_or(loaded_checkpoint{}));
     return optimizer_.calls();
   }
   void abort(std::string const& why) override {

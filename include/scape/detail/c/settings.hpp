@@ -14,6 +14,7 @@
 
 #include <scape/detail/c/rank_optimizer.hpp>
 #include <scape/detail/c/status.hpp>
+#include <scape/detail/c/structs.hpp>
 
 namespace scape::detail::c {
 
@@ -32,10 +33,15 @@ namespace scape::detail::c {
   return std::chrono::ceil<std::chrono::milliseconds>(std::chrono::duration<double>(seconds));
 }
 
+//! The fields that the caller's settings lack get the values that keep their release's behaviour.
+[[nodiscard]] inline scape_settings read_settings(caller op, scape_settings const* given) {
+  scape_settings earlier = SCAPE_SETTINGS_INITIALIZER;
+  earlier.allow_reshape = true;
+  return read_struct(op, given, "settings", earlier);
+}
+
 //! Returns a description that has no spans yet.
-[[nodiscard]] inline description describe(caller op, scape_settings const* settings) {
-  expect_initialized(op, settings, "settings", "SCAPE_SETTINGS_INITIALIZER");
-  auto const& s = *settings;
+[[nodiscard]] inline description describe(caller op, scape_settings const& s) {
   expect(s.dtype == SCAPE_FLOAT32 || s.dtype == SCAPE_BFLOAT16, op,
          "dtype is neither SCAPE_FLOAT32 nor SCAPE_BFLOAT16");
   expect(s.buckets >= 1, op, concat({"buckets is ", s.buckets, ", expected at least 1"}));
@@ -57,7 +63,8 @@ namespace scape::detail::c {
           .weight_decay = s.weight_decay,
           .gradient_divisor = s.gradient_divisor,
           .block_length = s.block_length,
-          .adamw_steps = s.adamw_steps};
+          .adamw_steps = s.adamw_steps,
+          .allow_reshape = s.allow_reshape};
 }
 
 //! Makes the optimizer's checks before the ranks connect. A later refusal would abort the new

@@ -49,15 +49,4 @@ T* required(caller op, T* pointer, std::string_view name) {
   return pointer;
 }
 
-//! Throws argument_error unless the struct's `size` shows that its initializer macro was used.
-template <class Struct>
-void expect_initialized(caller op, Struct const* given, std::string_view name,
-                        std::string_view initializer) {
-  expect(required(op, given, name)->size == sizeof(Struct), op, [&] {
-    return concat({"the field `size` of ", name, " is ", std::to_string(given->size), ", expected ",
-                   std::to_string(sizeof(Struct)), "; start from ", initializer,
-                   ", with the scape.h that scape.cpp was compiled with"});
-  });
-}
-
 }  // namespace scape::detail::c

@@ -15,6 +15,7 @@
 
 #include <scape/detail/c/rank_optimizer.hpp>
 #include <scape/detail/c/status.hpp>
+#include <scape/detail/c/structs.hpp>
 
 namespace scape::detail::c {
 
@@ -25,6 +26,12 @@ struct stacked_tensor {
   std::size_t layer_bytes;
   std::vector<std::size_t> spans = {};  //!< The index of each layer's span.
 };
+
+[[nodiscard]] inline std::vector<scape_tensor> read_tensors(caller op, scape_tensor const* given,
+                                                            std::size_t count) {
+  scape_tensor const defaults = SCAPE_TENSOR(nullptr, nullptr, 1, 1, 1);
+  return read_structs(op, required(op, given, "tensors"), count, "tensor", defaults);
+}
 
 //! Throws argument_error if one of the values, in host or device memory, is not `valid`. Every rank
 //! reads all of them, so that all ranks refuse alike.
@@ -96,7 +103,6 @@ template <class Context>
   std::vector<named_buffer> weights;
   for (auto const& t : tensors) {
     auto const index = std::to_string(stacks.size());
-    expect_initialized(op, &t, "tensor " + index, "SCAPE_TENSOR()");
     std::string const name = t.name != nullptr ? t.name : index, label = "tensor '" + name + "'";
     expect_shape(op, t, label);
     stacks.push_back({name, t.rows * t.columns, t.rows * t.columns * element_bytes});

@@ -6,7 +6,8 @@ endif()
 foreach(backend mpi nccl)
   if(TARGET c_train_${backend})
     set(program c_interface_${backend})
-    add_executable(${program} ${on_request} errors.c from_adamw.c trainer.c main.cpp reference.cpp)
+    add_executable(${program} ${on_request}
+      errors.c from_adamw.c trainer.c warnings.c main.cpp reference.cpp structs.cpp)
     target_link_libraries(${program} PRIVATE
       scape::c_${backend} scape_development scape::core scape_test_flags)
     target_compile_options(${program} PRIVATE -O0

@@ -8,10 +8,12 @@
 #include <cstdio>
 #include <cstdlib>
 #include <filesystem>
+#include <mutex>
 #include <string>
 #include <thread>
 #include <vector>
 
+#include "../support/warning_log.hpp"
 #include "trainer.h"
 
 namespace scape::testing::c_interface {
@@ -53,8 +55,33 @@ void run_tests(c_rank const* self, std::string const& root) {
   for (int const ranks_per_node : {1, 2}) test_delay_is_kept(self, ranks_per_node);
 
   test_recipe_from_adamw(self, begin("from AdamW").c_str());
-  test_dense_run_continues(self, SCAPE_FLOAT32, /*ranks_per_node=*/2);
-  test_dense_run_continues(self, SCAPE_BFLOAT16, /*ranks_per_node=*/1);
+  test_dense_run_continues(self, SCAPE_FLOAT32, /*ranks_per_node=*/2, begin("dense").c_str());
+  test_dense_run_continues(self, SCAPE_BFLOAT16, /*ranks_per_node=*/1, begin("bfloat16").c_str());
+#ifdef SCAPE_C_MPI
+  for (int const ranks : {1, 2, int{rank_count}}) {
+    auto few = *self;
+    MPI_Comm_split(self->comm, self->rank / ranks, self->rank, &few.comm);
+    auto const folder = begin("from AdamW, in jobs of 1, 2 or 4 ranks") + "/" +
+                        std::to_string(ranks) + "-" + std::to_string(self->rank / ranks);
+    test_recipe_from_adamw(&few, (folder + "-recipe").c_str());
+    test_dense_run_continues(&few, SCAPE_FLOAT32, /*ranks_per_node=*/1, folder.c_str());
+    MPI_Comm_free(&few.comm);
+  }
+#endif
+  expect_warnings(self, 0, "");
+
+  begin("other rates");
+  test_other_rates(self, /*ranks_per_node=*/1, /*delay=*/1);
+  test_other_rates(self, /*ranks_per_node=*/2, /*delay=*/0);
+#ifdef SCAPE_C_MPI
+  test_other_rates(self, /*ranks_per_node=*/1, /*delay=*/0);
+  test_other_rates(self, /*ranks_per_node=*/2, /*delay=*/1);
+  test_other_rates(self, /*ranks_per_node=*/rank_count, /*delay=*/1);
+#endif
+  test_bad_checkpoints(self, begin("bad checkpoints").c_str());
+  test_other_shapes(self, begin("other shapes").c_str());
+  test_initializers();
+  test_appended_field();
 
   test_refused_calls(self, begin("errors").c_str());
   test_refused_creation(self);
@@ -93,7 +120,7 @@ int run_ranks(std::string const& folder) {
 #else
 int run_ranks(std::string const& folder) {
   std::vector<float> weights(model_length), gradient(model_length);
-  c_rank self{0, weights.data(), gradient.data()};
+  c_rank self{MPI_COMM_WORLD, 0, weights.data(), gradient.data()};
   int provided = 0;
   MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &provided);
   MPI_Comm_rank(MPI_COMM_WORLD, &self.rank);
@@ -118,7 +145,40 @@ void wait_for_all_ranks() {
 #endif
 }
 
+void expect_warnings([[maybe_unused]] c_rank const* self, int count, char const* part_of_message) {
+  using log = scape::testing::warning_log;
+  wait_for_all_ranks();
+  auto found = static_cast<int>(log::count());
+  bool const as_expected = log::count(part_of_message) == found;
+#ifdef SCAPE_C_MPI
+  MPI_Allreduce(MPI_IN_PLACE, &found, 1, MPI_INT, MPI_SUM, self->comm);
+#endif
+  if (!as_expected || found != count) {
+    for (auto const& text : log::texts) std::fprintf(stderr, "%s\n", text.c_str());
+    std::fprintf(stderr, "expected %d warnings with '%s'\n", count, part_of_message);
+    std::_Exit(1);
+  }
+  wait_for_all_ranks();
+  {
+    std::lock_guard const lock(log::mutex);
+    log::texts.clear();
+  }
+  wait_for_all_ranks();
+}
+
+void damage_file(char const* folder, char const* part_of_name, bool removes) {
+  for (auto const& entry : std::filesystem::directory_iterator(folder)) {
+    if (entry.path().filename().string().find(part_of_name) == std::string::npos) continue;
+    if (removes) {
+      std::filesystem::remove(entry);
+    } else {
+      std::filesystem::resize_file(entry, 100);
+    }
+  }
+}
+
 int main(int argc, char** argv) {
+  scape::testing::warning_log const log;
   expect_true(argc == 2, "a folder as the argument");
   return scape::testing::c_interface::run_ranks(argv[1]);
 }

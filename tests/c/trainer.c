@@ -84,8 +84,7 @@ scape_status create(scape_optimizer** optimizer, c_rank const* self, scape_tenso
   wait_for_all_ranks();
   return status;
 #else
-  (void)self;
-  return scape_create_mpi(optimizer, MPI_COMM_WORLD, tensors, count, settings);
+  return scape_create_mpi(optimizer, self->comm, tensors, count, settings);
 #endif
 }
 

@@ -27,6 +27,8 @@ typedef struct {
 #ifdef SCAPE_C_NCCL
   ncclComm_t comm;
   cudaStream_t stream;
+#else
+  MPI_Comm comm;
 #endif
   int rank;
   void *weights, *gradient;  //!< Each has room for a model of floats, which the host can access.
@@ -34,6 +36,10 @@ typedef struct {
 
 // Defined in main.cpp.
 void wait_for_all_ranks(void);
+//! Collective. Expects `count` warnings in the whole job since the last call, each with this part.
+void expect_warnings(c_rank const* self, int count, char const* part_of_message);
+//! Truncates or removes the folder's files whose names have this part.
+void damage_file(char const* folder, char const* part_of_name, bool removes);
 
 // Defined in reference.cpp. It trains as train() does, with the C++ optimizer on threads.
 void train_in_cpp(scape_settings const* settings, int rank, void* weights, scape_report* last);
@@ -62,8 +68,14 @@ scape_optimizer* leave_step_in_flight(c_rank const* self);
 // The tests. `folder` is for checkpoints, and does not exist yet.
 void test_bits_of_cpp(c_rank const* self, scape_settings settings, char const* folder);
 void test_delay_is_kept(c_rank const* self, int ranks_per_node);
-void test_dense_run_continues(c_rank const* self, scape_format dtype, int ranks_per_node);
+void test_dense_run_continues(c_rank const* self, scape_format dtype, int ranks_per_node,
+                              char const* folder);
 void test_recipe_from_adamw(c_rank const* self, char const* folder);
+void test_other_rates(c_rank const* self, int ranks_per_node, int delay);
+void test_bad_checkpoints(c_rank const* self, char const* folder);
+void test_other_shapes(c_rank const* self, char const* folder);
+void test_initializers(void);
+void test_appended_field(void);
 void test_refused_creation(c_rank const* self);
 void test_refused_calls(c_rank const* self, char const* folder);
 void test_timeout(c_rank const* self);

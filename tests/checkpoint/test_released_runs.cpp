@@ -25,6 +25,7 @@
 
 #include "support/temporary_folder.hpp"
 #include "support/thread_backend.hpp"
+#include "support/warning_log.hpp"
 
 namespace scape::testing::released_runs {
 namespace {
@@ -291,6 +292,24 @@ TEST_CASE("runs of 6083d4c resume: damping and updates in flight, in formats 10 
               {.name = "6083d4c/cpp/mean", .damping = 2},
               {.name = "6083d4c/cpp/failed", .damping = 2},
               {.name = "6083d4c/cpp/undamped", .format = wire::float32, .delay = 1}});
+}
+
+TEST_CASE("a release's matrix loads with swapped rows and columns, also for C, and warns") {
+  for (int const columns : {20, 12}) {
+    problem const p{.size = 384,
+                    .tensors = {{.name = "wide", .offset = 0, .length = 240, .columns = columns},
+                                {.name = "tall", .offset = 240, .length = 128, .columns = 8},
+                                {.name = "vector", .offset = 368, .length = 16, .columns = 1}}};
+    run const r{.name = "6083d4c/cpp/damped", .damping = 2};
+    directory_copy const copy(r.name);
+    warning_log const log;
+    on_ranks(2, p, r, {}, [&](job& j) {
+      detail::internals::part_state(j.opt).bind({.refuses_swapped_shapes = true});
+      CHECK(checkpoint_directory(copy.path).load(j.opt.context(), j.opt, j.weights).has_value());
+    });
+    CHECK(log.count() == (columns == 20 ? 0 : 2));
+    CHECK(log.count("'wide' was saved with 12 rows and 20 columns") == log.count());
+  }
 }
 
 TEST_CASE("runs of 4998fe7 resume: updates in flight and lost ranks, in formats 6 to 9") {

@@ -12,7 +12,6 @@
 #include <fstream>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <numeric>
 #include <optional>
 #include <sstream>
@@ -27,6 +26,7 @@
 #include "support/sweep.hpp"
 #include "support/temporary_folder.hpp"
 #include "support/thread_backend.hpp"
+#include "support/warning_log.hpp"
 
 namespace scape::testing::regroups {
 namespace {
@@ -513,23 +513,6 @@ TEST_CASE("AdamW's first step on a lost shard is no longer than the learning rat
 }
 
 // Checkpoints.
-
-//! Collects the warnings of all threads while it lives.
-class warning_log {
- public:
-  warning_log() {
-    texts.clear();
-    detail::show_warning = [](char const* text) {
-      std::lock_guard const lock(mutex);
-      texts.emplace_back(text);
-    };
-  }
-  warning_log(warning_log const&) = delete;
-  ~warning_log() { detail::show_warning = detail::print_warning; }
-
-  static inline std::mutex mutex;
-  static inline std::vector<std::string> texts;
-};
 
 TEST_CASE("the states of survivors load, also beside one that has not noticed the failure") {
   for (auto const& o : variants()) {

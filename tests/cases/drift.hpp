@@ -1,0 +1,201 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Ranks whose rates, decays or weights come to differ, on any backend with ranks. The program
+//! includes the backend's make_hierarchy.
+
+#include <doctest/doctest.h>
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include <scape/checkpoint.hpp>
+
+#include "support/backends.hpp"
+#include "support/delay_rig.hpp"
+#include "support/hierarchical_rig.hpp"
+#include "support/sweep.hpp"
+#include "support/temporary_folder.hpp"
+#include "support/thread_backend.hpp"
+#include "support/warning_log.hpp"
+
+namespace scape::testing::drifts {
+
+inline constexpr std::int64_t frozen_at = 256, bias_at = 272, model_size = 288;
+inline constexpr auto of_rates = "learning rates or weight decays of this rank";
+inline constexpr auto of_weights = "the weights of this rank";
+
+inline layout model(int ranks) {
+  return {
+      model_size,
+      ranks,
+      {{.name = "w", .length = frozen_at, .columns = 16},
+       {.name = "statistics", .offset = frozen_at, .length = 16, .policy = span_policy::frozen},
+       {.name = "b", .offset = bias_at, .length = 16, .policy = span_policy::always, .group = 1}}};
+}
+
+//! One variant for each way in which a step sends its check.
+inline std::vector<sparse_optimizer_options> variants() {
+  return {{.max_norm = 1, .buckets = 2, .delay = 1, .damping = 2},
+          {.ramp_steps = 0},
+          {.ramp_steps = 0, .buckets = 2, .overlap_forward = true},
+          {.skip_nonfinite = false, .delay = 1, .damping = 2}};
+}
+
+template <class B, class Ranks>
+struct run : delays::trainer<B, Ranks> {
+  std::array<group_arguments, 2> groups = {{{0.01F, 0.1F}, {0.02F, 0}}};
+
+  run(Ranks& ranks, sparse_optimizer_options const& o)
+      : delays::trainer<B, Ranks>(ranks, model(ranks.size()), o) {}
+
+  void train(int steps) {
+    for (; steps > 0; --steps) {
+      auto const values = delays::gradient_at(this->read(), this->opt.rank(), this->opt.calls());
+      std::ranges::copy(values, this->gradient.begin());
+      this->opt.set_arguments({.groups = groups});
+      this->enqueue();
+      this->finish();
+    }
+  }
+  //! Also shows the warnings of steps that the device had not finished.
+  void train_and_wait(int steps) {
+    train(steps);
+    this->opt.synchronize();
+  }
+};
+
+TEST_CASE_TEMPLATE("an edit of one rank's weight is reported once, within 32 steps", B,
+                   COMMUNICATORS) {
+  if (!B::has_ranks(2)) return;
+  sweep points;
+  for (auto const& o : variants()) {
+    if (points.skips()) continue;
+    warning_log const log;
+    B::ranks(2, [&](auto& comm) {
+      run<B, typename B::communicator> r(comm, o);
+      r.train(1);  // The next hash is as far away as it can be.
+      if (comm.rank() == 1) r.weights[model_size - 1] += 1e-3F;
+      r.train_and_wait(32);
+    });
+    CHECK(log.count() == 2);
+    CHECK(log.count("[rank 0 of 2]: the weights of this rank and of rank 1") == 1);
+    CHECK(log.count("[rank 1 of 2]: the weights of this rank and of rank 0") == 1);
+  }
+}
+
+TEST_CASE_TEMPLATE("another rate or decay in a single step is reported", B, COMMUNICATORS) {
+  if (!B::has_ranks(2)) return;
+  for (bool of_decay = false; auto const& o : variants()) {
+    warning_log const log;
+    of_decay = !of_decay;
+    B::ranks(2, [&](auto& comm) {
+      run<B, typename B::communicator> r(comm, o);
+      r.train(2);
+      auto const usual = r.groups;
+      auto& value = of_decay ? r.groups[0].weight_decay : r.groups[1].lr;
+      if (comm.rank() == 0) value = std::nextafter(value, 1.0F);
+      r.train(1);
+      r.groups = usual;
+      r.train_and_wait(1);
+    });
+    CHECK(log.count() == 2);
+    CHECK(log.count(of_rates) == 2);
+  }
+}
+
+TEST_CASE_TEMPLATE("a hierarchy compares its nodes, and the ranks within each", B, COMMUNICATORS) {
+  if (!B::has_ranks(4)) return;
+  sweep points;
+  for (auto const& o : {variants()[0], variants()[1]}) {
+    if (points.skips()) continue;
+    warning_log const log;
+    on_nodes<B>(2, 2, [&](auto& ranks) {
+      run<B, hierarchy<level_of<B>>> r(ranks, o);
+      r.train(detail::weight_hash_interval - 3);
+      // The ranks that sync with each other between the nodes keep equal rates.
+      if (ranks.local_rank() == 1) r.groups[1].lr /= 2;
+      if (ranks.rank() == 3) r.weights[model_size - 1] += 1;
+      r.train_and_wait(6);
+    });
+    CHECK(log.count() == 8);
+    CHECK(log.count(of_rates) == 4);
+    CHECK(log.count(
+              "[rank 2 of 4]: the learning rates or weight decays of this rank and of rank 3") ==
+          1);
+    CHECK(log.count("[rank 1 of 4]: the weights of this rank and of rank 3") == 1);
+  }
+}
+
+TEST_CASE_TEMPLATE("a save says that it mixes the weights of ranks that differ", B, COMMUNICATORS) {
+  if (!B::has_ranks(2)) return;
+  for (std::int64_t const edited : {frozen_at, bias_at}) {
+    temporary_folder const folder;
+    warning_log const log;
+    B::ranks(2, [&](auto& comm) {
+      run<B, typename B::communicator> r(comm, variants()[0]);
+      r.train_and_wait(2);
+      if (comm.rank() == 1) r.weights[at(edited)] += 1;
+      checkpoint_directory(folder.path).save(r.opt.context(), r.opt, r.weights);
+    });
+    CHECK(log.count() == (edited == bias_at ? 1 : 0));
+    CHECK(log.count() ==
+          log.count("rank 0 and of rank 1 differ, so the checkpoint of step 2 mixes"));
+  }
+}
+
+//! Hashes a tensor of more than two tiles, an empty one and a short one.
+template <class B, class T>
+struct hashed_model {
+  static constexpr std::int64_t long_length = 2 * detail::hashed_tensor::tile_length + 5;
+  layout l{long_length + 3,
+           1,
+           {{"long", 0, long_length}, {"empty", long_length, 0}, {"short", long_length, 3}}};
+  typename B::template vector<T> weights = decltype(weights)(at(l.size()), T(0.75F));
+
+  [[nodiscard]] std::uint64_t hash(bool as_table = false) const {
+    using context = typename B::context;
+    workspace_size size;
+    detail::weight_hasher<context>::add_storage(size, l);
+    detail::tensor_tables<context>::add_storage(size, l);
+    typename B::buffer const storage(size.bytes());
+    arena memory(storage.bytes(), "test");
+    detail::weight_hasher<context> const hasher("test", l, memory);
+    detail::tensor_tables<context> tables(l, memory);
+    std::span const all(weights);
+    std::vector<std::span<T const>> const table = {all.first(long_length), {}, all.last(3)};
+    B::run(0, [&](context const& ctx) {
+      as_table ? hasher.start("test", ctx, tables.gradient("test", ctx, table).data())
+               : hasher.start("test", ctx, all.data());
+    });
+    return hasher.result("test");
+  }
+};
+
+template <class B, class T>
+void check_hash() {
+  hashed_model<B, T> m;
+  auto const first = m.hash();
+  CHECK(first == m.hash(/*as_table=*/true));
+  CHECK(first == hashed_model<thread_backend, T>().hash());
+  constexpr std::int64_t tile = detail::hashed_tensor::tile_length;
+  for (auto const i : {std::int64_t{0}, tile - 1, tile, 2 * tile + 4, m.l.size() - 1}) {
+    m.weights[at(i)] = T(0.5F);
+    CHECK(m.hash() != first);
+    m.weights[at(i)] = T(0.75F);
+  }
+  m.weights[1] = m.weights[2] = T(-0.75F);  // Two changes of the highest bit must not cancel.
+  CHECK(m.hash() != first);
+}
+
+TEST_CASE_TEMPLATE("the weights' hash covers every element, flat or in a table", B, COMMUNICATORS) {
+  check_hash<B, float>();
+  check_hash<B, bfloat16>();
+}
+
+}  // namespace scape::testing::drifts

@@ -24,6 +24,8 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}
         FILES_MATCHING PATTERN "*.hpp" PATTERN "*.cuh" PATTERN "scape.h" PATTERN "scape.cpp")
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR})
+install(DIRECTORY ${PROJECT_SOURCE_DIR}/examples/c_interface DESTINATION ${CMAKE_INSTALL_DOCDIR}
+        FILES_MATCHING PATTERN "*.c" PATTERN "*.h")
 
 # The pkg-config file finds the headers relative to itself, so the installation can be moved.
 function(scape_write_pkg_config)

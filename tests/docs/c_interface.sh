@@ -9,10 +9,12 @@ work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 cd "$work"
 awk -f "$source/tests/docs/blocks.awk" "$source/docs/cpp/c.md"
-cp "$source/examples/c_interface/train_mpi.c" "$source/examples/c_interface/model.h" .
 sed 's/LANGUAGES C CXX/LANGUAGES C/' c_1.cmake >CMakeLists.txt
 cmake -S "$source" -B scape -DSCAPE_BUILD_TESTS=OFF -DSCAPE_BUILD_EXAMPLES=OFF -DSCAPE_BUILD_BENCH=OFF
 cmake --install scape --prefix "$work/prefix" >/dev/null
+cp prefix/share/doc/scape/c_interface/train_mpi.c prefix/share/doc/scape/c_interface/model.h .
+# The installation also has what the page's commands without CMake name.
+grep -oh 'PREFIX/[^ ]*' c_1.sh c_2.sh | sed s/PREFIX/prefix/ | xargs ls >/dev/null
 cmake -B build "-DCMAKE_PREFIX_PATH=$work/prefix" "-DMPI_CXX_COMPILER=${MPICXX:-mpicxx}" \
   -DCMAKE_BUILD_TYPE=None -DCMAKE_CXX_STANDARD=11 -DCMAKE_CXX_FLAGS=-fno-exceptions
 cmake --build build

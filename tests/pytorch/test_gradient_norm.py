@@ -19,7 +19,7 @@ from torch.nn.utils import clip_grad_value_
 
 DAMPED = {"density": 0.1, "damping": 4, "delay": 1, "max_grad_norm": 1.0, "lr": 1e-3}
 SPIKE = 4
-on_host = pytest.mark.gloo_only("test_a_spike_shows_on_the_recommended_path covers GPUs")
+on_host = pytest.mark.gloo_only("the cases on the recommended path cover GPUs")
 
 
 def norms_of_a_spike(options, model=None, micro_batches=1, steps=SPIKE + 5):
@@ -77,41 +77,34 @@ def test_a_spike_shows_in_every_mode(ranks):
     ranks(4, spikes)
 
 
-def sharded_spike():
-    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
-    for options in {"delay": 0}, OVERLAP:
-        fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
-        spike({**options, "process_group": mesh["between"].get_group()}, model)
+def skips(options, clear, model=None, spikes=(5, 15)):
+    model, skipped = model or mlp(), []
+    optimizer = ours(model, DAMPED, **options)
+    with scape_warnings() as texts:
+        for step in range(spikes[-1] + 5):
+            ((1000 if step in spikes else 1) * loss(model, step)).backward()
+            if optimizer.gradient_norm() > 1:
+                assert optimizer.report()["gradient_norm"] > 1
+                skipped.append(step)
+            else:
+                optimizer.step()
+            clear(model, optimizer)
+    assert skipped == [step + 1 + options.get("delay", 1) for step in spikes], (options, skipped)
+    assert sum("skipped a step" in text for text in texts) == 1
+    optimizer.deliver()
 
 
-@on_host
-@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
-def test_a_spike_shows_with_fsdp2(ranks):
-    ranks(4, sharded_spike)
+CLEARS = [
+    lambda model, _: model.zero_grad(),
+    lambda model, _: model.zero_grad(set_to_none=False),
+    lambda _, optimizer: optimizer.zero_grad(set_to_none=False),
+]
 
 
 def skipping_by_the_norm():
-    clears = [
-        lambda model, _: model.zero_grad(),
-        lambda _, optimizer: optimizer.zero_grad(set_to_none=False),
-    ]
-    modes = {}, OVERLAP, {"delay": 0}, {"max_grad_norm": math.inf}
-    for options, clear in ((options, clear) for options in modes for clear in clears):
-        model, skipped = mlp(), []
-        optimizer = ours(model, DAMPED, **options)
-        with scape_warnings() as texts:
-            for step in range(24):
-                ((1000 if step in (5, 15) else 1) * loss(model, step)).backward()
-                if optimizer.gradient_norm() > 1:
-                    assert optimizer.report()["gradient_norm"] > 1
-                    skipped.append(step)
-                else:
-                    optimizer.step()
-                clear(model, optimizer)
-        late = 1 + options.get("delay", 1)
-        assert skipped == [5 + late, 15 + late], (options, skipped)
-        assert sum("skipped a step" in text for text in texts) == 1
-        optimizer.deliver()
+    for options in {}, OVERLAP, {"delay": 0}, {"max_grad_norm": math.inf}:
+        for clear in CLEARS:
+            skips(options, clear)
 
 
 def reading_without_skipping():
@@ -154,8 +147,29 @@ def clipping_by_value():
 
 
 @on_host
-@pytest.mark.parametrize(
-    "case", [skipping_by_the_norm, reading_without_skipping, clipping_by_value]
-)
-def test_scripts_that_use_the_gradients(ranks, case):
+@pytest.mark.parametrize("case", [skipping_by_the_norm, reading_without_skipping])
+def test_scripts_that_read_the_norm(ranks, case):
     ranks(2, case)
+
+
+def test_a_script_that_skips_goes_on(ranks):
+    ranks(2, skips, OVERLAP, CLEARS[0], None, [1])
+
+
+def test_clipping_by_value_names_the_way_out(ranks):
+    ranks(2, clipping_by_value)
+
+
+def sharded_spike():
+    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
+    for options in {"delay": 0}, OVERLAP:
+        fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
+        spike({**options, "process_group": mesh["between"].get_group()}, model)
+        fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
+        skips({**options, "process_group": mesh["between"].get_group()}, CLEARS[0], model, [2])
+
+
+@on_host
+@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
+def test_with_fsdp2(ranks):
+    ranks(4, sharded_spike)

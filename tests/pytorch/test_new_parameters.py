@@ -2,9 +2,11 @@
 """add_param_group() and unfreezing in mid-run: DDP's result, the others' state, and checkpoints."""
 
 import copy
+from datetime import timedelta
 
 import machine
 import pytest
+import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -237,6 +239,35 @@ def within_a_step(_):
     assert gap(model[0], mlp()[0]) > 0 and equal_on_all_ranks(model)
 
 
+def frozen_again_at_the_save(_):
+    """The resumed run never saw the backbone trainable, and has two micro-batches per step."""
+
+    def finish(model, optimizer):
+        model[0].requires_grad_()
+        for step in range(3):
+            with optimizer.no_sync():
+                loss(model, 10 + step).backward()
+            train(model, optimizer, [step])
+        optimizer.deliver()
+        return model
+
+    train(model := mlp(), optimizer := ours(model, RECOMMENDED), 2)
+    train(head_only(model), optimizer, 2)
+    resumed = ours(again := head_only(), RECOMMENDED)
+    again.load_state_dict(model.state_dict())
+    resumed.load_state_dict(optimizer.state_dict())
+    assert gap(finish(model, optimizer), finish(again, resumed)) == 0
+
+
+def on_one_rank_only(_):
+    model, group = head_only(), dist.new_group(timeout=timedelta(seconds=5))
+    optimizer = ours(model, {**RECOMMENDED, "delay": 0}, process_group=group)
+    train(model, optimizer, 2)
+    model[0].requires_grad_(dist.get_rank() == 0)
+    with pytest.raises(scape.PeerError, match="unfreezing" if dist.get_rank() == 0 else "gone"):
+        train(model, optimizer, 2)
+
+
 def between_regroups(_):
     model = head_only()
     optimizer = ours(model, RECOMMENDED, process_group=connect([0, 1]))
@@ -259,6 +290,8 @@ def between_regroups(_):
         fresh_weights_and_rank_local_ones,
         matrices_switch_the_default_damping_on,
         within_a_step,
+        frozen_again_at_the_save,
+        pytest.param(on_one_rank_only, marks=pytest.mark.slow),
         between_regroups,
     ],
 )

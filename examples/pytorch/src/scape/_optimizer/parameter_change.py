@@ -13,6 +13,7 @@ from contextlib import contextmanager
 import torch
 
 from .._comm.collectives import maximum_over
+from .._comm.communicator import PeerError
 from .._comm.consistency import expect_agreement
 from .._model.inventory import ModelInventory
 from .._model.parallel import ModelParts
@@ -43,6 +44,15 @@ def train_new_parameters(training: Training) -> None:
     if not (new := training.tracker.new_tensors()):
         return
     expect_no_capture(training.device)
+    try:
+        _add(training, new)
+    except PeerError as error:
+        hint = "This rank was adding or unfreezing parameters, as all must before the same step"
+        error.args = (f"{error}. {hint}",)
+        raise
+
+
+def _add(training: Training, new: list[torch.Tensor]) -> None:
     old = training.replica
     if _has_begun_step(old):
         if any(get_gradient(tensor) is not None for tensor in new):

@@ -79,10 +79,13 @@ class BackwardHooks:
             tensor = p.tensor
             if id(tensor) in self._hooked or p.gradient_name != "grad":
                 continue
-            if p.listed and tensor.requires_grad:
+            if p.listed:
                 torch_guards.consumer_of.pop(id(tensor), None)
                 hook = functools.partial(_on_gradient, weakref.ref(self))
-                self._hooked[id(tensor)] = tensor, tensor.register_post_accumulate_grad_hook(hook)
+                # A frozen parameter gets its hook too, for the first pass after it is unfrozen.
+                requires_grad = tensor.requires_grad
+                handle = tensor.requires_grad_().register_post_accumulate_grad_hook(hook)
+                self._hooked[id(tensor)] = tensor.requires_grad_(requires_grad), handle
                 torch_guards.consumer_of[id(tensor)] = self
                 torch_guards.watch_grad(type(tensor))
 

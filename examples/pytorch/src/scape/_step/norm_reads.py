@@ -7,12 +7,14 @@ it. A script that finds it too large and discards its gradients would thus read 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import weakref
+from collections.abc import Callable, Iterable
 
 import torch
 
 from .._model.parameters import Parameter
 from .._torch import internals
+from .._torch.patches import Patch, wrap
 from .gradient_queue import get_gradient
 from .replica import Replica
 
@@ -20,13 +22,29 @@ from .replica import Replica
 # and otherwise None. A mark, unlike a reference, does not keep the gradient in memory.
 _KNOWN = "_scape_known"
 
+_readers: weakref.WeakSet[NormReads] = weakref.WeakSet()
+
+
+def _zero_module(
+    zero_grad: Callable[..., None], self: torch.nn.Module, set_to_none: bool = True
+) -> None:
+    zero_grad(self, set_to_none)
+    if not (set_to_none or torch.compiler.is_compiling()):
+        for reader in _readers:
+            if any(p is reader.watched for p in self.parameters()):
+                reader.note_zeroed()
+
 
 class NormReads:
     """Notices that a script has read the norm, discarded its gradients, and made new ones. It
-    watches one gradient, needs no communication, and does not wait for the device."""
+    watches one gradient, needs no communication, and does not wait for the device.
+
+    Attributes:
+        watched: the parameter whose gradient is watched.
+    """
 
     def __init__(self) -> None:
-        self._watched: torch.Tensor | None = None
+        self.watched: torch.Tensor | None = None
         self._whole_drops: int | None = None
         self._attempts = 0  # The sets of gradients since the last step for which the norm was read.
 
@@ -50,6 +68,9 @@ class NormReads:
                 self._whole_drops, self._attempts = queue.whole_drops, self._attempts + 1
         elif not self._is_known():
             self._attempts += self._watch(parameters)
+        if self not in _readers:
+            _readers.add(self)
+            wrap(Patch.MODULE_ZERO_GRAD, _zero_module)
         if self._attempts > 1:
             replica.audit.warn(
                 "the script has read the gradient norm and skipped a step. That norm was of an "
@@ -59,7 +80,7 @@ class NormReads:
         return self._attempts > 1
 
     def _gradient(self) -> torch.Tensor | None:
-        return None if self._watched is None else get_gradient(self._watched)
+        return None if self.watched is None else get_gradient(self.watched)
 
     def _is_known(self) -> bool:
         if (gradient := self._gradient()) is None:
@@ -69,7 +90,7 @@ class NormReads:
     def _watch(self, parameters: Iterable[Parameter]) -> bool:
         """Marks the first gradient as known, and returns whether there is one."""
         tensors = (p.tensor for p in parameters)
-        self._watched = next((t for t in tensors if get_gradient(t) is not None), None)
+        self.watched = next((t for t in tensors if get_gradient(t) is not None), None)
         if (gradient := self._gradient()) is not None:
             setattr(gradient, _KNOWN, None)
         return gradient is not None

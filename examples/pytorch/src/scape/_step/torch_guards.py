@@ -176,14 +176,16 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
                 "scape: with overlap_backward the gradients are freed during the backward pass, so "
                 "clip_grad_value_ sees none. Pass max_grad_norm to the optimizer instead, or clamp "
                 "each rank's gradient in a hook: p.register_hook(lambda g: g.clamp(-limit, limit))"
+                ". With a GradScaler, multiply that limit by scaler.get_scale()"
             )
         if value is None and _script_misses_gradient(id(tensor)):
             seen_empty = id(tensor)
             consumer_of[seen_empty].on_missed()
             warnings.warn(
                 "scape: grad is None here, because overlap_backward has added it to the "
-                "error-feedback residual. It will be part of the next step, whatever this code "
-                "means to do with it; read or change gradients in their own hooks",
+                "error-feedback residual. Unless you clear it, it will be part of the next step, "
+                "whatever this code means to do with it; read or change gradients in their own "
+                "hooks",
                 stacklevel=2,
             )
         return value

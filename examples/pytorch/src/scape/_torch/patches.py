@@ -23,7 +23,8 @@ class Patch(Enum):
     """Each row has the target, relative to `torch`, and what scape cannot do without it."""
 
     # Used by _step/torch_guards.py. CLIP targets a function that clip_grad_norm_ calls, so the
-    # patch works no matter how a script has imported clip_grad_norm_.
+    # patch works no matter how a script has imported clip_grad_norm_. _step/norm_reads.py uses
+    # MODULE_ZERO_GRAD too.
     CLIP = "nn.utils.clip_grad._clip_grads_with_norm_", "refuse to clip gradients that were sent"
     RUN_BACKWARD = "autograd._engine_run_backward", "notice at once that a backward pass has failed"
     MODULE_ZERO_GRAD = "nn.Module.zero_grad", "notice that sent gradients are dropped"

@@ -142,7 +142,7 @@ def clipping_by_value():
             clip(model.parameters(), 0.1)
     loss(other := mlp(), 0).backward()
     clip_grad_value_(other.parameters(), 1e-4)
-    assert flat(p.grad for p in other.parameters()).max() == pytest.approx(1e-4)
+    assert flat(p.grad for p in other.parameters()).max().item() == pytest.approx(1e-4)
     optimizer.step(), optimizer.deliver()
 
 

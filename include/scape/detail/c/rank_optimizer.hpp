@@ -136,9 +136,10 @@ class typed_optimizer final : public rank_optimizer {
   std::int64_t load(std::string const& folder) override {
     auto const loaded =
         checkpoint_directory(folder).load(optimizer_.context(), optimizer_, weights_);
-    if (ranks_.rank() == 0)
+    if (ranks_.rank() == 0) {
       warn_of_newer_checkpoints({"load", 0, ranks_.size()}, folder,
                                 loaded.value_or(loaded_checkpoint{}));
+    }
     return optimizer_.calls();
   }
   void abort(std::string const& why) override {

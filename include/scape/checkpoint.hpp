@@ -355,8 +355,8 @@ class checkpoint_directory {
     if (other == ranks.end()) return;
     detail::warn(who, detail::concat({"the weights of rank 0 and of rank ", other - ranks.begin(),
                                       " differ, so the checkpoint of step ", set.step,
-                                      " mixes them: each rank has saved its own shard. Change "
-                                      "weights and learning rates alike on all ranks"}));
+                                      " mixes them: each rank has saved its own shard.",
+                                      " Change weights and learning rates alike on all ranks"}));
   }
   template <class Optimizer, class Weights>
   void save_interrupted(detail::caller who, typename Optimizer::context_type const& ctx,

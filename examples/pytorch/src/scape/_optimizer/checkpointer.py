@@ -34,7 +34,7 @@ from .._state.format import (
 from .._state.load import SavedState
 from .._state.local import OverwriteWarning
 from .._step.replica import Replica
-from .parameter_change import trained_tensors, training_only
+from .parameter_change import tensors_with_state, training_only
 from .training import Training, on_own_device
 
 
@@ -120,7 +120,7 @@ class Checkpointer:
             rank_files.load(training.optimizer, state_dict, group)
             return
         chosen = self._trained_in(state_dict)
-        differs = chosen != trained_tensors(training)
+        differs = chosen != tensors_with_state(training)
         expect_agreement([group], {"whether the state trains other parameters": differs})
         with training_only(training, chosen) if differs else nullcontext():
             self._load(state_dict, inherited)
@@ -130,7 +130,7 @@ class Checkpointer:
         is left out, and joins at the next step if it needs a gradient. One that was trained is
         included even if it is frozen now."""
         training = self._training
-        present = trained_tensors(training)
+        present = tensors_with_state(training)
         states = state_dict if isinstance(state_dict, list) else [state_dict]
         trained, untrained = parameters_in(states, self._replica)
         if not trained:  # This is AdamW's state, or one of release 0.2.
@@ -253,7 +253,7 @@ class Checkpointer:
         self._warn_of_replaced_weights()
         means = self._replica.saved.residual_means if training.options.save_mean_residual else None
         groups = training.optimizer.param_groups
-        present = trained_tensors(training)
+        present = tensors_with_state(training)
         entries = named_entries(groups, training.rank_local.model)
         untrained = [name for name, p, _ in entries if p not in present]
         return own_parts(self._replica, groups, self._replica.placeholders, means, untrained)

@@ -28,7 +28,7 @@ from .._step.worker import expect_no_capture
 from .training import Training, on_own_device
 
 
-def trained_tensors(training: Training) -> set[torch.Tensor]:
+def tensors_with_state(training: Training) -> set[torch.Tensor]:
     """Returns the listed parameters that have a state, even if they are frozen by now."""
     return {p.tensor for p in training.parameters if p.listed}
 
@@ -62,7 +62,7 @@ def _add(training: Training, new: list[torch.Tensor]) -> None:
             )
         return
     training.settle("adding parameters")
-    with training_only(training, trained_tensors(training).union(new)):
+    with training_only(training, tensors_with_state(training).union(new)):
         old.notice_edits()
         old.deliver()
         old.edits.after_step()
@@ -75,7 +75,7 @@ def training_only(training: Training, chosen: set[torch.Tensor]) -> Iterator[Non
     """Collective. Switches to a Replica of the `chosen` parameters, which the block must give its
     state. If a parameter is invalid on any rank or the block raises, the old Replica stays."""
     old, before = training.replica, (training.inventory, training.options)
-    known = trained_tensors(training)
+    known = tensors_with_state(training)
     try:
         training.use(new := _make_replica(training, chosen))
         yield

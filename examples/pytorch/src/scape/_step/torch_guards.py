@@ -201,14 +201,18 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
             consumer_of[key].on_replaced(key)
         seen_empty = 0
 
-    never_compile(read, assign, _clips_taken_gradient, _script_misses_gradient)
+    never_compile(read, assign, _is_taken, _clips_taken_gradient, _script_misses_gradient)
     replace(Patch.GRAD, _WatchedGrad(read, assign, assign, grad.__doc__), subclass=kind)
+
+
+def _is_taken(key: int) -> bool:
+    return (consumer := consumer_of.get(key)) is not None and consumer.has_taken(key)
 
 
 def _clips_taken_gradient(key: int) -> bool:
     """Returns whether scape has taken this tensor's gradient, and clip_grad_value_ reads it. That
     function calls nothing that a patch could wrap, and scripts import it by name."""
-    if (consumer := consumer_of.get(key)) is None or not consumer.has_taken(key):
+    if not _is_taken(key):
         return False
     # Before Python 3.12, the list comprehension that reads the gradients has a frame of its own.
     frames = sys._getframe(2), sys._getframe(2).f_back
@@ -218,7 +222,7 @@ def _clips_taken_gradient(key: int) -> bool:
 def _script_misses_gradient(key: int) -> bool:
     """Returns whether scape has taken this tensor's gradient, and the code that accesses `grad` is
     the user's script rather than one of _LIBRARIES."""
-    if (consumer := consumer_of.get(key)) is None or not consumer.has_taken(key):
+    if not _is_taken(key):
         return False
     # A frame without a module name belongs to code that torch has generated.
     module = sys._getframe(2).f_globals.get("__name__", "torch")

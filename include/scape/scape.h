@@ -199,7 +199,9 @@ void scape_destroy(scape_optimizer* optimizer);
 
 //! For unequal batches: sets each rank's share of the batch, in any unit, from the next step on.
 //! Call it between steps, with the same list on all ranks. With nodes, the list has one entry per
-//! node. A `count` of 0 returns to equal shares. The list is copied, and the call does not block.
+//! node. A `count` of 0 returns to equal shares. The list is copied, and the call sends nothing.
+//! The first list with a share below half of the mean allocates memory for damping, which may
+//! synchronize the device. Other calls do not block.
 //!
 //! Shares do not scale the gradient: gradient_divisor is the mean number of micro-batches per rank.
 //! They raise the bound at which a large share is clipped, and let other ranks estimate the damping

@@ -15,6 +15,7 @@
 #include <filesystem>
 #include <fstream>
 #include <functional>
+#include <latch>
 #include <numeric>
 #include <span>
 #include <string>
@@ -63,6 +64,12 @@ struct record {
 };
 enum total { first_total, second_total, age_total, error_total, residual_total };
 
+//! The errors allowed in a record's weights, as fractions of the distance that they moved in the
+//! release. Frozen weights have an error of 1.
+struct bounds {
+  double delivered, next, later;
+};
+
 //! The model and the gradients that a release trained with, and the content of its `expected`.
 struct problem {
   std::int64_t size;
@@ -72,6 +79,9 @@ struct problem {
   int saved_at = 30, microbatches = 1;
   bool sharp = false;  //!< All rows pull one way, so a step without damping's bases goes too far.
   bool totals_follow_delivery = false;
+  float weight_decay = 0;
+  //! Other shards or residuals than the release's select other masks.
+  bounds same_masks{0, 0.02, 0.02}, other_masks{0, 0.05, 0.2};
 
   [[nodiscard]] float gradient(float weight, std::int64_t index, std::int64_t step,
                                int rank) const {
@@ -127,7 +137,9 @@ struct job {
   }
   void train(int until) {
     while (opt.calls() < until) {
-      opt.set_arguments({.lr = lr, .gradient_divisor = static_cast<float>(p.microbatches)});
+      opt.set_arguments({.lr = lr,
+                         .weight_decay = p.weight_decay,
+                         .gradient_divisor = static_cast<float>(p.microbatches)});
       if (options.buckets == 0) {
         opt.step(weights, gradient(0, p.size, 0));
         continue;
@@ -190,11 +202,14 @@ void on_ranks(int ranks, problem const& p, run const& r, sparse_optimizer_option
   });
 }
 
-void write_fixture(job& j, run const& r) {
-  j.train(j.p.saved_at);
-  auto const residuals = r.is("mean") ? saved_residuals::mean : saved_residuals::per_rank;
-  checkpoint_directory(folder_of(r.name) / "directory")
-      .save(j.opt.context(), j.opt, j.weights, residuals);
+//! A private copy of a fixture's checkpoint directory, so that no test can change the original.
+struct directory_copy : temporary_folder {
+  explicit directory_copy(std::string const& name) {
+    fs::copy(folder_of(name) / "directory", path, fs::copy_options::recursive);
+  }
+};
+
+void write_record(job& j, run const& r) {
   auto got = j.go_on();
   if (j.comm.rank() != 0) return;
   std::ofstream out(folder_of(r.name) / "expected", std::ios::binary);
@@ -203,12 +218,37 @@ void write_fixture(job& j, run const& r) {
   }
 }
 
-//! A private copy of a fixture's checkpoint directory, so that no test can change the original.
-struct directory_copy : temporary_folder {
-  explicit directory_copy(std::string const& name) {
-    fs::copy(folder_of(name) / "directory", path, fs::copy_options::recursive);
-  }
-};
+void write_run(problem const& p, run const& r, sparse_optimizer_options const& options) {
+  on_ranks(r.ranks, p, r, options, [&](job& j) {
+    j.train(p.saved_at);
+    auto const residuals = r.is("mean") ? saved_residuals::mean : saved_residuals::per_rank;
+    checkpoint_directory(folder_of(r.name) / "directory")
+        .save(j.opt.context(), j.opt, j.weights, residuals);
+    write_record(j, r);
+  });
+}
+
+//! Trains with an extra rank, which aborts. The survivors save, restart, and record their run.
+void write_failed_run(problem const& p, run const& r, sparse_optimizer_options const& options) {
+  std::latch trained(r.ranks + 1);
+  auto const lose_a_rank = [&](job& j) {
+    j.train(p.saved_at);
+    j.opt.synchronize();
+    trained.arrive_and_wait();
+    if (j.comm.rank() == r.ranks) {
+      j.comm.abort("the fixture loses this rank");
+      return;
+    }
+    CHECK_THROWS_AS(j.train(p.saved_at + 1), peer_error);
+    checkpoint_directory(folder_of(r.name) / "directory").save(j.opt.context(), j.opt, j.weights);
+  };
+  CHECK_THROWS_AS(on_ranks(r.ranks + 1, p, r, options, lose_a_rank), peer_error);
+  directory_copy const copy(r.name);
+  on_ranks(r.ranks, p, r, options, [&](job& j) {
+    checkpoint_directory(copy.path).load(j.opt.context(), j.opt, j.weights);
+    write_record(j, r);
+  });
+}
 
 record recorded(problem const& p, std::string const& name) {
   record want;
@@ -217,7 +257,6 @@ record recorded(problem const& p, std::string const& name) {
   return want;
 }
 
-//! The bounds on later weights are fractions of the distance that the release's weights moved.
 void check_resumed(job& j, run const& r, fs::path const& directory, record const& want) {
   INFO(r.name, " on ", j.comm.size(), " ranks");
   auto const loaded = checkpoint_directory(directory).load(j.opt.context(), j.opt, j.weights);
@@ -229,18 +268,13 @@ void check_resumed(job& j, run const& r, fs::path const& directory, record const
     bool const rounded = i == residual_total && r.residual_format == wire::bfloat16;
     CHECK(got.totals[i] == doctest::Approx(want.totals[i]).epsilon(rounded ? 1e-2 : 1e-5));
   }
-  // An update in flight is damped when it arrives, and damping's rounding may change.
+  auto const bound = j.comm.size() == r.ranks && !r.is("mean") ? j.p.same_masks : j.p.other_masks;
   CHECK(l1_distance(got.delivered, want.delivered) <=
-        (r.damping > 0 ? 0.05 : 0) * l1_distance(want.saved, want.delivered));
-  // Other shards or residuals select other masks, and damping's rule may change. A matrix without
-  // its basis has errors above 1.2 after one step, and above 2.6 later.
-  bool const same_steps = j.comm.size() == r.ranks && !r.is("mean") && r.damping == 0;
+        bound.delivered * l1_distance(want.saved, want.delivered));
   if (!want.next.empty()) {
-    CHECK(l1_distance(got.next, want.next) <
-          (same_steps ? 0.02 : 0.3) * l1_distance(want.delivered, want.next));
+    CHECK(l1_distance(got.next, want.next) < bound.next * l1_distance(want.delivered, want.next));
   }
-  auto const bound = r.damping > 0 ? 0.8 : same_steps ? 0.02 : 0.6;
-  CHECK(l1_distance(got.later, want.later) < bound * l1_distance(want.delivered, want.later));
+  CHECK(l1_distance(got.later, want.later) < bound.later * l1_distance(want.delivered, want.later));
 }
 
 //! Resumes each run on its own number of ranks and on one more, there also without the delay.
@@ -251,7 +285,7 @@ void check_runs(problem const& p, sparse_optimizer_options const& options,
   for (auto r : runs) {
     INFO(r.name);
     if (writes && fs::create_directories(folder_of(r.name))) {
-      on_ranks(r.ranks, p, r, options, [&](job& j) { write_fixture(j, r); });
+      r.is("failed") ? write_failed_run(p, r, options) : write_run(p, r, options);
     }
     auto const want = recorded(p, r.name);
     directory_copy const copy(r.name);
@@ -272,16 +306,66 @@ std::vector<parameter_span> two_matrices_and_a_norm(int first, int second, int n
       {.name = "norm", .offset = first + second, .length = norm, .policy = span_policy::always}};
 }
 
+//! The problem of 0.6.0 and 0.7.0. At step 61, new bases are in flight, and momentum decays alike
+//! in both releases. 0.7.0's boosts are 4 there, and grow within the later steps.
+problem steady_drift(std::vector<parameter_span> const& tensors) {
+  return {.size = tensors.back().offset + tensors.back().length,
+          .tensors = tensors,
+          .weights = {&record::saved, &record::delivered, &record::next, &record::later},
+          .totals = {first_total, second_total, age_total, error_total, residual_total},
+          .saved_at = 61,
+          .sharp = true,
+          .weight_decay = 0.1F,
+          .same_masks = {0.02, 0.02, 0.02},
+          .other_masks = {0.02, 0.3, 0.5}};
+}
+
+TEST_CASE("runs of d12e4ed and ded3a56 resume: the recommended settings, in formats 18 and 14") {
+  // No smaller matrix gets 8 directions.
+  check_runs(steady_drift({{.name = "square", .offset = 0, .length = 1024, .columns = 32},
+                           {.name = "vector", .offset = 1024, .length = 32, .columns = 1}}),
+             {.max_norm = 1},
+             {{.name = "d12e4ed/cpp/recommended", .damping = 8, .delay = 1},
+              {.name = "ded3a56/cpp/recommended", .damping = 8, .delay = 1}});
+}
+
+TEST_CASE("runs of d12e4ed and ded3a56 resume: other matrices, in formats 19 to 21 and 15 to 17") {
+  auto const with_buckets = [](std::string const& name) {
+    return run{
+        .name = name, .residual_format = wire::bfloat16, .damping = 2, .delay = 1, .buckets = 2};
+  };
+  check_runs(
+      steady_drift(
+          {{.name = "stack", .offset = 0, .length = 240, .columns = 12, .rows = 10},
+           {.name = "transposed", .offset = 240, .length = 128, .columns = 8, .transposed = true},
+           {.name = "vector", .offset = 368, .length = 16, .columns = 1}}),
+      {.density = 0.25, .max_norm = 100},
+      {with_buckets("d12e4ed/cpp/buckets"),
+       {.name = "d12e4ed/cpp/mean", .damping = 2, .delay = 1},
+       {.name = "d12e4ed/cpp/failed", .damping = 2},
+       with_buckets("ded3a56/cpp/buckets"),
+       {.name = "ded3a56/cpp/mean", .damping = 2, .delay = 1},
+       {.name = "ded3a56/cpp/failed", .damping = 2}});
+}
+
 TEST_CASE("runs of 6083d4c resume: damping and updates in flight, in formats 10 to 13") {
-  check_runs({.size = 384,
-              .tensors = {{.name = "wide", .offset = 0, .length = 240, .columns = 20},
-                          {.name = "tall", .offset = 240, .length = 128, .columns = 8},
-                          {.name = "vector", .offset = 368, .length = 16, .columns = 1}},
-              .weights = {&record::saved, &record::delivered, &record::next, &record::later},
-              .totals = {first_total, second_total, age_total, error_total, residual_total},
-              .saved_at = 33,  // New bases are in flight after step 32.
-              .sharp = true},
-             {.density = 0.25, .beta1 = 0.97F, .beta2 = 0.999F, .max_norm = 100},
+  problem p{.size = 384,
+            .tensors = {{.name = "wide", .offset = 0, .length = 240, .columns = 20},
+                        {.name = "tall", .offset = 240, .length = 128, .columns = 8},
+                        {.name = "vector", .offset = 368, .length = 16, .columns = 1}},
+            .weights = {&record::saved, &record::delivered, &record::next, &record::later},
+            .totals = {first_total, second_total, age_total, error_total, residual_total},
+            .saved_at = 33,  // New bases are in flight after step 32.
+            .sharp = true};
+  sparse_optimizer_options const options{
+      .density = 0.25, .beta1 = 0.97F, .beta2 = 0.999F, .max_norm = 100};
+  check_runs(p, options, {{.name = "6083d4c/cpp/undamped", .format = wire::float32, .delay = 1}});
+
+  // This release damped by another rule. A matrix without its basis has errors above 1.2 after one
+  // step, and above 2.6 later.
+  p.same_masks = {0.02, 0.06, 0.03};
+  p.other_masks = {0.02, 0.2, 0.5};
+  check_runs(p, options,
              {{.name = "6083d4c/cpp/changes", .format = wire::ternary, .damping = 2, .delay = 1},
               {.name = "6083d4c/cpp/buckets",
                .residual_format = wire::bfloat16,
@@ -290,8 +374,7 @@ TEST_CASE("runs of 6083d4c resume: damping and updates in flight, in formats 10 
                .buckets = 2},
               {.name = "6083d4c/cpp/damped", .damping = 2},
               {.name = "6083d4c/cpp/mean", .damping = 2},
-              {.name = "6083d4c/cpp/failed", .damping = 2},
-              {.name = "6083d4c/cpp/undamped", .format = wire::float32, .delay = 1}});
+              {.name = "6083d4c/cpp/failed", .damping = 2}});
 }
 
 TEST_CASE("a release's matrix loads with swapped rows and columns, also for C, and warns") {

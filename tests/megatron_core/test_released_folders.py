@@ -11,11 +11,15 @@ import torch
 from released_runs import FIXTURES, Record, flat
 from small_gpt import OVERLAP, SPARSE, Run
 
-SAVED_AT, LATER_STEPS = 12, 3
-# Each row has scape's options, and the bound on the error of the later updates.
+LATER_STEPS = 3
+RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
+# Each row has scape's options, the step of the save, and the bound on the later updates' error.
+# By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
 RUNS = {
-    "6083d4c/megatron": ({"density": 0.1, "damping": 8, "delay": 1}, 0.8),
-    "427423d/megatron": (SPARSE, 0.02),
+    "d12e4ed/megatron": (RECOMMENDED, 12, 0.02),
+    "ded3a56/megatron": (RECOMMENDED, 61, 0.02),
+    "6083d4c/megatron": (RECOMMENDED, 12, 0.15),
+    "427423d/megatron": (SPARSE, 12, 0.02),
 }
 
 
@@ -38,16 +42,16 @@ def go_on(name: str, run: Run) -> Record:
 
 
 def write(name: str) -> None:
-    run = new_run(name, seed=0).train(SAVED_AT).save(Path("checkpoint"))
+    run = new_run(name, seed=0).train(RUNS[name][1]).save(Path("checkpoint"))
     released.write_record(name, go_on(name, run))
 
 
 def resume(name: str) -> None:
-    run, (options, bound) = new_run(name, seed=1).load(Path("checkpoint")), RUNS[name]
+    run, (options, _, bound) = new_run(name, seed=1).load(Path("checkpoint")), RUNS[name]
     got, want = go_on(name, run), released.read_record(name)
     assert (want["saved"] != want["delivered"]).any() == ("delay" in options)
     released.expect_same_state(got, want)
-    released.expect_same_moves(got, want, delivered=0.05, later=bound)
+    released.expect_same_moves(got, want, delivered=0.02, later=bound)
     assert run.copies_are_equal()
 
 

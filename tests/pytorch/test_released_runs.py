@@ -4,7 +4,7 @@
 import contextlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -13,8 +13,10 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from regrouping import connect
 from released_runs import FIXTURES, Record, flat
 from saved_jobs import by_tensor
+from scape._comm import standalone
 from torch import nn
 
 pytestmark = pytest.mark.gloo_only("the releases recorded these runs on CPUs")
@@ -40,10 +42,30 @@ class Problem:
     saved_at: int = 30
     microbatches: int = 1
     error: Callable[[torch.Tensor, int, int], torch.Tensor] = noisy_error
+    # The bounds for the update in flight, the next step and the later steps. Other shards or
+    # residuals than the release's select other masks.
+    same_masks: tuple[float, float, float] = 0, 0.02, 0.02
+    other_masks: tuple[float, float, float] = 0, 0.4, 0.4
 
 
 SPARSE = {"lr": 5e-3, "density": 0.25, "ramp_steps": 8}
 OVERLAP = {"overlap_backward": True, "buckets": 2}
+# At step 61, new bases are in flight, and momentum decays alike in 0.6.0 and later releases. From
+# 0.7.0 on the boosts are 4 there, and grow within the later steps.
+RECOMMENDED = Problem(
+    {"weight": (32, 32), "bias": (32,)},  # No smaller matrix gets 8 directions.
+    {"lr": 2e-3, "weight_decay": 0.1, "damping": 8, "delay": 1, "max_grad_norm": 1},
+    saved_at=61,
+    error=sharp_error,
+    same_masks=(0.02, 0.02, 0.02),
+    other_masks=(0.02, 0.25, 0.4),
+)
+MATRICES = replace(
+    RECOMMENDED,
+    shapes={"transposed.weight": (12, 16), "conv": (8, 2, 3, 3), "experts": (2, 4, 33)},
+    options={"lr": 2e-3, "weight_decay": 0.1, "density": 0.25, "damping": 2},
+)
+# 0.5.0 damped by another rule. A matrix without its basis has errors above 0.5, 1.2 and 2.6.
 DAMPED = Problem(
     {
         "linear": (12, 16),
@@ -55,6 +77,8 @@ DAMPED = Problem(
     {"lr": 2e-3, "betas": (0.97, 0.999), "density": 0.25, "damping": 2, "max_grad_norm": 1000},
     saved_at=35,  # Step 34 was observed for new bases.
     error=sharp_error,
+    same_masks=(0.02, 0.1, 0.35),
+    other_masks=(0.02, 0.2, 0.65),
 )
 LAYER = Problem(
     {"weight": (16, 31), "bias": (16,)}, {**SPARSE, "betas": (0.9, 0.999), "max_grad_norm": 100}
@@ -76,6 +100,14 @@ BY_RANK = Problem(
 
 # Each row has the problem, the numbers of ranks that resume it (the release's first), and options.
 RUNS = {
+    "d12e4ed/pytorch/recommended": (RECOMMENDED, (2, 1), {}),
+    "d12e4ed/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
+    "d12e4ed/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
+    "d12e4ed/pytorch/failed": (MATRICES, (2, 1), {}),
+    "ded3a56/pytorch/recommended": (RECOMMENDED, (2, 1), {}),
+    "ded3a56/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
+    "ded3a56/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
+    "ded3a56/pytorch/failed": (MATRICES, (2, 1), {}),
     "6083d4c/pytorch/changes": (DAMPED, (2, 1), {**OVERLAP, "delay": 1}),
     "6083d4c/pytorch/bfloat16": (DAMPED, (2, 1), {"dtype": torch.bfloat16}),
     "6083d4c/pytorch/mean": (DAMPED, (2, 1), {"save_mean_residual": True}),
@@ -105,19 +137,24 @@ RUNS = {
 
 
 class Job:
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, **more) -> None:
         self.name, self.model = name, nn.Module()
         self.problem, (self.savers, *_), own = RUNS[name]
-        self.options = options = {"model": self.model, **self.problem.options, **own}
+        self.options = options = {"model": self.model, **self.problem.options, **own, **more}
         dtype, kind = options.pop("dtype", torch.float32), options.pop("kind", scape.SparseAdamW)
         for path, shape in self.problem.shapes.items():
             layer, _, leaf = path.rpartition(".")
             if layer and not hasattr(self.model, layer):
                 self.model.add_module(layer, nn.Module())
+                self.model.get_submodule(layer).is_transposed = layer == "transposed"
             zeros = nn.Parameter(torch.zeros(shape, dtype=dtype))
             self.model.get_submodule(layer).register_parameter(leaf, zeros)
         self.optimizer = kind(self.model.parameters(), **options)
         self.parts = {"model": self.model, "optimizer": self.optimizer}
+
+    def save(self, file: str) -> None:
+        states = {key: part.state_dict() for key, part in self.parts.items()}
+        torch.save(states, FIXTURES / self.name / file)
 
     def load(self, source: str) -> None:
         files = sorted((FIXTURES / self.name).glob(source))
@@ -164,14 +201,31 @@ class Job:
         return record
 
 
+def lose_a_rank(name: str) -> None:
+    """The last rank closes its connections, and the survivors save their own parts."""
+    group = connect(range(dist.get_world_size()))
+    job = Job(name, process_group=group)
+    job.train(range(job.problem.saved_at))
+    job.optimizer.state_dict()  # waits for the masks in flight
+    dist.barrier()
+    if dist.get_rank() < job.savers:
+        with pytest.raises(scape.PeerError):
+            job.train(range(job.problem.saved_at, job.problem.saved_at + 1))
+        job.save(f"rank-{dist.get_rank()}.pt")
+    standalone.close(group)
+
+
 def write(name: str) -> None:
     os.chdir(FIXTURES / name)  # DCP stores the path that it is given.
     job = Job(name)
-    job.train(range(job.problem.saved_at))
-    dcp.save(job.parts, checkpoint_id="dcp")
-    job.optimizer.consolidate_state_dict()
-    if dist.get_rank() == 0:
-        torch.save({key: part.state_dict() for key, part in job.parts.items()}, "consolidated.pt")
+    if name.endswith("failed"):
+        job.load("rank-*.pt")
+    else:
+        job.train(range(job.problem.saved_at))
+        dcp.save(job.parts, checkpoint_id="dcp")
+        job.optimizer.consolidate_state_dict()
+        if dist.get_rank() == 0:
+            job.save("consolidated.pt")
     released.write_record(name, job.go_on())
 
 
@@ -200,17 +254,16 @@ def expect_same_run(job: Job, want: Record) -> None:
     if job.problem is LAYER:  # Its release recorded the moments of the first parameter only.
         got.update({key: got[key][: 16 * 31].reshape(16, 31) for key in ("exp_avg", "exp_avg_sq")})
     released.expect_same_state(got, want)
+    same_masks = dist.get_world_size() == job.savers and "save_mean_residual" not in job.options
+    limits = job.problem.same_masks if same_masks else job.problem.other_masks
+    bounds = dict(zip(("delivered", "next", "later"), limits))
     if "damping" not in job.options:
-        # Other shards or residuals select other masks.
-        same_masks = dist.get_world_size() == job.savers and "save_mean_residual" not in job.options
-        bound = 0.02 if same_masks else 0.6
-        released.expect_same_moves(got, want, delivered=0, next=bound, later=bound)
+        released.expect_same_moves(got, want, **bounds)
         return
-    # Damping's rule may change. A matrix without its basis has errors above 0.5, 1.2 and 2.6.
     end = 0
     for p in job.model.parameters():
         part = slice(end, end := end + p.numel())
-        released.expect_same_moves(got, want, part, delivered=0.05, next=0.3, later=0.8)
+        released.expect_same_moves(got, want, part, **bounds)
 
 
 def resume(names: list[str], source: str) -> None:
@@ -227,7 +280,10 @@ SOURCES = "dcp", "consolidated.pt", "rank-*.pt"
 
 def test_the_table_covers_every_saved_run(ranks):
     for name in filter(released.begin_fixture, RUNS):
-        ranks(RUNS[name][1][0], write, name)
+        savers = RUNS[name][1][0]
+        if name.endswith("failed"):
+            ranks(savers + 1, lose_a_rank, name)
+        ranks(savers, write, name)
     folders = {path for path in FIXTURES.glob("*/pytorch/*") if path.is_dir()}
     assert folders == {FIXTURES / name for name in RUNS}
     for folder in folders:

@@ -14,12 +14,16 @@ from released_runs import FIXTURES, Record, flat
 from titan_runs import RECIPE, checkpointer, small_config, small_model, train
 from torchtitan.components.data import TextSequence
 
-SAVED_AT, LATER_STEPS, VOCABULARY = 12, 3, 32
+LATER_STEPS, VOCABULARY = 3, 32
 SPARSE = {"density": 0.1, "ramp_steps": 4}
-# Each row has scape's options, and the bound on the error of the later updates.
+RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
+# Each row has scape's options, the step of the save, and the bound on the later updates' error.
+# By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
 RUNS = {
-    "6083d4c/torchtitan": ({"density": 0.1, "damping": 8, "delay": 1}, 0.8),
-    "427423d/torchtitan": (SPARSE, 0.02),
+    "d12e4ed/torchtitan": (RECOMMENDED, 12, 0.02),
+    "ded3a56/torchtitan": (RECOMMENDED, 61, 0.02),
+    "6083d4c/torchtitan": (RECOMMENDED, 12, 0.15),
+    "427423d/torchtitan": (SPARSE, 12, 0.02),
 }
 
 
@@ -29,10 +33,10 @@ def fixed_text(_) -> list[TextSequence]:
     return [TextSequence(input_ids=row[:-1], labels=row[1:]) for row in rows]
 
 
-def tiny_config(folder: Path):
+def tiny_config(folder: Path, saved_at: int):
     os.chdir(folder)  # The checkpoint stores the path that it is given.
     RECIPE.Text.build = fixed_text
-    config = small_config(".", steps=SAVED_AT + LATER_STEPS)
+    config = small_config(".", steps=saved_at + LATER_STEPS)
     model = small_model("llama", config.parallelism, width=16)
     config.model = replace(
         model,
@@ -53,17 +57,19 @@ def record_of(at_save, at_end) -> Record:
 
 
 def write(folder: Path, name: str) -> None:
-    config, options = tiny_config(folder), RUNS[name][0]
-    at_save = train(config, options, until=SAVED_AT, checkpointer=checkpointer("saved", SAVED_AT))
+    options, saved_at, _ = RUNS[name]
+    config = tiny_config(folder, saved_at)
+    at_save = train(config, options, until=saved_at, checkpointer=checkpointer("saved", saved_at))
     released.write_record(name, record_of(at_save, train(config, options)))
     if dist.get_rank() == 0:
         shutil.copytree("saved", FIXTURES / name / "checkpoint")
 
 
 def resume(folder: Path, name: str) -> None:
-    config, (options, bound) = tiny_config(folder), RUNS[name]
-    config.checkpointer = checkpointer("checkpoint", SAVED_AT, load_only=True)
-    at_save, at_end = train(config, options, until=SAVED_AT), train(config, options)
+    options, saved_at, bound = RUNS[name]
+    config = tiny_config(folder, saved_at)
+    config.checkpointer = checkpointer("checkpoint", saved_at, load_only=True)
+    at_save, at_end = train(config, options, until=saved_at), train(config, options)
     assert not at_save.losses and len(at_end.losses) == LATER_STEPS and not at_end.parted
     got, want = record_of(at_save, at_end), released.read_record(name)
     released.expect_same_state(got, want)

@@ -7,6 +7,7 @@ there for the one before it holds back the model's kernels, for as long as the l
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -53,6 +54,13 @@ class _Launch:
         return all(work.is_completed() for work in self.works)
 
 
+class _OpenBatch(threading.local):
+    """The batch that this thread is collecting. A delayed step's thread uses the same group, and its
+    collectives must follow the work on its own stream."""
+
+    launch: _Launch | None = None
+
+
 class Grouping:
     """Coalesces the collectives of one process group. All ranks must batch their all-gathers in the
     same way, whereas they may batch all-to-alls differently.
@@ -61,28 +69,28 @@ class Grouping:
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._new_launch = partial(_Launch, group, device)
         self._starting = partial(starting, group, device)
-        self._launch: _Launch | None = None
+        self._open = _OpenBatch()
 
     @contextmanager
     def together(self, unless: bool = False) -> Iterator[None]:
         """Batches the collectives requested in the block, and launches them when it ends, after the
         work on the current stream. If `unless` is true, each starts immediately instead.
         """
-        self._launch = None if unless else self._new_launch()
+        self._open.launch = None if unless else self._new_launch()
         try:
             yield
-            if self._launch is not None:
-                self._launch.start()
+            if self._open.launch is not None:
+                self._open.launch.start()
         finally:
-            self._launch = None
+            self._open.launch = None
 
     def start(self, collective: partial[dist.Work]) -> Any:
         """Starts the collective, or adds it to the current batch. Returns a Work-like object."""
-        if (launch := self._launch) is None:
+        if (launch := self._open.launch) is None:
             with self._starting():
                 return collective()
         if not launch.unstarted or launch.unstarted[0].func is not collective.func:
             launch.start()
-            launch = self._launch = self._new_launch()
+            launch = self._open.launch = self._new_launch()
         launch.unstarted.append(collective)
         return launch

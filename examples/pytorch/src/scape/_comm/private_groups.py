@@ -44,6 +44,9 @@ class _Groups:
     journal: list[Started] = field(default_factory=list)
     retired: bool = False
 
+    def __post_init__(self) -> None:
+        self.nccl_groups()  # carrier() has to see the groups before a script can destroy them.
+
     def live_user(self) -> PrivateGroups | None:
         return None if self.user is None else self.user()
 

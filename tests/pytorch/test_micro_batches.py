@@ -3,6 +3,7 @@
 
 import itertools
 import random
+import warnings
 from types import SimpleNamespace
 
 import machine
@@ -116,6 +117,64 @@ def any_division(options):
 )
 def test_any_division_gives_the_weights_of_the_whole_batch(ranks, count, options):
     ranks(count, any_division, options)
+
+
+def discarded_batches(options):
+    warnings.filterwarnings("ignore", "scape: .*zero_grad")
+    model, twin = mlp(), mlp()
+    # With this eps, the update is proportional to the gradient's scale.
+    optimizer, adamw = ours(model, eps=1.0, **options), theirs(twin, eps=1.0)
+
+    def expect_step(step, indices, count):
+        optimizer.step()
+        optimizer.deliver()
+        optimizer.zero_grad()
+        for i in indices:
+            (loss(twin, step, i) / count).backward()
+        adamw.step()
+        adamw.zero_grad()
+        assert gap(model, twin) < CLOSE
+
+    def run_loop(shares):
+        for i in optimizer.micro_batches(8, shares):
+            loss(model, 7, i).backward()
+
+    def after_the_loop(shares, set_to_none):
+        run_loop(shares)
+        optimizer.zero_grad(set_to_none)
+
+    def within_the_loop():
+        for i in optimizer.micro_batches(8, [3, 1]):
+            loss(model, 7, i).backward()
+            optimizer.zero_grad()
+            break
+
+    def unseen_at_first():
+        run_loop([3, 1])
+        model.zero_grad()
+        loss(model, 8).backward()
+        with pytest.raises(RuntimeError, match="came after the loop"):
+            optimizer.step()
+        optimizer.zero_grad()
+
+    ways = [lambda: after_the_loop([3, 1], False), lambda: after_the_loop([1, 0], True)]
+    for step, discard in enumerate([*ways, within_the_loop, unseen_at_first]):
+        discard()
+        loss(model, step).backward()
+        expect_step(step, range(2), 2)
+        assert division_of(optimizer) == []
+
+    # One rank alone discards its part, and the division stays.
+    run_loop([3, 1])
+    if dist.get_rank() == 1:
+        optimizer.zero_grad()
+    expect_step(7, range(6), 8)
+    assert division_of(optimizer) == [6, 2]
+
+
+@pytest.mark.parametrize("options", [{"overlap_backward": True, "delay": 1}, {}], ids=str)
+def test_a_discarded_batch_does_not_scale_an_ordinary_step(ranks, options):
+    ranks(2, discarded_batches, options)
 
 
 def with_fsdp2():
@@ -326,7 +385,9 @@ def refusals():
     with one_warning("no backward pass has run"):
         assert len([*optimizer.micro_batches(4)]) == 2
     with one_warning("before the end of the loop"):
-        loss(model, next(optimizer.micro_batches(4))).backward()
+        for i in optimizer.micro_batches(4):
+            loss(model, i).backward()
+            break
         optimizer.step()
     with one_warning("division of micro-batches differs"):
         for step in range(3):

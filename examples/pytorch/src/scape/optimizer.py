@@ -370,7 +370,8 @@ class SparseOptimizer(torch.optim.Optimizer):
 
         Every rank calls it once before each `step`, with the same arguments. In the loop, call
         `backward` on the micro-batch's mean loss, without dividing that by `count` and without
-        `no_sync`. The step then uses the mean gradient of all `count` micro-batches.
+        `no_sync`. The step then uses the mean gradient of all `count` micro-batches. It refuses a
+        backward pass after the loop, unless this optimizer's `zero_grad` has discarded the batch.
 
         The ranks of a node or an FSDP2 group get equally many, so `count` must be a multiple of
         their number. Tensor-parallel ranks and pipeline stages get the same indices. The call sends
@@ -423,11 +424,12 @@ class SparseOptimizer(torch.optim.Optimizer):
                     optimizer._training.send_no_gradients()
                 self.step()
 
-        def end() -> None:
-            if attendance.end([opt._replica for opt in optimizers], schedulers):
-                self.deliver()
+        return join.Hook(step, lambda: self._end_join(attendance, schedulers))
 
-        return join.Hook(step, end)
+    @on_own_device
+    def _end_join(self, attendance: join.Attendance, schedulers: list[Any]) -> None:
+        if attendance.end([opt._replica for opt in (self, *self._followers)], schedulers):
+            self.deliver()
 
     @property
     def join_device(self) -> torch.device:
@@ -452,6 +454,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._training.norm_reads.note_zeroed()
         for other in self._followers:
             other.zero_grad(set_to_none)
+        self._micro_batches.note_zeroed()
 
     def register_step_post_hook(self, hook: Callable[..., None]) -> RemovableHandle:
         """As in torch.optim. If the hook writes to the weights after a step, as a pruning mask
@@ -631,8 +634,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         optimizers = [self, *self._followers]
         if take_repeated_step([opt._replica for opt in optimizers]):
             return
+        self._micro_batches.before_step()
         self._training.notify_join()
-        self._micro_batches.warn_if_unfinished()
         for optimizer in () if flush else optimizers:
             train_new_parameters(optimizer._training)
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]

@@ -19,6 +19,8 @@ from torch.distributed.algorithms.join import Join, JoinHook
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._comm.communicator import Communicator
+from .._comm.failures import guarded, is_peer_lost
+from .._comm.waits import expect_working
 from .._engine.upload import upload
 from .._model.groups import Settings
 from .._step.division import Shares
@@ -48,7 +50,13 @@ class Attendance:
         """Tells the ranks that have run out of the next step, before any of it is sent."""
         if not (self._has_notified or self._has_run_out):
             self._has_notified = True
-            Join.notify_join_context(optimizer)
+            try:
+                expect_working(self._comm.group, self._comm.carrier)
+                Join.notify_join_context(optimizer)
+            except RuntimeError as error:
+                # The error of throw_on_early_termination passes unchanged.
+                with guarded(self._comm.group) if is_peer_lost(error) else nullcontext():
+                    raise
 
     def follow(self, requests: Sequence[Request], max_norm: float) -> tuple[list[Request], float]:
         """Collective. Returns the step's requests and clipping limit with the leading rank's

@@ -18,7 +18,10 @@ from .._model.parallel import is_distributed, split_ranks
 from .._step import loss_scale
 from .._step.division import Shares, divide
 from .._step.gradient_queue import get_gradient
+from .later_passes import LaterPasses
 from .training import Training
+
+NoSync = Callable[[], AbstractContextManager[None]]
 
 
 class Teams(NamedTuple):
@@ -109,13 +112,10 @@ class MicroBatches:
         self._training = training
         self._teams: tuple[object, Teams] | None = None  # with the model parts that they are for
         self._left = 0  # The number of this step's indices that the script has yet to take.
+        self._has_zeroed = False  # Whether zero_grad() was called since the loop began.
+        self._later: LaterPasses | None = None
 
-    def begin(
-        self,
-        count: int,
-        shares: Iterable[float] | None,
-        no_sync: Callable[[], AbstractContextManager[None]],
-    ) -> Iterator[int]:
+    def begin(self, count: int, shares: Iterable[float] | None, no_sync: NoSync) -> Iterator[int]:
         """Checks the arguments, tells the optimizers the division, and returns this rank's part."""
         training, replica = self._training, self._training.replica
         if training.leader is not None:
@@ -133,6 +133,7 @@ class MicroBatches:
                 "scape: this step already has gradients of another division; call micro_batches() "
                 "once per step, before the first backward pass"
             )
+        self._later = None
         for each in training, *training.followers:
             each.replica.set_shares(division)
         own = division.counts[replica.replicas.rank]
@@ -141,10 +142,19 @@ class MicroBatches:
                 scaler.scale(torch.zeros((), device=training.device))
         first = sum(division.counts[: replica.replicas.rank]) * teams.fsdp_size
         first, self._left = first + teams.fsdp_rank * own, own
-        return self._timed(range(first, first + own), no_sync)
+        return self._loop(division, range(first, first + own), no_sync)
 
-    def warn_if_unfinished(self) -> None:
-        """Call it before each step."""
+    def note_zeroed(self) -> None:
+        """Call it after the optimizer's zero_grad()."""
+        self._has_zeroed = True
+        if self._later is not None:
+            self._later.note_discarded()
+
+    def before_step(self) -> None:
+        """Raises or warns unless the step's backward passes are those of its division."""
+        if self._later is not None:
+            self._later.expect_none()
+            self._later = None
         if self._left and self._training.replica.shares.total:
             self._training.replica.audit.warn(
                 "step() came before the end of the loop over micro_batches(), so the step lacks "
@@ -173,9 +183,25 @@ class MicroBatches:
         by_replica = tuple(n for n in counts for _ in range(teams.width))
         return Shares(by_replica, count / (replicas * teams.fsdp_size), count)
 
-    def _timed(
-        self, indices: range, no_sync: Callable[[], AbstractContextManager[None]]
-    ) -> Iterator[int]:
+    def _loop(self, division: Shares, indices: range, no_sync: NoSync) -> Iterator[int]:
+        training, self._has_zeroed, is_listed = self._training, False, False
+        try:
+            yield from self._timed(indices, no_sync)
+            # A script that has only made a list of the indices runs their passes afterwards.
+            is_listed = bool(indices) and not (self._has_zeroed or _has_gradients(training))
+        finally:  # The script may also break out of the loop.
+            if training.replica.shares is division and not is_listed:
+                self._later = LaterPasses(training)
+                if self._has_zeroed and not _has_gradients(training):
+                    self._later.note_discarded()
+        if is_listed and not (training.replica.repeats or training.replica.interrupted):
+            training.replica.audit.warn(
+                "no backward pass has run in the loop over micro_batches(), so this rank's speed "
+                "is not measured, and later passes count as its micro-batches; run each pass "
+                "inside that loop"
+            )
+
+    def _timed(self, indices: range, no_sync: NoSync) -> Iterator[int]:
         replica = self._training.replica
         stopwatch, worker = replica.pace.stopwatch, replica.queue and replica.queue.worker
         marks = [stopwatch.mark()]
@@ -189,8 +215,3 @@ class MicroBatches:
             marks.append(stopwatch.mark(worker.waited - waited if worker and sends else 0))
         if not indices or _has_gradients(self._training):
             stopwatch.note_step(marks)
-        elif not (replica.repeats or replica.interrupted):
-            replica.audit.warn(
-                "no backward pass has run in the loop over micro_batches(), so this rank's speed "
-                "is not measured; run each pass inside that loop"
-            )

@@ -101,8 +101,8 @@ class Replica:
         checks_waits: whether the host sees a failed collective before anything uses its result.
         placeholders: whether the layout is that of a loaded state with placeholders.
         calls: the steps taken or skipped, as the engines count them.
-        shares: how the batch of the step that has begun, or else of the next one, is divided.
         repeats: how many of those the script has yet to run again; see repeat.py.
+        shares: how the batch of the step that has begun, or else of the next one, is divided.
         step_parts: the model-parallel groups that a step uses: `parts`, or their private duplicates
             after a regroup.
         wants_change: after a regroup, each step calls it to ask whether this rank wants another

@@ -104,7 +104,7 @@ class _Step:
 
     Attributes:
         delay: the replica's Delay if this step is delayed, otherwise None.
-        shares: whether the norm and the skip flag must be combined across engines, optimizers or
+        combines: whether the norm and the skip flag must be combined across engines, optimizers or
             model-parallel ranks.
     """
 
@@ -127,7 +127,7 @@ class _Step:
         self.parts = delay.groups.parts if delay else replica.step_parts
         self._within = delay.groups.replicas.within if delay else replica.within
         others = replica.local.parameters or replica.parts.groups or self._within
-        self.shares = bool(others or len(self._sets) > 1 or not alone)
+        self.combines = bool(others or len(self._sets) > 1 or not alone)
         self._others = [] if flush else replica.second
         self._division = division = replica.shares
         # The factor by which the gradients of rank-local parameters are too large.
@@ -172,7 +172,7 @@ class _Step:
         """Averages the gradients of second optimizers, if they count for the norm or the skip."""
         needed = self.max_norm > 0 or self._scale is not None
         self._second = [s for s in self._others if s.join_step(needed)]
-        self.shares |= bool(self._second)
+        self.combines |= bool(self._second)
         if 0 < self.max_norm < math.inf and len(self._second) < len(self._others):
             self.replica.audit.warn(
                 "max_grad_norm does not clip the second optimizer's gradients, because its step "
@@ -227,7 +227,7 @@ class _Step:
             tables.equalize()
         for parameter_set in self._sets:
             parameter_set.set_arguments(self._settings, self._scale)
-            parameter_set.check(may_send=not self.shares)
+            parameter_set.check(may_send=not self.combines)
 
     def receive(self) -> None:
         """Waits for everything that decides whether to skip the step. With buckets, this includes
@@ -464,7 +464,7 @@ def _total(steps: Sequence[_Step], term: Callable[[_Step], torch.Tensor]) -> tor
 def _share_skip_flag(steps: Sequence[_Step]) -> None:
     """Also sums the times per micro-batch over the parts of the model, so that they agree."""
     first, times = steps[0], steps[0].times()
-    if first.shares:
+    if first.combines:
         zeros = None if times is None else torch.zeros_like(times)
         total = _total(steps, lambda step: step.nonfinite(times if step is first else zeros))
         for engine in (engine for step in steps for engine in step.engines):
@@ -476,7 +476,7 @@ def _share_skip_flag(steps: Sequence[_Step]) -> None:
 
 def _share_norm(steps: Sequence[_Step]) -> None:
     engines = [engine for step in steps for engine in step.engines]
-    if steps[0].shares and steps[0].max_norm > 0:
+    if steps[0].combines and steps[0].max_norm > 0:
         total = _total(steps, _Step.squared_norm)
         for engine in engines:
             engine.squares.copy_(total)

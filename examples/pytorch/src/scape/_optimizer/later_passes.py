@@ -1,0 +1,81 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Watches for backward passes between the loop over micro_batches() and step().
+
+Such a pass must not get the divisor of the micro-batches. After zero_grad() it begins an ordinary
+step, and otherwise step() refuses it. zero_grad() alone keeps the division, because one rank may
+discard its gradients and still take the step with the others.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable
+from functools import partial
+from itertools import islice
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from .._step.division import Shares
+from .._step.gradient_queue import get_gradient
+from .training import Training
+
+
+class LaterPasses:
+    """Lives from the end of one loop until the next step or loop. Deleting it removes its hooks."""
+
+    def __init__(self, training: Training) -> None:
+        self._training, self._division = training, training.replica.shares
+        self._is_discarded = self._has_run = False
+        self._handles: list[RemovableHandle] = []
+        weakref.finalize(self, _remove, self._handles)
+        self._taken = self._gradients_taken()
+        if training.hooks is None:
+            # One hook keeps the usual step cheap. A rank without micro-batches has time for all.
+            tensors = [p.tensor for p in training.parameters]
+            self._watch([*islice((t for t in tensors if get_gradient(t) is not None), 1)] or tensors)
+
+    def note_discarded(self) -> None:
+        """Call it after the optimizer's zero_grad()."""
+        if self._is_current() and not self._is_discarded:
+            self._is_discarded = True
+            for each in self._training, *self._training.followers:
+                self._watch(p.tensor for p in each.parameters)
+
+    def expect_none(self) -> None:
+        """Raises RuntimeError if the step would divide the gradients of a later pass."""
+        has_run = self._has_run or self._gradients_taken() != self._taken
+        if has_run and self._is_current() and not self._is_discarded:
+            raise RuntimeError(
+                "scape: a backward pass came after the loop over micro_batches(), and would be "
+                "scaled like a micro-batch. Run it inside the loop, or call the optimizer's "
+                "zero_grad() before it, which discards the divided batch"
+            )
+
+    def note_gradient(self) -> None:
+        self._has_run = True
+        if self._is_discarded and self._is_current():
+            for each in self._training, *self._training.followers:
+                each.replica.set_shares(Shares())
+
+    def _is_current(self) -> bool:
+        replica = self._training.replica
+        return replica.shares is self._division and not replica.interrupted
+
+    def _gradients_taken(self) -> int:
+        return 0 if self._training.hooks is None else self._training.hooks.gradients_taken()
+
+    def _watch(self, tensors: Iterable[torch.Tensor]) -> None:
+        hook = partial(_on_gradient, weakref.ref(self))
+        trained = (tensor for tensor in tensors if tensor.requires_grad)
+        self._handles += [tensor.register_post_accumulate_grad_hook(hook) for tensor in trained]
+
+
+def _on_gradient(passes: weakref.ref[LaterPasses], _tensor: torch.Tensor) -> None:
+    if (alive := passes()) is not None:
+        alive.note_gradient()
+
+
+def _remove(handles: list[RemovableHandle]) -> None:
+    for handle in handles:
+        handle.remove()

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The table has those of these columns that the run measures:
 
-step ms      median over the timed steps, on the slower rank
+step ms      median over the timed steps, each until its last rank has finished
 added ms     less the step of the peer "alone"
 over ...     speed-up over the fastest of those dense peers
 ... / added  the time that the fastest of those adds, divided by this peer's

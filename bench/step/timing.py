@@ -59,24 +59,32 @@ def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | No
 
 
 def time_back_to_back(run: Run, warmup: int, count: int, device: torch.device) -> list[float]:
-    """Median milliseconds of a step on the slower rank, and of this rank's CPU per step."""
+    """Median milliseconds of a step, and of this rank's CPU per step.
+
+    A step ends when its last rank has finished it. With a delay a rank can be a step ahead, and its
+    own clock would count the loss of that lead as a slow step.
+    """
     gpu = device.type == "cuda"
     events, clocks = [], []
-    for _ in range(warmup + count):
-        run.step()
-        clocks.append((time.perf_counter(), time.process_time()))
+
+    def mark() -> None:
+        clocks.append((1e3 * time.perf_counter(), 1e3 * time.process_time()))
         if gpu:
             events.append(torch.cuda.Event(enable_timing=True))
             events[-1].record()
-    wall, cpu = (
-        [1e3 * (end - start) for start, end in zip(clock, clock[1:])]
-        for clock in zip(*clocks[warmup - 1 :])
-    )
+
+    over_ranks(0, device)  # The ranks' clocks start together.
+    mark()
+    for _ in range(warmup + count):
+        run.step()
+        mark()
+    wall, cpu = ([end - clock[0] for end in clock[warmup:]] for clock in zip(*clocks))
     if gpu:
         torch.cuda.synchronize()
         cpu = wall  # NCCL's threads spin
-        wall = [a.elapsed_time(b) for a, b in zip(events[warmup - 1 :], events[warmup:])]
-    return [max(over_ranks(typical(wall), device)), typical(cpu)]
+        wall = [events[0].elapsed_time(end) for end in events[warmup:]]
+    last = [max(over_ranks(end, device)) for end in wall]
+    return [typical([end - start for start, end in zip(ends, ends[1:])]) for ends in (last, cpu)]
 
 
 def typical(times: list[float]) -> float:

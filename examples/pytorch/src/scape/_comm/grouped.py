@@ -55,8 +55,8 @@ class _Launch:
 
 
 class _OpenBatch(threading.local):
-    """The batch that this thread is collecting. A delayed step's thread uses the same group, and its
-    collectives must follow the work on its own stream."""
+    """The batch that this thread is collecting. A delayed step's thread uses the same group, and
+    its collectives must follow the work on its own stream."""
 
     launch: _Launch | None = None
 

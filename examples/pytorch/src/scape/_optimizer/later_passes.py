@@ -33,7 +33,8 @@ class LaterPasses:
         if training.hooks is None:
             # One hook keeps the usual step cheap. A rank without micro-batches has time for all.
             tensors = [p.tensor for p in training.parameters]
-            self._watch([*islice((t for t in tensors if get_gradient(t) is not None), 1)] or tensors)
+            used = (tensor for tensor in tensors if get_gradient(tensor) is not None)
+            self._watch([*islice(used, 1)] or tensors)
 
     def note_discarded(self) -> None:
         """Call it after the optimizer's zero_grad()."""

@@ -558,4 +558,4 @@ class Training:
                 f"scape: {text}. Gradients cannot be dropped in every step, as they were in the "
                 f"last {self._costly_drops}. {ADVICE}"
             )
-        self.replica.audit.warn(text, cost)
+        self.replica.audit.warn(f"{text}. If that happens often, leave the overlap off", cost)

@@ -43,9 +43,12 @@ class _Groups:
     # the collectives started in the latest step
     journal: list[Started] = field(default_factory=list)
     retired: bool = False
+    # destroy_process_group() makes torch forget a group's backends, which a regroup has to know.
+    over_nccl: list[dist.ProcessGroup] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.nccl_groups()  # carrier() has to see the groups before a script can destroy them.
+        groups = filter(None, (self.within, self.between))
+        self.over_nccl = [group for group in groups if carrier(group, self.device) != HOST]
 
     def live_user(self) -> PrivateGroups | None:
         return None if self.user is None else self.user()
@@ -56,12 +59,8 @@ class _Groups:
         is_given_up = user is None or user.in_doubt or user.abandoned_because is not None
         return self.begun > self.ended and is_given_up
 
-    def nccl_groups(self) -> list[dist.ProcessGroup]:
-        groups = () if self.retired else filter(None, (self.within, self.between))
-        return [group for group in groups if carrier(group, self.device) != HOST]
-
     def nccl_backends(self) -> list[Any]:
-        return [backend_of(group, self.device) for group in self.nccl_groups() if group.size() > 1]
+        return [backend_of(group, self.device) for group in self.over_nccl if group.size() > 1]
 
     def take_from_user(self) -> None:
         if (user := self.live_user()) is not None:
@@ -82,7 +81,7 @@ class _Groups:
     def close(self) -> None:
         """Closes both groups. This entry stays in `_made`, whose lists must match on all ranks."""
         groups, self.within, self.between = (self.within, self.between), None, None
-        self.retired, self.ended = True, self.begun
+        self.retired, self.over_nccl, self.ended = True, [], self.begun
         for group in filter(None, groups):
             if (link := link_of(group)) is not None:
                 link.close()
@@ -99,9 +98,9 @@ class _Groups:
             return self.close()
         if self.on_host and (mailbox := mailbox_of(self.between)):
             mailbox.disconnect()
-        for group in self.nccl_groups():
+        for group in self.over_nccl:
             c10d.abort_group(group)
-        self.retired = True
+        self.retired, self.over_nccl = True, []
 
 
 # The pool of private groups. torch keeps every group alive until it is explicitly destroyed, so new

@@ -3,26 +3,17 @@
 
 from __future__ import annotations
 
-import weakref
-
 import torch
 import torch.distributed as dist
 
 HOST = torch.device("cpu")
 TRANSPORTS = None, "host", "nccl"
 
-# destroy_process_group() makes torch forget a group's backends, which a regroup still has to know.
-_uses_nccl: weakref.WeakKeyDictionary[dist.ProcessGroup, bool] = weakref.WeakKeyDictionary()
-
 
 def carrier(group: dist.ProcessGroup | None, device: torch.device) -> torch.device:
     """Returns the device in whose memory `group` moves the tensors of `device`."""
-    if device.type != "cuda":
-        return HOST
-    group = group or dist.group.WORLD
-    if group not in _uses_nccl:
-        _uses_nccl[group] = "cuda:nccl" in dist.get_backend_config(group)
-    return device if _uses_nccl[group] else HOST
+    uses_nccl = device.type == "cuda" and "cuda:nccl" in dist.get_backend_config(group)
+    return device if uses_nccl else HOST
 
 
 def is_staged(group: dist.ProcessGroup | None, device: torch.device) -> bool:

@@ -24,6 +24,7 @@ from reference import (
     no_warning,
     one_warning,
     ours,
+    scape_warnings,
     theirs,
 )
 from scape._step import stopwatch
@@ -149,20 +150,40 @@ def discarded_batches(options):
             optimizer.zero_grad()
             break
 
+    def expect_refusal():
+        for _ in range(2):
+            with pytest.raises(RuntimeError, match="came after the loop"):
+                optimizer.step()
+        optimizer.zero_grad()
+
     def unseen_at_first():
         run_loop([3, 1])
         model.zero_grad()
         loss(model, 8).backward()
-        with pytest.raises(RuntimeError, match="came after the loop"):
-            optimizer.step()
+        expect_refusal()
+
+    def with_a_kept_iterator():
+        indices = optimizer.micro_batches(8, [3, 1])
+        loss(model, 7, next(indices)).backward()
         optimizer.zero_grad()
+        loss(model, 8).backward()
+        expect_refusal()
 
     ways = [lambda: after_the_loop([3, 1], False), lambda: after_the_loop([1, 0], True)]
-    for step, discard in enumerate([*ways, within_the_loop, unseen_at_first]):
-        discard()
-        loss(model, step).backward()
-        expect_step(step, range(2), 2)
-        assert division_of(optimizer) == []
+    ways += [within_the_loop, unseen_at_first, with_a_kept_iterator]
+    with scape_warnings() as texts:
+        for step, discard in enumerate(ways):
+            discard()
+            loss(model, step).backward()
+            expect_step(step, range(2), 2)
+            assert division_of(optimizer) == []
+    assert sum("To repeat the batch" in text for text in texts) == 1
+
+    # One rank alone repeats its part, as that warning advises.
+    if dist.get_rank() == 1:
+        within_the_loop()
+    run_loop([3, 1])
+    expect_step(7, range(8), 8)
 
     # One rank alone discards its part, and the division stays.
     run_loop([3, 1])
@@ -175,6 +196,28 @@ def discarded_batches(options):
 @pytest.mark.parametrize("options", [{"overlap_backward": True, "delay": 1}, {}], ids=str)
 def test_a_discarded_batch_does_not_scale_an_ordinary_step(ranks, options):
     ranks(2, discarded_batches, options)
+
+
+def partial_passes(options):
+    warnings.filterwarnings("ignore", "scape: .*zero_grad")
+    model = mlp()
+    follower = ours(model, params=[model[0].weight], **options)
+    own = {"params": model[2].parameters(), "rank_local": "2.bias", "also_steps": [follower]}
+    optimizer = ours(model, **own, **options)
+    optimizer.average_gradients(torch.optim.SGD([model[0].bias], 0.5))
+    for parameter in model.parameters():
+        with optimizer.no_sync():
+            for i in optimizer.micro_batches(4, [3, 1]):
+                loss(model, 0, i).backward()
+            parameter.sum().backward()
+        with pytest.raises(RuntimeError, match="came after the loop"):
+            optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("options", [{"overlap_backward": True}, {}], ids=str)
+def test_a_later_pass_is_refused_whichever_parameter_it_reaches(ranks, options):
+    ranks(2, partial_passes, options)
 
 
 def with_fsdp2():
@@ -252,6 +295,29 @@ def other_parameters():
 
 def test_other_parameters_get_the_same_scale(ranks):
     ranks(2, other_parameters)
+
+
+def second_with_own_passes(options):
+    model, twin = mlp(), mlp()
+    sgd, twin_sgd = (torch.optim.SGD(each[0].parameters(), 0.5) for each in (model, twin))
+    optimizer = ours(model, params=model[2].parameters(), lr=0.0, **options)
+    optimizer.average_gradients(sgd)
+    for discards in True, False:  # The discriminator of a GAN discards the generator's passes.
+        for step, count in enumerate([8, 4]):
+            step_with(optimizer, model, step, count, [3, 1])
+            sum(loss(twin, step, i) / count for i in range(count)).backward()
+        if discards:
+            sgd.zero_grad(), twin_sgd.zero_grad()
+        loss(model, 2).backward(inputs=[*model[0].parameters()])
+        sum(loss(twin, 2, i) / 2 for i in range(2)).backward()
+        for each in sgd, twin_sgd:
+            each.step(), each.zero_grad()
+        assert gap(model[0], twin[0]) < CLOSE
+
+
+@pytest.mark.parametrize("options", [{"overlap_backward": True}, {"max_grad_norm": 1e6}], ids=str)
+def test_a_second_optimizer_divides_only_the_passes_of_a_loop(ranks, options):
+    ranks(2, second_with_own_passes, options)
 
 
 def idle_first_rank():
@@ -388,6 +454,10 @@ def refusals():
         for i in optimizer.micro_batches(4):
             loss(model, i).backward()
             break
+        optimizer.step()
+    with one_warning("before the iterator of micro_batches() had ended"):
+        kept = optimizer.micro_batches(2, [1, 1])
+        loss(model, next(kept)).backward()
         optimizer.step()
     with one_warning("division of micro-batches differs"):
         for step in range(3):

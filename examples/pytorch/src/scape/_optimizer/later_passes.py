@@ -9,15 +9,14 @@ discard its gradients and still take the step with the others.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
-from itertools import islice
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from .._step.division import Shares
-from .._step.gradient_queue import get_gradient
+from .._step.torch_guards import consumer_of
 from .training import Training
 
 
@@ -26,25 +25,29 @@ class LaterPasses:
 
     def __init__(self, training: Training) -> None:
         self._training, self._division = training, training.replica.shares
-        self._is_discarded = self._has_run = False
+        self._trainings = training, *training.followers
+        self._is_discarded = self._has_run = self._is_ordinary = False
         self._handles: list[RemovableHandle] = []
         weakref.finalize(self, _remove, self._handles)
         self._taken = self._gradients_taken()
-        if training.hooks is None:
-            # One hook keeps the usual step cheap. A rank without micro-batches has time for all.
-            tensors = [p.tensor for p in training.parameters]
-            used = (tensor for tensor in tensors if get_gradient(tensor) is not None)
-            self._watch([*islice(used, 1)] or tensors)
+        # The hooks of overlap_backward count the gradients that they take.
+        self._watch(tensor for tensor in self._tensors() if id(tensor) not in consumer_of)
 
     def note_discarded(self) -> None:
         """Call it after the optimizer's zero_grad()."""
         if self._is_current() and not self._is_discarded:
             self._is_discarded = True
-            for each in self._training, *self._training.followers:
-                self._watch(p.tensor for p in each.parameters)
+            self._watch(tensor for tensor in self._tensors() if id(tensor) in consumer_of)
 
-    def expect_none(self) -> None:
-        """Raises RuntimeError if the step would divide the gradients of a later pass."""
+    def check(self) -> None:
+        """Raises RuntimeError if the step would divide the gradients of a later pass, and warns if
+        such a pass has made it an ordinary step."""
+        if self._is_ordinary:
+            self._training.replica.audit.warn(
+                "zero_grad() has discarded a batch of micro_batches(), so the backward passes "
+                "after it are summed, as in an ordinary step. To repeat the batch, loop over "
+                "micro_batches() again"
+            )
         has_run = self._has_run or self._gradients_taken() != self._taken
         if has_run and self._is_current() and not self._is_discarded:
             raise RuntimeError(
@@ -56,7 +59,8 @@ class LaterPasses:
     def note_gradient(self) -> None:
         self._has_run = True
         if self._is_discarded and self._is_current():
-            for each in self._training, *self._training.followers:
+            self._is_ordinary = True
+            for each in self._trainings:
                 each.replica.set_shares(Shares())
 
     def _is_current(self) -> bool:
@@ -64,7 +68,14 @@ class LaterPasses:
         return replica.shares is self._division and not replica.interrupted
 
     def _gradients_taken(self) -> int:
-        return 0 if self._training.hooks is None else self._training.hooks.gradients_taken()
+        return sum(each.hooks.gradients_taken() for each in self._trainings if each.hooks)
+
+    def _tensors(self) -> Iterator[torch.Tensor]:
+        """Yields the parameters whose gradients get the divisor."""
+        for each in self._trainings:
+            yield from (p.tensor for p in each.parameters)
+            for second in each.replica.second:
+                yield from second.parameters()
 
     def _watch(self, tensors: Iterable[torch.Tensor]) -> None:
         hook = partial(_on_gradient, weakref.ref(self))

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import math
 import operator
+import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
@@ -22,6 +23,7 @@ from .later_passes import LaterPasses
 from .training import Training
 
 NoSync = Callable[[], AbstractContextManager[None]]
+Loop = Generator[int, None, None]
 
 
 class Teams(NamedTuple):
@@ -114,6 +116,8 @@ class MicroBatches:
         self._left = 0  # The number of this step's indices that the script has yet to take.
         self._has_zeroed = False  # Whether zero_grad() was called since the loop began.
         self._later: LaterPasses | None = None
+        # A loop is open until it ends, or until the script drops its iterator, as `break` does.
+        self._open: weakref.ref[Loop] | None = None
 
     def begin(self, count: int, shares: Iterable[float] | None, no_sync: NoSync) -> Iterator[int]:
         """Checks the arguments, tells the optimizers the division, and returns this rank's part."""
@@ -133,8 +137,11 @@ class MicroBatches:
                 "scape: this step already has gradients of another division; call micro_batches() "
                 "once per step, before the first backward pass"
             )
+        self._close_loop()
         self._later = None
         for each in training, *training.followers:
+            for second in each.replica.second:
+                second.rescale_to(division.divisor)
             each.replica.set_shares(division)
         own = division.counts[replica.replicas.rank]
         if own == 0:  # A GradScaler cannot step until it has scaled something.
@@ -142,7 +149,9 @@ class MicroBatches:
                 scaler.scale(torch.zeros((), device=training.device))
         first = sum(division.counts[: replica.replicas.rank]) * teams.fsdp_size
         first, self._left = first + teams.fsdp_rank * own, own
-        return self._loop(division, range(first, first + own), no_sync)
+        loop = self._loop(division, range(first, first + own), no_sync)
+        self._open = weakref.ref(loop)
+        return loop
 
     def note_zeroed(self) -> None:
         """Call it after the optimizer's zero_grad()."""
@@ -152,14 +161,31 @@ class MicroBatches:
 
     def before_step(self) -> None:
         """Raises or warns unless the step's backward passes are those of its division."""
+        was_open = self._close_loop()
         if self._later is not None:
-            self._later.expect_none()
+            if was_open and self._has_zeroed and _has_gradients(self._training):
+                self._later.note_gradient()  # The gradients may be those of an ordinary batch.
+            self._later.check()
             self._later = None
         if self._left and self._training.replica.shares.total:
             self._training.replica.audit.warn(
                 "step() came before the end of the loop over micro_batches(), so the step lacks "
                 "micro-batches, and its gradient is too small"
             )
+        elif was_open and self._training.replica.shares.total:
+            self._training.replica.audit.warn(
+                "step() came before the iterator of micro_batches() had ended, so this rank's "
+                "speed is not measured, and all backward passes count as its micro-batches; loop "
+                "over micro_batches() directly"
+            )
+
+    def _close_loop(self) -> bool:
+        """Ends a loop whose iterator the script has kept, and its no_sync(). Returns whether there
+        was one."""
+        loop, self._open = None if self._open is None else self._open(), None
+        if loop is not None:
+            loop.close()
+        return loop is not None
 
     def _divide(self, count: int, shares: Iterable[float] | None, teams: Teams) -> Shares:
         replica = self._training.replica
@@ -183,13 +209,14 @@ class MicroBatches:
         by_replica = tuple(n for n in counts for _ in range(teams.width))
         return Shares(by_replica, count / (replicas * teams.fsdp_size), count)
 
-    def _loop(self, division: Shares, indices: range, no_sync: NoSync) -> Iterator[int]:
+    def _loop(self, division: Shares, indices: range, no_sync: NoSync) -> Loop:
         training, self._has_zeroed, is_listed = self._training, False, False
         try:
             yield from self._timed(indices, no_sync)
             # A script that has only made a list of the indices runs their passes afterwards.
             is_listed = bool(indices) and not (self._has_zeroed or _has_gradients(training))
         finally:  # The script may also break out of the loop.
+            self._open = None
             if training.replica.shares is division and not is_listed:
                 self._later = LaterPasses(training)
                 if self._has_zeroed and not _has_gradients(training):

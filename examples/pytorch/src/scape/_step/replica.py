@@ -239,7 +239,7 @@ class Replica:
             second.batch_divisor = shares.divisor
 
     def end_shares(self) -> None:
-        """Returns to an equal division after a step. A second optimizer's step may still follow."""
+        """Returns to an equal division after a step."""
         self._last_shares, self.shares = (self._last_shares[1], self.shares), Shares()
         for parameter_set in self.parameter_sets:
             parameter_set.set_shares([], 1.0)

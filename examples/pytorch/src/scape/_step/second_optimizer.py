@@ -48,7 +48,7 @@ class SecondOptimizer:
         the rank-local parameters in `own`. `model` supplies the parameters' names."""
         self._divide_factor, self._model = divide_factor, model
         self.optimizer, self._replicas, self._own = optimizer, replicas, own
-        self.batch_divisor = 1.0  # The Shares.divisor of its next step.
+        self.batch_divisor = 1.0  # The Shares.divisor that its gradients have yet to get.
         self._names: dict[torch.Tensor, str] = {}
         self._watch = GradientWatch(optimizer)
         self._skip = replicas.memory.new_zeros(1, dtype=torch.float64)
@@ -95,7 +95,18 @@ class SecondOptimizer:
         """`nonfinite` is nonzero if scape's step is skipped."""
         if self._follows:
             self._skip.copy_(nonfinite)
+        # Backward passes from now on are no micro-batches of that step.
+        if self._averaged:
+            self.batch_divisor = 1.0
+        self.rescale_to(1.0)
         self._watch.mark(self._forget_step)
+
+    def rescale_to(self, batch_divisor: float) -> None:
+        """Changes the divisor, and scales the gradients so far to keep their weight in the step."""
+        if batch_divisor != self.batch_divisor:
+            with torch.no_grad():
+                self.scale(batch_divisor / self.batch_divisor)
+            self.batch_divisor = batch_divisor
 
     def _forget_step(self, _: bool) -> None:
         """Forgets scape's last step, because the gradients have changed since then."""
@@ -122,7 +133,7 @@ class SecondOptimizer:
                 found[split] += norm.double().square()
         return found
 
-    def scale(self, factor: torch.Tensor) -> None:
+    def scale(self, factor: torch.Tensor | float) -> None:
         for p in self.parameters():
             if p.grad is not None:
                 local(p.grad).mul_(factor)

@@ -185,9 +185,12 @@ class Replica:
             length = sum(p.length for each in self.parameter_sets for p in each.parameters)
             prime(self.comm.group, self.comm.carrier, length // self.ranks_per_node)
         if self.within is not None:
-            pairwise = {s.node.in_rank_order for s in self.parameter_sets if s.node}
-            for kind in sorted(pairwise):
-                Communicator(self.within, self.comm.memory.device).connect(pairwise=kind)
+            within = Communicator(self.within, self.comm.memory.device)
+            nodes = [each.node for each in self.parameter_sets if each.node]
+            for pairwise in sorted({node.in_rank_order for node in nodes}):
+                within.connect(pairwise)
+            if within.nccl and any(node.gathers_in_place for node in nodes):
+                within.broadcast(within.memory.new_zeros(4))  # Uneven slices travel this way.
         if self.comm.group is not self.replicas.group:
             self.replicas.connect(pairwise=False, direct=self.within is None)
         error = None

@@ -203,12 +203,12 @@ failure_tests() { device_tests "$1" --label-regex failure --label-exclude nvidia
 # example_tests <targets> <ctest argument>...
 example_tests() { GPULESS_ERROR_EXITCODE=9 device_tests "$@" --label-regex example; }
 
-# test_once <stage>: the lazy schedule of the streams shows a forgotten wait every time.
+# test_once <stage> [<devices>]: the lazy schedule of the streams shows a forgotten wait every time.
 test_once() {
   find_devices || return 0
   if $emulated; then
-    on_stand_in lazy 4 healthy_tests "${targets_of[$1]}"
-    on_stand_in lazy 4 failure_tests "${targets_of[$1]}"
+    on_stand_in lazy "${2:-4}" healthy_tests "${targets_of[$1]}"
+    on_stand_in lazy "${2:-4}" failure_tests "${targets_of[$1]}"
   else
     device_tests "${targets_of[$1]}"
   fi
@@ -216,7 +216,7 @@ test_once() {
 
 cuda_optimizer() { test_once cuda_optimizer; }
 cuda_steps() { test_once cuda_steps; }
-cuda_communicator() { test_once cuda_communicator; }
+cuda_communicator() { test_once cuda_communicator 9; } # Nine ranks take more channels.
 cuda_kernels() { test_once cuda_kernels; }
 cuda_compat() { test_once cuda_compat; }
 
@@ -241,7 +241,7 @@ other_schedules() {
   on_stand_in eager 2 healthy_tests "$1" cuda
   on_stand_in "random:$turn" 3 healthy_tests "$1" cuda
   on_stand_in lazy 8 healthy_tests "$1" cuda
-  on_stand_in eager 4 failure_tests "$1"
+  on_stand_in eager 8 failure_tests "$1"
   on_stand_in "random:$turn" 4 failure_tests "$1"
 }
 

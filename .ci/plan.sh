@@ -35,7 +35,7 @@ c_interface          4/12   150  tests/c/ tests/mpi/c_trainer tests/docs/c_inter
 wheel                0/1    310
 pytorch              0/4   1000  tests/pytorch/
 pytorch_gpu          4/6    450
-pytorch_nvidia       0/6    190
+pytorch_nvidia       0/6    240
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
 frameworks           1/6    320  tests/frameworks/!(test_*)$ README.md docs/pytorch/ docs/delay \
                                  docs/combinations
@@ -95,7 +95,7 @@ cuda_headers_extras  20/24  540
 cuda_oldest          6/24   430  tests/oldest_cuda/
 lint_changed         0/1     30
 lint_slice           0/2    200
-lint                 never 1000  .clang-tidy
+lint                 never 1960  .clang-tidy
 END
 }
 

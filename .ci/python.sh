@@ -128,7 +128,7 @@ pytorch_gpu_build() { needs_torch_devices || return 0; }
 # gpu_cases <marks> <slice> <path or node ID>...: real GPUs run all slices.
 gpu_cases() {
   local log=build/ci_logs/gpu_cases.log status=0 command=("$env/bin/python" -m pytest)
-  local -x GPULESS_SMS=1 GPULESS_DEVICES=8 SCAPE_TEST_SLICE=$2 SCAPE_TEST_TIMEOUT=600
+  local -x GPULESS_SMS=1 GPULESS_DEVICES=9 SCAPE_TEST_SLICE=$2 SCAPE_TEST_TIMEOUT=600
   if $emulated; then command=(gpuless torch "${command[@]}"); else SCAPE_TEST_SLICE=0/1; fi
   printf '#### %s: %s, slice %s\n' "${3%%/test_*}" "$1" "$SCAPE_TEST_SLICE"
   # shellcheck disable=SC2086 # a list of options

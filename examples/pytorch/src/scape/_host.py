@@ -35,6 +35,8 @@ from ._comm.topology import inherited as inherited
 from ._comm.topology import ranks_of
 from ._core import MOST_STEPS_APART as MOST_STEPS_APART
 from ._model.rank_local import RankLocal as RankLocal
+from ._model.recipe import Preset as Preset
+from ._model.recipe import describe
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
@@ -63,6 +65,7 @@ from ._state.local import own_tensors as own_tensors
 from ._state.local import warn_of_rank_0 as warn_of_rank_0
 from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
+from ._state.saved_settings import quarter_of as quarter_of
 from ._step import repeat
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
@@ -94,6 +97,17 @@ def steps_taken(optimizer: SparseOptimizer) -> int:
 def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
     """Collective. Sets the sparsity warm-up's length, and keeps the state and step count."""
     optimizer._training.set_ramp_steps(steps)
+
+
+def recipe_sets_warm_up(optimizer: SparseOptimizer) -> bool:
+    """Whether the sparsity warm-up's length is a recipe's, or the one that a checkpoint recorded."""
+    options = optimizer._training.options
+    return options.has_chosen("ramp_steps") and not options.choices.has_earlier_default
+
+
+def describe_settings(optimizer: SparseOptimizer) -> str:
+    """Returns the settings in effect, as keyword arguments."""
+    return describe(optimizer._training.options)
 
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:

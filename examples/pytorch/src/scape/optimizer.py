@@ -13,14 +13,15 @@ from torch.utils.hooks import RemovableHandle
 
 from ._comm.consistency import expect_agreement
 from ._model.groups import settings_of
-from ._model.options import DAMPING_NOT_GIVEN, Options
+from ._model.options import DAMPING_NOT_GIVEN, not_given
 from ._model.options import TORCH_FLAGS as TORCH_FLAGS
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
+from ._model.recipe import describe, fit_to_groups, options_of
 from ._model.selection import Entry, entries_of
 from ._model.storage import expect_present
-from ._optimizer import join
+from ._optimizer import join, recipe_parts
 from ._optimizer.checkpointer import Checkpointer
 from ._optimizer.micro_batches import MicroBatches
 from ._optimizer.parameter_change import train_new_parameters
@@ -78,8 +79,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     Every rank makes one with the same arguments, after `init_process_group`. All then have the
     weights of rank 0, except for rank-local ones.
 
-    The recipe is `damping=8, delay=1`, with the dense optimizer's learning rate and betas.
-    See docs/damping.md in the repository.
+    Pass `recipe="recommended"`, and keep the dense optimizer's learning rate and betas. `repr` shows
+    the settings in effect. See docs/damping.md in the repository.
 
     Args:
         params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups
@@ -92,6 +93,12 @@ class SparseOptimizer(torch.optim.Optimizer):
             the second by default.
         eps: added to the root.
         weight_decay: decoupled.
+        recipe: "recommended" chooses damping, a short sparsity warm-up, `delay`, `overlap_backward`
+            and on GPUs the host transport, in place of the defaults below. So accumulate gradients
+            under `no_sync`, and call `deliver` at the end. "slow_links" also lowers `density` and
+            `wire`, and wants twice the learning rate. Options that you pass override it. It leaves
+            off, and logs, a part that is impossible; `damping=0` or `density=1` also turns its
+            warm-up and delay off. A resumed run keeps the settings that it was saved with.
         density: fraction of the parameters that are sent in a step; without damping, 1 is the dense
             optimizer. Tensors of one dimension are always sent.
         ramp_steps: the sparsity warm-up, in which the density falls from 1. It defaults to none.
@@ -195,14 +202,15 @@ class SparseOptimizer(torch.optim.Optimizer):
         eps: float = 1e-8,
         weight_decay: float = 0.01,
         *,
-        density: float = 0.1,
+        recipe: str | None = None,
+        density: float = not_given(0.1),
         ramp_steps: int | None = None,
-        ramp_power: float = 1.0,
+        ramp_power: float = not_given(1.0),
         max_grad_norm: float | None = None,
-        wire: str = "float4",
+        wire: str = not_given("float4"),
         process_group: dist.ProcessGroup | None = None,
         model: torch.nn.Module | None = None,
-        block_length: int = 1,
+        block_length: int = not_given(1),
         ranks_per_node: int | str = 1,
         overlap_masks: bool | None = None,
         pipeline_group: dist.ProcessGroup | None = None,
@@ -210,7 +218,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         offload_residual: bool = False,
         broadcast_buffers: bool = True,
         rank_local: Entry | Iterable[Entry] | None = None,
-        overlap_backward: bool = False,
+        overlap_backward: bool = not_given(False),
         buckets: int | None = None,
         residual_dtype: str | torch.dtype = "float32",
         split: ByGroup | None = None,
@@ -218,7 +226,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         gradient_divide_factor: float | None = None,
         also_steps: SparseOptimizer | Iterable[SparseOptimizer] | None = None,
         save_mean_residual: bool = False,
-        delay: int = 0,
+        delay: int = not_given(0),
         delay_start: int | None = None,
         node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
         damping: int = DAMPING_NOT_GIVEN,
@@ -234,7 +242,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             raise RuntimeError("scape: call torch.distributed.init_process_group first")
         self.max_grad_norm, self._stepped_by_leader = max_grad_norm, False
         try:
-            options = Options.of(locals(), self._rule, self._gradient_name)
+            options = options_of(locals(), self._rule, self._gradient_name)
             declared = PlainSharding(split, tied, model)
             self._followers = _followers_of(also_steps, SparseOptimizer)
             own = RankLocal(model, entries_of(rank_local), not broadcast_buffers)
@@ -244,20 +252,27 @@ class SparseOptimizer(torch.optim.Optimizer):
             if maximize:
                 defaults["maximize"] = True
             super().__init__(params, defaults)
-            before_damping = None
-            if damping is DAMPING_NOT_GIVEN and ramp_steps is None:
-                before_damping, options = options, options.with_default_damping(self.param_groups)
+            options = fit_to_groups(options, self.param_groups)
+            is_open = damping is DAMPING_NOT_GIVEN and ramp_steps is None and not options.damping
+            if is_open:
+                options = options.with_default_damping(self.param_groups)
         except (TypeError, ValueError) as error:
             expect_agreement([process_group], {}, error)  # raises here, and in the others' build()
             raise
         followers = [other._training for other in self._followers]
         self._own_training: Training = Training(self, options, own, declared, followers)
-        self._training.before_damping = before_damping
+        self._training.has_default_damping = is_open
         self._regrouper = Regrouper(self._training)
         self._micro_batches = MicroBatches(self._training)
         self._checkpointer = Checkpointer(self._training, self._regrouper.note_loaded)
         self._training.build(process_group)
+        recipe_parts.match_followers(self._training)
         extend_default_planner()
+
+    def __repr__(self) -> str:
+        name, _, groups = super().__repr__().partition("\n")
+        is_made = hasattr(self, "_own_training")
+        return "\n".join([name, *([describe(self._training.options)] if is_made else []), groups])
 
     @property
     def _training(self) -> Training:
@@ -315,9 +330,9 @@ class SparseOptimizer(torch.optim.Optimizer):
         With `max_grad_norm` or a GradScaler, call scape's `step` first, after the same backward
         pass: it then clips the gradients of both by their joint norm. When scape skips a step, or
         the averaged gradients are not finite, they are set to None, so that `optimizer` skips too.
-        On GPUs its step waits for the device to find out.
+        On GPUs its step waits for the device to find out. A recipe's delay is turned off.
         """
-        if self._training.options.delay:
+        if not recipe_parts.can_leave_off(self._training, "delay"):
             raise ValueError(
                 "scape: average_gradients() waits for the network in every step, and needs that "
                 "step's norm and decision to skip, so it does not work with delay"
@@ -341,13 +356,14 @@ class SparseOptimizer(torch.optim.Optimizer):
         for p, name in named_parameters(optimizer, model).items():
             if p not in own:
                 expect_present(p, name)
+        recipe_parts.leave_off(self._training, "delay", "average_gradients() waits in every step")
         replicas.broadcast_all(local(p) for p in theirs if p not in own)
         factor = self._training.options.gradient_divide_factor or replicas.size
         self._replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
 
     @property
     def overlap_backward(self) -> bool:
-        """The argument of this name."""
+        """The argument of this name, or the recipe's choice."""
         return self._training.options.overlap_backward
 
     @contextmanager
@@ -409,11 +425,13 @@ class SparseOptimizer(torch.optim.Optimizer):
                 "scape: Join cannot take the steps of a second optimizer; do not call "
                 "average_gradients(), and with also_steps give Join only the first optimizer"
             )
-        if self.overlap_backward and not divide_by_initial_world_size:
-            raise ValueError(
-                "scape: overlap_backward scales gradients before the active ranks are known, so it "
-                "needs divide_by_initial_world_size=True"
-            )
+        if not divide_by_initial_world_size:
+            if not recipe_parts.can_leave_off(training, "overlap_backward"):
+                raise ValueError(
+                    "scape: overlap_backward scales gradients before the active ranks are known, "
+                    "so it needs divide_by_initial_world_size=True"
+                )
+            recipe_parts.leave_off(training, "overlap_backward", "Join divides by the active ranks")
         schedulers, optimizers = join.schedulers_of(scheduler), [self, *self._followers]
         attendance = training.attendance or join.Attendance(self._replica.replicas)
         training.attendance, attendance.divides_by_all = attendance, divide_by_initial_world_size
@@ -569,6 +587,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         another number of ranks. Tensors are matched by name, so the options for buckets and nodes
         and the parameters' memory formats may differ. Also takes the state of a
         torch.optim.AdamW, after which a sparsity warm-up and the bases of damping begin anew.
+        The saved run's settings replace those that a recipe has chosen.
 
         Every rank calls it, after loading the model's weights, since it restores this rank's own
         values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
@@ -651,6 +670,7 @@ class SparseOptimizer(torch.optim.Optimizer):
                 optimizer._replica.set_shares(attendance.shares)
             optimizer._training.resets = 0
             optimizer._training.norm_reads.note_step(optimizer._training.parameters)
+        self._training.announce_end_of_warm_up()
         for optimizer, drop in zip(optimizers, drops):
             optimizer._training.account_for(drop)
 
@@ -722,7 +742,9 @@ class SparseAdamW(SparseOptimizer):
         AdamW has no place for the error-feedback residual and the master weights, which are left
         out. The moments are float32 and on the CPU; those of DTensors are sharded like them.
         Those of rank-local parameters are this rank's. With `delay`, call `deliver` first."""
-        entries = export_state(self._training.settle("adamw_state_dict()"))
+        replica, options = self._training.settle("adamw_state_dict()"), self._training.options
+        # A script that has not asked for a framework's delay does not know of deliver().
+        entries = export_state(replica, options.choices.is_default and options.has_chosen("delay"))
         packed = torch.optim.Optimizer.state_dict(self)["param_groups"]
         state = {
             i: entries[p]

@@ -7,7 +7,7 @@ import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -20,12 +20,53 @@ MOST_BUCKETS = 1024
 MOST_DIRECTIONS = 32
 DEFAULT_DIRECTIONS = 8
 
-
-class _NotGiven(int):
-    """An integer default that can be distinguished from the same value passed explicitly."""
+T = TypeVar("T", int, float, str, bool)
 
 
-DAMPING_NOT_GIVEN = _NotGiven(0)
+class NotGiven:
+    """Marks a default that equals `value`, but can be told from the same value passed explicitly."""
+
+    value: object
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+
+class _Int(NotGiven, int): ...
+
+
+class _Float(NotGiven, float): ...
+
+
+class _Str(NotGiven, str): ...
+
+
+def not_given(value: T, text: str | None = None) -> T:
+    """Returns a default for a signature, which help() shows as `text` or else as `value`."""
+    default: NotGiven = {bool: _Int, int: _Int, float: _Float, str: _Str}[type(value)](value)
+    default.value, default.text = value, text or repr(value)
+    return cast(T, default)
+
+
+DAMPING_NOT_GIVEN = not_given(0, f"<{DEFAULT_DIRECTIONS}, or 0 with ramp_steps or density=1>")
+
+
+class Choices(NamedTuple):
+    """What a recipe has decided; see recipe.py.
+
+    Attributes:
+        names: the options whose values it has chosen.
+        left_off: the parts that it has left off, each with the reason.
+        is_default: whether a framework has applied it without being asked.
+        has_earlier_default: whether the run has resumed with the sparsity warm-up that frameworks
+            had up to release 0.7.0, which follows the run's length.
+    """
+
+    names: frozenset[str] = frozenset()
+    left_off: tuple[tuple[str, str], ...] = ()
+    is_default: bool = False
+    has_earlier_default: bool = False
 
 
 @dataclass(frozen=True)
@@ -65,12 +106,15 @@ class Options(EngineOptions):
     transport: str | None
     # The attribute of a parameter that holds its gradient, usually "grad".
     gradient_name: str = field(compare=False)
+    recipe: str | None
+    choices: Choices = field(compare=False)
 
     @staticmethod
     def of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> Options:
         """Validates the optimizer's constructor `arguments`, and converts them to Options. Raises
         TypeError or ValueError, on this rank only."""
-        given = {**arguments, "rule": rule, "gradient_name": gradient_name}
+        given = {k: v.value if isinstance(v, NotGiven) else v for k, v in arguments.items()}
+        given.update(rule=rule, gradient_name=gradient_name, choices=Choices())
         given["damping"] = checked_damping(given["damping"])
         if given["damping"] and given["ramp_steps"] is None:
             given["ramp_steps"] = 0
@@ -108,7 +152,11 @@ class Options(EngineOptions):
             # A pipeline stage without matrices enables damping too, since all stages must agree.
             if is_sparse and (has_matrix or self.pipeline_group is not None):
                 return replace(self, damping=DEFAULT_DIRECTIONS, ramp_steps=0)
-        return self
+        return replace(self, damping=0, ramp_steps=-1)
+
+    def has_chosen(self, name: str) -> bool:
+        """Whether the value of this option is the recipe's choice."""
+        return name in self.choices.names
 
     @property
     def runs_beside_model(self) -> bool:
@@ -124,7 +172,7 @@ class Options(EngineOptions):
 
 
 # These fields of Options are not arguments of the optimizer's constructor.
-_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name"
+_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name", "choices"
 # The optimizers accept these keywords of torch.optim.AdamW, so that a script can keep its call.
 TORCH_FLAGS = "maximize", "amsgrad", "differentiable", "foreach", "fused", "capturable"
 # Arguments of the optimizer that a parameter group cannot have for itself.
@@ -197,7 +245,7 @@ def check_divide_factor(factor: object) -> None:
 
 
 def engine_buckets(
-    buckets: int | None, overlap_backward: bool, options: dict[str, Any], always: bool
+    buckets: int | None, overlap_backward: bool, options: Mapping[str, Any], always: bool
 ) -> int | None:
     """Returns `buckets` if the options need buckets, and 0 otherwise. `always` forces buckets, as a
     trainer's own gradient buffer requires. Raises TypeError or ValueError for invalid options."""

@@ -14,6 +14,7 @@ from .._core import MOST_STEPS_APART
 from .._model.selection import named_tensors
 from .._regroup.admission import within_replica
 from .._regroup.leader_settings import LeaderSettings, SetNotes, options_of
+from .._state.saved_settings import kept_names, record_of
 from .training import Training
 
 
@@ -74,6 +75,8 @@ def shared_facts(trainings: Sequence[Training]) -> dict[str, Any]:
 
 def _own_facts(training: Training) -> dict[str, Any]:
     facts = training.option_facts()
+    # A newcomer's recipe yields to the settings that the run has.
+    facts.update(dict.fromkeys(kept_names(training.options), "left to the recipe"))
     facts["the number of replicas per node"] = training.node_size
     facts["the number of parameter groups"] = len(training.optimizer.param_groups)
     facts["the place within its replica"] = training.replica.parts.position()
@@ -95,9 +98,8 @@ def place_of(training: Training) -> tuple[str, int]:
 def offered_settings(training: Training) -> LeaderSettings:
     options = [*map(options_of, training.optimizer.param_groups)]
     sets = [*map(SetNotes.of, training.replica.parameter_sets)]
-    return LeaderSettings(
-        options, training.optimizer.max_grad_norm, training.replica.placeholders, sets
-    )
+    limit, kept = training.optimizer.max_grad_norm, record_of(training.options)
+    return LeaderSettings(options, limit, training.replica.placeholders, sets, kept)
 
 
 def trained_tensors(training: Training) -> dict[str, torch.Tensor]:

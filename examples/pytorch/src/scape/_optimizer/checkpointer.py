@@ -13,9 +13,10 @@ import torch
 from .._comm.communicator import PeerError
 from .._comm.consistency import expect_agreement
 from .._model.groups import settings_of
+from .._model.options import Options
 from .._model.parameters import named_entries
 from .._regroup.transfer import equalize_copies
-from .._state import rank_files
+from .._state import rank_files, saved_settings
 from .._state.adamw import AdamWState, is_adamw_state
 from .._state.failed import FailedState
 from .._state.format import (
@@ -119,19 +120,37 @@ class Checkpointer:
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
             rank_files.load(training.optimizer, state_dict, group)
             return
-        chosen = self._trained_in(state_dict)
+        states = state_dict if isinstance(state_dict, list) else [state_dict]
+        chosen = self._trained_in(states)
         differs = chosen != tensors_with_state(training)
         expect_agreement([group], {"whether the state trains other parameters": differs})
-        with training_only(training, chosen) if differs else nullcontext():
+        options, changes = self._options_for(states)
+        with training_only(training, chosen, options) if differs or changes else nullcontext():
             self._load(state_dict, inherited)
+        if not (differs or changes):
+            training.options = options  # Only its `choices` can differ.
+        if changes:
+            training.announce(f"the run continues with the settings of its checkpoint: {changes}")
 
-    def _trained_in(self, state_dict: Any) -> set[torch.Tensor]:
+    def _options_for(self, states: list[Any]) -> tuple[Options, str]:
+        """Collective. Returns the options to continue with, and a list of those that change."""
+        training, replica = self._training, self._replica
+        options, error = training.options, None
+        try:
+            options = saved_settings.resumed(options, states, replica, training.run_length)
+        except Exception as e:  # Catch every error, so that the other ranks learn of it.
+            error = e
+        changes = saved_settings.differences(training.options, options)
+        facts = {"whether the state has other settings": bool(changes)}
+        expect_agreement([replica.replicas.group, *replica.parts.groups], facts, error)
+        return options, changes
+
+    def _trained_in(self, states: list[Any]) -> set[torch.Tensor]:
         """Returns the parameters to train after loading the state. One that was frozen at the save
         is left out, and joins at the next step if it needs a gradient. One that was trained is
         included even if it is frozen now."""
         training = self._training
         present = tensors_with_state(training)
-        states = state_dict if isinstance(state_dict, list) else [state_dict]
         trained, untrained = parameters_in(states, self._replica)
         if not trained:  # This is AdamW's state, or one of release 0.2.
             return present.union(training.tracker.new_tensors())
@@ -256,4 +275,5 @@ class Checkpointer:
         present = tensors_with_state(training)
         entries = named_entries(groups, training.rank_local.model)
         untrained = [name for name, p, _ in entries if p not in present]
-        return own_parts(self._replica, groups, self._replica.placeholders, means, untrained)
+        replica, settings = self._replica, saved_settings.record_of(training.options)
+        return own_parts(replica, groups, replica.placeholders, means, untrained, settings)

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Changes which parameters an optimizer trains: after add_param_group(), after unfreezing, and for
-a saved state from before or after those.
+a saved state from before or after those. The options that a recipe has chosen change the same way.
 
 Like a regroup, it builds a second Replica, and keeps the first until the second has its state.
 """
@@ -15,7 +15,10 @@ import torch
 from .._comm.collectives import maximum_over
 from .._comm.communicator import PeerError
 from .._comm.consistency import expect_agreement
+from .._comm.private_groups import PrivateGroups
+from .._model import recipe
 from .._model.inventory import ModelInventory
+from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._regroup.transfer import copy_tensors
 from .._state.carry_over import carry_over
@@ -25,7 +28,7 @@ from .._step.gradient_queue import get_gradient
 from .._step.local_optimizer import LocalOptimizer
 from .._step.replica import OwnGroups, Replica
 from .._step.worker import expect_no_capture
-from .training import Training, on_own_device
+from .training import HAS_RANK_LOCAL, Training, on_own_device
 
 
 def tensors_with_state(training: Training) -> set[torch.Tensor]:
@@ -62,7 +65,20 @@ def _add(training: Training, new: list[torch.Tensor]) -> None:
             )
         return
     training.settle("adding parameters")
-    with training_only(training, tensors_with_state(training).union(new)):
+    _continue_with(training, tensors_with_state(training).union(new), training.options)
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+@on_own_device
+def change_options(training: Training, options: Options) -> None:
+    """Collective. Continues with other options, and applies a delayed step in flight."""
+    training.settle("a change of the recipe's options")
+    _continue_with(training, tensors_with_state(training), options)
+
+
+def _continue_with(training: Training, chosen: set[torch.Tensor], options: Options) -> None:
+    old = training.replica
+    with training_only(training, chosen, options):
         old.notice_edits()
         old.deliver()
         old.edits.after_step()
@@ -71,12 +87,16 @@ def _add(training: Training, new: list[torch.Tensor]) -> None:
 
 
 @contextmanager
-def training_only(training: Training, chosen: set[torch.Tensor]) -> Iterator[None]:
-    """Collective. Switches to a Replica of the `chosen` parameters, which the block must give its
-    state. If a parameter is invalid on any rank or the block raises, the old Replica stays."""
+def training_only(
+    training: Training, chosen: set[torch.Tensor], options: Options
+) -> Iterator[None]:
+    """Collective. Switches to a Replica of the `chosen` parameters and these `options`, which the
+    block must give its state. If a parameter is invalid on any rank or the block raises, the old
+    Replica stays."""
     old, before = training.replica, (training.inventory, training.options)
     known = tensors_with_state(training)
     try:
+        training.options = options
         training.use(new := _make_replica(training, chosen))
         yield
         added = enumerate(p.tensor for p in training.inventory.synced if p.tensor not in known)
@@ -91,6 +111,7 @@ def training_only(training: Training, chosen: set[torch.Tensor]) -> Iterator[Non
         training.optimizer.state.pop(tensor, None)
     if training.leader is not None:
         training.leader.replica.audit.ignore(chosen)
+    training.follow_recipe()
     displace_others(training.hooks, chosen - known)
     training.watch_graphs()
     training.attach(training.has_state)
@@ -115,14 +136,23 @@ def _make_replica(training: Training, chosen: set[torch.Tensor]) -> Replica:
     theirs = {p for second in old.second for p in second.parameters()}
     if both := [p.name for p in inventory.entries if p.tensor in theirs]:
         error = ValueError(f"parameter '{both[0]}' is also in the optimizer of average_gradients")
+    if training.options.delay and inventory.local and (parts.groups or training.shares_step()):
+        error = ValueError(
+            f"the recipe's delay cannot train the rank-local '{inventory.local[0].name}', and only "
+            "a whole replica can leave it off; pass delay=0"
+        )
     expect_agreement([old.replicas.group, *parts.meshes.values()], {}, error)
+    if inventory.local:
+        training.options = recipe.without(training.options, HAS_RANK_LOCAL)
     parts, groups = _groups_for(training, inventory, parts)
     training.inventory, param_groups = inventory, training.optimizer.param_groups
-    if training.before_damping is not None:
-        training.options = training.before_damping.with_default_damping(param_groups, chosen)
+    if training.has_default_damping:
+        training.options = training.options.with_default_damping(param_groups, chosen)
     own = LocalOptimizer(inventory.local, training.rank_local, training.options.rule, old.replicas)
     new = training.make_replica(old.replicas, parts, own, groups, placeholders=False)
-    new.overlap_masks = old.overlap_masks and (new.overlap_masks or parts is old.parts)
+    is_alike = parts is old.parts and groups.private is old.groups.private
+    new.overlap_masks = old.overlap_masks and (new.overlap_masks or is_alike)
+    training.limit_mask_overlap(new)
     new.succeed(old)
     new.audit.succeed(old.audit, old.calls)
     engine = training.options.for_engine(training.optimizer.max_grad_norm)
@@ -134,18 +164,25 @@ def _make_replica(training: Training, chosen: set[torch.Tensor]) -> Replica:
 def _groups_for(
     training: Training, inventory: ModelInventory, parts: ModelParts
 ) -> tuple[ModelParts, OwnGroups]:
-    """Returns the present groups, unless the new parameters are split over further ranks."""
+    """Returns the present groups, unless the options need others, or the new parameters are split
+    over further ranks."""
     old, options = training.replica, training.options
+    private, tail, copies = old.groups
     if parts.meshes.keys() <= old.parts.meshes.keys():
-        old.parts.include(p.tensor for p in inventory.synced)
-        return old.parts, old.groups
-    if old.regrouped:
+        parts = old.parts
+        parts.include(p.tensor for p in inventory.synced)
+    elif old.regrouped:
         raise ValueError(
             "scape: after regroup(), new parameters can only be split over the ranks that the "
             "trained ones are split over; let one of them need a gradient from the start"
         )
-    parts.stage, tail = old.parts.stage, old.groups.tail
-    if tail is not None:
-        how = training.device, None, options.node_pg_options
-        tail = TailGroups(old.replicas.group, training.node_size, parts, *how)
-    return parts, old.groups._replace(tail=tail)
+    else:
+        parts.stage, tail = old.parts.stage, None
+    group, size, device = old.replicas.group, training.node_size, training.device
+    if options.runs_beside_model:
+        private = private or PrivateGroups(group, size, device, options.node_pg_options)
+    elif not old.regrouped:
+        private = None
+    if options.delay:
+        tail = tail or TailGroups(group, size, parts, device, None, options.node_pg_options)
+    return parts, OwnGroups(private, tail if options.delay else None, copies)

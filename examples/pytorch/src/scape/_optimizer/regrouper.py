@@ -21,6 +21,7 @@ from .._comm.lifeline import link_of
 from .._comm.private_groups import PrivateGroups
 from .._comm.transport import HOST, expect_backend, is_staged
 from .._model.groups import settings_of
+from .._model.options import Options
 from .._regroup import transfer
 from .._regroup.admission import admit, all_or_none, within_replica
 from .._regroup.condition import condition_of, restart_nonfinite
@@ -30,6 +31,7 @@ from .._regroup.peers import Peers
 from .._regroup.repair import Findings, Repair
 from .._regroup.roster import NOBODY_STAYS, Claim, JoinRequest, NobodyStaysError
 from .._regroup.script import ScriptRoute, ScriptTransfer
+from .._state import saved_settings
 from .._step import loss_scale
 from .._step.delay import TailGroups
 from .._step.division import Shares
@@ -138,6 +140,10 @@ def _signal(comm: Communicator, ranks: list[int]) -> None:
 def _claim(replicas: list[Replica], lineage: Lineage, is_at_rest: bool) -> Claim:
     reached = max((each.progress() for each in replicas), key=sum) if is_at_rest else (0, 0)
     return Claim(lineage, replicas[0].comm.rank, replicas[0].comm.size, *reached)
+
+
+def _options_under(settings: LeaderSettings, training: Training) -> Options:
+    return saved_settings.adopt(training.options, settings.kept or {})
 
 
 class Regrouper:
@@ -354,7 +360,8 @@ class Regrouper:
         first, stays = roster.staying[0], comm.rank in roster.staying
         # Duplicate the model-parallel groups now. This is collective, and only at this point are
         # all ranks of the replica known to be in the same code.
-        copies = [self._copy_parts(attempt, each) for each in self._trainings if stays]
+        pairs = zip(self._trainings, peers) if stays else ()
+        copies = [self._copy_parts(attempt, each, theirs.settings()) for each, theirs in pairs]
         with all_or_none(within, attempt.give_up):
             new = self._make_successor(attempt, peers, comm, copies) if stays else None
             moved = [self._move(attempt, each, new) for each in peers]
@@ -379,14 +386,16 @@ class Regrouper:
         _release([made for made in attempt.made if new is None or made not in new.made])
         return new, moved[0][0], sum(received for _, received in moved)
 
-    def _copy_parts(self, attempt: _Attempt, training: Training) -> list[PrivateParts]:
+    def _copy_parts(
+        self, attempt: _Attempt, training: Training, settings: LeaderSettings
+    ) -> list[PrivateParts]:
         """Collective within the replica. Duplicates the model-parallel groups once for step(), and
         with a delay once more for the background work."""
         parts, device = training.replica.parts, training.device
         on_host = is_staged(attempt.group, device)
         survives = on_host or link_of(attempt.group) is not None
         copies = [PrivateParts(parts, device, training.declared.tied_groups, survives)]
-        if training.options.delay:
+        if _options_under(settings, training).delay:
             copies.append(PrivateParts(parts, device, (), survives, on_host))
         attempt.private += [groups for each in copies for groups in each.all]
         return copies
@@ -416,8 +425,8 @@ class Regrouper:
         settings: LeaderSettings,
         copies: list[PrivateParts],
     ) -> Replica:
-        old = training.replica
-        device, size, options = training.device, training.node_size, training.options
+        old, options = training.replica, _options_under(settings, training)
+        device, size = training.device, training.node_size
         parts, private, tail = old.parts.with_replicas(group), None, None
         # Hierarchical sync needs private groups too, since shared ones would outlive this replica.
         if options.runs_beside_model or size > 1:
@@ -428,7 +437,8 @@ class Regrouper:
             attempt.private.append(tail.replicas)
 
         groups, replicas = OwnGroups(private, tail, copies[0]), Communicator(group, device)
-        replica = training.make_replica(replicas, parts, old.local, groups, settings.placeholders)
+        placeholders = settings.placeholders
+        replica = training.make_replica(replicas, parts, old.local, groups, placeholders, options)
         attempt.replicas.append(replica)
         if options.overlap_masks is None and not options.runs_beside_model:
             # NCCL can deadlock if two groups run concurrently. A single-process job has no other
@@ -491,6 +501,7 @@ class Regrouper:
         self._training.lineage, self._pending = new.lineage, None
         for training, replica, settings in zip(self._trainings, new.replicas, new.settings):
             set_options(training.optimizer.param_groups, settings.options)
+            training.options = _options_under(settings, training)
             training.optimizer.max_grad_norm = settings.max_grad_norm
             replica.succeed(training.replica)
             replica.pace.restart()

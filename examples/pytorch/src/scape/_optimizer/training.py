@@ -20,6 +20,7 @@ from .._comm.private_groups import PrivateGroups, end_abandoned
 from .._comm.topology import check_request, host_copy, inherited, node_size, options_of, ranks_of
 from .._comm.transport import HOST, carrier, expect_backend
 from .._engine.engine import expect_kernels, first_delayed_step
+from .._model import recipe
 from .._model.groups import Settings, settings_of, unsupported
 from .._model.inventory import ModelInventory
 from .._model.matrices import Layer, suspected_transposed_models
@@ -28,6 +29,7 @@ from .._model.parallel import ModelParts, is_distributed
 from .._model.parameters import local, with_placeholders
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
+from .._regroup.admission import within_replica
 from .._regroup.lineage import Lineage, random_id
 from .._state.format import KEY
 from .._step import loss_scale
@@ -45,12 +47,14 @@ from .._step.replica import OwnGroups, Replica
 from .._step.step import Request, take_step
 from .._step.worker import expect_no_capture
 from .join import Attendance
+from .notices import announce
 from .step_hooks import StepHooks
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 # If the run's length is unknown, a delay without damping warns when it begins before this step.
 EARLY_STEPS = 100
+HAS_RANK_LOCAL = {"delay": "some parameters are rank-local"}
 
 
 def on_own_device(method: Method) -> Method:
@@ -85,8 +89,8 @@ class Training:
         found_inf: the flag of a GradScaler, if the next step has to write it.
         all_scale: false if only some replicas have scape's GradScaler, which then sends nothing.
         node: identifies this rank's node across changes of ranks.
-        before_damping: the options before the default of damping was chosen, or None if the script
-            has chosen.
+        has_default_damping: whether neither the script nor a recipe has chosen damping or a
+            sparsity warm-up. Damping then depends on the trained parameters.
         attendance: None unless the optimizer has been in a Join on its present ranks.
         run_length: the total number of training steps, if a framework has provided it.
     """
@@ -109,7 +113,8 @@ class Training:
         # The number of consecutive steps in which dropping gradients has lost information.
         self._costly_drops = 0
         self.run_length: int | None = None
-        self.before_damping: Options | None = None
+        self.has_default_damping = False
+        self._announced: set[str] = set()
         self.health, self.step_hooks, self.norm_reads = Health(), StepHooks(), NormReads()
         self.observers: list[Observer] = []
         self.attendance: Attendance | None = None
@@ -157,16 +162,23 @@ class Training:
             "broadcast_buffers": not self.rank_local.all_buffers,
         }
 
-    def expect_joinable(self, other: Training, parts: ModelParts) -> None:
-        """Raises ValueError, on this rank only, unless `other` can share this one's steps."""
-        theirs, limit = other.replica.parts, other.optimizer.max_grad_norm
-        if other.options.overlap_backward != self.options.overlap_backward:
+    def _expect_same_timing(self, other: Training) -> None:
+        """Raises ValueError, on this rank only, unless `other` sends when this one does, or will
+        once its recipe has left off what this one lacks."""
+        ours = self.options
+        lacking = (part for part in ("delay", "overlap_backward") if not getattr(ours, part))
+        theirs = recipe.without(other.options, dict.fromkeys(lacking, ""))
+        if theirs.overlap_backward != ours.overlap_backward:
             raise ValueError("overlap_backward must be the same for the optimizers of also_steps")
-        if len({first_delayed_step(each.options.for_engine()) for each in (self, other)}) > 1:
+        if first_delayed_step(theirs.for_engine()) != first_delayed_step(ours.for_engine()):
             raise ValueError(
                 "delay, and the step at which it starts, must be the same for the optimizers of "
                 "also_steps"
             )
+
+    def expect_joinable(self, other: Training, parts: ModelParts) -> None:
+        """Raises ValueError, on this rank only, unless `other` can share this one's steps."""
+        theirs, limit = other.replica.parts, other.optimizer.max_grad_norm
         if limit not in (None, self.optimizer.max_grad_norm):
             raise ValueError(
                 f"an optimizer of also_steps has max_grad_norm={limit}; leave it out "
@@ -201,6 +213,7 @@ class Training:
             group = host_copy(group, self.device)
         # Enable TCP keepalive now, because this group is idle while the other groups connect.
         Communicator(group, inventory.device).tune()
+        self._fit_recipe(group, inventory, parts)
         self.node_size = size = self._agree_within_replica(group, inventory, parts)
         for other in self.followers:
             other._leader, other.replica.parts.stage = weakref.ref(self), parts.stage
@@ -232,9 +245,44 @@ class Training:
                 f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
                 "buffer and has no effect; rank_local also takes modules and patterns"
             )
+        self.follow_recipe()
         self.watch_graphs()
         self.optimizer.state.clear()
         self.attach(has_state=False)
+
+    def _fit_recipe(
+        self, group: dist.ProcessGroup | None, inventory: ModelInventory, parts: ModelParts
+    ) -> None:
+        """Collective. Leaves off the recipe's parts that this replica cannot use. Raises ValueError
+        if the optimizers of `also_steps` cannot do likewise."""
+        options = recipe.without(self.options, HAS_RANK_LOCAL if inventory.local else {})
+        for part in "delay", "overlap_backward":
+            if not all(getattr(other.options, part) for other in self.followers):
+                options = recipe.without(options, {part: "an optimizer of also_steps goes without"})
+        if not all(within_replica(parts.groups, options.delay)):
+            options = recipe.without(options, {"delay": "another part of the model goes without"})
+        self.options, error = options, None
+        try:
+            for other in self.followers:
+                self._expect_same_timing(other)
+        except ValueError as e:
+            error = e
+        expect_agreement([group] if self.followers else [], {}, error)
+
+    def follow_recipe(self) -> None:
+        """Call it after the recipe may have left a part off."""
+        if self.hooks is not None and not self.options.overlap_backward:
+            self.hooks.remove()
+            self.hooks = None
+        for text in recipe.notices(self.options):
+            self.announce(text)
+
+    def announce(self, text: str) -> None:
+        """Logs `text` once, on the first rank of the first replica."""
+        ranks = self.replica.replicas.rank, *(group.rank() for group in self.replica.parts.groups)
+        if text not in self._announced and not any(ranks):
+            announce(text)
+        self._announced.add(text)
 
     def needs_host_copy(self, group: dist.ProcessGroup | None) -> bool:
         return self.options.transport == "host" and carrier(group, self.device) != HOST
@@ -259,7 +307,8 @@ class Training:
             inventory = ModelInventory(groups, self.rank_local, group, declared, elsewhere, chosen)
             for p in inventory.entries:
                 p.gradient_name = options.gradient_name
-            if options.delay and (names := [p.name for p in inventory.local]):
+            names = [p.name for p in inventory.local]
+            if names and not recipe.can_do_without(options, "delay"):
                 raise ValueError(
                     f"delay cannot train the rank-local {listed(names)}, whose update would wait "
                     "for the gradient norm and the decision to skip; give them to an optimizer of "
@@ -312,15 +361,17 @@ class Training:
         own: LocalOptimizer,
         groups: OwnGroups,
         placeholders: bool,
+        options: Options | None = None,
     ) -> Replica:
-        """Collective. Returns a new Replica, without starting its engines or switching to it."""
+        """Collective. Returns a new Replica, without starting its engines or switching to it. By
+        default it has the present options."""
         synced = self.inventory.synced
         if placeholders:
             synced = with_placeholders(self.inventory.entries, synced)
         audited = parts if groups.parts is None else groups.parts.parts
         elsewhere = self.tensors_of_followers()
         audit = Audit(replicas, audited, synced, self.rank_local, self.declared, elsewhere)
-        options, size = self.options, self.node_size
+        options, size = options or self.options, self.node_size
         return Replica(synced, own, replicas, parts, audit, options, groups, size, placeholders)
 
     def change_layout(self, placeholders: bool) -> None:
@@ -330,10 +381,13 @@ class Training:
         new = self.make_replica(old.replicas, old.parts, old.local, old.groups, placeholders)
         self._start(new, old)
 
-    def _start(self, new: Replica, old: Replica | None) -> None:
+    def limit_mask_overlap(self, new: Replica) -> None:
         if self.followers and self.options.overlap_masks is None and new.groups.private is None:
             # The masks' all-gather would overlap with collectives of the `also_steps` optimizers.
             new.overlap_masks = False
+
+    def _start(self, new: Replica, old: Replica | None) -> None:
+        self.limit_mask_overlap(new)
         if old is not None:
             old.settle("loading a state")
             new.succeed(old)
@@ -502,6 +556,11 @@ class Training:
         settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
         self._warn_of_ignored_options()
         self._warn_of_early_delay()
+        if (leader := self.leader) is not None and leader.replica.delays() != self.replica.delays():
+            raise RuntimeError(
+                "scape: the optimizers of also_steps have resumed with different delays; load "
+                "states of the same run into all of them"
+            )
         if self.hooks is not None and (queue := self.replica.queue) is not None:
             if self.hooks.displaced:
                 raise RuntimeError(
@@ -542,6 +601,15 @@ class Training:
             take_step(requests, self.max_norm(), None, flush=False)
             for weight, old in zip(weights, before):
                 weight.copy_(old)
+
+    def announce_end_of_warm_up(self) -> None:
+        """Call it after each step."""
+        steps = self.options.ramp_steps
+        if self.options.recipe and self.replica.calls == steps:
+            self.announce(
+                f"the sparsity warm-up has ended after {steps} steps; later steps send less, so "
+                "measure the speed from here on"
+            )
 
     def account_for(self, drop: Drop | None) -> None:
         """Warns or raises if dropping gradients has lost information. Call it after each step, when

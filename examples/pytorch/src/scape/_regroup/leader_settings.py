@@ -45,12 +45,14 @@ class LeaderSettings(NamedTuple):
         options: each parameter group's options, such as the learning rate that a scheduler has set.
         placeholders: whether the flat layout comes from a loaded checkpoint that has placeholders,
             which are dummy tensors that only fill a position in the layout.
+        kept: the settings that a recipe may choose; see _state/saved_settings.py.
     """
 
     options: list[dict[str, Any]]
     max_grad_norm: float | None
     placeholders: bool
     sets: list[SetNotes]
+    kept: dict[str, Any] | None = None
 
     def merged(self, groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns copies of the parameter groups, updated with `self.options`. Any of the

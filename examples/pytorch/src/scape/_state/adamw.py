@@ -32,11 +32,13 @@ def _shaped(elements: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
     return elements.as_strided(like.shape, like.stride())
 
 
-def export_state(replica: Replica) -> Entries:
+def export_state(replica: Replica, allow_in_flight: bool = False) -> Entries:
     """Collective. Returns AdamW's state for each parameter. The moments of a plain tensor are CPU
-    tensors, and those of a DTensor are DTensors.
+    tensors, and those of a DTensor are DTensors. With `allow_in_flight`, they may include a delayed
+    step that the weights still lack.
     """
-    expect_delivered(replica, "AdamW's state")
+    if not allow_in_flight:
+        expect_delivered(replica, "AdamW's state")
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_shapes()
     entries = {

@@ -26,7 +26,7 @@ import json
 import warnings
 import zlib
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -110,6 +110,7 @@ def own_parts(
     placeholders: bool,
     means: list[np.ndarray] | None = None,
     untrained: Sequence[str] = (),
+    settings: Mapping[str, Any] | None = None,
 ) -> Parts:
     """Returns this rank's state entries, in the format that the module's docstring describes.
 
@@ -120,6 +121,7 @@ def own_parts(
     from that list. If the list is empty, the call is collective and fills it.
 
     `untrained` names the parameters that the groups list, but that the optimizer has not trained.
+    For `settings`, see saved_settings.py.
     """
     expect_describable(replica)
     local_names = [p.name for p in replica.local.parameters]
@@ -137,6 +139,7 @@ def own_parts(
             for parameter_set in replica.parameter_sets
         ],
         **delay_notes(replica),
+        **({"settings": settings} if settings else {}),
         **({"repeats": replica.repeats} if replica.repeats else {}),
         **({"untrained": untrained} if untrained else {}),
         **({"rank_local": local_names} if local_names else {}),
@@ -255,18 +258,31 @@ def has_placeholders(state_dict: Any, entries: int) -> bool:
         return False
 
 
-def parameters_in(state_dicts: Sequence[Any], replica: Replica) -> tuple[set[str], set[str]]:
-    """Returns the names of the parameters that this rank's model partition was training when the
-    state was saved, and of those that it only listed. Both are empty for an invalid state.
+def own_entries(state_dicts: Sequence[Any], replica: Replica) -> tuple[Parts, str] | None:
+    """Returns the entries of all `state_dicts`, and the key of a saved rank that describes this
+    rank's model partition. Returns None if they have no state of scape's.
     """
     own = this_replica(replica)
     try:
         parts = {k: v for each in state_dicts for k, v in (find_parts(each["state"]) or {}).items()}
         ranks = [*all_replicas(parts, own.part), own.rank, *map(rank_of, parts)]
-        notes = read_notes(parts[next(f"{r}-notes" for r in ranks if f"{r}-notes" in parts)])
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return None
+    described = [rank for rank in ranks if f"{rank}-notes" in parts]
+    found = described or [rank for rank in ranks if rank in parts and rank != "ranks"]
+    return (parts, found[0]) if found else None
+
+
+def parameters_in(state_dicts: Sequence[Any], replica: Replica) -> tuple[set[str], set[str]]:
+    """Returns the names of the parameters that this rank's model partition was training when the
+    state was saved, and of those that it only listed. Both are empty for an invalid state.
+    """
+    parts, rank = own_entries(state_dicts, replica) or ({}, "")
+    try:
+        notes = read_notes(parts[f"{rank}-notes"])
         synced = {name for each in notes["buckets"] for name in each["sharding"]}
         return synced.union(notes.get("rank_local", ())), set(notes.get("untrained", ()))
-    except (AttributeError, KeyError, RuntimeError, StopIteration, TypeError, ValueError):
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError):
         return set(), set()
 
 

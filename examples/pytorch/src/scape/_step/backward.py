@@ -103,6 +103,10 @@ class BackwardHooks:
         self.displaced = True
         if self._queue is not None:
             self._queue.abandon("a newer optimizer has parameters of this one")
+        self.remove()
+
+    def remove(self) -> None:
+        """Removes the hooks, so that gradients stay in `grad` again."""
         self._forget_pass()
         for key in self._hooked:
             torch_guards.consumer_of.pop(key, None)

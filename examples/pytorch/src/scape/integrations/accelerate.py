@@ -37,10 +37,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     `save_state` and `load_state`. Without torch.distributed this is a plain Accelerator.
 
     Args:
-        scape: keyword arguments of scape.SparseAdamW, such as {"damping": 8, "delay": 1}. Without
-            `damping`, `ramp_steps` defaults to a quarter of `total_steps`, the run's optimizer
-            steps. That is also known if `prepare` gets, with the optimizer, a OneCycleLR or a
-            Transformers schedule that has an end. A run of unknown length is damped instead.
+        scape: keyword arguments of scape.SparseAdamW, such as {"recipe": "recommended"}. Without
+            `recipe`, `damping`, `ramp_steps` and `delay`, a sparse run gets that recipe's damping
+            and sparsity warm-up. `total_steps` is the run's number of optimizer steps, the last of
+            which delivers a delayed step. It is also known if `prepare` gets, with the optimizer, a
+            OneCycleLR or a Transformers schedule that has an end.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
             holds the optimizer's state, in place of one per rank.
     """
@@ -135,6 +136,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return self._conversion(
             optimizer,
             lambda: self._run_length(optimizer),
+            delivers=self._total_steps is not None,  # true in the loop of scape's Trainer
             model=models[0] if len(models) == 1 else torch.nn.ModuleList(models),
             broadcast_buffers=broadcast_buffers,
             rank_local=self._rank_local_of(models),

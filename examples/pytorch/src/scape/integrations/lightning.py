@@ -60,9 +60,9 @@ class ScapeStrategy(CheckpointingStrategy):
     it is. `gradient_clip_val` and `self.clip_gradients` take effect in the optimizer's step.
 
     Args:
-        **options: keyword arguments of scape.SparseAdamW, such as `damping=8, delay=1`. Without
-            `damping`, `ramp_steps` defaults to a quarter of `total_steps`, and that to
-            `trainer.estimated_stepping_batches`. A run of unknown length is damped instead.
+        **options: keyword arguments of scape.SparseAdamW, such as `density=0.05`. Without `recipe`,
+            `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe, except
+            for `overlap_backward`.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=False` each
             rank writes its part of the optimizer's state beside the .ckpt file. DDPStrategy's
             arguments for launching, such as `timeout` and `start_method`, are passed on.
@@ -161,9 +161,9 @@ class ScapeStrategy(CheckpointingStrategy):
     def _convert_optimizers(self) -> None:
         if all(isinstance(optimizer, _MockOptimizer) for optimizer in self.optimizers):
             return
-        given = self.optimizers
+        given, module = self.optimizers, self.lightning_module
         self.optimizers = [
-            self._conversion(optimizer, self._run_length, model=self.lightning_module)
+            self._conversion(optimizer, self._run_length, delivers=True, model=module)
             for optimizer in given
         ]
         self._converted = [optimizer for optimizer in self.optimizers if optimizer not in given]

@@ -68,8 +68,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         class ScapeSeq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer): ...
 
     Args:
-        scape: keyword arguments of scape.SparseAdamW, such as {"damping": 8, "delay": 1}. Without
-            `damping`, `ramp_steps` defaults to a quarter of the run's optimizer steps.
+        scape: keyword arguments of scape.SparseAdamW, such as {"density": 0.05}. Without `recipe`,
+            `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe, except
+            for `overlap_backward`.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
             holds the optimizer's state, in place of one per rank.
     """

@@ -15,7 +15,7 @@ from ..._host import entries_of
 from ..._torch import internals
 from ...amp import GradScaler
 from ...optimizer import SparseOptimizer
-from .options import as_dict, keyword_arguments, pop_optimizer_class
+from .options import as_dict, is_damped, keyword_arguments, pop_optimizer_class, set_recipe
 
 _follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 
@@ -25,8 +25,8 @@ class Conversion:
 
     The options are SparseAdamW's keyword-only arguments except `model`, and three more:
 
-    `total_steps` is the number of optimizer steps in the run. Without `damping`, `ramp_steps`
-    defaults to a quarter of it. If it is unknown, damping replaces the sparsity warm-up.
+    `total_steps` is the number of optimizer steps in the run. Without a recipe or damping,
+    `ramp_steps` defaults to a quarter of it. If it is unknown, damping replaces that warm-up.
 
     `optimizer_class` is scape.SparseAdamW or scape.SparseAdamS.
 
@@ -74,10 +74,13 @@ class Conversion:
         self,
         optimizer: torch.optim.Optimizer,
         total_steps: Callable[[], int | None],
+        *,
+        delivers: bool = False,
         **defaults: Any,
     ) -> SparseOptimizer:
         """Collective. Returns the optimizer to use. Calls `total_steps` only if the sparsity
-        warm-up depends on it. The user's options override the framework's `defaults`."""
+        warm-up may depend on it. `delivers` says whether the framework applies the last delayed
+        step. The user's options override the framework's `defaults`."""
         if isinstance(optimizer, SparseOptimizer):
             if self._given:
                 raise ValueError(
@@ -95,12 +98,14 @@ class Conversion:
         dense = options.get("density") == 1 and all(
             group.get("density") in (None, 1) for group in optimizer.param_groups
         )
+        if not dense:
+            set_recipe(options, delivers, {})
+        # A recipe needs the length too, to resume a run that an earlier release has saved.
         derived = options.get("ramp_steps") is None and not (dense or options.get("damping"))
-        steps = self.total_steps
-        if derived:
-            steps = steps or total_steps()
+        steps = self.total_steps or (total_steps() if derived else None)
+        if derived and not is_damped(options):
             if steps is not None:
-                options["ramp_steps"] = _warm_up(steps)
+                options["ramp_steps"] = _host.quarter_of(steps)
             elif "damping" in options:
                 raise ValueError(
                     "scape: the sparsity warm-up needs the length of the run; pass the option "
@@ -117,17 +122,14 @@ class Conversion:
         return sparse
 
 
-def _warm_up(total_steps: int) -> int:
-    return int(total_steps) // 4
-
-
 def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int | None]) -> None:
     """Collective. Adapts the sparsity warm-up to the length of the run that is starting, if that is
     known. This affects only optimizers whose warm-up was derived from the framework's run length,
-    not set by the user.
+    not set by the user or a recipe.
     """
     if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
-        _host.set_ramp_steps(optimizer, _warm_up(steps))
+        if not _host.recipe_sets_warm_up(optimizer):
+            _host.set_ramp_steps(optimizer, _host.quarter_of(steps))
         _host.set_run_length(optimizer, steps)
 
 

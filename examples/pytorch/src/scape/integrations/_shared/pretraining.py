@@ -8,7 +8,7 @@ from importlib import metadata
 from typing import Any
 
 from ...optimizer import SparseAdamW
-from .options import as_dict, keyword_arguments, pop_optimizer_class
+from .options import as_dict, keyword_arguments, pop_optimizer_class, set_recipe
 
 # Arguments of the optimizer that follow from the framework's own settings.
 _FROM_THE_FRAMEWORK = (
@@ -66,3 +66,10 @@ class Options:
                     "optimizer_class and save_adamw_state; hyperparameters, clipping and process "
                     "groups come from the framework's own settings"
                 )
+
+    def set_recipe(self, delivers: bool, obstacles: Mapping[str, str]) -> None:
+        """Fits the recipe in `arguments`, or else the default one, to the framework."""
+        if self.save_adamw_state:
+            obstacles = {**obstacles, "delay": "AdamW's state has no place for a step in flight"}
+        if self.arguments.get("density") != 1 or self.arguments.get("recipe") is not None:
+            set_recipe(self.arguments, delivers, obstacles)

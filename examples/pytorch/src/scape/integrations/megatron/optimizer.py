@@ -40,11 +40,12 @@ def get_megatron_optimizer(
     rank calls it. Afterwards the model chunks no longer reduce their gradients between replicas.
 
     Args:
-        scape: `density`, `damping`, `ramp_steps`, `ramp_power`, `wire`, `block_length`, `lag`,
-            `buckets`, `residual_dtype`, `offload_residual`, `overlap_masks`, `ranks_per_node`,
-            `node_pg_options`, `transport`, `save_mean_residual`, `delay` and `delay_start`, as for
-            scape.SparseAdamW; `optimizer_class`; and `save_adamw_state`, with which Megatron's own
-            Adam can load the checkpoints too.
+        scape: `recipe`, `density`, `damping`, `ramp_steps`, `ramp_power`, `wire`, `block_length`,
+            `lag`, `buckets`, `residual_dtype`, `offload_residual`, `overlap_masks`,
+            `ranks_per_node`, `node_pg_options`, `transport`, `save_mean_residual`, `delay` and
+            `delay_start`, as for scape.SparseAdamW; `optimizer_class`; and `save_adamw_state`, with
+            which Megatron's own Adam can load the checkpoints too. Without `recipe`, `damping`,
+            `ramp_steps` and `delay`, a sparse run gets the recommended damping and warm-up.
 
     Raises:
         ValueError: on all ranks, for an option or a setting of Megatron's that is not supported.
@@ -56,6 +57,7 @@ def get_megatron_optimizer(
         _host.check_request(options.arguments.get("ranks_per_node", 1))
         groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
         expect_supported(config, model_chunks, groups, options)
+        options.set_recipe(delivers=False, obstacles={})
         if dump_param_to_param_group_map is not None:
             raise ValueError("dump_param_to_param_group_map is not supported")
     except (TypeError, ValueError) as e:

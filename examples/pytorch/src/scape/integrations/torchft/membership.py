@@ -114,7 +114,7 @@ class Membership:
         if pg_options is not None and self._device.type != _host.device_of(optimizer).type:
             raise ValueError(
                 "scape: pg_options are for NCCL, and this optimizer sends through the host; give "
-                "it node_pg_options for the groups within a node"
+                "it transport='nccl', or node_pg_options for the groups within a node"
             )
         # The ranks of this replica that share this rank's process group across the replicas.
         self._ranks = _host.replica_ranks(optimizer)

@@ -53,7 +53,8 @@ class SparseOptim(Optim):  # type: ignore[misc]
         )
         _host.set_run_length(sparse, self._last_step)
         self.optimizers = Optimizers(dense, sparse, options.save_adamw_state)
-        logger.info("scape: %s replaces AdamW, with %s", type(sparse).__name__, options.arguments)
+        name = type(sparse).__name__
+        logger.info("scape: %s replaces AdamW, with %s", name, _host.describe_settings(sparse))
 
     def step(self, loss: torch.Tensor, *, current_step: int) -> torch.Tensor:
         self._is_last = current_step == self._last_step

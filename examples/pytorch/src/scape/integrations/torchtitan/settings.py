@@ -13,7 +13,8 @@ from torchtitan.distributed import cuda_graph
 from torchtitan.quantization.utils import has_quantization
 from torchtitan.trainer import Trainer
 
-from .._shared.options import as_dict
+from ..._host import quarter_of
+from .._shared.options import as_dict, is_damped
 from .._shared.pretraining import Options
 
 
@@ -22,14 +23,17 @@ def options_of(config: Trainer.Config) -> Options:
     options = Options({k: v for k, v in as_dict(config.scape).items() if k != "membership"})
     if refused := list(_unsupported(config)):
         raise ValueError(f"scape does not support {'; nor '.join(refused)}")
-    arguments = options.arguments
-    if membership_of(config) is not None:
+    arguments, obstacles = options.arguments, {}
+    if (membership := membership_of(config)) is not None:
         if refused := list(_unsupported_by_members(config, options)):
             raise ValueError(f"scape does not support membership with {'; nor '.join(refused)}")
         # One replica gathers the checkpoint, so keep it small with one averaged residual.
         arguments.setdefault("save_mean_residual", True)
-    if not arguments.get("damping"):
-        arguments.setdefault("ramp_steps", config.training.steps // 4)
+        if membership.get("pg_options") is not None:
+            obstacles["transport"] = "the membership has pg_options for NCCL"
+    options.set_recipe(delivers=True, obstacles=obstacles)
+    if not is_damped(arguments):
+        arguments.setdefault("ramp_steps", quarter_of(config.training.steps))
     refusal = _overlap_refusal(config)
     arguments.setdefault("overlap_backward", not refusal and arguments.get("lag") != 0)
     if arguments["overlap_backward"] and refusal:

@@ -22,7 +22,8 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
     @dataclass(kw_only=True, slots=True)
     class Config(torchtitan.trainer.Trainer.Config):  # type: ignore[misc]
         """torchtitan's config, and `scape`: keyword arguments of scape.SparseAdamW,
-        `optimizer_class`, `save_adamw_state` and `membership`."""
+        `optimizer_class`, `save_adamw_state` and `membership`. Without `recipe`, `damping`,
+        `ramp_steps` and `delay`, a sparse run gets the recommended recipe."""
 
         scape: dict[str, Any] = field(default_factory=dict)
 

@@ -37,7 +37,7 @@ namespace scape {
 //!
 //!     if (d.observes(t)) d.observe(ctx, gradient);
 //!     d.damp(ctx, gradient, t);
-//!     if (d.refreshes(t - 1)) d.adopt(ctx);
+//!     if (d.refreshes(t - 1)) d.adopt(ctx, t, options.ramp_steps);
 //!     d.begin_change(ctx, weights, groups);
 //!     ...                                              // the optimizer's step
 //!     d.damp_change(ctx, weights, t, groups, weights_before);
@@ -117,12 +117,17 @@ class direction_damping {
   //! Waits for the all-gather that refresh() started, if any, and switches to the new bases. All
   //! ranks must call this at the same point, and not between begin_change() and damp_change().
   //! After a peer_error (on CUDA, see scape::synchronize), the old bases stay in use.
-  void adopt(context_type const& ctx) {
+  //!
+  //! In a run that begins with a sparsity warm-up, pass the current `step` and the warm-up's
+  //! length. Damping then fades in during it, for at most 64 steps. Its strength never falls.
+  void adopt(context_type const& ctx, std::int64_t step = 0, std::int64_t ramp_steps = 0) {
+    detail::expect(step >= 0, who_, "the step is negative");
     detail::expect(!changing_, who_,
                    "a weight update has begun; call damp_change() before adopt()");
     if (!std::exchange(refreshed_, false)) return;
     damper_.wait(ctx);
-    damper_.adopt(who_, ctx, broken_);
+    damper_.adopt(who_, ctx, broken_,
+                  detail::damping_fade::at(step, std::max<std::int64_t>(ramp_steps, 0)));
   }
 
   //! Damps the matrices of `values` in place. 16-bit results are rounded stochastically, with a

@@ -280,6 +280,10 @@ scape_status scape_init_settings(scape_settings* settings, size_t size) {
   return status_of([&] { write_struct("init_settings", settings, size, "settings", defaults); });
 }
 
+scape_status scape_use_recipe(scape_settings* settings, scape_recipe recipe) {
+  return status_of([&] { use_recipe("use_recipe", settings, recipe); });
+}
+
 scape_status scape_init_tensor(scape_tensor* tensor, size_t size, char const* name, void* weights,
                                size_t layers, size_t rows, size_t columns) {
   scape_tensor const defaults = SCAPE_TENSOR(name, weights, layers, rows, columns);

@@ -49,6 +49,12 @@ typedef enum {
   SCAPE_TERNARY
 } scape_format;
 
+//! Names a set of settings for scape_use_recipe(). A later release may recommend other values.
+typedef enum {
+  SCAPE_RECIPE_RECOMMENDED,  //!< Damping, the delay and a short sparsity warm-up, at AdamW's rate.
+  SCAPE_RECIPE_SLOW_LINKS    //!< The same with a fifth of the bytes, at twice AdamW's rate.
+} scape_recipe;
+
 //! One rank's optimizer.
 typedef struct scape_optimizer scape_optimizer;
 
@@ -103,7 +109,8 @@ typedef struct {
   int block_length;     //!< 1, or 8 or 16 to select blocks of consecutive elements.
   int damping;          //!< The number of damped directions per matrix.
   int delay;            //!< 1 overlaps a step's communication with the next step; 0 waits for it.
-  //! The step at which the sparsity warm-up ends. Sparse runs without damping must set it.
+  //! The step at which the sparsity warm-up ends; -1 for none. Damping fades in with it. Sparse
+  //! runs without damping must set it.
   int64_t ramp_steps;
   double ramp_power;  //!< The shape of the warm-up. 1 is geometric.
 
@@ -130,7 +137,7 @@ typedef struct {
 } scape_settings;
 
 // clang-format off
-//! Initializes scape_settings with the recommended settings.
+//! Initializes scape_settings. scape_use_recipe() then adds the recommended sparsity warm-up.
 #define SCAPE_SETTINGS_INITIALIZER                                                               \
   {sizeof(scape_settings),                                                                       \
    /*beta1=*/0.9F, /*beta2=*/0.95F, /*epsilon=*/1e-8F, /*weight_decay=*/0.1F, /*max_norm=*/1.0F, \
@@ -168,9 +175,13 @@ char const* scape_last_error(void);
 //! Does what SCAPE_SETTINGS_INITIALIZER does, for a caller without macros, such as Fortran. `size`
 //! is that of the caller's struct, which may be an earlier release's. No more bytes are written.
 scape_status scape_init_settings(scape_settings* settings, size_t size);
-//! Likewise does what SCAPE_TENSOR() does.
+//! Does what SCAPE_TENSOR() does, in the same way.
 scape_status scape_init_tensor(scape_tensor* tensor, size_t size, char const* name, void* weights,
                                size_t layers, size_t rows, size_t columns);
+
+//! Writes a recipe's values into initialized settings: the fields from `density` to `ramp_power`.
+//! Change any of them afterwards.
+scape_status scape_use_recipe(scape_settings* settings, scape_recipe recipe);
 
 #if defined(SCAPE_C_MPI) || defined(SCAPE_DOXYGEN)
 //! Creates an optimizer on a duplicate of `comm`. The call is collective, and sets *optimizer to

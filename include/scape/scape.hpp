@@ -26,6 +26,7 @@
 #include <scape/optim/make_optimizer.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/published_adams.hpp>
+#include <scape/optim/recipe.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
 #include <scape/packed_bitmask.hpp>
 #include <scape/partitioned_topk_mask.hpp>

@@ -18,8 +18,18 @@
 
 namespace scape::testing::c_interface {
 
-constexpr scape_settings recommended = SCAPE_SETTINGS_INITIALIZER;
-static_assert(recommended.damping == 8 && recommended.delay == 1 && recommended.density == 0.1);
+constexpr scape_settings defaults = SCAPE_SETTINGS_INITIALIZER;
+static_assert(defaults.damping == 8 && defaults.delay == 1 && defaults.density == 0.1);
+
+scape_settings with_recipe(scape_recipe recipe) {
+  auto settings = defaults;
+  settings.weight_decay = 0.5F;
+  expect_true(scape_use_recipe(&settings, recipe) == SCAPE_OK, "a recipe");
+  expect_true(settings.ramp_steps == 64 && settings.delay == 1, "the warm-up and the delay");
+  expect_true(settings.weight_decay == 0.5F, "other settings as they were");
+  settings.weight_decay = defaults.weight_decay;
+  return settings;
+}
 
 void run_tests(c_rank const* self, std::string const& root) {
   // Prints a case's name, and returns its folder.
@@ -27,20 +37,24 @@ void run_tests(c_rank const* self, std::string const& root) {
     if (self->rank == 0) std::fprintf(stderr, "%s\n", name);
     return root + "/" + name;
   };
-  test_bits_of_cpp(self, recommended, begin("recommended").c_str());
-  auto settings = recommended;
+  test_bits_of_cpp(self, with_recipe(SCAPE_RECIPE_RECOMMENDED), begin("recommended").c_str());
+  test_bits_of_cpp(self, defaults, begin("defaults").c_str());
+  auto settings = defaults;
   settings.ranks_per_node = 2;
   test_bits_of_cpp(self, settings, begin("hierarchy").c_str());
 
-  settings.density = 0.055;
-  settings.format = SCAPE_TERNARY;
-  settings.block_length = settings.damping = 16;
+  settings = with_recipe(SCAPE_RECIPE_SLOW_LINKS);
+  expect_true(settings.density == 0.055 && settings.format == SCAPE_TERNARY &&
+                  settings.block_length == 16 && settings.damping == 16,
+              "the values for slow links");
+  settings.ramp_steps = 2;  // so that the test's few steps include delayed ones
+  settings.ranks_per_node = 2;
   settings.dtype = settings.residual_format = SCAPE_BFLOAT16;
   settings.buckets = 2;
   settings.offload_residual = true;
   test_bits_of_cpp(self, settings, begin("slowest links").c_str());
 
-  settings = recommended;
+  settings = defaults;
   settings.damping = settings.delay = 0;
   settings.ramp_steps = settings.buckets = 3;
   settings.ramp_power = 0.5;

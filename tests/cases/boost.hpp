@@ -30,7 +30,8 @@ std::vector<float> serial_weights(Ranks& ranks, int parts, sparse_optimizer_opti
     scheduled_step(plain, serial.damped(drifting_gradient(l, ranks.rank() / parts, t)));
     plain.deliver();
     if (detail::observes_at(t)) serial.observe(l, t, 1 - o.beta1, drifting_gradient);
-    detail::refreshes_at(t) ? serial.refresh() : serial.adopt();
+    if (detail::refreshes_at(t)) serial.refresh();
+    if (detail::refreshes_at(t - 1)) serial.adopt(t, o.ramp_steps);
     if (t == skipped_step) continue;
     serial.follow(plain.read(), before, groups_at(t));
     plain.set_weights(serial.updated(l, plain.read(), before, 0));
@@ -39,13 +40,16 @@ std::vector<float> serial_weights(Ranks& ranks, int parts, sparse_optimizer_opti
   return plain.read();
 }
 
-//! The damped run resumes from a checkpoint, whose update in flight ends a window if it is delayed.
+//! The damped run resumes from a checkpoint. In step 36, a delayed update in flight ends a window.
 template <class Backend, class Ranks>
-void check_boosted_steps(Ranks& ranks, int parts, sparse_optimizer_options o) {
-  constexpr std::int64_t resumed_step = 36, steps = Backend::cuda ? after_two_windows : 56;
+void check_boosted_steps(Ranks& ranks, int parts, sparse_optimizer_options o,
+                         std::int64_t resumed_step = 36,
+                         std::int64_t steps = Backend::cuda ? after_two_windows : 56) {
   auto const l = boost_layout(ranks.size());
-  o.ramp_steps = 2;  // With this power, damped and undamped runs both send everything at first.
-  o.ramp_power = 0.01;
+  if (o.ramp_steps < 0) {
+    o.ramp_steps = 2;  // With this power, damped and undamped runs both send everything at first.
+    o.ramp_power = 0.01;
+  }
   o.beta1 = 0.75F;
   o.damping = 2;
   CAPTURE(ranks.size());

@@ -30,7 +30,7 @@ LAYERS = {
     "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
     "direction_damping detail/primitives/*",
     "geometry": "detail/geometry/*",
-    "options": "optim/options optim/rule",
+    "options": "optim/options optim/recipe optim/rule",
     "checkpoint formats": "detail/checkpoint/* checkpoint_set",
     "optimizer state": "detail/optimizer/*",
     "step": "detail/step/*",

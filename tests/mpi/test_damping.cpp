@@ -4,3 +4,4 @@
 #include "cases/boost.hpp"
 #include "cases/damping.hpp"
 #include "cases/shares.hpp"
+#include "cases/warm_up.hpp"

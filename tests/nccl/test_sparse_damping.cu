@@ -9,6 +9,7 @@
 #include "cases/damping.hpp"
 #include "cases/message_memory.hpp"
 #include "cases/shares.hpp"
+#include "cases/warm_up.hpp"
 #include "support/raises.hpp"
 #include "support/runtime_calls.hpp"
 

@@ -237,7 +237,9 @@ TEST_CASE("a crafted boost is refused") {
                                                             {2, -1, 0},
                                                             {2, nan, 0},
                                                             {2, 1, 17},
-                                                            {2, 1, 0, nan}})
+                                                            {2, 1, 0, {-1}},
+                                                            {2, 1, 0, {257}},
+                                                            {2, 1, 0, {}, nan}})
     CHECK_THROWS_AS(load(boost), checkpoint_error);
 }
 

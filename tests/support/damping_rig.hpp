@@ -128,7 +128,12 @@ struct serial_damping {
     return result;
   }
   void refresh() { std::ranges::for_each(matrices, &reference_matrix::refresh); }
-  void adopt() { std::ranges::for_each(matrices, &reference_matrix::adopt); }
+  //! Adopts the bases in step t of a run with a sparsity warm-up of `ramp_steps`.
+  void adopt(std::int64_t t = 0, std::int64_t ramp_steps = 0) {
+    auto const end = std::min<std::int64_t>(ramp_steps, 64) - 4;
+    auto const strength = t >= end ? 256 : (256 * t * t + end * end - 1) / (end * end);
+    for (auto& m : matrices) m.adopt(static_cast<int>(strength));
+  }
   [[nodiscard]] std::vector<float> damped(std::vector<float> x, std::span<float const> before = {},
                                           bool is_update = false) const {
     for (auto const& m : matrices) m.damp(x, before, is_update);
@@ -163,10 +168,11 @@ struct damping_rig {
         values(at(l.size())),
         damper(l, comm.rank(), directions, storage.bytes()) {}
 
-  void learn(std::vector<float> const& gradient, float scale = 1) {
+  void learn(std::vector<float> const& gradient, float scale = 1, std::int64_t step = 0,
+             std::int64_t ramp_steps = 0) {
     damper.observe(ctx, put(gradient), scale);
     damper.refresh(ctx, comm);
-    damper.adopt(ctx);
+    damper.adopt(ctx, step, ramp_steps);
     finish();
   }
   std::vector<float> damped(std::vector<float> const& x, std::int64_t step = 0) {

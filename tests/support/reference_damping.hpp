@@ -35,7 +35,7 @@ class reference_matrix {
         next_(r_, floats(n_)),
         sketch_(r_ + 1, floats(n_)) {
     for (std::size_t i = 0; i < r_ * n_; ++i) next_[i / n_][i % n_] = first_code(i);
-    adopt();
+    adopt(0);
   }
 
   [[nodiscard]] std::size_t message_bytes() const { return (r_ * (n_ + 4) + 15) / 16 * 16; }
@@ -57,7 +57,7 @@ class reference_matrix {
   //! Damps what x has gained since it was `before`, or all of it.
   void damp(std::span<float> x, std::span<float const> before, bool is_update) const {
     for (std::size_t p = 0; auto const gained : gains(x, before, is_update)) {
-      auto const k = kept_[p % r_];
+      auto const k = faded(kept_[p % r_]);
       auto const shrink = narrow(1 - (is_update ? boosted(k) : k));
       auto const factor = std::abs(gained) < 0x1p100F ? -gained * shrink : 0;
       for (std::size_t j = 0; j < n_; ++j) add(x[at(p / r_, j)], factor, u_[p % r_][j]);
@@ -82,6 +82,11 @@ class reference_matrix {
       follow_drift(rises ? 1 : 2);
       peak_rate_ = rate;
       updates_ = 1;
+    }
+    if (rate > 0 && strength_ > 0 && strength_ < 256) {
+      safe_ = bounded(safe);
+      auto const most = rises ? 1 / unboosted(faded(std::ranges::min(kept_))) : useful_boost();
+      boost_ = bounded(std::min(5 * safe, most));
     }
     std::ranges::transform(drift_, gains(after, before, true), drift_.begin(), std::plus{});
   }
@@ -133,7 +138,9 @@ class reference_matrix {
     sketch_.assign(r_ + 1, floats(n_));
   }
 
-  void adopt() {
+  //! Damping gets at least `strength` / 256 of its full strength.
+  void adopt(int strength = 256) {
+    strength_ = std::max(strength_, strength);
     u_ = next_;
     shares_ = next_shares_;
     for (auto& u : u_) {
@@ -149,6 +156,18 @@ class reference_matrix {
   }
 
  private:
+  [[nodiscard]] double faded(double k) const {
+    double power = 1;
+    for (int part = 256, left = strength_; left > 0; part /= 2, k = std::sqrt(k)) {
+      if (left >= part) power *= k;
+      left %= part;
+    }
+    return power;
+  }
+  [[nodiscard]] double useful_boost() const {
+    auto const least = faded(std::ranges::min(kept_));
+    return bound(least) / unboosted(least);
+  }
   [[nodiscard]] double unboosted(double k) const {
     return std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k;
   }
@@ -193,8 +212,7 @@ class reference_matrix {
     if (sharpness > 0) cosine = std::min(cosine, cosines / sharpness);
     auto const base = std::max(cosine + (1 - 0.45), 0.0);
     auto const grown = double{boost_} * std::min((base * base) * (base * base), most_growth);
-    auto const least = std::ranges::min(kept_);
-    boost_ = bounded(std::min(grown, bound(least) / unboosted(least)));
+    boost_ = bounded(std::min(grown, useful_boost()));
   }
 
   template <class Element>
@@ -254,7 +272,7 @@ class reference_matrix {
   std::vector<double> kept_;
   std::vector<floats> u_, next_, sketch_;
   float boost_ = 1, safe_ = 1, peak_rate_ = 0;
-  int updates_ = 0;
+  int updates_ = 0, strength_ = 0;
   floats drift_ = floats(rows_ * r_), last_drift_ = drift_;
 };
 

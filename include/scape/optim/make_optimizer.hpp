@@ -19,6 +19,7 @@
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/float16.hpp>
 #include <scape/hierarchy.hpp>
+#include <scape/optim/recipe.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
 
 namespace scape {

@@ -25,9 +25,10 @@ namespace scape {
 struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on the order
   //! Share of the parameters sent per step, of spans that have none of their own.
   double density = 0.1;
-  //! Steps of the sparsity warm-up from density 1: see ramp_power. With damping it defaults to
-  //! none. Without, it must be set where less than everything is sent: three quarters of the run,
-  //! with a ramp_power of 0.5; 0 costs quality.
+  //! Steps of the sparsity warm-up from density 1: see ramp_power. Damping fades in during
+  //! its first 64 steps, and settings_of() recommends so many; the default is none. Without damping
+  //! it must be set where less than everything is sent: three quarters of the run, with a
+  //! ramp_power of 0.5; 0 costs quality.
   std::int64_t ramp_steps = -1;
   float beta1 = 0.9F;
   float beta2 = 0.95F;
@@ -103,10 +104,10 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! delay without damping costs loss, so within the first 100 steps it warns on stderr.
   std::int64_t delay_start = -1;
   //! The number of sharp directions that are shrunk in each matrix's gradient and change; 8 is
-  //! recommended, with AdamW's own rate and betas. Sparsity and the delay can then begin in step 0,
-  //! but the run no longer follows AdamW's trajectory, and max_norm applies to the damped mean.
-  //! Needs parameter_span::columns. Steps cannot be captured. See direction_damping and
-  //! docs/damping.md.
+  //! recommended, with AdamW's own rate and betas. A short warm-up then suffices for sparsity and
+  //! the delay, but the run no longer follows AdamW's trajectory, and max_norm applies to the
+  //! damped mean. Needs parameter_span::columns. Steps cannot be captured. See direction_damping
+  //! and docs/damping.md.
   int damping = 0;
   //! In a hierarchy with buckets: a rank adds up its gradients in bfloat16 and sends them to its
   //! node in 2 bytes each, as it always does with a bfloat16 residual. One bfloat16 gradient per
@@ -233,8 +234,8 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
   expect_valid_sizes(op, o);
   auto const everything = layout.plan(1, 0).total();
   expect(o.ramp_steps >= 0 || o.damping > 0 || layout.plan(o.density).total() == everything, op,
-         "ramp_steps is not set; take 3/4 of the run's steps with ramp_power 0.5, or 0 for no "
-         "ramp, or set damping = 8, which needs none");
+         "ramp_steps is not set; start from settings_of(recipe::recommended), or without damping "
+         "take 3/4 of the run's steps with ramp_power 0.5, or 0 for no ramp");
   expect(o.density > 0 || o.ramp_steps <= 0, op, "a geometric ramp cannot end at density 0");
 }
 

@@ -6,6 +6,7 @@
 
 #include <scape/scape.h>
 
+#include <algorithm>
 #include <array>
 #include <chrono>
 #include <cstddef>
@@ -15,12 +16,15 @@
 #include <scape/detail/c/rank_optimizer.hpp>
 #include <scape/detail/c/status.hpp>
 #include <scape/detail/c/structs.hpp>
+#include <scape/optim/recipe.hpp>
 
 namespace scape::detail::c {
 
+//! The wire formats, in the order of scape_format.
+inline constexpr std::array wires = {wire::float32, wire::bfloat16, wire::float8, wire::float4,
+                                     wire::ternary};
+
 [[nodiscard]] inline wire wire_of(caller op, std::string_view name, scape_format format) {
-  constexpr std::array wires = {wire::float32, wire::bfloat16, wire::float8, wire::float4,
-                                wire::ternary};
   auto const index = static_cast<std::size_t>(format);
   expect(index < wires.size(), op, concat({name, " is not a scape_format"}));
   return wires[index];
@@ -38,6 +42,22 @@ namespace scape::detail::c {
   scape_settings earlier = SCAPE_SETTINGS_INITIALIZER;
   earlier.allow_reshape = true;
   return read_struct(op, given, "settings", earlier);
+}
+
+inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
+  auto s = read_settings(op, given);
+  expect(name == SCAPE_RECIPE_RECOMMENDED || name == SCAPE_RECIPE_SLOW_LINKS, op,
+         "recipe is not a scape_recipe");
+  auto const [options, shards] =
+      settings_of(name == SCAPE_RECIPE_RECOMMENDED ? recipe::recommended : recipe::slow_links);
+  s.density = options.density;
+  s.format = static_cast<scape_format>(std::ranges::find(wires, options.format) - wires.begin());
+  s.block_length = shards.block_length;
+  s.damping = options.damping;
+  s.delay = options.delay;
+  s.ramp_steps = options.ramp_steps;
+  s.ramp_power = options.ramp_power;
+  write_struct(op, given, s.size, "settings", s);
 }
 
 //! Returns a description that has no spans yet.

@@ -8,7 +8,7 @@
 //! the old matrix that overlaps it most and has the same number of columns. If some matrix inherits
 //! no basis, the refresh schedule restarts with the frequent refreshes of the first training steps.
 //!
-//! The boost comes with the basis, and its drift sums too if the matrix is the same.
+//! The boost and the fade come with the basis, and the drift sums too if the matrix is the same.
 //!
 //! Release 0.6 stored a damped_matrix without the fields from `lr_scale` on, and no drift sums. Its
 //! matrices continue with a boost of 1. Release 0.5 also lacked the fields from `transposed` on,
@@ -154,12 +154,13 @@ class stored_damping {
                  is_finite(m.decay_factor));
     if (from.record != sizeof(damped_matrix)) return;
     auto const is_magnitude = [](float x) { return bit_cast<std::uint32_t>(x) <= infinity_bits; };
-    auto const [factor, peak_rate, updates, safe] = m.boost;
+    auto const [factor, peak_rate, updates, fade, safe] = m.boost;
     expect_sound(within(m.rows, longest / max_damping) &&
                  within(m.projections, from.window_floats() - m.rows * m.directions) &&
                  is_magnitude(m.rate) && is_magnitude(peak_rate) && is_magnitude(factor) &&
                  factor >= 1 && factor <= boost_state::most && is_magnitude(safe) &&
-                 within(updates, boost_state::window));
+                 within(updates, boost_state::window) &&
+                 within(fade.withheld, damping_fade::whole));
   }
 
   //! Sets the field at byte `offset` of the new state's record of `m`.

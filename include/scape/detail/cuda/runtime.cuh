@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <initializer_list>
+#include <memory>
 #include <span>
 #include <string>
 #include <utility>
@@ -50,12 +51,43 @@ __global__ void write_block(value_block<T> const __grid_constant__ from, T* to) 
   to[threadIdx.x] = from.values[threadIdx.x];
 }
 
+//! Zeroed memory from the device's pool. Outside a pool, cudaMalloc and cudaFree may wait for the
+//! process's other devices, and so deadlock with a collective that waits for this rank.
+class pooled_buffer {
+ public:
+  explicit pooled_buffer(std::size_t bytes) : size_(bytes) {
+    constexpr auto who = "sparse_optimizer";
+    void* data = nullptr;
+    auto status = cudaMallocAsync(&data, bytes, nullptr);
+    if (status == cudaErrorNotSupported) {
+      static_cast<void>(cudaGetLastError());
+      status = cudaMalloc(&data, bytes);
+    }
+    check_cuda(status, who, "cudaMallocAsync");
+    data_.reset(static_cast<std::byte*>(data));
+    check_cuda(cudaMemsetAsync(data, 0, bytes, nullptr), who, "cudaMemsetAsync");
+    check_cuda(cudaStreamSynchronize(nullptr), who, "cudaStreamSynchronize");
+  }
+  [[nodiscard]] std::span<std::byte> bytes() const noexcept { return {data_.get(), size_}; }
+
+ private:
+  struct release {
+    void operator()(std::byte* data) const noexcept {
+      cudaDeviceSynchronize();  // For a pool's memory, cudaFree does not wait for its last use.
+      cudaFree(data);
+    }
+  };
+  std::unique_ptr<std::byte, release> data_;
+  std::size_t size_;
+};
+
 }  // namespace cuda
 
 template <>
 struct runtime<cuda_context> {
   using buffer = device_buffer;
   using host_side_buffer = pinned_buffer;
+  using step_buffer = cuda::pooled_buffer;
   using hold_faults = fault_flags::hold;
   static constexpr bool pads_all_gather = true;
 

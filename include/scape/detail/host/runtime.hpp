@@ -33,6 +33,8 @@ template <>
 struct runtime<host_context> {
   using buffer = host_buffer;
   using host_side_buffer = host_buffer;
+  //! A buffer that a rank may allocate and free while other ranks of its process communicate.
+  using step_buffer = host_buffer;
   //! What runs a delayed step, and the same for a communicator whose waits block the host.
   using background = background_thread;
   using blocking_background = background_thread;

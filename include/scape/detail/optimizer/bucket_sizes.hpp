@@ -52,7 +52,7 @@ struct message_sizes {
     }
     // Reserve room for one all-gather of all buckets: see weight_update::joint_blocks().
     auto joint = has_inboxes ? ranks * block : 0;
-    if (!config.is_always_sparse())
+    if (!config.sizes_follow_density())
       joint = on_device ? std::min(joint, shared_collective_bytes) : 0;
     shared = std::max({shared, sent.bytes(), at(joint)});
     if (o.delay > 0) blocks = at(ranks * block);
@@ -70,8 +70,8 @@ struct message_sizes {
   std::size_t blocks = 0, shared = 0;
 };
 
-//! The buffer sizes that suffice for every step of the density schedule. Here `messages.shared` is
-//! the size of the whole tensor_intake::pool.
+//! The buffer sizes that suffice for every scheduled step after a short warm-up. Here
+//! `messages.shared` is the size of the whole tensor_intake::pool.
 template <communicator C>
 struct bucket_sizes {
   using context_type = typename C::context_type;
@@ -79,9 +79,9 @@ struct bucket_sizes {
 
   SCAPE_COLD bucket_sizes(optimizer_shape const& shape, step_config const& config)
       : most(most_of(shape, config)),
-        messages(
-            shape.bucket_layouts(), config, most,
-            !config.is_always_sparse() || config.options.delay == 0 || config.delay_start() > 0) {
+        messages(shape.bucket_layouts(), config, most,
+                 !config.sizes_follow_density() || config.options.delay == 0 ||
+                     config.delay_start() > config.short_warm_up()) {
     workspace_size all;
     for (std::size_t b = 0; auto const& l : shape.bucket_layouts()) {
       all.add<mask_word>(l.mask_words());
@@ -124,11 +124,12 @@ struct bucket_sizes {
     return size.add_bytes(message_bytes<C>(l, config.options.format, l.max_shard_size())).bytes();
   }
   //! Returns the scratch bytes for decoding a mask, which hold a copy of all ranks' encoded masks.
-  //! Loaded masks and the mask of a flush may be denser, but are never sent and need no room.
+  //! Loaded masks and the mask of a flush may be denser, but are never sent and need no room. A
+  //! short warm-up decodes its masks in its own memory.
   static std::size_t decoding_bytes(optimizer_shape const& shape, step_config const& config) {
     auto const& all = shape.sharded();
     auto const plain = lagged_mask_allgather<C>::scratch_bytes(all);
-    if (!config.is_always_sparse()) return plain;
+    if (!config.sizes_follow_density()) return plain;
     std::vector<std::int64_t> counts(at(all.shards()));
     for (auto const& l : shape.bucket_layouts()) {
       auto const plan = l.plan(config.options.density);
@@ -161,7 +162,7 @@ struct bucket_sizes {
     }
     blocks.add<std::byte>(all.shards() * block).add<std::byte>((all.shards() - 1) * block);
     copies = copied.bytes();
-    auto const in_pool = config.is_always_sparse() ? copies : 0;
+    auto const in_pool = config.sizes_follow_density() ? copies : 0;
     messages.blocks = std::max(messages.blocks, blocks.bytes() + copies - in_pool);
     messages.shared = std::max(messages.shared, selection + in_pool);
   }

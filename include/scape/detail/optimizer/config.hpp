@@ -49,14 +49,27 @@ struct step_config {
     if (options.delay_start >= 0) return options.delay_start;
     return options.ramp_steps > 0 ? options.ramp_steps : 0;
   }
-  //! Whether the run is sparse from its first step, with no sparsity warm-up. Its message memory is
-  //! then sized for the density, and only a flush or a loaded mask can need more.
-  [[nodiscard]] bool is_always_sparse() const noexcept {
-    return options.damping > 0 && options.ramp(0) == 1;
+  //! Returns the steps of the sparsity warm-up that precede the delay. Damping may fade in only
+  //! during these, because a delayed step needs all of it.
+  [[nodiscard]] std::int64_t undelayed_warm_up() const noexcept {
+    return std::min(std::max<std::int64_t>(options.ramp_steps, 0), delay_start());
+  }
+  //! Returns the length of a damped run's sparsity warm-up if that is short and not delayed, and
+  //! otherwise 0. Such a warm-up allocates the memory for its messages: see message_memory.hpp.
+  //! One of a single step does not count, since programs use it to rule out later allocations.
+  [[nodiscard]] std::int64_t short_warm_up() const noexcept {
+    auto const steps = options.ramp_steps;
+    bool const is_short = steps > 1 && steps <= fade_steps && undelayed_warm_up() == steps;
+    return options.damping > 0 && is_short ? steps : 0;
+  }
+  //! Whether the message memory is sized for the density instead of for dense steps. Only a short
+  //! warm-up, a flush or a loaded mask can then need more.
+  [[nodiscard]] bool sizes_follow_density() const noexcept {
+    return options.damping > 0 && (options.ramp(0) == 1 || short_warm_up() > 0);
   }
   //! Returns the number of values per shard for which the message buffers are sized.
   [[nodiscard]] SCAPE_COLD std::int64_t most_scheduled(layout const& l) const {
-    return is_always_sparse() ? largest_count(l.plan(options.density)) : l.max_shard_size();
+    return sizes_follow_density() ? largest_count(l.plan(options.density)) : l.max_shard_size();
   }
   //! Returns the most values per shard that the first sparse delayed step sends.
   [[nodiscard]] SCAPE_COLD std::int64_t most_delayed(layout const& l) const {

@@ -54,7 +54,7 @@ class delay_state {
   //! Places the delayed step's scratch memory and copies in the buckets' workspace.
   void use_workspace(tensor_intake<C> const& in, step_config const& config) noexcept {
     scratch = in.pool.first(in.sizes.selection);
-    copies_ = (config.is_always_sparse() ? in.pool : in.blocks).last(in.sizes.copies);
+    copies_ = (config.sizes_follow_density() ? in.pool : in.blocks).last(in.sizes.copies);
   }
 
   //! Frees the previous step's copies, and sets has_copies to whether the copies for step number

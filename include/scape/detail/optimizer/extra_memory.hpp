@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Allocates memory for the rare step, such as a flush, whose messages do not fit the memory that
-//! the caller supplied: see step_config::is_always_sparse().
+//! Allocates memory for the rare steps whose messages do not fit the memory that the caller
+//! supplied: see message_memory.hpp.
 
 #include <cstddef>
 #include <functional>
@@ -41,7 +41,7 @@ class extra_memory {
   bool stays = false;  //!< Whether to keep the memory after a step, because every step needs it.
 
  private:
-  std::optional<typename runtime<Context>::buffer> own_;
+  std::optional<typename runtime<Context>::step_buffer> own_;
   std::span<std::byte> bytes_;
 };
 

@@ -131,7 +131,7 @@ struct optimizer_state : optimizer_shape {
       : optimizer_shape(std::move(parameters), given.options, within),
         comm(&communicator),
         config(given),
-        needed_scratch(config.is_always_sparse() && config.options.buckets == 0
+        needed_scratch(config.sizes_follow_density() && config.options.buckets == 0
                            ? scratch_beside_messages(layout)
                            : scratch_bytes(layout, config, within)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
@@ -216,65 +216,19 @@ struct optimizer_state : optimizer_shape {
     return block;
   }
 
-  //! Finds more memory if the current step's messages exceed their usual buffers. This overload is
-  //! for an optimizer with buckets, whose plans for the step must be set.
-  void make_room(caller op, context_type const& ctx) {
-    for (std::size_t b = 0; b < buckets.size(); ++b) {
-      if (largest_count(buckets[b].plan) > intake->sizes.most[b]) return make_more_room(op, ctx);
-    }
+  //! Whether step number `call` is sent one bucket at a time, because its messages do not all fit
+  //! in memory. Needs buckets.
+  [[nodiscard]] bool sends_in_pieces(std::int64_t call) const noexcept {
+    return call < intake->warm_up.first_whole ||
+           (intake->sizes.splits_flush && buckets[0].densities.flushes(call));
   }
-  SCAPE_COLD void make_more_room(caller op, context_type const& ctx) {
-    auto& in = *intake;
-    if (buckets[0].densities.flushes(call())) {
-      bool const fits = in.sizes.piece <= in.workspace.size();
-      in.piece = fits ? in.workspace : resize_extra(op, ctx, in.sizes.piece);
-      in.pieces = flush_pieces::due;
-      return;
-    }
-    std::vector<std::int64_t> most;
-    most.reserve(buckets.size());
-    for (auto const& b : buckets) most.push_back(largest_count(b.plan));
-    message_sizes<C> const sizes(bucket_layouts(), config, most, /*sends_each=*/true);
-    in.place_messages(op, sizes, resize_extra(op, ctx, sizes.bytes()));
-  }
-  //! Returns the memory for the current step's messages in an optimizer without buckets: `given` if
-  //! they fit into it, and otherwise an extra allocation.
-  SCAPE_NOINLINE std::span<std::byte> make_room(caller op, context_type const& ctx,
-                                                std::span<std::byte> given) {
-    if (!config.is_always_sparse()) return given;
-    auto const most = largest_count(buckets[0].plan);
-    auto const bytes = message_bytes<C>(layout, options().format, most);
-    if (bytes <= given.size()) return given;
-    if (bytes <= extra.bytes().size()) return extra.bytes();
-    extra.stays = most <= config.most_scheduled(layout);
-    if (extra.stays) warn_of_short_memory(op, "scratch", bytes);
-    return resize_extra(op, ctx, bytes);
-  }
-  //! Frees what make_room() has allocated. Call it once the step's weight update is applied.
-  SCAPE_NOINLINE void end_messages(caller op, context_type const& ctx) {
-    if (intake) intake->pieces = flush_pieces::none;
-    if (extra.bytes().empty() || extra.stays) return;
-    if (intake) intake->place_messages(op);
-    resize_extra(op, ctx, 0);
-  }
-  SCAPE_COLD std::span<std::byte> resize_extra(caller op, context_type const& ctx,
-                                               std::size_t bytes) {
-    // Wait with a timeout first, because cudaFree would wait for the device without one.
-    if (!on_host && !extra.allocator) {
-      join(ctx);
-      wait_for_mask_transfers(ctx);
-      runtime::synchronize(op, ctx, *comm);
-    }
-    extra.resize(bytes);
-    return extra.bytes();
-  }
-  //! Whether the current step is a flush that is sent one bucket at a time. awaits_pieces() tells
-  //! whether those buckets have yet to be applied.
+  //! Whether the current step is sent in that way. awaits_pieces() tells whether its buckets have
+  //! yet to be applied.
   [[nodiscard]] bool in_pieces() const noexcept {
-    return intake && intake->pieces != flush_pieces::none;
+    return intake && intake->pieces != piece_progress::none;
   }
   [[nodiscard]] bool awaits_pieces() const noexcept {
-    return intake && intake->pieces == flush_pieces::due;
+    return intake && intake->pieces == piece_progress::due;
   }
   void expect_no_pieces(caller op) const {
     expect(!awaits_pieces(), op, "a flush was interrupted; call deliver() on all ranks first");
@@ -293,7 +247,7 @@ struct optimizer_state : optimizer_shape {
   }
   //! Whether the trainer's current step sends no bucket until it has all gradients. Needs buckets.
   [[nodiscard]] bool sends_late() const noexcept {
-    return delays() || (intake->sizes.splits_flush && buckets[0].densities.flushes(slots.calls()));
+    return delays() || sends_in_pieces(slots.calls());
   }
   [[nodiscard]] bool in_flight() const noexcept { return delay && delay->in_flight; }
   [[nodiscard]] bool has_failed() const noexcept { return order.is_at(step_phase::failed); }
@@ -578,7 +532,7 @@ struct optimizer_state : optimizer_shape {
   bool lossy = config.is_lossy(model());
 
   // These two are declared before `buckets`, so that they outlive the transfers that use them.
-  //! Holds messages that exceed the caller's memory: see make_room().
+  //! Holds messages that exceed the caller's memory: see message_memory.hpp.
   extra_memory<context_type> extra;
   //! Holds the buckets' workspace if the caller's storage is too small for it.
   extra_memory<context_type> own_workspace;

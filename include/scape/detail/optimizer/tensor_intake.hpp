@@ -18,14 +18,15 @@
 #include <scape/detail/optimizer/extra_memory.hpp>
 #include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/staged_residual.hpp>
+#include <scape/detail/optimizer/warm_up_sizes.hpp>
 #include <scape/detail/update/bucket_scalars.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 
 namespace scape::detail {
 
-//! The progress of a flush (a step that sends every coordinate) that is sent one bucket at a time,
-//! because its messages do not all fit the storage.
-enum class flush_pieces : std::uint8_t { none, due, applied };
+//! The progress of a step that is sent one bucket at a time, because its messages do not all fit in
+//! memory.
+enum class piece_progress : std::uint8_t { none, due, applied };
 
 template <communicator C>
 class tensor_intake {
@@ -78,6 +79,7 @@ class tensor_intake {
                            std::span<bucket<C> const> buckets, step_config const& config,
                            residual_pointer all, arena& storage)
       : sizes(shape, config),
+        warm_up(shape, config, sizes, warm_up_sizes<C>::allowance(shape)),
         residual(all, shape.bucket_layouts(), slot_bytes(shape, config), storage),
         scalars(storage.take<bucket_scalars>(1).data()),
         squares(storage.take<double>(std::ssize(shape.bucket_layouts()))),
@@ -96,7 +98,7 @@ class tensor_intake {
   SCAPE_COLD void take_workspace(caller op, std::span<layout const> buckets,
                                  step_config const& config, arena& storage,
                                  extra_memory<context_type>& otherwise) {
-    if (config.is_always_sparse() && storage.rest().size() < sizes.total) {
+    if (config.sizes_follow_density() && storage.rest().size() < sizes.total) {
       warn_of_short_memory(op, "storage", sizes.total);
       otherwise.resize(sizes.total);
       workspace = otherwise.bytes();
@@ -107,11 +109,13 @@ class tensor_intake {
     for (std::size_t b = 0; b < buckets.size(); ++b)
       memory[b].mask = parts.take<mask_word>(buckets[b].mask_words());
     usual_messages_ = parts.rest();
-    place_messages(op);
+    use_workspace(op);
+  }
+  //! Points the message buffers and the pool to their usual place in the workspace.
+  SCAPE_COLD void use_workspace(caller op) {
+    place_messages(op, sizes.messages, usual_messages_);
     pool = shared;
   }
-  //! Points the message buffers to their usual place in the workspace.
-  void place_messages(caller op) { place_messages(op, sizes.messages, usual_messages_); }
   SCAPE_COLD void place_messages(caller op, message_sizes<C> const& bytes,
                                  std::span<std::byte> where) {
     arena parts(where, op);
@@ -134,12 +138,13 @@ class tensor_intake {
     begin_step{&fresh.for_sums, ranks}();
     runtime::copy(op, scalars, &fresh, sizeof(fresh));
     unsent = memory.size();
-    pieces = flush_pieces::none;
-    place_messages(op);
+    pieces = piece_progress::none;
+    use_workspace(op);
   }
   [[nodiscard]] bool has_sent() const noexcept { return unsent < memory.size(); }
 
   bucket_sizes<C> sizes;
+  warm_up_sizes<C> warm_up;
 
   // These members lie in the storage that the caller gave to the optimizer.
   staged_residual<context_type> residual;
@@ -151,16 +156,16 @@ class tensor_intake {
   std::span<group_arguments> arguments;
   std::span<std::byte> workspace;  //!< the buckets' masks, their messages, and the pool
   //! Memory that a step reuses for three purposes in sequence: for `shared` or a delayed step's
-  //! copies, as the top-k's scratch memory, and for decoding the mask.
+  //! copies, as the top-k's scratch memory, and for decoding the mask. A short warm-up has its own.
   std::span<std::byte> pool;
 
-  // These buffers lie in the workspace, unless a step needs more: see optimizer_state::make_room().
+  // These buffers lie in the workspace, unless a step needs more: see message_memory.hpp.
   //! A buffer that first holds the outgoing messages of all buckets, then the all-gathers of two
   //! buckets at a time, and finally the gradient sums of a skipped step.
   std::span<std::byte> shared;
   //! The buffer for the collectives that all buckets of a delayed step share.
   std::span<std::byte> blocks;
-  //! The only message buffer of a flush that is sent one bucket at a time.
+  //! The only message buffer of a step that is sent one bucket at a time.
   std::span<std::byte> piece;
   bool has_inboxes = true;  //!< Whether each bucket has its own send and receive buffers.
   std::vector<bucket_memory> memory;
@@ -183,7 +188,7 @@ class tensor_intake {
   bucket_group group;         //!< The group of the bucket that was packed last.
   step_milliseconds milliseconds;  //!< The time spent adding and sending this step's gradients.
   bool marked = false;  //!< Whether the last update recorded the buckets' weights_ready events.
-  flush_pieces pieces = flush_pieces::none;
+  piece_progress pieces = piece_progress::none;
 
  private:
   static std::size_t slot_bytes(optimizer_shape const& shape, step_config const& config) {

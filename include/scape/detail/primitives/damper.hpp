@@ -284,9 +284,11 @@ class damper {
       return false;
     }
   }
-  //! Switches to the all-gathered bases, unless `skip` points to true. Call wait() first.
-  void adopt(caller op, context_type const& ctx, bool const* skip) const {
+  //! Switches to the all-gathered bases, and strengthens damping up to `fade`, unless `skip` points
+  //! to true. Call wait() first.
+  void adopt(caller op, context_type const& ctx, bool const* skip, damping_fade fade = {}) const {
     auto job = job_on(state_.data(), basis_task::adopt);
+    job.fade = fade;
     job.skip = skip;
     for_each_basis(op, ctx, plan_.header.matrices, job);
   }
@@ -344,7 +346,7 @@ class damper {
   [[nodiscard]] basis_job job_on(std::byte* state, basis_task task) const noexcept {
     auto const& h = plan_.header;
     return {task,
-            reinterpret_cast<damped_matrix const*>(state + sizeof(h)),
+            reinterpret_cast<damped_matrix*>(state + sizeof(h)),
             state + h.current(),
             state + h.next(),
             bases_.data(),

@@ -142,6 +142,7 @@ struct damping_plan {
       begins[rank] = take(header.message_bytes, blocks[rank]);
     for (auto& m : matrices) {
       if (m.directions > 0) {
+        m.boost.fade = {damping_fade::whole};
         auto const part = m.message * most_turns / blocks[at(m.observer)];
         parts[at(m.observer * most_turns + part + 1)] += m.message_bytes();
       }

@@ -4,10 +4,10 @@
 //! @file
 //! Packs and sends buckets whose gradients by_tensor.hpp has already added to the residual.
 //!
-//! A flush is a step that sends every coordinate. If its messages do not all fit in memory, it runs
-//! "in pieces", one bucket at a time. Clipping needs the norm of all buckets before any update, so
-//! with max_norm each bucket is sent twice: first to compute its norm, and then to update the
-//! weights. Both times the messages equal those of an ordinary flush.
+//! If the messages of a flush or of a warm-up step do not all fit in memory, the step runs "in
+//! pieces", one bucket at a time. Clipping needs the norm of all buckets before any update, so with
+//! max_norm each bucket is sent twice: first to compute its norm, and then to update the weights.
+//! Both times the messages equal those of an ordinary step.
 
 #include <cstddef>
 #include <cstdint>
@@ -84,7 +84,7 @@ struct bucket_exchange {
       while (s.intake->unsummed > 0) s.in_pieces() ? measure_next_piece() : sum_next();
     });
   }
-  //! Runs one bucket's all-to-all in a flush that is sent bucket by bucket. Call it after
+  //! Runs one bucket's all-to-all in a step that is sent bucket by bucket. Call it after
   //! finish_exchanges().
   SCAPE_COLD void exchange_piece(std::size_t number) const {
     auto& b = s.buckets[number];
@@ -140,7 +140,7 @@ struct bucket_exchange {
                             b.mask_copy(s.masks.ring().global(s.call()), words, to.data()));
     return {&b.scaled.parameters(), 0, b.plan.counts, to.data()};
   }
-  //! Prepares one bucket's transfer in a flush that is sent bucket by bucket. Returns a temporary
+  //! Prepares one bucket's transfer in a step that is sent bucket by bucket. Returns a temporary
   //! buffer with room for one shard of floats.
   SCAPE_COLD std::byte* prepare_piece(std::size_t number) const {
     auto& b = s.buckets[number];
@@ -153,7 +153,7 @@ struct bucket_exchange {
     });
     return room.data();
   }
-  //! The first round of a flush that is sent bucket by bucket. Increments the next bucket's
+  //! The first round of a step that is sent bucket by bucket. Increments the next bucket's
   //! staleness and, with max_norm, sends the bucket to compute its norm. The residual is unchanged.
   SCAPE_COLD void measure_next_piece() const {
     auto const number = s.intake->unsummed - 1;

@@ -10,7 +10,7 @@
 //! residual.
 //!
 //! A delayed step sends nothing before finish(), because its mask arrives with the previous step's
-//! weight update. Neither does a flush that is sent bucket by bucket. If node_topology::takes_turns
+//! weight update. Neither does a step that is sent bucket by bucket. If node_topology::takes_turns
 //! is true, the node's means then reach the residual only in finish(). A delayed step may still
 //! compute them during the backward pass: see node_topology::reduce_ahead().
 
@@ -246,7 +246,7 @@ class by_tensor {
     complete_mask(op_, ctx_, s_);
     // The all-gathers of later steps' masks must end before a collective within the node starts.
     if (Topology::takes_turns) s_.wait_for_mask_transfers(ctx_);
-    s_.make_room(op_, ctx_);
+    make_room(op_, ctx_, s_);
   }
 
   caller op_;

@@ -60,8 +60,10 @@ void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<
 //! them in this step. Call it once the step has added all its gradients and received its mask.
 template <communicator C>
 void adopt_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
-  if (s.damping && s.damping->refreshes(s.call() - 1))
-    s.damping->adopt(op, ctx, &s.arrays.state->broken);
+  if (s.damping && s.damping->refreshes(s.call() - 1)) {
+    s.damping->adopt(op, ctx, &s.arrays.state->broken,
+                     damping_fade::at(s.call(), s.config.undelayed_warm_up()));
+  }
   if (s.damping && s.damping->refreshes(s.call())) s.damping->fix_substitutes();
 }
 

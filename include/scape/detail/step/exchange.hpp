@@ -8,6 +8,7 @@
 
 #include <scape/detail/base/phase.hpp>
 #include <scape/detail/host/norm.hpp>
+#include <scape/detail/optimizer/message_memory.hpp>
 #include <scape/detail/optimizer/state.hpp>
 
 namespace scape::detail {

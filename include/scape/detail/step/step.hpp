@@ -258,7 +258,7 @@ struct optimizer_step {
                                               weights.data(), runs_of(weights),
                                               s.slots.calls() - 1);
       }
-      s.end_messages(op, ctx);
+      end_messages(op, ctx, s);
     });
     s.show_notices();
     return true;
@@ -398,7 +398,7 @@ struct optimizer_step {
       }
       if (s.counts_last()) runtime::run(op, ctx, end_step{s.arrays.state});
     }
-    s.end_messages(op, ctx);
+    end_messages(op, ctx, s);
     s.report.bytes.mask += s.mask_bytes();
     report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
     s.slots.count_step(capturing);

@@ -54,7 +54,7 @@ struct weight_update {
     }
   }
 
-  //! Runs a flush one bucket at a time. Each bucket is sent, updated and applied before the next
+  //! Runs a step one bucket at a time. Each bucket is sent, updated and applied before the next
   //! one reuses the message memory. `sender` is a bucket_exchange.
   template <class Topology, class Sender>
   SCAPE_COLD void in_pieces(Topology& topology, Sender const& sender) const {
@@ -69,7 +69,7 @@ struct weight_update {
       finish_gather(s.buckets[b]);
       apply_changes<codes>(op, ctx, s, topology, b, b + 1, weights, weight_runs, s.call());
     }
-    s.intake->pieces = flush_pieces::applied;
+    s.intake->pieces = piece_progress::applied;
   }
 
   //! Returns the buffer for one all-gather that all buckets share, which pays the network's latency

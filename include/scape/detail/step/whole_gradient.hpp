@@ -148,7 +148,7 @@ struct whole_gradient {
       mask = copy;
     }
     b.densities.plan(s.call(), b.plan);
-    memory = arena(s.make_room(op, ctx, copies_mask ? memory.rest() : message_memory), op);
+    memory = arena(make_room(op, ctx, s, copies_mask ? memory.rest() : message_memory), op);
     masked_shards const shards{&b.scaled.parameters(),  0,
                                b.plan.counts,           mask.data(),
                                s.arrays.trained.data(), &state->skipped};

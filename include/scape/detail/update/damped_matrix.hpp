@@ -9,6 +9,7 @@
 #include <cstdint>
 
 #include <scape/detail/update/damping.hpp>
+#include <scape/detail/update/damping_fade.hpp>
 
 namespace scape::detail {
 
@@ -22,12 +23,14 @@ SCAPE_HOST_DEVICE inline double exact_product(float a, float b) noexcept {
 struct boost_state {
   //! No direction gains from a larger factor: see damping_strength::useful_boost().
   static constexpr float most = 1024;
-  static constexpr std::int32_t window = 16;  //!< The weight updates that one drift sum covers.
+  static constexpr std::int16_t window = 16;  //!< The weight updates that one drift sum covers.
 
   float factor = 1;
   //! The highest learning rate in the current window. It is 0 before the first weight update.
   float peak_rate = 0;
-  std::int32_t updates = 0;  //!< The weight updates so far in the current window.
+  std::int16_t updates = 0;  //!< The weight updates so far in the current window.
+  //! Release 0.7.0 stored `updates` in 32 bits, so its checkpoints have no fade.
+  damping_fade fade = {};
   //! The latest estimate of a boost that does not overshoot, from the weights' scale and the rate.
   float safe = 1;
 };
@@ -124,11 +127,12 @@ class damping_strength {
 
   //! Returns the boost from which on every direction of a weight update is at its upper bound.
   [[nodiscard]] SCAPE_HOST_DEVICE double useful_boost(boost_state const& boost) const noexcept {
-    double least = 1;
-    for (std::int64_t k = 0; k < m_.directions; ++k) {
-      if (auto const kept = of_gradient(k); kept < least) least = kept;
-    }
+    auto const least = of_sharpest(boost);
     return upper_bound(least, boost) / of_update(least);
+  }
+  //! Returns the boost that leaves the sharpest direction of a weight update undamped.
+  [[nodiscard]] SCAPE_HOST_DEVICE double neutral_boost(boost_state const& boost) const noexcept {
+    return 1 / of_update(of_sharpest(boost));
   }
 
   //! Writes the shrink factors for gradients and weight updates into the matrix's part of `bases`.
@@ -137,7 +141,7 @@ class damping_strength {
                                        float* bases) const {
     auto* const shrinks = bases + m_.basis + m_.shape().shrinks();
     team.each(m_.directions, [&](std::int64_t k) {
-      auto const kept = of_gradient(k);
+      auto const kept = boost.fade.faded(of_gradient(k));
       shrinks[k] = static_cast<float>(1 - kept);
       shrinks[max_damping + k] = static_cast<float>(1 - boosted(kept, boost));
     });
@@ -158,7 +162,14 @@ class damping_strength {
     auto const ratio = share > mean_share_ ? std::sqrt(mean_share_ / share) : 1;
     return ratio > least_kept ? ratio : least_kept;
   }
-  // The functions below take a result of of_gradient().
+  [[nodiscard]] SCAPE_HOST_DEVICE double of_sharpest(boost_state const& boost) const noexcept {
+    double least = 1;
+    for (std::int64_t k = 0; k < m_.directions; ++k) {
+      if (auto const kept = of_gradient(k); kept < least) least = kept;
+    }
+    return boost.fade.faded(least);
+  }
+  // The functions below take a faded result of of_gradient().
   [[nodiscard]] SCAPE_HOST_DEVICE double of_update(double kept) const noexcept {
     bool const is_thin = m_.rows < thin_side || m_.columns < thin_side;
     return is_thin ? kept : std::sqrt(kept * std::sqrt(kept));

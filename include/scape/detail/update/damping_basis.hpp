@@ -42,23 +42,24 @@ namespace scape::detail {
 enum class basis_task : std::uint8_t {
   forget,   //!< clears this rank's sketches after a skipped step
   refresh,  //!< estimates new bases from this rank's sketches, and encodes them into `next`
-  adopt,    //!< decodes the bases that differ in `next`, and copies them to `current`
+  adopt,    //!< advances the fade, decodes the bases in `next`, and copies them to `current`
   decode    //!< decodes all bases from `current`
 };
 
 //! Runs a basis_task on one matrix per call. Pointers are to the context's memory.
 struct basis_job {
   basis_task task;
-  damped_matrix const* matrices;
+  damped_matrix* matrices;
   std::byte *current, *next;
   float *bases, *sketches;
   int rank;
   bool const* skip;
-  index_range due = {};  //!< the bytes of `next` that basis_task::refresh writes
+  index_range due = {};    //!< the bytes of `next` that basis_task::refresh writes
+  damping_fade fade = {};  //!< the most that basis_task::adopt leaves withheld
 
   template <class Team>
   SCAPE_HOST_DEVICE void operator()(Team const& team, std::int64_t number) const {
-    auto const m = matrices[number];
+    auto m = matrices[number];
     bool const skipped = skip != nullptr && *skip;
     if (task == basis_task::forget) {
       if (skipped && m.is_observed_by(rank)) clear_sketch(team, m);
@@ -69,7 +70,13 @@ struct basis_job {
       if (m.directions > 0 && m.message >= due.begin && m.message < due.end) refresh(team, m);
       return;
     }
-    if (task == basis_task::adopt && !is_new(team, m)) return;
+    if (task == basis_task::adopt) {
+      bool const fades = fade.withheld < m.boost.fade.withheld;
+      // The barrier in is_new() lets all threads read the old fade before it is replaced.
+      if (!is_new(team, m) && !fades) return;
+      if (fades) m.boost.fade = fade;
+      team.each(fades ? 1 : 0, [&](std::int64_t) { matrices[number].boost.fade = fade; });
+    }
     basis_message const from(task == basis_task::adopt ? next : current, m);
     decode(team, m, from);
     if (task == basis_task::adopt) copy(team, m, from, {current, m});

@@ -8,6 +8,7 @@
 //! it would only slow the run. So b starts from the ratio of the weights' scale to the rate, and
 //! then follows the drift of the updates: it grows while they keep their course from one window of
 //! steps to the next, and shrinks while they are noise or oscillate. docs/damping.md has the rule.
+//! While damping fades in, the drift says nothing yet, so b follows only that ratio.
 //!
 //! Every rank computes b from the weights and their updates, which are the same on all ranks, with
 //! correctly rounded operations in a fixed order. So b needs no message. damping_basis.hpp
@@ -44,11 +45,19 @@ struct boost_job {
     auto next = m.boost;
     bool const is_first = next.peak_rate == 0, rises = m.rate > next.peak_rate;
     bool const ends_window = next.updates == boost_state::window;
-    if (is_first || ends_window || (rises && next.factor > 1)) next.safe = safe_boost(team, m);
+    bool const fades = next.fade.is_under_way();
+    bool const estimates = is_first || ends_window || fades || (rises && next.factor > 1);
+    auto const safe = estimates ? safe_boost(team, m) : 0;
+    if (estimates) next.safe = bounded(safe);
     if (rises) next.factor = is_first ? next.safe : at_higher_rate(next, m.rate);
     if (rises || ends_window) next.peak_rate = m.rate;
     if (ends_window) next.factor = after_window(team, m, next, strength, /*may_grow=*/!rises);
-    next.updates = ends_window ? 1 : next.updates + 1;
+    if (fades) {
+      // As in after_window(), the boost must not undo a warm-up of the rate.
+      auto const most = rises ? strength.neutral_boost(next) : strength.useful_boost(next);
+      next.factor = bounded(smaller(fade_room * safe, most));
+    }
+    next.updates = static_cast<std::int16_t>(ends_window ? 1 : next.updates + 1);
     if (next.factor != m.boost.factor || next.safe != m.boost.safe) {
       strength.write_shrinks(team, next, bases);
     }
@@ -59,6 +68,8 @@ struct boost_job {
  private:
   //! A step of safe_step * rms(W) / sqrt(columns) per element is taken not to overshoot.
   static constexpr double safe_step = 0.3;
+  //! The updates of a sparsity warm-up are less stale, and may be this many times as large.
+  static constexpr double fade_room = 5;
   //! The boost stays as it is at this cosine between two drift sums. Noise gives less.
   static constexpr double target_cosine = 0.45;
   static constexpr double no_cosine = 2;    //!< No cosine has this value.
@@ -88,9 +99,9 @@ struct boost_job {
 
   //! Returns the boost at which the matrix's rate gives a step of safe_step's size.
   template <class Team>
-  SCAPE_HOST_DEVICE float safe_boost(Team const& team, damped_matrix const& m) const {
+  SCAPE_HOST_DEVICE double safe_boost(Team const& team, damped_matrix const& m) const {
     auto const step = static_cast<double>(m.rate) * std::sqrt(static_cast<double>(m.columns));
-    return bounded(safe_step * weight_scale(team, m) / step);
+    return safe_step * weight_scale(team, m) / step;
   }
 
   //! Returns the boost for a rate above the window's peak, as in a warm-up or after a restart. The

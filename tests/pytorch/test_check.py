@@ -111,7 +111,7 @@ def test_it_reports_and_predicts(launch, monkeypatch, device_type, hosts):
     assert ("CPUs are equally fast" in report) or hosts != "aa" or device_type == "cuda"
     assert transports_of(report) == ["NCCL", "host"] * (device_type == "cuda")
     assert ("s through the host. " in report) == (device_type == "cuda")
-    for words in 'Pass transport="host"', "compute, through the host":
+    for words in 'Use transport="host"', "compute, through the host":
         assert (words in report) == (device_type == "cuda" and hosts == "aa")
     # A rank that shares its node also keeps the sums of all gradients, 14 GB like the weights.
     model = float(re.search(r"\n  no +(\S+) .* scape\n", report)[1]) - 9000

@@ -16,7 +16,7 @@ from scape._check import (
     tcp_report,
     transfers,
 )
-from scape._check.memory import RESIDUALS, Budget, Need
+from scape._check.memory import RESIDUALS, Budget, Need, warm_up_bytes
 from scape._check.prediction import RECIPE, SLOW_LINKS, Cost, Curve, Format, Passes, Transport
 from scape._comm import tcp
 
@@ -136,13 +136,19 @@ def test_the_verdict_follows_the_memory():
     assert found(2, 2) == found(3, 1) == ["model does not fit"]
 
 
+def test_a_large_model_needs_little_more_memory_in_the_warm_up():
+    assert [warm_up_bytes(n) for n in (1e6, 5e8, 8e9)] == [1e6, 2**28, 2e9]
+
+
 def construct():
     for choice, residual in (RECIPE, RESIDUALS[0]), (SLOW_LINKS, RESIDUALS[2]):
         names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
-        options = eval(advice._call(choice, 2, residual, choice == RECIPE), names)._training.options
+        call = advice._call(choice, 2, residual)
+        assert "recipe=" in call and "damping" not in call and "transport" not in call
+        assert 'transport="nccl"' in advice._call(choice, 2, residual, on_nccl=True)
+        options = eval(call, names)._training.options
         assert Format(*(getattr(options, name) for name in Format._fields)) == choice
-        assert (options.transport == "host") == (choice == RECIPE)
-        assert options.overlap_backward and options.delay == 1
+        assert options.overlap_backward and options.delay == 1 and options.ramp_steps > 0
         assert (getattr(torch, options.residual_dtype), options.offload_residual) == residual
 
 

@@ -149,6 +149,25 @@ void bind_regrouping(nb::module_& m) {
       "gives"_a = true);
 }
 
+//! Maps each recipe's name to its values, as keyword arguments of SparseAdamW.
+nb::dict recipes() {
+  nb::dict all;
+  for (auto const& [name, which] : {std::pair("recommended", scape::recipe::recommended),
+                                    std::pair("slow_links", scape::recipe::slow_links)}) {
+    auto const [options, shards] = scape::settings_of(which);
+    nb::dict values;
+    values["density"] = options.density;
+    values["wire"] = std::string(scape::wire_name(options.format));
+    values["block_length"] = shards.block_length;
+    values["ramp_steps"] = options.ramp_steps;
+    values["ramp_power"] = options.ramp_power;
+    values["damping"] = options.damping;
+    values["delay"] = options.delay;
+    all[name] = values;
+  }
+  return all;
+}
+
 }  // namespace
 
 NB_MODULE(_core, m) {
@@ -283,6 +302,7 @@ NB_MODULE(_core, m) {
 #if SCAPE_CUDA
   m.def("flag_nonfinite", &flag_nonfinite);
 #endif
+  m.def("recipes", &recipes);
   m.def("pinned_bytes", pinned_bytes, "size"_a);
   m.def("device_problem", []() -> std::string {
 #if SCAPE_CUDA

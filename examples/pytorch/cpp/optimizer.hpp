@@ -27,6 +27,7 @@
 #include <scape/detail/embedding.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
+#include <scape/optim/recipe.hpp>
 
 #include "groups.hpp"
 #include "saved_state.hpp"

@@ -4,7 +4,7 @@
 `SparseAdamW` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
 
     model = GPT(config)  # not wrapped
-    opt = scape.SparseAdamW(model.parameters(), lr, betas, damping=8, delay=1, model=model)
+    opt = scape.SparseAdamW(model.parameters(), lr, betas, recipe="recommended", model=model)
     ...  # the training loop
     opt.deliver()
 

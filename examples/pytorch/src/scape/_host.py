@@ -100,7 +100,7 @@ def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
 
 
 def recipe_sets_warm_up(optimizer: SparseOptimizer) -> bool:
-    """Whether the sparsity warm-up's length is a recipe's, or the one that a checkpoint recorded."""
+    """Whether the sparsity warm-up's length is a recipe's, or one that a checkpoint recorded."""
     options = optimizer._training.options
     return options.has_chosen("ramp_steps") and not options.choices.has_earlier_default
 

@@ -79,8 +79,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     Every rank makes one with the same arguments, after `init_process_group`. All then have the
     weights of rank 0, except for rank-local ones.
 
-    Pass `recipe="recommended"`, and keep the dense optimizer's learning rate and betas. `repr` shows
-    the settings in effect. See docs/damping.md in the repository.
+    Pass `recipe="recommended"`, and keep the dense optimizer's learning rate and betas. `repr`
+    shows the settings in effect. See docs/damping.md in the repository.
 
     Args:
         params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups
@@ -97,8 +97,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             and on GPUs the host transport, in place of the defaults below. So accumulate gradients
             under `no_sync`, and call `deliver` at the end. "slow_links" also lowers `density` and
             `wire`, and wants twice the learning rate. Options that you pass override it. It leaves
-            off, and logs, a part that is impossible; `damping=0` or `density=1` also turns its
-            warm-up and delay off. A resumed run keeps the settings that it was saved with.
+            off, and logs, a part that is impossible. `density=1` turns its damping, warm-up and
+            delay off, and `damping=0` the last two. A resumed run keeps its saved settings.
         density: fraction of the parameters that are sent in a step; without damping, 1 is the dense
             optimizer. Tensors of one dimension are always sent.
         ramp_steps: the sparsity warm-up, in which the density falls from 1. It defaults to none.
@@ -177,9 +177,10 @@ class SparseOptimizer(torch.optim.Optimizer):
             default they are those of `process_group`, like the timeout. CPUs ignore them.
         damping: the number of sharp directions, up to 32, that are shrunk in each matrix's gradient
             and change. If it is not given, it is 8, or 0 with `ramp_steps` or where everything is
-            sent. With damping, sparsity and the delay can begin in step 0, but the
-            run no longer follows the dense optimizer's trajectory, and `max_grad_norm` applies to
-            the damped mean. Vectors, rank-local parameters and a second optimizer's are not damped.
+            sent. It fades in during a sparsity warm-up, over at most 64 steps. With damping,
+            sparsity and the delay can begin early, but the run no longer follows the dense
+            optimizer's trajectory, and `max_grad_norm` applies to the damped mean. Vectors,
+            rank-local parameters and a second optimizer's are not damped.
         transport: how GPUs send their sparse messages. With "host" they go through pinned memory
             and gloo, so that no kernel waits for a slow link. "nccl" insists on NCCL. By default
             the backend of `process_group` decides. Results do not depend on it.

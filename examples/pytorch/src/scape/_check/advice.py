@@ -11,6 +11,8 @@ from .prediction import (
     AS_GOOD,
     MATMUL_SHARE,
     RECIPE,
+    RECIPE_NAMES,
+    RECIPES,
     SLOW_LINKS,
     Cost,
     Format,
@@ -42,7 +44,7 @@ def transport_verdict(best: Transport, times: Sequence[float], step: str) -> Ite
     """Yields nothing unless both transports were timed. `times` are those of `step`."""
     if len(times) > 1:
         yield f"With delay=1, {step} takes {times[0]:.3f} s over NCCL,"
-        advice = 'Pass transport="host"' if best.on_host else "Stay on NCCL"
+        advice = 'Use transport="host"' if best.on_host else 'Pass transport="nccl"'
         yield f"and {times[1]:.3f} s through the host. {advice}."
 
 
@@ -80,18 +82,15 @@ def timeout(minutes: int) -> Iterator[str]:
     yield "for which one rank may compile, evaluate or save while the others wait."
 
 
-def _call(choice: Format, ranks_per_node: int, residual: Residual, on_host: bool = False) -> str:
+def _call(choice: Format, ranks_per_node: int, residual: Residual, on_nccl: bool = False) -> str:
+    """Names the recipe, and only the options that differ from it."""
     lr = "lr" if choice == RECIPE else "2 * lr"
-    lines = [f"model.parameters(), lr={lr}, betas=betas, damping={choice.damping}, delay=1"]
-    if choice != RECIPE:
-        lines.append(
-            f'density={choice.density:g}, wire="{choice.wire}", block_length={choice.block_length}'
-        )
+    lines = [f'model.parameters(), lr={lr}, betas=betas, recipe="{RECIPE_NAMES[choice]}"']
     if saving := residual.arguments():
         lines.append(saving)
-    if on_host:
-        lines.append('transport="host"')
-    further = "model=model, max_grad_norm=1.0, overlap_backward=True"
+    if on_nccl:
+        lines.append('transport="nccl"')
+    further = "model=model, max_grad_norm=1.0"
     if ranks_per_node > 1:
         further += f", ranks_per_node={ranks_per_node}"
     start = "  scape.SparseAdamW("
@@ -105,7 +104,7 @@ def verdict(
     ddp: float,
     ranks_per_node: int,
     budget: Budget,
-    on_host: bool = False,
+    on_nccl: bool = False,
 ) -> Iterator[str]:
     choice = choose(passes, costs, times)
     cost, seconds = costs[choice], times[choice].delay
@@ -127,12 +126,14 @@ def verdict(
         yield f"The {name} hides this network:"
     else:
         yield f"No recipe hides this network; longer steps would. The best is the {name}:"
-    yield _call(choice, ranks_per_node, residual, on_host)
+    yield _call(choice, ranks_per_node, residual, on_nccl)
     yield "lr and betas are your AdamW's. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
     if (beside := cost.pack + cost.shard + cost.select) > passes.seconds:
         yield f"Its work beside the model takes {beside:.3f} s, which outlasts the compute."
+    warm_up = RECIPES[RECIPE_NAMES[choice]]["ramp_steps"]
+    yield f"The first {warm_up} steps are slower, since they send more and wait for the network."
     if residual.is_offloaded:
         yield "These times leave out the residual's transfers between the host and the GPU."
     if choice != RECIPE:

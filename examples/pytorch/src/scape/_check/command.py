@@ -110,7 +110,7 @@ def _prediction(
     budget = memory.budget(job, parameters, args.activations or 0, choice, ranks_on_host)
     yield from advice.memory_table(budget, bool(args.activations))
     yield ""
-    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node, budget, on_host)
+    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node, budget, nccl)
     # An all-reduce of the weights gives an upper bound on the time to broadcast them.
     broadcast = all_reduce(parameters * job.dtype.itemsize)
     yield from advice.timeout(prediction.timeout_minutes(times[prediction.Format(1.0)], broadcast))

@@ -22,6 +22,9 @@ from .prediction import DDP_BYTES, Format
 # A typical transformer's width is 128 times its depth, and a layer has 12 * width^2 parameters.
 WIDTH_PER_LAYER, SQUARES_PER_LAYER = 128, 12
 LIVE_GRADIENTS = 2 / 32  # the fraction of the gradients in memory at once with overlap_backward
+# A recipe's warm-up allocates its dense messages, within the allowance of warm_up_sizes.hpp.
+DENSE_MESSAGE_BYTES, WARM_UP_BYTES = 1, 1 / 4  # per parameter
+LEAST_WARM_UP_ALLOWANCE = 256 << 20
 CGROUP_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
 
 
@@ -125,6 +128,12 @@ def optimizer_bytes(job: Job, parameters: int, sent: Format, residual: Residual)
     raise AssertionError("the optimizer has allocated nothing")
 
 
+def warm_up_bytes(parameters: float) -> float:
+    """Estimates the further memory that a rank holds until the sparsity warm-up has ended."""
+    allowance = max(WARM_UP_BYTES * parameters, LEAST_WARM_UP_ALLOWANCE)
+    return min(DENSE_MESSAGE_BYTES * parameters, allowance)
+
+
 def free_on_host() -> int:
     (kibibytes,) = re.findall(r"MemAvailable: *(\d+)", Path("/proc/meminfo").read_text())
     limits = [1024 * int(kibibytes)]
@@ -148,7 +157,9 @@ def budget(job: Job, parameters: int, activations: int, sent: Format, ranks_on_h
         # Micro-batches add up in the node's sums. Without any, all gradients may wait instead.
         model += parameters * (2 if job.dtype == torch.bfloat16 else 4)
     sparse = {
-        each: Need(model, size, each.is_offloaded * each.dtype.itemsize * part)
+        each: Need(
+            model, size + warm_up_bytes(part), each.is_offloaded * each.dtype.itemsize * part
+        )
         for each, size in zip(residuals, sizes)
     }
     hook = DDP_BYTES * parameters * (job.dtype != torch.bfloat16)

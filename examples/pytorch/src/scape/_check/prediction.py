@@ -9,8 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from .._core import recipes
+
+RECIPES = recipes()
 DENSITIES = 1.0, 0.3, 0.1, 0.03, 0.01
-DAMPING = 8  # the value that docs/damping.md recommends
+DAMPING = RECIPES["recommended"]["damping"]
 BUCKETS = 8
 NCCL_SHARED_BYTES = 1 << 20  # over NCCL, buckets share one all-to-all up to this size
 BACKWARD_FRACTION = 2 / 3
@@ -32,7 +35,12 @@ class Format(NamedTuple):
     damping: int = DAMPING
 
 
-RECIPE, SLOW_LINKS = Format(0.1), Format(0.055, "ternary", 16, 16)
+def _format_of(recipe: str) -> Format:
+    return Format(**{name: RECIPES[recipe][name] for name in Format._fields})
+
+
+RECIPE, SLOW_LINKS = _format_of("recommended"), _format_of("slow_links")
+RECIPE_NAMES = {RECIPE: "recommended", SLOW_LINKS: "slow_links"}
 
 
 class Curve(NamedTuple):

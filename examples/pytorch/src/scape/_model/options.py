@@ -24,9 +24,9 @@ T = TypeVar("T", int, float, str, bool)
 
 
 class NotGiven:
-    """Marks a default that equals `value`, but can be told from the same value passed explicitly."""
+    """Marks a default that equals `value`, but can be told from that value passed explicitly."""
 
-    value: object
+    value: Any
     text: str
 
     def __repr__(self) -> str:

@@ -18,7 +18,13 @@ from .. import _core
 from .options import Choices, NotGiven, Options, engine_buckets
 
 # Each part that a recipe may leave off, with its value in Options then.
-_OFF = {"damping": 0, "ramp_steps": -1, "delay": 0, "overlap_backward": False, "transport": None}
+_OFF: dict[str, Any] = {
+    "damping": 0,
+    "ramp_steps": -1,
+    "delay": 0,
+    "overlap_backward": False,
+    "transport": None,
+}
 # A script that passes one of these options asks for the part that it configures.
 _IMPLIED_BY = {"delay": "delay_start", "overlap_backward": "buckets"}
 

@@ -492,7 +492,8 @@ class Training:
         if max(first, self.replica.calls) < early:
             self.replica.audit.warn(
                 f"the delay begins in step {first} without damping, which costs loss early in a "
-                "run; set damping=8, or warm up for 3/4 of the run and begin the delay after that"
+                "run; pass recipe='recommended', or warm up for 3/4 of the run and begin the delay "
+                "after that"
             )
 
     # Beginning a step

@@ -230,8 +230,9 @@ class BackwardHooks:
             )
         return (
             f"scape: a second backward pass reached parameter '{p.name}' before step(). Run all "
-            "passes of a step but the last under opt.no_sync(), and delete this optimizer if "
-            "another has taken its place. zero_grad() drops the passes so far"
+            "passes of a step but the last under opt.no_sync(), or pass overlap_backward=False. "
+            "Delete this optimizer if another has taken its place. zero_grad() drops the passes "
+            "so far"
         )
 
     def _begin_pass(self, queue: GradientQueue) -> None:

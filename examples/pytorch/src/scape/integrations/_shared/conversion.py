@@ -109,8 +109,8 @@ class Conversion:
             elif "damping" in options:
                 raise ValueError(
                     "scape: the sparsity warm-up needs the length of the run; pass the option "
-                    "total_steps or Lightning's max_steps, in optimizer steps, or set damping to "
-                    "8, which needs no warm-up"
+                    "total_steps or Lightning's max_steps, in optimizer steps, or replace "
+                    "damping=0 with recipe='recommended'"
                 )
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         if steps is not None:

@@ -3,7 +3,7 @@
 
     from scape.integrations.megatron import get_megatron_optimizer
 
-    options = {"damping": 8, "delay": 1}
+    options = {"recipe": "recommended"}
     optimizer = get_megatron_optimizer(config, chunks, scape=options)
 
 See docs/pytorch/megatron.md in the repository.

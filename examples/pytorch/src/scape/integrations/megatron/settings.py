@@ -103,8 +103,8 @@ def expect_supported(config: Any, chunks: Sequence[Any], groups: Any, options: O
     given = options.arguments
     if given.get("density") != 1 and given.get("ramp_steps") is None and given.get("damping") == 0:
         found.append(
-            "the option ramp_steps is missing; set damping to 8, which needs none, or take 3/4 of "
-            "the run, with ramp_power 0.5"
+            "the option ramp_steps is missing; replace damping=0 with recipe='recommended', or "
+            "take 3/4 of the run, with ramp_power 0.5"
         )
     if found:
         raise ValueError(f"unsupported settings: {'; '.join([*dict.fromkeys(found)][:8])}")

@@ -3,7 +3,7 @@
 
     from scape.integrations.torchtitan import Trainer
 
-    config = Trainer.Config(..., scape={"damping": 8, "delay": 1})
+    config = Trainer.Config(...)  # has the recommended recipe; scape={...} takes options
 
 See docs/pytorch/torchtitan.md in the repository.
 """

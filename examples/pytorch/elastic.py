@@ -5,7 +5,7 @@ RUST_LOG=warn torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1 --heart
 
 Then, in as many terminals as you like and at any time:
 
-python elastic.py --damping 8 --delay 1
+python elastic.py
 
 Ctrl-C or `kill` makes a replica hand its state over and leave. `kill -9` and Ctrl-Z lose it.
 With `--checkpoint FILE` the replicas resume from that file, and save it now and then. So does the
@@ -50,7 +50,12 @@ def parse() -> argparse.Namespace:
     add("--device", default="cpu", help="such as cuda:1; NCCL needs a GPU for each replica")
     add("--transport", choices=["host", "nccl"], help="for GPUs; host suits slow links")
     add("--steps", type=int, default=4000)
-    add("--damping", type=int, default=0, help="such as 8; without --delay, lr and beta1 rise")
+    add(
+        "--recipe",
+        choices=["recommended", "slow_links", "none"],
+        help="default: none with --damping or --delay, else the checkpoint's, or recommended",
+    )
+    add("--damping", type=int, help="without a recipe and --delay, lr and beta1 rise")
     add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--batch", type=int, default=16, help="sequences per step, of all replicas together")
     add("--micro-batches", type=int, metavar="N", help="parts of --batch, to divide by speed")
@@ -66,7 +71,30 @@ def parse() -> argparse.Namespace:
         parser.error(f"--micro-batches is {count}, expected a divisor of --batch {args.batch}")
     if args.checkpoint and (args.checkpoint.is_dir() or not args.checkpoint.parent.is_dir()):
         parser.error(f"--checkpoint is {args.checkpoint}, expected a file in an existing folder")
+    args.recipe = args.recipe or default_recipe(args)
     return args
+
+
+def default_recipe(args: argparse.Namespace) -> str:
+    if args.damping is not None or args.delay is not None:
+        return "none"
+    if args.checkpoint and args.checkpoint.exists():
+        saved = torch.load(args.checkpoint, "cpu", weights_only=True, mmap=True)
+        return str(saved.get("recipe", "none"))  # up to 0.7.0, there were no recipes
+    return "recommended"
+
+
+def sparse_options(args: argparse.Namespace) -> dict[str, Any]:
+    flags = {"damping": args.damping, "delay": args.delay, "transport": args.transport}
+    options = {"lr": 3e-3, **{name: value for name, value in flags.items() if value is not None}}
+    if args.recipe != "none":
+        options["recipe"] = args.recipe
+        options["lr"] *= 2 if args.recipe == "slow_links" else 1
+    elif not args.damping:
+        options.update(damping=0, ramp_steps=100)
+    elif args.delay is None:
+        options.update(lr=4.5e-3, betas=(0.97, 0.95))  # as in 0.5.0
+    return options
 
 
 def fingerprint(model: nn.Module) -> str:
@@ -81,7 +109,7 @@ def resume(path: Path, parts: dict[str, Any]) -> None:
     print(f"loaded step {saved['step']} from {path}", flush=True)
 
 
-def save(path: Path, parts: dict[str, Any], member: Membership) -> None:
+def save(path: Path, parts: dict[str, Any], member: Membership, recipe: str = "none") -> None:
     """All replicas call it, and the first one writes."""
     parts["optimizer"].consolidate_state_dict()
     if member.rank != 0:
@@ -89,7 +117,7 @@ def save(path: Path, parts: dict[str, Any], member: Membership) -> None:
     state = {name: part.state_dict() for name, part in parts.items()}
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
     with temporary.open("wb") as file:
-        torch.save({"step": member.step, **state}, file)
+        torch.save({"step": member.step, "recipe": recipe, **state}, file)
         file.flush()
         os.fsync(file.fileno())
     # Replicas that this one does not reach may have saved, even while it was writing.
@@ -131,12 +159,7 @@ def main() -> None:
 
     model = GPT(args.context, layers=2, width=args.width, heads=4).to(device)
     text = Text(args.text, args.context, 0, device)
-    options = {"lr": 3e-3, "damping": args.damping, "delay": args.delay or 0}
-    options["transport"] = args.transport
-    if not args.damping:
-        options.update(ramp_steps=100)
-    elif args.delay is None:
-        options.update(lr=4.5e-3, betas=(0.97, 0.95))  # as in 0.5.0
+    options = sparse_options(args)
     optimizer = scape.SparseAdamW(model.parameters(), model=model, max_grad_norm=1.0, **options)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda t: min((t + 1) / 50, 0.55 + 0.45 * math.cos(math.pi * t / args.steps))
@@ -175,10 +198,10 @@ def main() -> None:
                     flush=True,
                 )
             if args.checkpoint and (step + 1) % args.save_every == 0 and step + 1 < args.steps:
-                save(args.checkpoint, parts, member)
+                save(args.checkpoint, parts, member, args.recipe)
 
     if args.checkpoint and member.group is not None:
-        save(args.checkpoint, parts, member)
+        save(args.checkpoint, parts, member, args.recipe)
     if member.group is None:
         print("left")
     elif member.left:

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Fine-tunes a pretrained language model on any text with Hugging Face's Trainer and scape:
 
-    torchrun --nproc_per_node=2 finetune.py book.txt --damping 8 --delay 1
-    torchrun --nproc_per_node=2 finetune.py book.txt --damping 8 --delay 1 --resume
+    torchrun --nproc_per_node=2 finetune.py book.txt
+    torchrun --nproc_per_node=2 finetune.py book.txt --resume
     torchrun --nproc_per_node=2 finetune.py book.txt --ddp --out baseline   # DDP + AdamW instead
 
 Needs the package's `trainer` extra, and peft for --lora.
@@ -37,9 +37,9 @@ def parse() -> argparse.Namespace:
     add("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a name or a folder")
     add("--dtype", choices=["float32", "bfloat16"], default="float32", help="of the weights")
     add("--lora", type=int, metavar="RANK", help="train LoRA adapters instead of all weights")
-    add("--density", type=float, default=0.1, help="fraction of the gradient that scape sends")
-    add("--damping", type=int, default=0, help="such as 8; without --delay, beta1 is 0.97")
-    add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
+    add("--density", type=float, help="fraction of the gradient that scape sends; default: 0.1")
+    add("--damping", type=int, help="in place of the recipe; without --delay, beta1 is 0.97")
+    add("--delay", type=int, choices=[0, 1], help="in place of the recipe; 1 sends a step late")
     add("--ddp", action="store_true", help="the baseline: DistributedDataParallel and AdamW")
     add("--steps", type=int, default=100)
     add("--lr", type=float, help="default: 5e-5, with LoRA 5e-4")
@@ -110,7 +110,10 @@ def main() -> None:
     if args.ddp:
         trainer = transformers.Trainer(**setup)
     else:
-        options = {"density": args.density, "damping": args.damping, "delay": args.delay or 0}
+        # Without further options, Trainer has the recommended recipe.
+        options = {} if args.density is None else {"density": args.density}
+        if args.damping is not None or args.delay is not None:
+            options.update(damping=args.damping or 0, delay=args.delay or 0)
         trainer = Trainer(**setup, scape=options)
 
     before = trainer.evaluate()["eval_loss"]

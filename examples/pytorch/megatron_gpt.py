@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Trains a small Megatron-Core GPT on Python's standard library, with scape or densely:
 
-    torchrun --nproc_per_node=2 examples/pytorch/megatron_gpt.py --damping 8 --delay 1
+    torchrun --nproc_per_node=2 examples/pytorch/megatron_gpt.py
 
 Only build_optimizer() knows of scape. See docs/pytorch/megatron.md.
 """
@@ -32,6 +32,7 @@ from megatron.core.transformer import TransformerConfig
 from scape.integrations.megatron import get_megatron_optimizer
 
 LENGTH, BATCH, VALIDATION_BATCHES = 64, 16, 64
+RECIPE_FILE = "recipe.txt"  # in --checkpoint
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -40,8 +41,14 @@ def parse_arguments() -> argparse.Namespace:
     add("--steps", type=int, default=100)
     add("--stop", type=int, help="ends after this step, as if the job were preempted")
     add("--lr", type=float, default=6e-3)
-    add("--density", type=float, default=0.1)
-    add("--damping", type=int, default=0, help="such as 8; without --delay, beta1 is 0.97")
+    add(
+        "--recipe",
+        choices=["recommended", "slow_links", "none"],
+        help="give slow_links twice the --lr; default: none with --damping, --delay or "
+        "--density 1, else the checkpoint's, or recommended",
+    )
+    add("--density", type=float, help="default: 0.1, or the recipe's")
+    add("--damping", type=int, help="without a recipe and --delay, beta1 is 0.97")
     add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--dense", action="store_true", help="Megatron's own Adam and all-reduce")
     add("--save-adamw-state", action="store_true", help="lets --dense go on from the checkpoint")
@@ -53,7 +60,24 @@ def parse_arguments() -> argparse.Namespace:
     args = parser.parse_args()
     if args.dense and (args.damping or args.delay):
         parser.error("--damping and --delay do not go with --dense")
+    if args.dense and args.recipe not in (None, "none"):
+        parser.error("--recipe does not go with --dense")
+    args.recipe = args.recipe or default_recipe(args)
     return args
+
+
+def saved_steps(folder: Path | None) -> list[Path]:
+    """The complete checkpoints, oldest first."""
+    return sorted(file.parent for file in folder.glob("*/metadata.json")) if folder else []
+
+
+def default_recipe(args: argparse.Namespace) -> str:
+    if args.dense or args.density == 1 or args.damping is not None or args.delay is not None:
+        return "none"
+    if not saved_steps(args.checkpoint):
+        return "recommended"
+    file: Path = args.checkpoint / RECIPE_FILE  # up to 0.7.0, there were no recipes
+    return file.read_text().strip() if file.exists() else "none"
 
 
 def build_model(args: argparse.Namespace) -> DistributedDataParallel:
@@ -88,10 +112,13 @@ def build_optimizer(args: argparse.Namespace, model: DistributedDataParallel) ->
     config = megatron.OptimizerConfig(lr=args.lr, min_lr=args.lr / 10, adam_beta2=0.95)
     if args.dense:
         return megatron.get_megatron_optimizer(config, [model])
-    options = {"density": args.density, "ramp_steps": args.steps // 4, "delay": args.delay or 0}
-    if args.damping:
-        options.update(damping=args.damping, ramp_steps=0)
-        if args.delay is None:
+    flags = {"density": args.density, "damping": args.damping, "delay": args.delay}
+    options = {name: value for name, value in flags.items() if value is not None}
+    if args.recipe != "none":
+        options["recipe"] = args.recipe
+    else:
+        options["ramp_steps"] = 0 if args.damping else args.steps // 4
+        if args.damping and args.delay is None:
             config.adam_beta1 = 0.97  # as in 0.5.0
     options["save_adamw_state"] = args.save_adamw_state
     return get_megatron_optimizer(config, [model], scape=options)
@@ -155,8 +182,8 @@ def main() -> None:
         moments = optimizer.sharded_state_dict({"model": weights}, is_loading=is_loading)
         return {"model": weights, "optimizer": moments, "schedule": schedule.state_dict()}
 
-    if args.checkpoint and (complete := sorted(args.checkpoint.glob("*/metadata.json"))):
-        saved = dist_checkpointing.load(state(is_loading=True), complete[-1].parent)
+    if complete := saved_steps(args.checkpoint):
+        saved = dist_checkpointing.load(state(is_loading=True), complete[-1])
         model.module.load_state_dict(saved["model"])
         optimizer.load_state_dict(saved["optimizer"])
         schedule.load_state_dict(saved["schedule"])
@@ -169,7 +196,7 @@ def main() -> None:
         loss = run(model, training, args.seed * args.steps + step, training=True)
         optimizer.step()
         schedule.step(1)
-        if args.delay and step == args.steps:  # an earlier checkpoint keeps the step in flight
+        if not args.dense and step == args.steps:  # an earlier checkpoint keeps the step in flight
             optimizer.deliver()
         if step % max(args.steps // 10, 1) == 0:
             sent = "" if args.dense else f", density {optimizer.optimizer.report()['density']:.2f}"
@@ -179,6 +206,8 @@ def main() -> None:
     if args.checkpoint and schedule.num_steps > first:
         folder = args.checkpoint / f"step-{schedule.num_steps:07}"
         folder.mkdir(parents=True, exist_ok=True)
+        if dist.get_rank() == 0:
+            (args.checkpoint / RECIPE_FILE).write_text(f"{args.recipe}\n")
         # Validation sends Adam's step as a tensor, which Megatron cannot unpickle with torch 2.16.
         validates = not args.dense
         dist_checkpointing.save(state(False), folder, validate_access_integrity=validates)

@@ -6,6 +6,9 @@ torchrun --nproc_per_node=2 time_steps.py
 Each line has rank 0's mean milliseconds per step: in the forward and backward pass, in step(), and
 after it. The network is hidden if the last two are short compared with the time in flight, which
 the last line gives. Compare --delay 0, and on GPUs --synchronize-device.
+
+The optimizer has the recommended recipe without its sparsity warm-up, whose steps are not delayed.
+GPUs send over NCCL, where a synchronization of the device waits for the network.
 """
 
 from __future__ import annotations
@@ -52,7 +55,13 @@ def run(args: argparse.Namespace, device: torch.device) -> None:
     model = GPT(context, args.layers, args.width, heads=4).to(device)
     text = Text(Path(torch.nn.__file__).parent, context, rank, device)
     optimizer = scape.SparseAdamW(
-        model.parameters(), damping=8, delay=args.delay, max_grad_norm=1.0, model=model
+        model.parameters(),
+        recipe="recommended",
+        ramp_steps=0,
+        delay=args.delay,
+        transport="nccl" if device.type == "cuda" else None,
+        max_grad_norm=1.0,
+        model=model,
     )
 
     for first in range(0, args.steps, args.log_every):

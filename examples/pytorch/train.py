@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Trains a small GPT on the bytes of any text, one process per rank:
 
-torchrun --nproc_per_node=4 train.py --damping 8 --delay 1 book.txt
+torchrun --nproc_per_node=4 train.py book.txt
 
 The log has the bytes that a rank received in its steps, in the mean over ranks; see traffic.py.
 """
@@ -27,6 +27,9 @@ import scape
 
 OPTIMIZERS = ["ddp-adamw", "ddp-adamw-bf16", "ddp-adamw-powersgd", "scape-adamw", "scape-adams"]
 WIRES = ["float4", "ternary", "float8", "bfloat16", "float32"]
+RECIPES = ["recommended", "slow_links", "none"]
+# These flags replace the default recipe, and override a recipe that --recipe names.
+SCHEDULE = "damping", "delay", "ramp_steps", "ramp_power"
 
 
 def parse(argv: list[str] | None = None) -> argparse.Namespace:
@@ -47,15 +50,22 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         default="scape-adamw",
         help="alone: AdamW without communication, for the time that a step needs at least",
     )
-    add("--density", type=float, default=0.1, help="share of the parameters that scape sends")
-    add("--damping", type=int, default=0, help="directions per matrix, such as 8; no warm-up then")
-    add("--delay", type=int, choices=[0, 1], default=0, help="1 sends beside the next step")
+    add(
+        "--recipe",
+        choices=RECIPES,
+        help="scape's settings, which other flags override; give slow_links twice the --lr. "
+        "Default: recommended, but none for scape-adams, at --density 1, or with --damping, "
+        "--delay or a --ramp flag",
+    )
+    add("--density", type=float, help="share of the parameters that scape sends; default: 0.1")
+    add("--damping", type=int, help="directions per matrix; without a recipe, no warm-up then")
+    add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--transport", choices=["host", "nccl"], help="for GPUs; with host, ranks may share one")
     add("--steps", type=int, default=400)
     add("--ramp-steps", type=int, help="default, undamped: 1/4 of the steps; below 3 %% half")
-    add("--ramp-power", type=float, default=1.0, help="use 0.5, with 3/4 of the steps")
-    add("--wire", choices=WIRES, default="float4")
-    add("--block-length", type=int, choices=[1, 8, 16], default=1, help="of block top-k")
+    add("--ramp-power", type=float, help="undamped, use 0.5 with 3/4 of the steps")
+    add("--wire", choices=WIRES)
+    add("--block-length", type=int, choices=[1, 8, 16], help="of block top-k")
     add(
         "--ranks-per-node",
         type=lambda text: int(text) if text.isdigit() else text,
@@ -83,6 +93,11 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     args = parser.parse_args(argv)
     if (args.damping or args.delay) and not args.optimizer.startswith("scape"):
         parser.error("--damping and --delay need one of scape's optimizers")
+    if args.recipe not in (None, "none") and not args.optimizer.startswith("scape"):
+        parser.error("--recipe needs one of scape's optimizers")
+    if args.recipe is None:
+        has_chosen = args.density == 1 or any(getattr(args, name) is not None for name in SCHEDULE)
+        args.recipe = "none" if has_chosen or args.optimizer != "scape-adamw" else "recommended"
     if args.micro_batches is not None:
         if args.micro_batches < 1:
             parser.error(f"--micro-batches is {args.micro_batches}, expected at least 1")
@@ -134,6 +149,18 @@ class Text:
         return chosen[:, :-1], chosen[:, 1:]
 
 
+def sparse_options(args: argparse.Namespace) -> dict[str, object]:
+    """The recipe, and the options of scape that flags have set."""
+    names = *SCHEDULE, "density", "wire", "block_length", "ranks_per_node", "transport"
+    given = {name: value for name in names if (value := getattr(args, name)) is not None}
+    if args.recipe != "none":
+        return {"recipe": args.recipe, **given}
+    if args.damping:
+        return given
+    ramp_steps = args.steps // (4 if args.density is None or args.density >= 0.03 else 2)
+    return {"damping": 0, "ramp_steps": ramp_steps, **given}
+
+
 def make_optimizer(
     model: nn.Module, args: argparse.Namespace
 ) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -145,14 +172,7 @@ def make_optimizer(
     betas = args.beta1, 0.95
     if args.optimizer.startswith("scape"):
         kind = scape.SparseAdamW if args.optimizer == "scape-adamw" else scape.SparseAdamS
-        ramp = args.ramp_steps
-        if ramp is None and not args.damping:
-            ramp = args.steps // (4 if args.density >= 0.03 else 2)
-        sparse = {"density": args.density, "ramp_steps": ramp, "ramp_power": args.ramp_power}
-        sparse.update(
-            wire=args.wire, block_length=args.block_length, ranks_per_node=args.ranks_per_node
-        )
-        sparse.update(damping=args.damping, delay=args.delay, transport=args.transport)
+        sparse = sparse_options(args)
         return model, kind(groups, args.lr, betas, model=model, max_grad_norm=1.0, **sparse)
 
     adamw = torch.optim.AdamW(groups, args.lr, betas, fused=True)
@@ -205,9 +225,10 @@ class Training:
             for i in self.optimizer.micro_batches(args.micro_batches):
                 loss_of(model, (tokens[i], targets[i])).backward()
         else:
+            syncs = self.optimizer if args.optimizer.startswith("scape") else model
             for micro_batch in range(args.accumulate):
-                no_sync = micro_batch < args.accumulate - 1 and model is not self.network
-                with model.no_sync() if no_sync else contextlib.nullcontext():
+                no_sync = micro_batch < args.accumulate - 1 and args.optimizer != "alone"
+                with syncs.no_sync() if no_sync else contextlib.nullcontext():
                     loss = loss_of(model, text.batch(args.batch, text.train))
                     (loss / args.accumulate).backward()
         if not args.optimizer.startswith("scape"):
@@ -251,8 +272,8 @@ def main() -> None:
             start = time.perf_counter()
             for _ in range(min(args.evaluate_every, args.steps - t)):
                 training.step()
-            if args.delay:  # the log is to have the last step's changes and bytes
-                training.optimizer.deliver()
+            if args.optimizer.startswith("scape"):
+                training.optimizer.deliver()  # the log is to have the last step's changes and bytes
             if on_gpu:
                 torch.cuda.synchronize()
             seconds += time.perf_counter() - start

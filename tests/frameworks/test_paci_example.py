@@ -13,6 +13,7 @@ import machine
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from recipes import recommending
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
@@ -34,7 +35,7 @@ def small_under_the_emulator(device_type, monkeypatch):
 
 def train(folder, *flags):
     args = train_llama.parse([*SHORT, *(flag.format(folder) for flag in flags)])
-    with contextlib.redirect_stdout(io.StringIO()) as log:
+    with contextlib.redirect_stdout(io.StringIO()) as log, recommending(ramp_steps=12):
         training = train_llama.train(args, machine.device())
     if args.optimizer == "adamw":
         report = training.optimizer.report()
@@ -76,6 +77,7 @@ def expect_learning_and_resuming(launch, *flags):
         "--optimizer=1st-unilateral --budget=stage-aware",
         pytest.param("--optimizer=muon --lr=2e-2", marks=pytest.mark.slow),
         "--damping=0",
+        pytest.param("", id="recipe"),
     ],
 )
 def test_two_stages_of_two_replicas_learn_and_resume_bitwise(launch, tmp_path, flags):
@@ -102,13 +104,13 @@ def test_a_pretrained_model_with_tied_embeddings_dropout_autocast_and_recomputin
 
 
 def train_as_release_0_5(folder, *flags):
-    """It had no pipeline group, and stored neither that nor the optimizer's flags."""
+    """It had no recipe and no pipeline group, and stored none of the optimizer's flags."""
     sparse_adamw = train_llama.sparse_adamw
     train_llama.sparse_adamw = lambda *args: sparse_adamw(*args[:-1], False)
     train_llama.Training.save = lambda self, path: dcp.save(
         {**self.state(), "step": self.step, "stages": 2}, checkpoint_id=path
     )
-    return train(folder, *flags)
+    return train(folder, "--damping=0", *flags)
 
 
 @pytest.mark.gloo_only("it tests a format")

@@ -24,7 +24,7 @@ def shell(commands, folder):
         ["sh", "-ec", commands], cwd=folder, env=environment, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
-    assert "scape:" not in done.stderr
+    assert done.stderr.count("scape:") == done.stderr.count("scape: the sparsity warm-up has ended")
     return done.stdout
 
 

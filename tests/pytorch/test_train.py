@@ -64,10 +64,37 @@ def test_it_does_with_two_nodes_and_blocks(ranks, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.gloo_only("test_damping.py has GPUs")
-def test_it_does_with_the_recipe(ranks, tmp_path):
-    log, recipe = tmp_path / "log.csv", "--damping 8 --delay 1 --lr 1e-2 --steps 120"
-    ranks(2, run_script, "--out", str(log), *recipe.split())
+@pytest.mark.parametrize("flags", ["--accumulate 2", "--recipe slow_links", "--damping 8 --delay 1"])
+def test_it_does_with_delayed_steps(ranks, tmp_path, flags):
+    log = tmp_path / "log.csv"
+    ranks(2, run_script, "--out", str(log), "--lr=1e-2", "--steps=120", *flags.split())
     expect_learned(log)
+
+
+UNDAMPED = {"damping": 0, "ramp_steps": 100}
+OPTIONS_OF_FLAGS = {
+    "": {"recipe": "recommended"},
+    "--density 0.04": {"recipe": "recommended", "density": 0.04},
+    "--recipe slow_links --delay 0": {"recipe": "slow_links", "delay": 0},
+    "--damping 8 --delay 1": {"damping": 8, "delay": 1},
+    "--delay 1": {**UNDAMPED, "delay": 1},
+    "--density 1": {**UNDAMPED, "density": 1},
+    "--recipe none": UNDAMPED,
+    "--optimizer scape-adams": UNDAMPED,
+}
+
+
+@pytest.mark.parametrize("flags", OPTIONS_OF_FLAGS)
+def test_the_recipe_is_the_default_unless_flags_choose(flags):
+    train = runpy.run_path(script)
+    options = train["sparse_options"](train["parse"](flags.split()))
+    assert options == {"ranks_per_node": 1, **OPTIONS_OF_FLAGS[flags]}
+
+
+def test_a_recipe_for_ddp_is_refused(capsys):
+    with pytest.raises(SystemExit, match="2"):
+        runpy.run_path(script)["parse"](["--recipe=recommended", "--optimizer=ddp-adamw"])
+    assert "error: --recipe" in capsys.readouterr().err
 
 
 def change_in_three_steps(shares: list[int] | None) -> torch.Tensor:

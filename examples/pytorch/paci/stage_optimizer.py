@@ -29,17 +29,20 @@ def sparse_adamw(
     group is part of a state's key, so a run that began without one has to go on without."""
     if not own_pipeline_group:
         warnings.filterwarnings("ignore", "scape: max_grad_norm and skipped steps do not cover")
+    options = {"damping": args.damping, "ramp_steps": 0 if args.damping else args.steps // 4}
+    if args.has_recipe:  # but nothing may run beside the pipeline's transfers
+        options = {"recipe": "recommended", "delay": 0, "overlap_backward": False}
     return scape.SparseAdamW(
         module.parameters(),
         betas=(args.beta1, BETA2),
         density=args.density,
-        damping=args.damping,
-        ramp_steps=0 if args.damping else args.steps // 4,
         max_grad_norm=MAX_GRAD_NORM,
         process_group=replicas,
         pipeline_group=dist.new_subgroups(1)[0] if own_pipeline_group else None,
         model=module,
         overlap_masks=False,  # no collective may outlast the step and meet a transfer
+        transport="nccl" if next(module.parameters()).is_cuda else None,
+        **options,
     )
 
 

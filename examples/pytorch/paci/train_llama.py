@@ -2,7 +2,7 @@
 """Trains a Llama in an asynchronous pipeline: with PACI and scape's sparse AdamW among the replicas
 of each stage, or with a step per micro-batch and basis rotation.
 
-torchrun --nproc_per_node=4 train_llama.py --stages 2 --damping 8 --lr 2e-2
+torchrun --nproc_per_node=4 train_llama.py --stages 2
 torchrun --nproc_per_node=4 train_llama.py --stages 2 --window 1 --optimizer 2nd-bilateral
 """
 
@@ -52,7 +52,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--beta1", type=float, default=0.9)
     add("--optimizer", choices=OPTIMIZERS, default="adamw", help="only adamw's sync is sparse")
     add("--density", type=float, help="share of the parameters that adamw sends; default: 0.1")
-    add("--damping", type=int, help="8 is recommended for adamw; default: a sparsity warm-up")
+    add("--damping", type=int, help="in place of adamw's recipe; 0: a long sparsity warm-up")
     add("--interval", type=positive, help="steps between refreshes of the bases; default: 10")
     add("--budget", choices=["uniform", "stage-aware"], help="the latter refreshes by drift")
     add("--autocast", action="store_true", help="computes in bfloat16")
@@ -63,6 +63,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--log-every", type=positive, default=10, metavar="STEPS")
     add("--seed", type=int, default=1)
     args = parser.parse_args(argv)
+    args.has_recipe = args.damping is None
     sparse = {"density": 0.1, "damping": 0}
     for name, default in {**sparse, "interval": 10, "budget": "uniform"}.items():
         if getattr(args, name) is None:
@@ -114,6 +115,7 @@ def fixed_flags(args: argparse.Namespace) -> dict[str, Any]:
 def read_run(folder: Path, args: argparse.Namespace) -> dict[str, Any]:
     """A checkpoint's step and settings. Release 0.5.0 stored only the step and the stages."""
     run = {**fixed_flags(args), "step": 0, "optimizer": "adamw", "own_pipeline_group": False}
+    run["has_recipe"] = False
     dcp.load(run, checkpoint_id=folder, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
     return run
 
@@ -142,6 +144,7 @@ class Training:
 
         resumed = read_run(args.resume, args) if args.resume else {}
         self.own_pipeline_group = resumed.get("own_pipeline_group", True)
+        args.has_recipe &= resumed.get("has_recipe", True)
         group = mesh.get_group("replica")
         self.optimizer = (
             sparse_adamw(args, self.module, group, self.own_pipeline_group)
@@ -183,6 +186,7 @@ class Training:
 
     def save(self, folder: Path) -> None:
         run = {"step": self.step, "own_pipeline_group": self.own_pipeline_group}
+        run["has_recipe"] = self.args.has_recipe
         dcp.save({**self.state(), **run, **fixed_flags(self.args)}, checkpoint_id=folder)
 
     def load(self, folder: Path) -> None:

@@ -42,6 +42,7 @@ def raises(message):
 
 def run_length(folder):
     def densities(options, schedule=None, **arguments):
+        options = {"recipe": None, **options}
         accelerator, (model, optimizer) = Accelerator(scape=options, **arguments), linear()
         scheduler, optimizer, model = accelerator.prepare(
             schedule and schedule(optimizer), optimizer, model

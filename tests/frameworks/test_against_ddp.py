@@ -43,11 +43,11 @@ def compare(folder, script, variant):
     assert dense.norms == pytest.approx(shadow.norms, rel=1e-5)
 
     # Without overlap, a mask's bytes always count for the step that made it.
-    options = {"density": 0.1, "overlap_masks": False}
+    options = {**w.NO_RECIPE, "overlap_masks": False}
     sparse = counted(script, w.Run(folder / "sparse", options, variant))
     assert sparse.densities[w.STEPS // 4 - 2] > 0.15 > sparse.densities[w.STEPS // 4]
     assert same_on_all_ranks(sparse.weights())
-    resumed = w.Run(folder / "resumed", {"density": 0.1}, variant, resume=sparse.folder)
+    resumed = w.Run(folder / "resumed", w.NO_RECIPE, variant, resume=sparse.folder)
     true_norms = w.Shadow(resumed).norms
     script(resumed)
     assert resumed.norms == pytest.approx(true_norms, rel=0.12)  # four standard errors

@@ -33,7 +33,8 @@ def saved_weights(folder, framework):
 
 def resume_and_end(folder, framework, mode):
     script, file = RUNS[framework]
-    mode = {**mode, "wire": "bfloat16"}  # 4 bits can round the effect of a short delay away
+    # 4 bits can round the effect of a short delay away.
+    mode = {**mode, **w.NO_RECIPE, "wire": "bfloat16"}
     plain, whole = script(folder / "plain", mode), script(folder / "whole", {**mode, **DELAY})
     assert not torch.equal(whole, plain) and same_on_all_ranks(whole)
     assert torch.equal(script(folder / "again", {**mode, **DELAY}, folder / "whole" / file), whole)

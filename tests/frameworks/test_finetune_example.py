@@ -30,6 +30,11 @@ OPTIONS = ["--model=model", "--steps=12", "--save-every=6", "--context=16", "--l
 Launch = Callable[..., object]
 
 
+@pytest.fixture
+def short_warm_up() -> None:
+    """Overrides conftest's fixture, and so keeps the recipe as it is."""
+
+
 @pytest.fixture(autouse=True)
 def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Changes to a folder with `model` and `text`."""

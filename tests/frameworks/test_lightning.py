@@ -124,8 +124,9 @@ def unknown_length(folder):
         return fit(folder, options, module, iter(Batches()))[1]
 
     damped = weights({"damping": 8})
-    assert torch.equal(weights({}), damped)
-    assert not torch.equal(weights({}, damping=0), damped)
+    assert torch.equal(weights({"recipe": None}), damped)
+    assert not torch.equal(weights({"recipe": None}, damping=0), damped)
+    assert torch.equal(weights({}), weights({"damping": 8, "ramp_steps": 1, "delay": 1}))
 
 
 @pytest.mark.gloo_only("tests/pytorch has damping on GPUs")

@@ -32,7 +32,7 @@ def raises(message):
 
 def sparse_options(framework):
     limit = {"max_grad_norm": w.MAX_NORM} if framework == "Accelerate" else {}
-    return {**OVERLAP, "density": 0.1, "residual_dtype": "bfloat16", **limit}
+    return {**OVERLAP, **w.NO_RECIPE, "residual_dtype": "bfloat16", **limit}
 
 
 def true_norms(run):

@@ -140,7 +140,8 @@ def one_folder(folder):
     assert len(files_of(file)) == 2
 
     model = Regression().to(machine.device())
-    own = scape.SparseAdamW.from_optimizer(w.adamw(model.parameters()), ramp_steps=1, model=model)
+    as_saved = {"recipe": "recommended", "delay": 0, "overlap_backward": False}
+    own = scape.SparseAdamW.from_optimizer(w.adamw(model.parameters()), **as_saved, model=model)
     own.load_state_dict(torch.load(file, weights_only=True))
     torch.testing.assert_close(own.state_dict()["state"], optimizer.state_dict()["state"])
 

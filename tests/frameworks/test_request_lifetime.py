@@ -171,11 +171,13 @@ def retries(folder):
         Trainer(model, args, train_dataset=rows(96), callbacks=[densities], scape=options).train()
         return densities.seen
 
-    expected = run({}, 2)
+    expected = run(w.NO_RECIPE, 2)
     assert (len(expected), warm_up(expected)) == (24, 6)
-    assert run({}, 4) == expected
-    assert warm_up(run({}, 4, failing_call=2)) == 4  # the optimizer keeps its two steps
-    assert warm_up(run({"ramp_steps": 9}, 4)) == warm_up(run({"total_steps": 36}, 4)) == 9
+    assert run(w.NO_RECIPE, 4) == expected
+    assert warm_up(run(w.NO_RECIPE, 4, failing_call=2)) == 4  # the optimizer keeps its two steps
+    assert warm_up(run({"ramp_steps": 9}, 4)) == 9
+    assert warm_up(run({**w.NO_RECIPE, "total_steps": 36}, 4)) == 9
+    assert warm_up(run({"recipe": "recommended", "delay": 0}, 4)) == 1
 
 
 def test_the_warm_up_follows_trainers_search_for_a_batch_size(launch):
@@ -183,7 +185,7 @@ def test_the_warm_up_follows_trainers_search_for_a_batch_size(launch):
 
 
 def new_schedule(folder):
-    accelerator, model = Accelerator(), Regression()
+    accelerator, model = Accelerator(scape=w.NO_RECIPE), Regression()
     optimizer = w.adamw(model.parameters())
     for steps in (8, 40):
         schedule = transformers.get_linear_schedule_with_warmup(optimizer, 0, 2 * steps)
@@ -206,9 +208,9 @@ class Lengthen(lightning.Callback):
 
 
 def changed_by_callbacks(folder):
-    assert warm_up(fit(folder, {}, Module(), 8, callbacks=Lengthen()).densities) == 6
+    assert warm_up(fit(folder, w.NO_RECIPE, Module(), 8, callbacks=Lengthen()).densities) == 6
     finder = LearningRateFinder(num_training_steps=8, early_stop_threshold=None, update_attr=False)
-    assert warm_up(fit(folder, {}, Module(), 24, callbacks=finder).densities) == 6
+    assert warm_up(fit(folder, w.NO_RECIPE, Module(), 24, callbacks=finder).densities) == 6
 
 
 def test_the_warm_up_follows_lightnings_callbacks(launch):

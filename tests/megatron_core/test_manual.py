@@ -14,10 +14,17 @@ import pytest
 import released_names
 import torch.distributed as dist
 from manual_blocks import ROOT, manual_blocks
+from recipes import recommending
 from small_gpt import Run, start
 
 pytestmark = pytest.mark.slow
 OWN_SCRIPT, PRETRAIN = manual_blocks("pytorch/megatron.md", "python|diff")
+
+
+@pytest.fixture(autouse=True)
+def short_warm_up():
+    with recommending(ramp_steps=2):
+        yield
 
 
 def own_script():

@@ -95,10 +95,8 @@ def test_the_recommended_run_comes_first_and_has_the_dense_runs_hyperparameters(
     calls = paper(f"{line} --optimizer adams --wire float8 --ramp-steps 5").calls
     first, dense, *_ = [call for call in calls if "bench.paper.worker" in call]
     start, end = first.index("{"), first.index("}") + 1
-    assert json.loads(first[start:end]) == {
-        **{"optimizer": "adamw", "density": 0.1, "wire": "float4", "damping": 8, "delay": 1},
-        **{"ramp_steps": 0, "ramp_power": 1, "ranks_per_node": 1},
-    }
+    options = {"optimizer": "adamw", "recipe": "recommended", "ranks_per_node": 1}
+    assert json.loads(first[start:end]) == options
     flags = first[end:].replace("llama-500m/recommended", "llama-500m/dense")
     assert flags == dense.partition(" null")[2] and "--lr 0.0003 " in flags
     for flag in ("--optimizer adams", "--wire float8", "--ramp-steps 5"):
@@ -115,6 +113,17 @@ def test_the_recommended_run_comes_first_and_has_the_dense_runs_hyperparameters(
     rows = [row for row in report.splitlines() if "| 0 of 100000 |" in row]
     assert [row.split()[1] for row in rows[:2]] == ["recommended", "dense"] and len(rows) == 5
     assert rows[0].endswith("| – |")  # The paper has no such run.
+
+
+def test_a_recommended_run_of_an_earlier_release_keeps_its_settings(paper):
+    line = "--slurm --models llama --llama-data text --densities recommended"
+    assert paper(line).status == 0
+    stored = paper.out / "llama-500m/recommended" / runs.SETTINGS
+    settings = json.loads(stored.read_text())
+    del settings["sparse"]["recipe"]
+    stored.write_text(json.dumps(settings))
+    *_, call = (call for call in paper(line).calls if "bench.paper.worker" in call)
+    assert '"ramp_steps": 0, "ramp_power": 1.0, "damping": 8, "delay": 1' in call
 
 
 def test_the_damped_run_has_the_recipe(paper):

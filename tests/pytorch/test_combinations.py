@@ -63,6 +63,7 @@ ARGUMENTS = {
     "delay": {"delay": 1},
     "delay_start": {"delay_start": 2},
     "ranks_per_node": {"ranks_per_node": 2},
+    "recipe": {"recipe": "recommended"},
     "all others": {
         "density": 0.2,
         "ramp_power": 0.5,
@@ -110,6 +111,8 @@ class Job:
         options = {"ramp_steps": 1, "process_group": self.replicas}
         for name in features & ARGUMENTS.keys():
             options.update(ARGUMENTS[name])
+        if "recipe" in features:  # whose own warm-up would outlast the job
+            options["ramp_steps"] = 1
         if "unequal delay_start" in features:
             options["delay"] = 1
         if "also_steps" in features:

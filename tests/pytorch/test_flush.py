@@ -118,18 +118,20 @@ def wide():
 
 
 def exceeds_its_memory():
-    """Without a warm-up, a damped optimizer has no memory for dense messages."""
+    """Without a long warm-up, a damped optimizer has no memory for dense messages."""
     pieces = {"overlap_backward": True, "buckets": 3}
     delayed = {"delay": 1, "delay_start": 0}
     modes = [{**pieces, **delayed}, {}, delayed, pieces]
     for mode in modes[:1] if machine.device().type == "cuda" else modes:
         options = {**SPARSE, **mode, "damping": 2, "wire": "float32", "max_grad_norm": 0.1}
         ends = []
-        for ramp_steps in 1, 0:
+        # With this power, only the first step of the long warm-up would be dense.
+        for ramp in {"ramp_steps": 100, "ramp_power": 1e-30}, {"ramp_steps": 0}:
             model = wide()
-            train(model, denser := ours(model, {**options, "ramp_steps": 100}), 1)
+            denser = ours(model, {**options, **delayed, "ramp_steps": 100})
+            train(model, denser, 2)  # With that delay, its first bases have their full strength.
             model = wide()
-            optimizer = ours(model, {**options, "ramp_steps": ramp_steps})
+            optimizer = ours(model, {**options, **ramp})
             optimizer.load_state_dict(denser.state_dict())
             train(model, optimizer, 2)
             optimizer.flush()

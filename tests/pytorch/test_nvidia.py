@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import machine
 import pytest
@@ -24,6 +25,7 @@ from manual_blocks import manual_blocks
 from reference import equal_on_all_ranks, mlp, ours, train
 from scape._comm import aborts, routes, topology
 from scape._comm.node import NodeCommunicator
+from scape._comm.transport import is_staged
 from torch import nn
 
 pytestmark = [pytest.mark.gpu_only, pytest.mark.nvidia]
@@ -105,7 +107,7 @@ def test_each_route_gives_the_bits_of_the_host(ranks, per_machine, options, shor
         assert kinds - {"all_to_all", "all_to_all_single"} == rings
 
 
-def two_sites(folder):
+def two_sites(folder, transport):
     block, _ = manual_blocks("pytorch/launching.md", "python")
     model, device = mlp(), machine.device()
     with pytest.raises(ValueError, match="node_pg_options is 'IB', expected a ProcessGroupNCCL"):
@@ -113,22 +115,28 @@ def two_sites(folder):
     place = {"init_method": f"file://{folder}/sites", "rank": dist.get_rank(), "world_size": 4}
     dist.destroy_process_group()
     dist.init_process_group = partial(dist.init_process_group, **place)
-    optimizer = block(dist=dist, scape=scape, model=model, ranks_per_site=2).opt
+    package = SimpleNamespace(SparseAdamW=partial(scape.SparseAdamW, transport=transport))
+    optimizer = block(dist=dist, scape=package, model=model, ranks_per_site=2).opt
 
     def networks():
         levels = optimizer._replica.within, optimizer._replica.comm.group
-        return [topology.options_of(group, device).config.net_name for group in levels]
+        return [
+            "host" if is_staged(g, device) else topology.options_of(g, device).config.net_name
+            for g in levels
+        ]
 
-    assert networks() == [None, "Socket"]
+    expected = [None, "Socket" if transport else "host"]
+    assert networks() == expected
     optimizer.regroup(None)
-    assert networks() == [None, "Socket"]
+    assert networks() == expected
     train(model, optimizer, 1)
     optimizer.deliver()
     assert equal_on_all_ranks(model)
 
 
-def test_each_level_has_its_own_settings(ranks, tmp_path):
-    on_machines(ranks, PAIRS)(4, two_sites, tmp_path)
+@pytest.mark.parametrize("transport", [None, "nccl"])
+def test_each_level_has_its_own_settings(ranks, tmp_path, transport):
+    on_machines(ranks, PAIRS)(4, two_sites, tmp_path, transport)
 
 
 def die_before(collectives, count, is_dead):

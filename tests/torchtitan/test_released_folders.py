@@ -65,8 +65,9 @@ def write(folder: Path, name: str) -> None:
         shutil.copytree("saved", FIXTURES / name / "checkpoint")
 
 
-def resume(folder: Path, name: str) -> None:
+def resume(folder: Path, name: str, repeats_options: bool = True) -> None:
     options, saved_at, bound = RUNS[name]
+    options = options if repeats_options else {}
     config = tiny_config(folder, saved_at)
     config.checkpointer = checkpointer("checkpoint", saved_at, load_only=True)
     at_save, at_end = train(config, options, until=saved_at), train(config, options)
@@ -83,3 +84,10 @@ def test_a_released_folder_resumes(launch, tmp_path, name):
         launch(2, write, name)
     shutil.copytree(FIXTURES / name / "checkpoint", tmp_path / "checkpoint")
     launch(2, resume, name)
+
+
+@pytest.mark.gloo_only("the releases recorded these runs on CPUs")
+@pytest.mark.parametrize("name", ["d12e4ed/torchtitan", "427423d/torchtitan"])
+def test_without_options_it_keeps_its_rule(launch, tmp_path, name):
+    shutil.copytree(FIXTURES / name / "checkpoint", tmp_path / "checkpoint")
+    launch(2, resume, name, False)

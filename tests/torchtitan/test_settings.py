@@ -83,8 +83,12 @@ def test_other_releases(monkeypatch):
 
 
 def test_defaults():
-    arguments = settings.options_of(config_with({"training.steps": 1000})).arguments
-    assert arguments == {"ramp_steps": 250, "overlap_backward": True}
+    def arguments(**options):
+        return settings.options_of(config_with({"training.steps": 1000}, **options)).arguments
+
+    assert arguments().keys() == {"recipe", "overlap_backward"}
+    assert arguments(recipe=None) == {"recipe": None, "ramp_steps": 250, "overlap_backward": True}
+    assert arguments(damping=8) == {"damping": 8, "overlap_backward": True}
 
 
 @pytest.mark.parametrize(

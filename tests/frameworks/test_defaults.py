@@ -1,0 +1,85 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The settings of a run without options, when it starts and when it resumes."""
+
+from unittest import mock
+
+import pytest
+import torch
+import workload as w
+from recipes import announcements, as_release_0_7, recommending, settings
+from scape import SparseAdamW
+from small_runs import RUNS
+
+pytestmark = pytest.mark.gloo_only("tests/pytorch has the recipe on GPUs")
+
+
+@pytest.fixture
+def short_warm_up():
+    """Overrides conftest's fixture, and so keeps the recipe as it is."""
+
+
+def settings_under(framework, folder, options):
+    made, convert = [], SparseAdamW.from_optimizer
+
+    def keep(*args, **kwargs):
+        made.append(convert(*args, **kwargs))
+        return made[0]
+
+    with mock.patch.object(SparseAdamW, "from_optimizer", keep):
+        RUNS[framework][0](folder, options)
+    shown = settings(made[0])
+    return [shown[name] for name in ("damping", "ramp_steps", "delay", "overlap_backward")]
+
+
+def defaults(folder, framework):
+    delay = int(framework != "Accelerate")
+    for i, (options, expected) in enumerate(
+        [
+            ({}, [8, 64, delay, False]),
+            ({"density": 0.05}, [8, 64, delay, False]),
+            ({"recipe": "recommended"}, [8, 64, 1, True]),
+            ({"recipe": "slow_links", "delay": 0}, [16, 64, 0, True]),
+            (w.NO_RECIPE, [0, 1, 0, False]),
+            ({"damping": 4}, [4, 0, 0, False]),
+            (w.DENSE, [0, 0, 0, False]),
+        ]
+    ):
+        with announcements() as said:
+            assert settings_under(framework, folder / str(i), options) == expected, options
+        assert not said
+
+
+@pytest.mark.parametrize("framework", RUNS)
+def test_the_recipe_is_the_default_unless_options_choose_a_rule(launch, framework):
+    launch(defaults, framework)
+
+
+def resumes(folder, framework):
+    script, file = RUNS[framework]
+    for steps in 1, 3:  # The save is after the warm-up, and then inside it.
+        with recommending(ramp_steps=steps, damping=4):
+            whole = script(folder / str(steps), {})
+        assert torch.equal(script(folder / f"again {steps}", {}, folder / str(steps) / file), whole)
+
+
+@pytest.mark.parametrize("framework", RUNS)
+def test_a_run_keeps_the_recipe_that_it_was_saved_with(launch, framework):
+    launch(resumes, framework)
+
+
+def resumes_earlier_default(folder, framework):
+    """Each run saves after 2 of 12 steps, inside the warm-up of a quarter."""
+    script, file = RUNS[framework]
+    with mock.patch("small_runs.STEPS", 12):
+        with as_release_0_7():
+            whole = script(folder / "old", w.NO_RECIPE)
+        assert torch.equal(script(folder / "new", {}, folder / "old" / file), whole)
+        assert not torch.equal(script(folder / "fresh", {}), whole)
+        if framework != "Accelerate":  # whose script always resumes after step 2
+            later = folder / "new" / file.replace("2", "4")
+            assert torch.equal(script(folder / "newer", {}, later), whole)
+
+
+@pytest.mark.parametrize("framework", RUNS)
+def test_a_run_of_release_0_7_keeps_its_default(launch, framework):
+    launch(resumes_earlier_default, framework)

@@ -1,0 +1,284 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The argument `recipe`: its values, the parts that it leaves off, and its sparsity warm-up."""
+
+import copy
+import inspect
+import logging
+from contextlib import nullcontext
+from unittest import mock
+
+import machine
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from recipes import announcements, as_release_0_7, recommending, settings
+from reference import CLOSE, DENSE, equal_on_all_ranks, flat, gap, loss, mlp, ours, theirs, train
+from regrouping import Member, fails
+from runs import WAYS, Run
+from torch.distributed.algorithms.join import Join
+
+RECIPE = {"recipe": "recommended"}
+SHORT = {**RECIPE, "ramp_steps": 8, "max_grad_norm": 0.1}
+RECOMMENDED = {
+    **{"recipe": "recommended", "density": 0.1, "wire": "float4", "block_length": 1},
+    **{"ramp_steps": 64, "ramp_power": 1, "damping": 8, "delay": 1},
+    **{"overlap_backward": True, "transport": None},
+}
+SLOW_LINKS = {"density": 0.055, "wire": "ternary", "block_length": 16, "damping": 16}
+on_cpus = pytest.mark.gloo_only("the choice of settings does not depend on the device")
+
+
+def values():
+    assert settings(ours(mlp(), RECIPE)) == RECOMMENDED
+    slow = {"recipe": "slow_links"}
+    assert settings(ours(mlp(), slow)) == {**RECOMMENDED, **SLOW_LINKS, **slow}
+    # These values are also the defaults without a recipe.
+    given = {"density": 0.1, "wire": "float4", "block_length": 1, "ramp_steps": 0, "delay": 0}
+    given.update(overlap_backward=False, damping=8, **slow)
+    with announcements() as said:
+        assert settings(ours(mlp(), given)) == {**RECOMMENDED, **given}
+    assert not said
+    assert settings(ours(mlp(), {})) == {**RECOMMENDED, **given, "recipe": None}
+    with pytest.raises(ValueError, match="'fast', expected 'recommended', 'slow_links' or None"):
+        ours(mlp(), {"recipe": "fast"})
+    with pytest.raises(ValueError, match="recipe is True"):
+        ours(mlp(), {"recipe": True})
+    with pytest.raises(ValueError, match="recipe|ramp_steps"):
+        ours(mlp(), {} if dist.get_rank() else RECIPE)
+
+
+@on_cpus
+def test_repr_shows_a_recipes_values_and_the_options_that_override_them(ranks):
+    ranks(2, values)
+
+
+def test_help_shows_the_defaults():
+    shown = str(inspect.signature(scape.SparseAdamW))
+    for default in "'float' = 0.1", "= 'float4'", "overlap_backward: 'bool' = False", "= <8, or 0":
+        assert default in shown
+
+
+def like_its_options():
+    model, twin, dense = mlp(), mlp(), mlp()
+    optimizer, explicit = ours(model, RECIPE), ours(twin, {**RECOMMENDED, "recipe": None})
+    with announcements() as said:
+        train(twin, explicit, 66)
+        train(model, optimizer, 63)
+    assert not said and optimizer.report()["step"] == 62
+    with announcements() as said:
+        train(model, optimizer, range(63, 66))
+    assert said == [mock.ANY] * (dist.get_rank() == 0)
+    assert all("warm-up has ended after 64 steps" in text for text in said)
+    assert optimizer.report()["step"] == 64 and gap(model, twin) == 0
+
+    model = mlp()
+    train(model, ours(model, RECIPE, wire="float32", weight_decay=0), 1)
+    train(dense, theirs(dense, weight_decay=0), 1)
+    assert gap(model, dense) < CLOSE
+
+
+@on_cpus
+def test_it_begins_as_adamw_and_announces_the_end_of_its_warm_up(ranks):
+    ranks(2, like_its_options)
+
+
+def logs():
+    records, log = [], logging.getLogger("scape")
+    log.addHandler(mock.Mock(level=0, handle=records.append))
+    for level in logging.WARNING, logging.INFO:
+        log.setLevel(level)
+        with announcements() as said:
+            ours(mlp(), RECIPE, lag=2)
+        assert not said and len(records) == (level == logging.INFO)
+
+
+@on_cpus
+def test_the_loggers_level_decides_once_a_script_has_set_it(ranks):
+    ranks(1, logs)
+
+
+def left_off():
+    def second(model):
+        optimizer = ours(model, RECIPE, model[0].parameters())
+        optimizer.average_gradients(torch.optim.SGD(model[2].parameters(), 0))
+        return optimizer
+
+    def joined(model):
+        Join([optimizer := ours(model, RECIPE)], divide_by_initial_world_size=False)
+        return optimizer
+
+    def leading(model):
+        other = ours(model[2], RECIPE, delay=0)
+        return ours(model[0], RECIPE, also_steps=other)
+
+    def making(**options):
+        return lambda model: ours(model, RECIPE, **options)
+
+    for make, off, why in [
+        (making(lag=2), ["delay"], "lag is 2"),
+        (making(lag=0), ["delay", "overlap_backward"], "lag is 0"),
+        (making(rank_local="2.bias"), ["delay"], "rank-local"),
+        (making(**DENSE), ["damping", "ramp_steps", "delay"], "the density is 1"),
+        (making(pipeline_group=dist.new_subgroups(1)[0]), ["overlap_backward"], "pipeline"),
+        (second, ["delay"], "average_gradients"),
+        (joined, ["overlap_backward"], "Join"),
+        (leading, ["delay"], "also_steps"),
+    ]:
+        with announcements() as said:
+            optimizer = make(model := mlp())
+            train(model, optimizer, 2)
+            optimizer.load_state_dict(optimizer.state_dict())
+            train(model, optimizer, 1)
+        lacking = [name for name, value in settings(optimizer).items() if value == 0]
+        assert sorted(lacking) == sorted(off) and equal_on_all_ranks(model[0]), why
+        assert len(said) == (dist.get_rank() == 0), said
+        assert all(f"leaves {', '.join(off)} off" in text and why in text for text in said), said
+    assert settings(ours(mlp(), RECIPE, damping=0, ramp_steps=2))["delay"] == 0
+    with pytest.raises(ValueError, match="delay cannot train the rank-local"):
+        ours(mlp(), RECIPE, delay=1, rank_local="2.bias")
+
+
+@on_cpus
+def test_an_impossible_part_is_left_off_and_announced_once(ranks):
+    ranks(2, left_off)
+
+
+def keeps_settings(folder):
+    def new(**options):
+        return Run(**{"ramp_steps": None, **options})
+
+    earlier = {"density": 0.2, "wire": "float8", "ramp_steps": 6, "damping": 4}
+    with recommending(**earlier):
+        run = new(**RECIPE)
+    run.train(0, 3)
+    run.save(folder)
+    expected = run.train(3, 9)
+    for way in WAYS:
+        resumed = new(**RECIPE)
+        with announcements() as said:
+            resumed.load(folder, way)
+        assert settings(resumed.optimizer) == {**RECOMMENDED, **earlier}
+        assert ["ramp_steps=6" in text for text in said] == [True] * (dist.get_rank() == 0)
+        assert resumed.train(3, 9) == expected
+    for options, changes in [
+        ({**RECIPE, "density": 0.1}, {**earlier, "density": 0.1}),
+        ({"recipe": "slow_links"}, {**SLOW_LINKS, "recipe": "slow_links"}),
+    ]:
+        (resumed := new(**options)).load(folder, "dcp")
+        assert settings(resumed.optimizer) == {**RECOMMENDED, **changes}
+        resumed.train(3, 5)
+
+    with as_release_0_7():
+        (run := new(damping=8, delay=1, overlap_backward=True)).train(0, 3)
+        run.save(folder)
+    (resumed := new(**RECIPE)).load(folder, "dcp")
+    assert settings(resumed.optimizer) == {**RECOMMENDED, "ramp_steps": 0}
+    assert resumed.train(3, 9) == run.train(3, 9)
+
+
+@on_cpus
+def test_a_resumed_run_keeps_its_settings_unless_the_script_changes_them(ranks, tmp_path):
+    ranks(2, keeps_settings, tmp_path)
+
+
+def with_a_skipped_step(options, saved=None, first=0):
+    """Returns the final weights, and the states before each step."""
+    model, states = mlp(), {}
+    parts = model, optimizer = model, ours(model, SHORT, **options)
+    for part, state in zip(parts, saved or ()):
+        part.load_state_dict(state)
+    for step in range(first, 11):
+        if saved is None:
+            states[step] = copy.deepcopy([part.state_dict() for part in parts])
+        before, is_bad = flat(model), step == 2
+        (loss(model, step) * (torch.inf if is_bad and dist.get_rank() else 1)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert torch.equal(flat(model), before) == (is_bad or step == SHORT["ramp_steps"])
+    optimizer.deliver()
+    report = optimizer.report()
+    assert (report["step"], report["skipped_steps"]) == (10, 1) and report["density"] < 0.15
+    assert equal_on_all_ranks(model) and loss(model, 0) < loss(mlp(), 0)
+    return flat(model), states
+
+
+def resumes(options):
+    weights, states = with_a_skipped_step(options)
+    for step in machine.size(range(10), emulated=[3]):
+        assert torch.equal(with_a_skipped_step(options, states[step], step)[0], weights), step
+
+
+@pytest.mark.parametrize("options", [{"buckets": 2}, {"overlap_backward": False}], ids=str)
+def test_a_warm_up_with_a_skipped_step_resumes_bitwise_anywhere(ranks, options):
+    ranks(2, resumes, options)
+
+
+def changes_members():
+    """The newcomer's release recommends other settings. Then rank 1 dies, and rank 0 leaves."""
+    rank = dist.get_rank()
+    with recommending(ramp_steps=10) if rank < 2 else nullcontext():
+        member = Member(RECIPE)
+    if member.regroup([0, 1]):
+        member.train(2)
+    member.regroup([0, 1, 2, 3])
+    assert settings(member.optimizer) == {**RECOMMENDED, "ramp_steps": 10}
+    member.train(2)
+    member.compare([0, 1, 2, 3])
+    if rank == 1:
+        member.die()
+    else:
+        assert fails(lambda: member.train(1))
+    if member.regroup([0, 2, 3]):
+        member.train(1)
+    member.regroup([0, 2, 3], leave=rank == 0)
+    if rank >= 2:
+        assert member.step < 10 and member.optimizer.report()["skipped_steps"] == 0
+        member.train(13 - member.step)
+        report = member.optimizer.report()
+        assert report["step"] == 11 and report["density"] < 0.15
+        member.optimizer.deliver()
+        assert loss(member.model, 0) < loss(mlp(), 0)
+    member.compare([2, 3])
+
+
+@pytest.mark.gloo_only("test_regroup.py has GPUs")
+def test_the_members_change_inside_the_warm_up(ranks):
+    ranks(4, changes_members)
+
+
+def frees_memory():
+    def scratch(**options):
+        model, sizes = mlp(), []
+        optimizer = ours(model, SHORT, **options)
+        for step in range(10):
+            train(model, optimizer, [step])
+            sizes.append(optimizer.memory()["scratch"])
+        return sizes
+
+    *warming_up, last, delayed, later = scratch()
+    assert min(warming_up) > last == delayed == later == scratch(ramp_steps=0)[-1]
+
+
+@on_cpus
+def test_the_warm_up_frees_its_memory(ranks):
+    ranks(2, frees_memory)
+
+
+def transports():
+    weights = []
+    for given, used in ({}, "host"), ({"transport": "nccl"}, "nccl"):
+        model = mlp()
+        optimizer = ours(model, SHORT, ramp_steps=3, **given)
+        train(model, optimizer, 5)
+        optimizer.deliver()
+        assert settings(optimizer)["transport"] == used
+        assert ("pinned" in optimizer.memory()) == (used == "host")
+        weights.append(flat(model))
+    assert torch.equal(*weights) and equal_on_all_ranks(model)
+
+
+@pytest.mark.gpu_only
+@pytest.mark.nvidia
+def test_gpus_send_through_the_host_with_the_bits_of_nccl(ranks):
+    ranks(2, transports)

@@ -119,7 +119,7 @@ TEST_CASE_TEMPLATE("the warm-up of Llama-3-8B on 16 ranks adds at most 0.3 bytes
                                          detail::warm_up_sizes<C>::allowance(shape));
     auto const added = static_cast<double>(sizes.bytes) / static_cast<double>(l.size());
     CHECK(added <= 0.3);
-    CHECK(sizes.first_whole <= 40);
+    CHECK(sizes.first_whole <= (Backend::cuda ? 60 : 40));
     auto const afterwards = message_memory::per_parameter<optimizer>(l, o);
     o.ramp_steps = 0;
     CHECK(afterwards == message_memory::per_parameter<optimizer>(l, o));

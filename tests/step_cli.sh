@@ -37,6 +37,11 @@ awk '$1 == "alone" { slept = $2 >= 30 } END { exit !slept }' stdout || fail 'the
 step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --micro-batches 5 --speeds 1 4 \
   --peers ddp-divided scape || fail 'unequal speeds'
 says 'the summed speeds allow 1 ms' '^scape: rank 1: [0-5] micro-batches$'
+step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --time-ramp \
+  --peers scape:recipe=slow_links || fail 'the warm-up'
+says '^peer +step ms +ramp s +ramp adds s +CPU ms +MB ' '^scape:recipe=slow_links( +-?[0-9.]+){4} +0\.0[0-4] '
+step --time-ramp --peers ddp scape && fail 'a warm-up was timed without one'
+grep -q 'needs a peer with a recipe' stderr || fail '--time-ramp without a warm-up'
 step --layer-ms nan && fail 'a layer of nan ms ran'
 grep -q 'must be finite' stderr || fail 'a layer of nan ms'
 

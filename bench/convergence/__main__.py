@@ -42,13 +42,15 @@ def report(runs: list[Run], store: Store, out: Path) -> None:
     print(text, end="")
     out.mkdir(parents=True, exist_ok=True)
     (out / "table.md").write_text(text)
-    from .plot import plot  # --help and --list work without matplotlib
+    from .curve_plot import plot_curves  # --help and --list work without matplotlib
+    from .plot import plot
     from .rate_plot import plot_rates
 
     plot(sections, out / "plot.svg")
     print(f"Wrote {out / 'table.md'} and {out / 'plot.svg'}")
-    if plot_rates(sections, out / "rates.svg"):
-        print(f"Wrote {out / 'rates.svg'}")
+    for draw, name in (plot_rates, "rates.svg"), (plot_curves, "first_steps.svg"):
+        if draw(sections, out / name):
+            print(f"Wrote {out / name}")
 
 
 def main() -> int:

@@ -37,6 +37,10 @@ def rate_text(rate: float) -> str:
     return f"{rate:.1e}".replace(".0e", "e").replace("e-0", "e-")
 
 
+def title_of(run: Run) -> str:
+    return LLAMA_NAMES[run.size] if run.uses("size") else run.workload
+
+
 def draw_curves(axes: Axes, curves: list[Curve]) -> None:
     """Draws each curve through its means, with a bar from the lowest to the highest seed."""
     methods = [rows[0].run.method for rows in curves]
@@ -61,8 +65,7 @@ def draw_curves(axes: Axes, curves: list[Curve]) -> None:
 def draw_panel(axes: Axes, curves: list[Curve]) -> None:
     draw_curves(axes, curves)
     rows = [row for curve in curves for row in curve]
-    run = rows[0].run
-    axes.set_title(LLAMA_NAMES[run.size] if run.uses("size") else run.workload, fontsize="medium")
+    axes.set_title(title_of(rows[0].run), fontsize="medium")
     axes.set_xscale("log")
     rates = sorted({row.run.lr for row in curves[-1]})
     axes.set_xticks(rates, [rate_text(rate) for rate in rates])

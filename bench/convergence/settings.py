@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 SOURCES = 4  # kinds of data; with skew, a rank sees only one
+CURVE_STEPS = 400  # A run of this length keeps the training loss of each step, for a plot.
 PYTHIA = "EleutherAI/pythia-14m"
 
 TWO_RANKS = {"ranks": 2, "weight_decay": 0.01}
@@ -34,7 +35,10 @@ DEPEND_ON_RANKS = ("train_gpt", "resnet", "experts")
 LLAMAS = {1: (2, 64, 176), 2: (4, 128, 352), 3: (5, 256, 704)}  # layers, width, the MLP's width
 BUCKET_SETTINGS = ("residual", "micro_batches")  # of scape with buckets
 LOCAL_SETTINGS = ("local_share", "outer_lr", "error_decay")  # of the prototype with local steps
-SCHEDULE = ("ramp", "ramp_power", "flush", "delay", "delay_start", "kill_every", "damping")
+SCHEDULE = (
+    *("ramp", "ramp_length", "ramp_power", "flush"),
+    *("delay", "delay_start", "kill_every", "damping"),
+)
 DILOCO_SETTINGS = ("interval", "outer_lr", "outer_momentum", "bits", "overlap")
 METHOD_SETTINGS = {
     "dense": (),
@@ -89,6 +93,7 @@ RANGES = {
     "local_steps": (0, 1e8),
     "mask_every": (1, 1e8),
     "start_density": (1e-6, 1),
+    "ramp_length": (0, 1e8),
     "ramp_power": (0.01, 100),
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
     **dict.fromkeys(("skew", "flush", "warmup", "density", "ramp", "dense_start"), (0, 1)),
@@ -140,6 +145,7 @@ class Run:
     wire: str = "float4"
     lag: int = 1
     ramp: float = 0.25
+    ramp_length: int = 0
     ramp_power: float = 1.0
     flush: int = 0
     delay: int = 0
@@ -172,7 +178,7 @@ class Run:
 
     @property
     def ramp_steps(self) -> int:
-        return int(self.ramp * self.steps)
+        return max(int(self.ramp * self.steps), self.ramp_length)
 
     @property
     def rank_shares(self) -> list[int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
 
@@ -24,6 +24,7 @@ class Result:
     parameters: int
     traffic: float  # bytes of the whole run, as a fraction of dense training's
     step_ms: float  # CPU time
+    curve: list[float] = field(default_factory=list)  # each step's training loss: see CURVE_STEPS
 
 
 def dense_bytes(parameters: int, ranks: int) -> float:

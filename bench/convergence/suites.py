@@ -6,14 +6,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from .settings import BEST_RATES, Run, parse_grid, parse_runs
+from .settings import BEST_RATES, CURVE_STEPS, Run, parse_grid, parse_runs
 
 BEST_BATCH = "batch=64 steps=1000"
 LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
-# docs/damping.md recommends these, at dense AdamW's own rate and betas.
-RECOMMENDED = "damping=8 delay=1 ramp=0"
+# These two are the recipes of scape/optim/recipe.hpp, spelled out so that --include can run them
+# with an earlier release's headers. The first takes dense AdamW's own rate and betas.
+RECOMMENDED = "damping=8 delay=1 ramp=0 ramp_length=64"
 # The settings for the slowest links take twice that rate.
 RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.055"
 # These are the settings of 0.5.0, which take 1.5 times dense AdamW's best rate.
@@ -152,8 +153,23 @@ TRAINER_SETTINGS = "ranks=2 beta2=0.999 weight_decay=0 warmup=0 schedule=linear"
 TRAINER = Model(f"{DISTILGPT2} {TRAINER_SETTINGS}", 5e-5, seeds="1")
 # The larger batch sees the same tokens in fewer steps.
 LOW_RATE_MODELS = (MEDIUM, SKEWED, *map(SMALL.changed, ("batch=256 steps=250", "weights=bfloat16")))
+SHORT_MODELS = (
+    *(WORKLOADS[name] for name in ("mlp", "flow", "short_finetune", "lora", "experts")),
+    SMALL,
+)
+SHORT_SEEDS = "5,6"  # No setting was chosen on these.
 
 SUITES = {
+    "short_runs": [
+        line
+        for steps in (60, 150, CURVE_STEPS)
+        for model in SHORT_MODELS
+        for factor in (1, 1 / 10)
+        for line in at_rate(factor, replace(model.changed(f"steps={steps}"), seeds=SHORT_SEEDS))
+    ],
+    "long_warm_up": [
+        line for factor in (1, 1 / 10) for line in at_rate(factor, SMALL.changed("warmup=0.5"))
+    ],
     "damping": against_dense(
         RECOMMENDED, SMALL, *map(SMALL.changed, VARIANTS), SKEWED, MEDIUM, GPT
     ),

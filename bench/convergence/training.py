@@ -23,7 +23,7 @@ from .prototype import prototype
 from .ranks import Scape
 from .recommender import Recommender
 from .regression import LinearRegression, Regression
-from .settings import Run
+from .settings import CURVE_STEPS, Run
 from .small_language import Experts, ShortFinetune
 from .snapshots import Done, Snapshots
 from .store import Result, Store
@@ -123,6 +123,7 @@ def fit(
 ) -> Result:
     done = snapshots.restore(method) if snapshots else Done()
     parts = 1 if run.needs_only_mean_gradient else run.ranks * run.micro_batches
+    losses = []
     for step, batch in enumerate(workload.batches(run)):
         # Also for the steps before a snapshot, which advances the random numbers as they did.
         batches = distribute(batch, parts, bool(run.skew))
@@ -130,6 +131,7 @@ def fit(
             continue
         start = time.process_time()
         loss = backward(run, workload, method, batches)
+        losses.append(loss)
         traffic = method.step(step)
         done = Done(step + 1, done.traffic + traffic, done.seconds + time.process_time() - start)
         if snapshots:
@@ -140,6 +142,8 @@ def fit(
         parameters=len(workload.initial),
         traffic=done.traffic / run.steps,
         step_ms=1000 * done.seconds / run.steps,
+        # A run that has resumed from a snapshot lacks its earlier losses.
+        curve=losses if len(losses) == run.steps == CURVE_STEPS else [],
     )
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from .models import CORPORA, MODELS
-from .runs import RECOMMENDED, Run, Setup, Sparse
+from .runs import RECOMMENDED, SETTINGS, Run, Setup, Sparse, load_run
 from .sizes import SCRATCH, SHARDED_STATE
 
 TINY_CORPUS = "tiny_corpus"
@@ -54,8 +54,8 @@ def make_parser() -> argparse.ArgumentParser:
     add("--gpt-data", metavar="PREFIX", help=f"of the .bin and .idx of {CORPORA['gpt']}")
     add("--llama-data", metavar="PREFIX", help=f"of the .bin and .idx of {CORPORA['llama']}")
     choices = (
-        f"default: {RECOMMENDED} dense 0.1 0.01; {RECOMMENDED} is AdamW with damping 8 and delay 1 "
-        f"at the dense run's rate and betas, and {DAMPED} is scape 0.5's recipe"
+        f"default: {RECOMMENDED} dense 0.1 0.01; {RECOMMENDED} is AdamW with that recipe, at the "
+        f"dense run's rate and betas, and {DAMPED} has scape 0.5's settings"
     )
     densities = [RECOMMENDED, None, 0.1, 0.01]
     add("--densities", nargs="+", type=density, default=densities, help=choices)
@@ -134,9 +134,19 @@ def make_setup(args: argparse.Namespace, family: str) -> Setup:
     )
 
 
+def recommended(args: argparse.Namespace, setup: Setup) -> Sparse:
+    """A run that has begun keeps its settings, which were no recipe's up to release 0.7.0."""
+    folder = args.out / setup.model.name / RECOMMENDED
+    if (folder / SETTINGS).exists() and (stored := load_run(folder).sparse):
+        return stored
+    ramp_steps = setup.model.ramp_steps if args.tiny else 0  # so that a rehearsal has delayed steps
+    steady = Sparse("adamw", 0.1, "float4", ramp_steps, 1.0, damping=8, delay=1)
+    return replace(steady, recommended=True, recipe=RECOMMENDED)
+
+
 def make_sparse(args: argparse.Namespace, setup: Setup, density: float | str) -> Sparse:
     if density == RECOMMENDED:
-        return Sparse("adamw", 0.1, "float4", 0, 1.0, damping=8, delay=1, recommended=True)
+        return recommended(args, setup)
     wire = args.wire or "float4"
     if isinstance(density, str):
         return Sparse(args.optimizer or "adamw", 0.1, wire, 0, 1.0, damping=8, delay=1)

@@ -62,10 +62,16 @@ class Sparse:
     damping: int = 0
     delay: int = 0
     recommended: bool = False  # Other damped runs raise the rate and beta1, as release 0.5.0 did.
+    # scape then chooses the options, and a nonzero ramp_steps shortens its warm-up. The other
+    # fields only serve the estimates, which must work without the package.
+    recipe: str | None = None
 
     def options(self) -> dict[str, Any]:
         """Returns the fields that the worker passes to scape."""
-        return {name: value for name, value in asdict(self).items() if name != "recommended"}
+        if self.recipe:
+            ramp = {"ramp_steps": self.ramp_steps} if self.ramp_steps else {}
+            return {"optimizer": self.optimizer, "recipe": self.recipe, **ramp}
+        return {k: v for k, v in asdict(self).items() if k not in ("recommended", "recipe")}
 
     @property
     def name(self) -> str:

@@ -4,7 +4,7 @@
     python -m bench.step                                  # whole steps, with layers that sleep
     python -m bench.step --links loopback 10gbit 1gbit    # rates need root and iproute2
     python -m bench.step --links 1gbit:20ms 1gbit:100ms   # the round trips that a step waits for
-    python -m bench.step --peers alone ddp scape:overlap_backward=True,density=0.04
+    python -m bench.step --peers alone ddp scape:recipe=recommended,density=0.04
     python -m bench.step --device cuda --ranks 8 --size 256
     python -m bench.step --workload synthetic             # synchronization and optimizer alone
     python -m bench.step --workload pretrained            # whole steps of a language model

@@ -17,6 +17,9 @@ over NCCL, and a layer is a kernel that spins in one thread.
 Damping refreshes its bases more often until step 256. With --steady, damped peers first take these
 steps without sleeping.
 
+A peer such as scape:recipe=recommended runs without its recipe's sparsity warm-up, so that its
+steps are steady. With --time-ramp, it first runs that warm-up, which is timed as a whole.
+
 With --micro-batches, a step has so many passes on all ranks together, and --speeds divides each
 rank's sleep. scape then calls micro_batches(), unless it gets the option divided=False. DDP has
 equal batches. "alone", "ddp-divided" and "ddp-bf16-divided" have the best fixed division.
@@ -41,7 +44,8 @@ from scape._step.division import divide
 
 from . import memory, peers
 from .peers import DDP, DEFAULTS, DIVIDED, HOOK, MASTERS, SCAPE, ZERO
-from .table import ALONE
+from .table import ALONE, Ramp
+from .timing import time_steps
 from .workload import Peer, Run, Workload
 
 SIDE = 1024
@@ -131,6 +135,7 @@ class Layers(Workload):
             raise ValueError("--layer-ms must be finite and at least 0")
         self.dtype = getattr(torch, getattr(args, "dtype", "float32"))
         self.is_steady = getattr(args, "steady", False)
+        self.times_ramp = getattr(args, "time_ramp", False)
         self.count = getattr(args, "micro_batches", None)
         self.speeds = getattr(args, "speeds", None) or [1.0] * args.ranks
         self.earlier_speeds = getattr(args, "earlier_speeds", None) or self.speeds
@@ -141,6 +146,8 @@ class Layers(Workload):
             raise ValueError("--micro-batches must be at least --ranks")
         if self.earlier_speeds != self.speeds and args.warmup <= ADAPTING_STEPS:
             raise ValueError(f"--earlier-speeds needs a --warmup above {ADAPTING_STEPS}")
+        if self.times_ramp and args.peers and not any(p.setting("ramp_steps") for p in args.peers):
+            raise ValueError("--time-ramp needs a peer with a recipe or ramp_steps")
 
     @staticmethod
     def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -149,6 +156,7 @@ class Layers(Workload):
         add("--layer-ms", type=float, help="forward and backward (default: 24; on GPUs 0.25)")
         add("--dtype", choices=["float32", "bfloat16"], default="float32", help="of the weights")
         add("--steady", action="store_true", help=f"skip damping's first {EARLY_STEPS} steps")
+        add("--time-ramp", action="store_true", help="also time scape's sparsity warm-up")
         add("--micro-batches", type=int, help="of all ranks together (default: one per rank)")
         add("--speeds", type=float, nargs="+", help="one per rank (default: 1)")
         earlier = f"until {ADAPTING_STEPS} steps before the timed ones"
@@ -157,11 +165,11 @@ class Layers(Workload):
 
     def default_peers(self) -> Sequence[str]:
         overlapped = f"{SCAPE}:overlap_backward=True"
-        further = ("residual_dtype=bfloat16", "delay=1", "delay=1,damping=8")
+        further = [f"{overlapped},{option}" for option in ("residual_dtype=bfloat16", "delay=1")]
         needless = MASTERS if self.dtype == torch.float32 else HOOK
         kinds = (kind for kind in self.kinds if kind not in (needless, DEFAULTS))
         kinds = (kind for kind in kinds if self.count or not kind.endswith(DIVIDED))
-        return [*kinds, overlapped, *(f"{overlapped},{option}" for option in further)]
+        return [*kinds, overlapped, *further, f"{SCAPE}:recipe=recommended"]
 
     def variants(self, folder: Path) -> Iterator[str]:
         size, self.folder = self.args.size, folder
@@ -194,7 +202,8 @@ class Layers(Workload):
     def start(self, peer: Peer, device: torch.device) -> Run:
         memory.keep_freed_memory()
         model = Model(self.args.size, self.layer_ms, device, self.dtype)
-        sparse = {"density": 0.1, "ramp_steps": 0}
+        ramp_steps = (peer.setting("ramp_steps") or 0) if self.times_ramp else 0
+        sparse = {"ramp_steps": ramp_steps}
         training = peers.training_of(model, peer, {}, sparse, DDP_BUCKET_MIB[device.type])
 
         seconds, steps = model.forward_seconds, itertools.count()
@@ -208,18 +217,20 @@ class Layers(Workload):
             training.update()
             (training.optimizer if training.optimizer and peer.is_scape else model).zero_grad()
 
-        if self.is_steady and training.optimizer and peer.options.get("damping"):
-            saved = self.folder / f"{peer.name} {dist.get_rank()}"
-            pass_early_steps(model, training.optimizer, step, saved)
-            steps = itertools.count()
-
         def note() -> str:
             report = training.optimizer.report() if training.optimizer and peer.is_scape else {}
             own = report.get(f"micro_batches_{dist.get_rank()}")
             return "" if own is None else f"{own} micro-batches"
 
         noise_mib = model.noise.nbytes / memory.MIB
-        return Run(step, self.args.size * LAYER, training.optimizer, note=note, input_mib=noise_mib)
+        run = Run(step, self.args.size * LAYER, training.optimizer, note=note, input_mib=noise_mib)
+        if ramp_steps:
+            run.ramp = Ramp(ramp_steps, time_steps(run, ramp_steps, device, None)[0])
+        if self.is_steady and training.optimizer and peer.setting("damping"):
+            saved = self.folder / f"{peer.name} {dist.get_rank()}"
+            pass_early_steps(model, training.optimizer, step, saved)
+        steps = itertools.count()
+        return run
 
 
 WORKLOAD = Layers

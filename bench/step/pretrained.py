@@ -66,7 +66,7 @@ class Pretrained(Workload):
         super().__init__(args, other_options)
         if min(args.batch, args.warmup) < 1 or args.context < 2:
             raise ValueError("--batch and --warmup must be at least 1, and --context at least 2")
-        if not 0 < args.density <= 1:
+        if args.density is not None and not 0 < args.density <= 1:
             raise ValueError("--density must be more than 0 and at most 1")
         if args.device != "cpu":
             raise ValueError("this workload runs on CPUs only")
@@ -76,7 +76,7 @@ class Pretrained(Workload):
         add = parser.add_argument
         add("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a name or a folder")
         add("--dtypes", nargs="+", choices=list(PEERS), default=list(PEERS), help="of the weights")
-        add("--density", type=float, default=0.1, help="scape's (default: 0.1)")
+        add("--density", type=float, help="scape's (default: 0.1, or that of a peer's recipe)")
         add("--batch", type=int, default=1, help="sequences per rank (default: 1)")
         add("--context", type=int, default=64, help="tokens per sequence (default: 64)")
         parser.set_defaults(steps=3, warmup=2)
@@ -117,7 +117,9 @@ class Pretrained(Workload):
         with_gradients = live_mib()
         model.zero_grad()
         live_mib()
-        sparse = {"density": self.args.density, "ramp_steps": self.args.warmup}
+        sparse = {"ramp_steps": self.args.warmup}
+        if self.args.density is not None:
+            sparse["density"] = self.args.density
         training = peers.training_of(model, peer, ADAMW, sparse)
         tokens = itertools.cycle(batches)
 

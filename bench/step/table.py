@@ -5,6 +5,8 @@ step ms      median over the timed steps, each until its last rank has finished
 added ms     less the step of the peer "alone"
 over ...     speed-up over the fastest of those dense peers
 ... / added  the time that the fastest of those adds, divided by this peer's
+ramp s       scape's whole sparsity warm-up, with --time-ramp
+ramp adds s  less as many of the timed steps
 model ms     the step by the cost model of bench/scaling
 CPU ms       rank 0's processor time; on GPUs the time to enqueue the step
 MB           payload received per step, in the mean over ranks
@@ -36,6 +38,16 @@ class Point(NamedTuple):
     loss: float
 
 
+class Ramp(NamedTuple):
+    """The length and duration of scape's sparsity warm-up."""
+
+    steps: int
+    seconds: float
+
+    def added_seconds(self, step_ms: float) -> float:
+        return self.seconds - self.steps * step_ms / 1e3
+
+
 @dataclass
 class Result:
     """One peer's row."""
@@ -50,6 +62,7 @@ class Result:
     phases_ms: list[float] = field(default_factory=list)
     curve: list[Point] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    ramp: Ramp | None = None
 
 
 def print_rows(corner: str, rows: Mapping[str, Mapping[str, str]], titles: Sequence[str]) -> None:
@@ -85,6 +98,8 @@ def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[
             ("added ms", added, 2),
             *((f"over {title}", ms / r.step_ms, 2) for title, ms in fastest.items()),
             *((f"{title} added / added", gain(ms, added), 2) for title, ms in fastest.items()),
+            ("ramp s", r.ramp.seconds if r.ramp else None, 2),
+            ("ramp adds s", r.ramp.added_seconds(r.step_ms) if r.ramp else None, 2),
             ("model ms", r.model_ms, 2),
             ("CPU ms", r.cpu_ms, 2),
             ("MB", r.received_mb, 2),

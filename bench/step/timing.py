@@ -117,7 +117,7 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
     memory.reset_peak(device)
 
     pauses = workload.interval == 1 and not workload.back_to_back
-    if pauses and peer.options.get("delay") and dist.get_rank() == 0:
+    if pauses and peer.setting("delay") and dist.get_rank() == 0:
         warnings.warn(
             "this workload synchronizes the ranks and their GPUs after every step, so its times "
             "do not show what the delay hides; use the workload layers",
@@ -163,5 +163,6 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
         loss=loss,
         phases_ms=phases,
         curve=curve,
+        ramp=run.ramp,
         notes=[f"rank {rank}: {note}" for rank, note in enumerate(notes) if note],
     )

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from scape._core import recipes
 
-from .table import ALONE, Result
+from .table import ALONE, Ramp, Result
 
 
 class Peer:
@@ -32,6 +33,10 @@ class Peer:
             with suppress(ValueError, SyntaxError):  # a word, such as float8
                 self.options[key] = ast.literal_eval(value)
 
+    def setting(self, name: str) -> Any:
+        """Returns the option's value, or else that of the peer's recipe, or else None."""
+        return {**recipes().get(self.options.get("recipe"), {}), **self.options}.get(name)
+
 
 @dataclass
 class Run:
@@ -44,6 +49,7 @@ class Run:
     loss: Callable[[], float] | None = None
     note: Callable[[], str] = lambda: ""  # after the last step, for below the table
     input_mib: float = 0  # memory that is not the training's
+    ramp: Ramp | None = None  # if the workload has timed it
 
 
 class Workload(ABC):

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! A C trainer over MPI, with the recommended settings. The argument is a folder for checkpoints,
+//! A C trainer over MPI, with the recommended recipe. The argument is a folder for checkpoints,
 //! from which a second run continues.
 
 #include <mpi.h>
@@ -48,6 +48,7 @@ int main(int argc, char** argv) {
       SCAPE_TENSOR("b", weights.b, 1, 1, outputs),
   };
   scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  check(scape_use_recipe(&settings, SCAPE_RECIPE_RECOMMENDED));
   settings.weight_decay = 0.01F;  // Keep your AdamW's betas, weight decay and clipping.
   scape_optimizer* optimizer = NULL;
   check(scape_create_mpi(&optimizer, MPI_COMM_WORLD, tensors, 2, &settings));

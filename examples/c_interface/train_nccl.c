@@ -102,6 +102,7 @@ static void* run_rank(void* own_comm) {
   scape_tensor const tensors[] = {SCAPE_TENSOR("w", gpu->weights.w, 1, outputs, inputs),
                                   SCAPE_TENSOR("b", gpu->weights.b, 1, 1, outputs)};
   scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  check(scape_use_recipe(&settings, SCAPE_RECIPE_RECOMMENDED));
   settings.ranks_per_node = ranks_per_node;  // On a cluster, take SCAPE_DETECT_NODES.
   scape_optimizer* optimizer = NULL;
   check(scape_create_nccl(&optimizer, comms[rank], stream, tensors, 2, &settings));

@@ -31,6 +31,7 @@ int main(int argc, char** argv) {
   sparse_adamw_settings settings = sparse_adamw_defaults();
   settings.damping = 8;
   settings.delay = 1;
+  settings.ramp_steps = 64;
   sparse_adamw_t* optimizer;
   check(sparse_adamw_create_mpi(&optimizer, MPI_COMM_WORLD, tensors, 2, settings));
   check(sparse_adamw_load(optimizer, folder, &step));

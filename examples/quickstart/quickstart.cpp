@@ -13,9 +13,9 @@ int main() {
   constexpr std::int64_t rows = 100, columns = 200, n = rows * columns;
 
   scape::run_threads(ranks, [](scape::thread_communicator& comm) {
-    scape::sparse_optimizer_options const options{.delay = 1, .damping = 8};
+    auto const [options, shards] = scape::settings_of(scape::recipe::recommended);
     std::vector<scape::parameter_span> const tensors = {{.length = n, .columns = columns}};
-    scape::layout const layout(n, comm.size(), tensors, {.balance = options.density});
+    scape::layout const layout(n, comm.size(), tensors, shards);
     auto opt = scape::make_optimizer<scape::adamw>(comm, layout, options);
 
     std::vector<float> weights(n), gradient(n), target(n);

@@ -23,7 +23,8 @@ struct recipe {
 
 struct settings {
   std::string suite = "default";
-  std::string optimizer = {};  // a single run instead of a suite
+  std::string optimizer = {};    // a single run instead of a suite
+  std::string recipe_name = {};  // of a scape::recipe
   std::string wire = "float4";
   std::optional<std::int64_t> ramp = {};
   double ramp_power = 1;

@@ -171,8 +171,40 @@ recipe recipe_of_flags(settings const& s) { return {s.damping, s.delay, s.beta1}
 
 bool is_demo(settings const& s) { return s.suite == "quick" || s.suite == "demo"; }
 
-// Where no flag says otherwise, the suite `quick` has the recommended settings, and `demo` those of
-// release 0.5.0. --damping 0 turns all of them off.
+// Sets what --recipe stands for, except where a flag has set it.
+void use_recipe([[maybe_unused]] support::command_line const& options,
+                [[maybe_unused]] settings& s) {
+#if __has_include(<scape/optim/recipe.hpp>)  // bench/convergence also builds with older headers
+  auto const [sync, shards] = scape::settings_of(
+      s.recipe_name == "slow_links" ? scape::recipe::slow_links : scape::recipe::recommended);
+  if (!options.given("--density")) s.sync.density = sync.density;
+  if (!options.given("--wire")) s.wire = scape::wire_name(sync.format);
+  if (!options.given("--block-length")) s.block_length = shards.block_length;
+  if (!options.given("--ramp")) s.ramp = sync.ramp_steps;
+  if (!options.given("--ramp-power")) s.ramp_power = sync.ramp_power;
+  if (!options.given("--damping")) s.damping = sync.damping;
+  if (!options.given("--delay") && s.sync.lag == 1) s.delay = sync.delay;
+#else
+  throw support::usage_error("--recipe: this version of scape has none");
+#endif
+}
+
+// Whether --resume continues a demo that was sparse in its first step, as in release 0.7.0.
+bool resumes_without_warm_up(settings const& s) {
+  auto const curve = s.out / fmt::format("scape-adamw-10-seed{}.csv", s.seed);
+  if (!s.resume || !std::filesystem::exists(curve)) return false;
+  auto const first = read_curve(curve, 1);
+  return !first.empty() && first[0].sync.density < 0.5;
+}
+
+// The suite `quick` has the recommended recipe, unless flags or an earlier run have chosen.
+bool is_recommended_demo(support::command_line const& options, settings const& s) {
+  return s.suite == "quick" && !options.given("--damping") && !options.given("--delay") &&
+         !compat::resumes_undamped_demo(s) && !resumes_without_warm_up(s);
+}
+
+// Without a recipe, and where no flag says otherwise, the suite `quick` has the settings of release
+// 0.7.0, and `demo` those of 0.5.0. --damping 0 turns all of them off.
 recipe demo_recipe(support::command_line const& options, settings const& s) {
   if (options.given("--damping") ? s.damping == 0 : compat::resumes_undamped_demo(s))
     return recipe_of_flags(s);
@@ -214,7 +246,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
 }
 
 std::vector<run> make_runs(settings const& s) {
-  auto const densities = is_demo(s) ? std::vector{0.1} : std::vector{0.1, 0.04, 0.01};
+  auto const densities = is_demo(s) ? std::vector{s.sync.density} : std::vector{0.1, 0.04, 0.01};
   std::vector<run> runs;
   for (std::uint64_t seed = s.seed; seed - s.seed < s.seeds; ++seed) {
     if (!s.optimizer.empty()) {
@@ -283,13 +315,19 @@ void add_options(support::command_line& options, settings& s) {
   using support::count, support::one_of, support::positive, support::range;
   options.add(
       "--suite", &s.suite,
-      "runs to compare; quick: dense AdamW, and sparse AdamW at 10 % with --damping 8 --delay 1; "
-      "demo: also AdamS, and --beta1 0.97 for sparse AdamW; quality: one more rule than default",
+      "runs to compare; quick: dense AdamW, and sparse AdamW with the recommended recipe; demo: "
+      "also AdamS, and --damping 8 --delay 1 --beta1 0.97 for sparse AdamW; quality: one more rule "
+      "than default",
       one_of({"default", "quick", "demo", "quality"}));
   options.add(
       "--optimizer", &s.optimizer, "a single run instead of a suite",
       one_of({"dense-adams", "dense-adamw", "scape-adams", "scape-adamw", "scape-published"}));
   options.excludes("--optimizer", "--suite");
+  options.add(
+      "--recipe", &s.recipe_name,
+      "settings of a sparse run, which other flags override; give slow_links twice the --lr",
+      one_of({"recommended", "slow_links"}));
+  options.needs("--recipe", "--optimizer");
   options.add("--density", &s.sync.density, "share of the matrices' elements sent per step",
               range(1e-6, 1));
   options.needs("--density", "--optimizer");
@@ -318,7 +356,8 @@ void add_options(support::command_line& options, settings& s) {
               support::one_of({"1", "8", "16"}));
   options.add("--lag", &s.sync.lag, "steps between choosing a mask and using it", range(0, 1000));
   options.add("--damping", &s.damping,
-              "directions that sparse runs damp per matrix, such as 8; --ramp then defaults to 0",
+              "directions that sparse runs damp per matrix, such as 8; without --recipe, --ramp "
+              "then defaults to 0",
               range(0, 32));
   options.add("--delay", &s.delay, "1: sparse runs exchange beside the next step", range(0, 1));
   options.add("--delay-start", &s.delay_start, "the first delayed step [the end of --ramp]",
@@ -365,6 +404,11 @@ int main(int argc, char** argv) {
       throw support::usage_error(
           fmt::format("--micro-batches {} does not divide --batch {}", s.micro_batches, s.batch));
     }
+    if (!s.recipe_name.empty() && s.optimizer.starts_with("dense")) {
+      throw support::usage_error("--recipe needs a sparse run");
+    }
+    if (is_recommended_demo(options, s)) s.recipe_name = "recommended";
+    if (!s.recipe_name.empty()) use_recipe(options, s);
     if (s.delay_start && s.delay == 0) throw support::usage_error("--delay-start needs --delay 1");
     if (s.delay > 0 && (s.sync.lag != 1 || s.optimizer.starts_with("dense"))) {
       throw support::usage_error("--delay 1 needs a sparse run with --lag 1");
@@ -372,7 +416,8 @@ int main(int argc, char** argv) {
     if (s.damping > 0 && s.optimizer.starts_with("dense")) {
       throw support::usage_error("--damping needs a sparse run");
     }
-    s.sparse_adamw = is_demo(s) ? demo_recipe(options, s) : recipe_of_flags(s);
+    s.sparse_adamw =
+        is_demo(s) && s.recipe_name.empty() ? demo_recipe(options, s) : recipe_of_flags(s);
     s.sync.beta1 = static_cast<float>(s.beta1);
     s.sync.beta2 = static_cast<float>(s.beta2);
     s.sync.max_norm = static_cast<float>(s.clip);

@@ -30,6 +30,9 @@ refuse '--delay does not work with' $sparse --delay 1 --wire fp16 --out out
 refuse '--damping does not work with' $sparse --damping 8 --wire fp16 --out out
 refuse '--damping does not work with' $sparse --damping 8 --preset literal --out out
 refuse '--damping needs' $small --optimizer dense-adamw --damping 8 --out out
+refuse '--recipe needs' $small --optimizer dense-adamw --recipe recommended --out out
+refuse '--recipe requires --optimizer' $small --recipe slow_links --out out
+refuse '--recipe does not work with' $sparse --recipe recommended --wire fp16 --out out
 refuse 'absent' $small --corpus absent --out out
 refuse 'too small' $small --context 4000 --out out
 
@@ -55,19 +58,26 @@ in_demo dense-adamw --lr 1.1e-2
 in_demo scape-adamw --lr 1.65e-2 --damping 8 --delay 1 --beta1 0.97
 "$program" $small --steps 4 --suite quick --out demo > /dev/null || fail quick
 [ "$(cut -d, -f1 demo/summary.csv | xargs)" = 'run dense-adamw scape-adamw-10' ] || fail "quick: runs"
+in_demo scape-adamw --lr 1.1e-2 --recipe recommended
+grep -q 'damping [1-9].* [1-9][0-9]* steps of sparsity warm-up' demo/report.html || fail "quick: warm-up"
+"$program" $small --steps 4 --suite quick --damping 8 --delay 1 --out demo > /dev/null || fail quick
 in_demo scape-adamw --lr 1.1e-2 --damping 8 --delay 1
+in_demo scape-adamw --lr 1.1e-2 --recipe slow_links --density 0.1 --wire float4 --block-length 1 \
+  --damping 8 --ramp 0
 for flags in '--damping 0 --lr 0.01' '--damping 2 --delay 0 --beta1 0.9 --lr 0.01' \
   '--damping 2 --lag 0 --beta1 0.8 --lr 0.01 --ramp 2'; do
   "$program" $small --steps 4 --suite demo $flags --out demo > /dev/null || fail "demo $flags"
   in_demo scape-adamw $flags
 done
 # A resumed demo keeps its recipe. Before release 0.5.0, that was the one of --damping 0.
-for flags in '' '--damping 0'; do
-  "$program" $small --steps 4 --suite demo $flags --checkpoint-every 2 --out demo > whole_demo ||
+# Up to 0.7.0, the suite `quick` had that of --damping 8.
+for flags in demo 'demo --damping 0' quick 'quick --damping 8'; do
+  "$program" $small --steps 4 --suite $flags --checkpoint-every 2 --out demo > whole_demo ||
     fail "demo $flags"
   cp demo/summary.csv whole_demo.csv
   rm demo/*-seed1/*.step-4.*
-  "$program" $small --steps 4 --suite demo --resume --out demo > stdout || fail "resumed demo $flags"
+  "$program" $small --steps 4 --suite ${flags%% *} --resume --out demo > stdout ||
+    fail "resumed demo $flags"
   [ "$(cut -d, -f8 demo/summary.csv)" = "$(cut -d, -f8 whole_demo.csv)" ] ||
     fail "resumed demo $flags: other weights"
   grep -qxF "$(grep ' parameters\. ' whole_demo)" stdout || fail "resumed demo $flags: other recipe"

@@ -13,7 +13,7 @@ int main() {
   constexpr std::int64_t rows = 100, columns = 200, n = rows * columns;
 
   scape::run_threads(ranks, [](scape::thread_communicator& comm) {
-    auto const [options, shards] = scape::settings_of(scape::recipe::recommended);
+    auto const [options, shards] = scape::settings_of(scape::recipe_name::recommended);
     std::vector<scape::parameter_span> const tensors = {{.length = n, .columns = columns}};
     scape::layout const layout(n, comm.size(), tensors, shards);
     auto opt = scape::make_optimizer<scape::adamw>(comm, layout, options);

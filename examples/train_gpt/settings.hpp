@@ -24,7 +24,7 @@ struct recipe {
 struct settings {
   std::string suite = "default";
   std::string optimizer = {};    // a single run instead of a suite
-  std::string recipe_name = {};  // of a scape::recipe
+  std::string recipe_name = {};  // of a scape::recipe_name
   std::string wire = "float4";
   std::optional<std::int64_t> ramp = {};
   double ramp_power = 1;

@@ -175,8 +175,9 @@ bool is_demo(settings const& s) { return s.suite == "quick" || s.suite == "demo"
 void use_recipe([[maybe_unused]] support::command_line const& options,
                 [[maybe_unused]] settings& s) {
 #if __has_include(<scape/optim/recipe.hpp>)  // bench/convergence also builds with older headers
-  auto const [sync, shards] = scape::settings_of(
-      s.recipe_name == "slow_links" ? scape::recipe::slow_links : scape::recipe::recommended);
+  auto const [sync, shards] =
+      scape::settings_of(s.recipe_name == "slow_links" ? scape::recipe_name::slow_links
+                                                       : scape::recipe_name::recommended);
   if (!options.given("--density")) s.sync.density = sync.density;
   if (!options.given("--wire")) s.wire = scape::wire_name(sync.format);
   if (!options.given("--block-length")) s.block_length = shards.block_length;

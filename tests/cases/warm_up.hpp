@@ -20,7 +20,7 @@ TEST_CASE_TEMPLATE("a warm-up with a skipped step and a resume equals its serial
                    Backend, COMMUNICATORS) {
   constexpr std::int64_t length = Backend::cuda ? 18 : 64, resumed_step = 11, steps = length + 3;
   Backend::ranks(2, [&](auto& comm) {
-    auto o = settings_of(recipe::recommended).options;
+    auto o = settings_of(recipe_name::recommended).options;
     o.ramp_steps = length;
     o.buckets = 3;
     check_boosted_steps<Backend>(comm, 1, o, resumed_step, steps);
@@ -111,7 +111,7 @@ TEST_CASE_TEMPLATE("the warm-up of Llama-3-8B on 16 ranks adds at most 0.3 bytes
   using optimizer = sparse_optimizer<adamw, C>;
   auto const l = message_memory::llama_3_8b(16);
   for (int const count : {8, 16, 64}) {
-    auto o = settings_of(recipe::recommended).options;
+    auto o = settings_of(recipe_name::recommended).options;
     o.buckets = count;
     auto const config = detail::config_of<adamw>(o);
     detail::optimizer_shape const shape(l, o, {});

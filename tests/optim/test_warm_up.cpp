@@ -23,7 +23,7 @@ using host_trainer = delays::trainer<thread_backend, thread_communicator>;
 using detail::damping_fade;
 
 sparse_optimizer_options recommended(int buckets = 2) {
-  auto o = settings_of(recipe::recommended).options;
+  auto o = settings_of(recipe_name::recommended).options;
   o.buckets = buckets;
   return o;
 }
@@ -37,13 +37,13 @@ int withheld(host_trainer& r) {
 }
 
 TEST_CASE("a recipe's layout is balanced for its density, and an unknown recipe is refused") {
-  for (auto const name : {recipe::recommended, recipe::slow_links}) {
+  for (auto const name : {recipe_name::recommended, recipe_name::slow_links}) {
     auto const [options, shards] = settings_of(name);
     CHECK(shards.balance == options.density);
     CHECK(detail::config_of<adamw>(options).short_warm_up() == 64);
   }
   // NOLINTNEXTLINE(*EnumCastOutOfRange)
-  CHECK(rejects([] { (void)settings_of(static_cast<recipe>(2)); }, {"not a recipe"}));
+  CHECK(rejects([] { (void)settings_of(static_cast<recipe_name>(2)); }, {"not a recipe"}));
 }
 
 TEST_CASE("the fade is a power of the fraction that damping keeps") {

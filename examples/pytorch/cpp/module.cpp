@@ -152,8 +152,8 @@ void bind_regrouping(nb::module_& m) {
 //! Maps each recipe's name to its values, as keyword arguments of SparseAdamW.
 nb::dict recipes() {
   nb::dict all;
-  for (auto const& [name, which] : {std::pair("recommended", scape::recipe::recommended),
-                                    std::pair("slow_links", scape::recipe::slow_links)}) {
+  for (auto const& [name, which] : {std::pair("recommended", scape::recipe_name::recommended),
+                                    std::pair("slow_links", scape::recipe_name::slow_links)}) {
     auto const [options, shards] = scape::settings_of(which);
     nb::dict values;
     values["density"] = options.density;

@@ -13,7 +13,7 @@
 namespace scape {
 
 //! Names a set of settings. A later release may recommend other values under the same name.
-enum class recipe : std::uint8_t {
+enum class recipe_name : std::uint8_t {
   //! Damping, the delay and a short sparsity warm-up. Keep AdamW's learning rate and betas.
   recommended,
   //! The same with about a fifth of the bytes, for links on which the delay cannot hide a
@@ -33,10 +33,10 @@ struct recipe_settings {
 //! Clipping stays off until you set `max_norm`. Two recommendations change the trainer's calls, and
 //! so are not among the values: `buckets` for a trainer that calls add_gradient() in its backward
 //! pass, and host_staged_communicator on GPUs. Throws argument_error if `name` is no recipe.
-[[nodiscard]] inline recipe_settings settings_of(recipe name) {
-  detail::expect(name <= recipe::slow_links, "settings_of", "the argument is not a recipe");
+[[nodiscard]] inline recipe_settings settings_of(recipe_name name) {
+  detail::expect(name <= recipe_name::slow_links, "settings_of", "the argument is not a recipe");
   recipe_settings result{{.ramp_steps = detail::fade_steps, .delay = 1, .damping = 8}, {}};
-  if (name == recipe::slow_links) {
+  if (name == recipe_name::slow_links) {
     result.options.density = 0.055;
     result.options.format = wire::ternary;
     result.options.damping = 16;

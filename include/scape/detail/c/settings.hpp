@@ -48,8 +48,8 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
   auto s = read_settings(op, given);
   expect(name == SCAPE_RECIPE_RECOMMENDED || name == SCAPE_RECIPE_SLOW_LINKS, op,
          "recipe is not a scape_recipe");
-  auto const [options, shards] =
-      settings_of(name == SCAPE_RECIPE_RECOMMENDED ? recipe::recommended : recipe::slow_links);
+  auto const [options, shards] = settings_of(
+      name == SCAPE_RECIPE_RECOMMENDED ? recipe_name::recommended : recipe_name::slow_links);
   s.density = options.density;
   s.format = static_cast<scape_format>(std::ranges::find(wires, options.format) - wires.begin());
   s.block_length = shards.block_length;

@@ -94,7 +94,7 @@ nav:
       - api/python.md
       - api/integrations.md
   - Guides:
-      - Damping: docs/damping.md
+      - The recipe and damping: docs/damping.md
       - Delay: docs/delay.md
       - Transports: docs/transports.md
       - Unequal machines: docs/unequal.md

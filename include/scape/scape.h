@@ -51,8 +51,8 @@ typedef enum {
 
 //! Names a set of settings for scape_use_recipe(). A later release may recommend other values.
 typedef enum {
-  SCAPE_RECIPE_RECOMMENDED,  //!< Damping, the delay and a short sparsity warm-up, at AdamW's rate.
-  SCAPE_RECIPE_SLOW_LINKS    //!< The same with a fifth of the bytes, at twice AdamW's rate.
+  SCAPE_RECIPE_RECOMMENDED = 1,  //!< Damping, the delay and a short warm-up, at AdamW's rate.
+  SCAPE_RECIPE_SLOW_LINKS        //!< The same with a fifth of the bytes, at twice AdamW's rate.
 } scape_recipe;
 
 //! One rank's optimizer.

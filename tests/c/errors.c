@@ -38,7 +38,8 @@ void test_refused_creation(c_rank const* self) {
   refused(create(&optimizer, self, t, tensor_count, NULL), "settings is NULL");
   refused(create(&optimizer, self, t, 0, &s), "count is 0");
   refused(scape_use_recipe(NULL, SCAPE_RECIPE_RECOMMENDED), "settings is NULL");
-  refused(scape_use_recipe(&s, SCAPE_RECIPE_SLOW_LINKS + 1), "not a scape_recipe");
+  // NOLINTNEXTLINE(*EnumCastOutOfRange)
+  refused(scape_use_recipe(&s, 0), "not a scape_recipe");
 #ifdef SCAPE_C_NCCL
   refused(scape_create_nccl(&optimizer, NULL, self->stream, t, tensor_count, &s), "comm is NULL");
   SCAPE_REFUSED_WITH(s.threads = 2, "only to MPI");

@@ -233,10 +233,9 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
   expect(o.nan <= nan_policy::last, op, "nan is not a nan_policy");
   expect_valid_sizes(op, o);
   auto const everything = layout.plan(1, 0).total();
-  expect(
-      o.ramp_steps >= 0 || o.damping > 0 || layout.plan(o.density).total() == everything, op,
-      "ramp_steps is not set; start from settings_of(recipe_name::recommended), or without damping "
-      "take 3/4 of the run's steps with ramp_power 0.5, or 0 for no ramp");
+  expect(o.ramp_steps >= 0 || o.damping > 0 || layout.plan(o.density).total() == everything, op,
+         "ramp_steps is not set, which a sparse run without damping needs; take 3/4 of the run's "
+         "steps with ramp_power 0.5, or 0 for no ramp, or use a recipe with its damping");
   expect(o.density > 0 || o.ramp_steps <= 0, op, "a geometric ramp cannot end at density 0");
 }
 

@@ -3,15 +3,13 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
-from .plot import STYLES, save
-from .rate_plot import PANEL_INCHES, rate_text, title_of
+from .plot import STYLES
+from .rate_plot import panel_grid, rate_text, save_grid, title_of
 from .table import Row
 
 COLUMNS = 3
@@ -50,19 +48,8 @@ def plot_curves(sections: dict[str, list[Row]], path: Path) -> bool:
     panels = [rows for rows in with_curves if len({row.run.method for row in rows}) > 1]
     if not panels:
         return False
-    columns = min(len(panels), COLUMNS)
-    lines = math.ceil(len(panels) / columns)
-    size = (1.4 * PANEL_INCHES * max(columns, 2), PANEL_INCHES * lines + 0.6)
-    figure = Figure(figsize=size, layout="constrained", facecolor="white")
-    handles = {}
-    for number, rows in enumerate(panels, 1):
-        axes = figure.add_subplot(lines, columns, number)
+    figure, cells = panel_grid(len(panels), COLUMNS, aspect=1.4)
+    for axes, rows in zip(cells, panels):
         draw_panel(axes, rows)
-        handles.update({each.get_label(): each for each in axes.lines if not each.is_dashed()})
-    figure.legend(
-        handles=list(handles.values()), loc="outside upper center", ncols=2, frameon=False
-    )
-    figure.supxlabel("step; dashed lines have a lower learning rate", fontsize="medium")
-    figure.supylabel("training loss", fontsize="medium")
-    save(figure, path)
+    save_grid(figure, "step; dashed lines have a lower learning rate", "training loss", path)
     return True

@@ -77,24 +77,31 @@ def draw_panel(axes: Axes, curves: list[Curve]) -> None:
     axes.spines[["top", "right"]].set_visible(False)
 
 
+def panel_grid(count: int, most_columns: int, aspect: float = 1) -> tuple[Figure, list[Axes]]:
+    columns = min(count, most_columns)
+    lines = math.ceil(count / columns)
+    size = (aspect * PANEL_INCHES * max(columns, 2), PANEL_INCHES * lines + 0.6)
+    figure = Figure(figsize=size, layout="constrained", facecolor="white")
+    return figure, [figure.add_subplot(lines, columns, number + 1) for number in range(count)]
+
+
+def save_grid(figure: Figure, x_label: str, y_label: str, path: Path) -> None:
+    """Adds the labels, and one legend of the panels' solid lines."""
+    lines = (line for axes in figure.axes for line in axes.lines if not line.is_dashed())
+    handles = list({line.get_label(): line for line in lines}.values())
+    figure.legend(handles=handles, loc="outside upper center", ncols=2, frameon=False)
+    figure.supxlabel(x_label, fontsize="medium")
+    figure.supylabel(y_label, fontsize="medium")
+    save(figure, path)
+
+
 def plot_rates(sections: dict[str, list[Row]], path: Path) -> bool:
     """Writes the plot and returns True, unless no section sweeps the rate."""
     panels = [curves for section in sections.values() if (curves := curves_of(section))]
     if not panels:
         return False
-    columns = min(len(panels), MOST_COLUMNS)
-    lines = math.ceil(len(panels) / columns)
-    size = (PANEL_INCHES * max(columns, 2), PANEL_INCHES * lines + 0.6)
-    figure = Figure(figsize=size, layout="constrained", facecolor="white")
-    handles = {}
-    for number, curves in enumerate(panels, 1):
-        axes = figure.add_subplot(lines, columns, number)
+    figure, cells = panel_grid(len(panels), MOST_COLUMNS)
+    for axes, curves in zip(cells, panels):
         draw_panel(axes, curves)
-        handles.update({line.get_label(): line for line in axes.lines})
-    figure.legend(
-        handles=list(handles.values()), loc="outside upper center", ncols=2, frameon=False
-    )
-    figure.supxlabel("peak learning rate", fontsize="medium")
-    figure.supylabel("validation loss", fontsize="medium")
-    save(figure, path)
+    save_grid(figure, "peak learning rate", "validation loss", path)
     return True

@@ -61,6 +61,7 @@ refuse '--separate-tensors needs' --separate-tensors --buckets 4
 refuse '--float-sums needs' --float-sums --ranks-per-node 8
 refuse '--staged-weights needs' --staged-weights
 refuse '--pcie needs --transport host' --pcie 25
+refuse '--window needs --transport host' --window 25
 refuse '--channels needs' --transport host --channels 2
 refuse '12 ranks do not fill nodes of 8' --ranks-per-node 8 --to 12
 
@@ -147,8 +148,22 @@ between 199.9 "$(cell own 'SCAPE 10 %' 64 total_ms)" 200.1
 between 399.9 "$(cell own 'SCAPE 10 %' 128 total_ms)" 400.1
 between 199.9 "$(cell borrowed 'SCAPE 10 %' 8 total_ms)" 200.1
 between 1599.9 "$(cell borrowed 'SCAPE 10 %' 64 total_ms)" 1600.1
-predict no_batches $trips --transport host --pcie 1e300
-between 199.9 "$(cell no_batches 'SCAPE 10 %' 128 total_ms)" 200.1
+# Through the host, the mask and the bases travel beside the changes.
+host='--transport host --pcie 1e300 --round-trip 100 --flops 1e300 --memory 1e300 --latency 0'
+predict no_batches $trips --transport host --pcie 1e300 --parameters 1000000 --damping 8 \
+  --instruction-rate 1e300
+for ranks in 8 128; do between 149.9 "$(cell no_batches 'SCAPE 10 %' $ranks total_ms)" 150.1; done
+# Each of the four messages costs CPU time for each peer, by default as much as the page says.
+predict peers $host --delay 1 --link 1e300 --parameters 1000000 --from 101 --to 101
+us=$(sed -n 's/.*per peer in another node  *\([0-9.]*\) .*/\1/p' stdout)
+between "$(awk "BEGIN { print 149.9 + 0.4 * $us }")" "$(cell peers 'SCAPE 10 %' 101 total_ms)" \
+  "$(awk "BEGIN { print 150.1 + 0.4 * $us }")"
+# 64 connections carry a 1 B model's messages at the link's rate, unless their windows are small.
+billion='--delay 1 --link 10 --parameters 1000000000 --from 2 --to 2 --peer-latency 0'
+predict stock $host $billion
+predict narrow $host $billion --window 0.046875  # as one connection of 3 MB
+between 210 "$(cell stock 'SCAPE 10 %' 2 total_ms)" 220
+between 2750 "$(cell narrow 'SCAPE 10 %' 2 total_ms)" 2850
 predict bases $trips --damping 8 --instruction-rate 1e300  # a fifth in every fourth step
 between 212.4 "$(cell bases 'SCAPE 10 %' 64 total_ms)" 212.6
 refuse '--channels' --channels 3

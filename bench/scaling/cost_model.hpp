@@ -79,7 +79,12 @@ struct machine {
   }
   //! The mean latency per step of the bases' all-gathers. Their bytes count among the mask's.
   [[nodiscard]] double basis_trips(network_cost const& over, int ranks, int directions) const {
-    return directions == 0 ? 0 : gather(over, ranks, 0) * basis_gathers / basis_period;
+    return directions == 0 ? 0 : further_gather(over, ranks) * basis_gathers / basis_period;
+  }
+  //! Milliseconds that an empty all-gather adds to one before it. Through the host, both are in
+  //! flight together.
+  [[nodiscard]] double further_gather(network_cost const& over, int ranks) const {
+    return over.through_host ? 1e3 * over.start_up(ranks) : gather(over, ranks, 0);
   }
   //! Milliseconds of an all-gather that brings `bytes` to each rank.
   [[nodiscard]] double gather(network_cost const& over, int ranks, std::int64_t bytes) const {

@@ -41,7 +41,7 @@ namespace scaling {
   side_work beside{ms.rebuild + ms.select, 1e3 * between.all_to_all(peers, message) +
                                                gather(p.bytes.weights + p.bytes.mask)};
   if (o.max_norm > 0 || !on.host) beside.transfers += gather(p.bytes.control);
-  if (p.bytes.mask > 0 && !on.host) beside.transfers += gather(0);
+  if (p.bytes.mask > 0 && !on.host) beside.transfers += on.further_gather(between, peers);
   beside.transfers += on.basis_trips(between, peers, o.damping);
 
   // The own shard's selected weights are copied, and get their changes with the other shards.

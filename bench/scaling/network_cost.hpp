@@ -12,6 +12,8 @@
 #include <scape/detail/comm/routes.hpp>
 #include <scape/network_cost.hpp>
 
+#include "host_transport.hpp"
+
 namespace scaling {
 
 using scape::link_cost;
@@ -30,6 +32,7 @@ struct network_cost {
   //! scape's sparse messages go through pinned memory, and a host thread waits for the network.
   bool through_host = false;
   double pcie = 0;  //!< seconds per byte of those copies, which precede and follow each transfer
+  host_transport tcp = {};  //!< with through_host
 
   //! The batches of peers that the busiest channel serves in turn.
   [[nodiscard]] int batches(int ranks) const {
@@ -57,11 +60,25 @@ struct network_cost {
   //! Seconds in which every rank sends a message to each peer.
   [[nodiscard]] double sends(int ranks, double message) const {
     auto const local = std::min(ranks, ranks_per_node);
-    return scape::network_cost{link, way, ranks_per_node, inside}.exchange(ranks, 0) +
-           (ranks > local ? round_trip / 2 : 0) +
-           (batches(ranks) - 1) * (link.latency + round_trip / 2) +
-           std::max((local - 1) * message * inside.inverse_bandwidth,
-                    (ranks - local) * (per_peer + message * link.inverse_bandwidth));
+    auto between = (ranks - local) * message * link.inverse_bandwidth;
+    if (through_host) {
+      between =
+          std::max(between, tcp.least_seconds(ranks - local, message, round_trip + 2 * link.latency,
+                                              link.inverse_bandwidth));
+    }
+    return trip(ranks) +
+           std::max((local - 1) * message * inside.inverse_bandwidth, start_up(ranks) + between);
+  }
+  //! The latency of sends(), which messages that are in flight together pay once.
+  [[nodiscard]] double trip(int ranks) const {
+    auto const hops = through_host ? route::direct : way;
+    return scape::network_cost{link, hops, ranks_per_node, inside}.exchange(ranks, 0) +
+           (ranks > ranks_per_node ? round_trip / 2 : 0) +
+           (batches(ranks) - 1) * (link.latency + round_trip / 2);
+  }
+  //! The seconds that each of those messages costs, whatever its length.
+  [[nodiscard]] double start_up(int ranks) const {
+    return std::max(0, ranks - ranks_per_node) * per_peer;
   }
   [[nodiscard]] double copies(double bytes) const { return through_host ? bytes * pcie : 0; }
 };

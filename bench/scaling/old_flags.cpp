@@ -29,7 +29,7 @@ constexpr std::array later_options = {"--flat",           "--block-length", "--k
                                       "--round-trip",     "--contention",   "--separate-tensors",
                                       "--damping",        "--channels",     "--micro-batches",
                                       "--transport",      "--pcie",         "--nccl-contention",
-                                      "--staged-weights", "--float-sums"};
+                                      "--staged-weights", "--float-sums",   "--window"};
 
 // Seconds of forward and backward of a token on one rank.
 double token_compute(settings const& s) { return 6 * static_cast<double>(s.elements) / s.flops; }

@@ -116,7 +116,7 @@ struct bucket_costs {
                  .update = {rule + one.milliseconds.all_gather, gather(one.bytes.weights)},
                  .select = {p.milliseconds.select, gather(p.bytes.mask)},
                  .backward_needs_mask = local == 1 && o.lag == 1,
-                 .overlap_forward = o.overlap_forward && !on.host};
+                 .overlap_forward = o.overlap_forward && !on.host && !between.through_host};
   c.select.transfers += on.basis_trips(between, peers, o.damping);
   if (!c.overlap_forward) c.update.transfers = gather(p.bytes.weights) / buckets;  // they share one
   if (o.chunks > 0) {
@@ -126,9 +126,9 @@ struct bucket_costs {
         scape::detail::shared_collective_bytes / one.bytes.values, 1, buckets));
   }
   if (!on.host) c.send.transfers = 1e3 * between.all_to_all(peers, c.group * message) / c.group;
-  // On the host the all-to-alls share one trip, and without a norm the flags share it too.
-  auto const shared_trip = on.host ? 1e3 * between.all_to_all(peers, 0) : 0;
-  c.send.transfers -= shared_trip;
+  // On and through the host the all-to-alls share one trip. On it, without a norm, so do the flags.
+  auto const shared_trip = on.host || between.through_host ? 1e3 * between.trip(peers) : 0;
+  c.send.transfers -= shared_trip / (on.host ? 1 : c.group);
   if (on.host && o.max_norm == 0) c.norm = 0;
   for (auto* const work : {&c.send, &c.update, &c.select}) work->held = on.held(work->transfers);
   if (local == 1) {

@@ -40,7 +40,7 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   settings s;
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 2880, inside_us = 3.4, memory_gb = 3400;
-  double peer_us = 1, round_trip_ms = 0, pcie_gb = 50;
+  double peer_us = 1, round_trip_ms = 0, pcie_gb = 50, window_mb = stock_window_mb;
   s.on.instruction_rate = 33.5e12;
   s.on.network.channels = scape::detail::nccl_most_channels;
   std::string way = "tree", transport = "nccl";
@@ -115,6 +115,8 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
       support::one_of({"nccl", "host"}));
   add("--pcie", &pcie_gb, "GB/s of copies between a GPU and pinned memory",
       "assumed: PCIe 5.0 x16, for each GPU", rate);
+  add("--window", &window_mb, "MB per round trip on each of the host's connections",
+      "Linux's default TCP buffers", rate);
   options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
   options.add("--flat", &s.flat, "sparse among all ranks, in place of hierarchical sync");
   options.add("--separate-tensors", &s.on.separate_tensors,
@@ -153,7 +155,13 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   if (s.on.staged_weights && !hierarchical)
     throw usage_error("--staged-weights needs hierarchical sync");
   bool const through_host = transport == "host";
-  if (!through_host && options.given("--pcie")) throw usage_error("--pcie needs --transport host");
+  for (std::string const option : {"--pcie", "--window"}) {
+    if (through_host) break;
+    if (options.given(option)) throw usage_error(option + " needs --transport host");
+    std::erase_if(listed, [&](assumption const& a) { return a.option == option; });
+  }
+  bool const host_peers = through_host && !options.given("--peer-latency");
+  if (host_peers) peer_us = host_us_per_peer;
   if (through_host && options.given("--channels"))
     throw usage_error("--channels needs --transport nccl");
   bool const flat_buckets = s.buckets > 0 && !node_buckets;
@@ -176,18 +184,28 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   s.on.network.round_trip = 1e-3 * round_trip_ms;
   s.on.network.through_host = through_host;
   s.on.network.pcie = 1 / (1e9 * pcie_gb);
+  s.on.network.tcp.window = 1e6 * window_mb;
   s.on.network.way = routes.at(way);
   for (auto& a : listed) {
     if (a.option.starts_with("--inside") && s.on.network.ranks_per_node == 1) continue;
     if (a.option == "--contention" && !overlaps) continue;
     if (a.option == "--micro-batches" && !flat_buckets) continue;
-    if (a.option == (through_host ? "--channels" : "--pcie")) continue;
+    if (a.option == "--channels" && through_host) continue;
     bool const is_route = a.option == "--route";
     a.value = is_route ? way : options.value(a.option);
     if (options.given(a.option) || (is_route && options.given("--algorithm"))) {
       a.basis = "command line";
     }
+    if (a.option == "--peer-latency" && host_peers) {
+      a.value = fmt::format("{:g}", peer_us);
+      a.basis = "CPU time of the PyTorch package's host transport";
+    }
     s.assumptions.push_back(a);
+  }
+  if (through_host) {
+    s.assumptions.push_back({"--transport", "connections of a rank at most, but one per peer",
+                             std::to_string(host_transport::most_connections),
+                             "the PyTorch package's bound"});
   }
   if (s.on.network.ranks_per_node > 1) {
     s.assumptions.push_back({"--flat", "sparse sync", s.flat ? "flat" : "hierarchical",

@@ -163,6 +163,36 @@ TEST_CASE("a step waits for three trips, for two without clipping, and with a de
   CHECK(trips({.max_norm = 1, .chunks = 8, .buckets = 8}) == Approx(11));
 }
 
+TEST_CASE("through the host, a step waits for three trips on any ranks and at any length") {
+  machine on{.network = {.link = {0, 8e-10}, .through_host = true, .tcp = {.window = 3e6}}};
+  for (int const ranks : {4, 16, 128}) {
+    for (std::int64_t const elements : {1 << 22, 1 << 29}) {
+      for (int const delay : {0, 1}) {
+        on.compute = delay == 0 ? 1 : 0;  // hides only an undelayed step's mask
+        auto const total = [&](double round_trip) {
+          on.network.round_trip = round_trip;
+          sparse_optimizer_options const o{
+              .max_norm = 1, .buckets = 8, .overlap_forward = true, .delay = delay, .damping = 8};
+          return scaling::predict_step(on, elements, ranks, 1, {}, o).total();
+        };
+        CHECK(total(0.1) - total(0.02) == Approx(3 * 40));
+      }
+    }
+  }
+}
+
+TEST_CASE("through the host, each connection carries one window per round trip") {
+  scaling::network_cost network{.round_trip = 0.1, .through_host = true, .tcp = {.window = 1e3}};
+  CHECK(network.sends(2, 64e3) == Approx(0.05));
+  CHECK(network.sends(2, 640e3) == Approx(0.95));
+  CHECK(network.sends(33, 10e3) == Approx(0.45));
+  CHECK(network.sends(34, 10e3) == Approx(0.95));
+  CHECK(network.sends(128, 10e3) == Approx(0.95));
+  network.tcp = {};  // Bytes beyond the posted receives wait for the receiver.
+  CHECK(network.sends(2, 60e6) == Approx(0.05));
+  CHECK(network.sends(2, 70e6) == Approx(0.1));
+}
+
 TEST_CASE("a delayed step costs the compute its NCCL kernels, but not its copies over PCIe") {
   // Two ranks exchange 2048 bytes of values and 2048 of changes, at 1 ms a byte.
   machine on{.compute = 10, .network = {.link = {0, 1e-3}, .pcie = 1e-4}, .nccl_contention = 0.25};

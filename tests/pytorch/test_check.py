@@ -48,7 +48,7 @@ def launch(tmp_path, closed_port):
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
         os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
         transfers.FIRST_BYTES, transfers.MOST_BYTES = 1 << 10, 1 << 12
-        transfers.MOST_BATCHES, transfers.MOST_SAMPLES = 2, 2
+        transfers.MOST_BATCHES, transfers.MOST_SAMPLES, transfers.PAUSE_SECONDS = 2, 2, 0.01
         samples.TIMED, samples.MOST_SENT = {"cpu": 2048, "cuda": 2048}, 2048
         transports.FIRST_SIDE, transports.SIDE, transports.SECONDS = 8, 16, 0.01
         speeds.SIDE, speeds.SECONDS = 16, 0.01
@@ -104,6 +104,8 @@ def test_it_reports_and_predicts(launch, monkeypatch, device_type, hosts):
     report = report_of(launch(len(hosts), words, on_hosts(hosts)))
     assert links_of(report) == [("0", str(len(hosts) // 2))]
     assert "TCP settings" in report and "7,000,000,000 parameters" in report
+    way = "NCCL" if device_type == "cuda" and hosts != "aa" else "1 connection per peer"
+    assert re.search(rf"longest message has \d+.*\n.* MB of it take .* s over {way}, ", report)
     assert min(map(float, re.search(r"\n  0.1 (.*)", report)[1].split())) >= 2
     assert "does not fit the memory" in report and "timeout=timedelta(minutes=" in report
     assert ("offload_residual" in report) == (device_type == "cuda")

@@ -2,6 +2,7 @@
 """What scape.check makes of given arguments, interfaces and measurements."""
 
 import itertools
+from types import SimpleNamespace
 
 import pytest
 import scape
@@ -174,9 +175,33 @@ def test_only_settings_that_limit_a_link_are_named():
     assert "BBR" in bbr and "buffers" in buffers
 
 
-def test_only_nccl_has_a_remedy_without_privileges():
-    for nccl in False, True:
-        assert ("NCCL_NSOCKS_PERTHREAD=" in " ".join(tcp.remedies(nccl))) == nccl
+def test_only_nccl_has_remedies_without_privileges():
+    for nccl, words in itertools.product([False, True], ["NSOCKS_PERTHREAD=", 'transport="host"']):
+        assert (words in " ".join(tcp_report.remedies(nccl))) == nccl
+
+
+@pytest.mark.parametrize(
+    ("ranks", "connections", "is_far", "expected"),
+    [(2, 8, True, 0), (2, 64, True, 100), (5, 16, True, 100), (2, 1, False, 6400)],
+)
+def test_buffers_count_only_where_scape_can_open_no_more_connections(
+    monkeypatch, ranks, connections, is_far, expected
+):
+    mailbox = SimpleNamespace(connections=connections, is_far=is_far)
+    monkeypatch.setattr(transfers, "mailbox_of", lambda _: mailbox)
+    comm = SimpleNamespace(nccl=False, group=None, size=ranks)
+    assert transfers.in_flight_per_connection(comm, 6400) == expected
+
+
+def test_the_model_s_message_is_timed_whole_if_the_link_allows():
+    def lines(rate, wanted):
+        size = transfers.message_size(Curve([0, 10**6], [0, 1e6 / rate]), wanted)
+        message = prediction.Message(size, size / rate, 1, 2, 32)
+        return " ".join(advice.message_lines(message, wanted, 1))
+
+    assert "has 58.000 MB per node. It takes 0.058 s over 32 connections" in lines(1e9, 58e6)
+    assert "2.000 MB of it take 2.000 s" in lines(1e6, 58e6)
+    assert "134.218 MB of it" in lines(1e9, 1e9)
 
 
 def test_units_are_read(monkeypatch):

@@ -16,12 +16,17 @@ from .prediction import (
     SLOW_LINKS,
     Cost,
     Format,
+    Message,
     Passes,
     Times,
     Transport,
     choose,
     hides_network,
 )
+
+
+def per_peer(connections: int) -> str:
+    return f"{connections} connection{'s' * (connections > 1)} per peer"
 
 
 def transport_table(
@@ -37,7 +42,8 @@ def transport_table(
         )
     yield f"  * of the transfer's time, assuming that {MATMUL_SHARE:.0%} of the compute is matmuls"
     if transports[-1].on_host:
-        yield "  The host's rate includes its copies over PCIe."
+        connections = per_peer(transports[-1].connections)
+        yield f"  The host's rate is that of {connections}, and includes its copies over PCIe."
 
 
 def transport_verdict(best: Transport, times: Sequence[float], step: str) -> Iterator[str]:
@@ -46,6 +52,17 @@ def transport_verdict(best: Transport, times: Sequence[float], step: str) -> Ite
         yield f"With delay=1, {step} takes {times[0]:.3f} s over NCCL,"
         advice = 'Use transport="host"' if best.on_host else 'Pass transport="nccl"'
         yield f"and {times[1]:.3f} s through the host. {advice}."
+
+
+def message_lines(message: Message, wanted: float, ranks_per_node: int) -> Iterator[str]:
+    """`wanted` is the length of the recipe's longest message, in bytes per rank."""
+    size, seconds, pause, paused, connections = message
+    way = "NCCL" if connections is None else per_peer(connections)
+    yield f"\nThe recipe's longest message has {ranks_per_node * wanted / 1e6:.3f} MB per node."
+    timed = "It takes" if size >= wanted else f"{ranks_per_node * size / 1e6:.3f} MB of it take"
+    rate = 8e-6 * ranks_per_node * size / seconds
+    yield f"{timed} {seconds:.3f} s over {way}, which is {rate:.1f} Mbit/s with the latency."
+    yield f"After a pause of {pause:g} s, that is {paused:.3f} s."
 
 
 def table(

@@ -67,6 +67,11 @@ def _number(
     return checked
 
 
+parameter_count = _number(
+    partial(_whole, COUNTS), "a count from 1000 on, such as 124M or 7B", 999, 1e15
+)
+
+
 def _variable(name: str, least: int, most: int, default: str = "") -> int:
     text = os.environ.get(name, default)
     if not (text.isdecimal() and least <= int(text) <= most):
@@ -88,12 +93,11 @@ def parse(words: Sequence[str] | None) -> tuple[Arguments, Launch]:
     """Parses the command line and the launcher's variables. Exits with status 2 on an error."""
     parser = argparse.ArgumentParser("python -m scape.check", description=DESCRIPTION)
     add = parser.add_argument
-    count = _number(partial(_whole, COUNTS), "a count from 1000 on, such as 124M or 7B", 999, 1e15)
     size_in_bytes = _number(partial(_whole, BYTES), "a size such as 500MB or 20GiB", 999, 1e15)
     seconds = _number(partial(_quantity, SECONDS), "seconds above 0, such as 30, 1.5s or 500ms")
     whole, fraction = _number(int, "a whole number above 0"), partial(_quantity, {"%": 0.01})
     density = _number(fraction, "a fraction above 0 and up to 1, such as 0.1 or 10%", most=1)
-    add("--parameters", type=count, help="that are trained, such as 124M, 7B or 1T")
+    add("--parameters", type=parameter_count, help="that are trained, such as 124M, 7B or 1T")
     add("--step-time", type=seconds, help="of all forward and backward passes: 1.5s or 500ms")
     add("--micro-batches", type=whole, help="a rank's backward passes in a step (default: 1)")
     add("--density", type=density, help="one more density to predict, such as 0.05 or 5%%")

@@ -43,7 +43,10 @@ def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> 
     """
     size, peers, in_flight = job.ranks_per_node, rendezvous.peers, 0.0
     nodes = sorted({host[0].rank // size for host in rendezvous.hosts()})
-    yield "\nLinks, with the rate in each direction while both are in use"
+    transfers.prime_for(job, job.between)
+    connections = transfers.connections_of(job.between)
+    way = "" if job.between.nccl else f", over {advice.per_peer(connections)}"
+    yield f"\nLinks, with the rate in each direction while both are in use{way}"
     for pairs in transfers.tournament(nodes if len(nodes) > 1 else [0, 1]):
         trips = {(a, b): round_trips[a * size][b * size] for a, b in pairs}
         for (a, b), rate in zip(pairs, transfers.link_rates(job, trips)):
@@ -54,6 +57,8 @@ def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> 
             if job.between.rank in (a, b):
                 in_flight = max(in_flight, rate / size * trips[a, b])
     job.progress("reading the TCP settings")
+    if not job.between.nccl:
+        in_flight = transfers.in_flight_per_connection(job.between, in_flight)
     yield from tcp_report.lines(rendezvous, dist.get_backend(), in_flight)
 
 
@@ -95,9 +100,11 @@ def _prediction(
         best, seconds = prediction.choose_transport(ways, passes, costs[prediction.RECIPE])
         yield from advice.transport_verdict(best, seconds, "a step of the recipe")
         on_host, contention, ddp_contention = best.on_host, best.contention, ways[0].contention
+    wanted = costs[prediction.RECIPE].value_bytes + costs[prediction.RECIPE].mask_bytes
+    exchange, message = transfers.all_to_all_curve(job, parameters, longest, wanted, on_host)
+    yield from advice.message_lines(message, wanted, job.ranks_per_node)
     way = ", through the host" * on_host
     yield f"\nSeconds per step, for {model} and {passes.seconds:g} s of compute{way}"
-    exchange = transfers.all_to_all_curve(job, parameters, longest, on_host)
     all_reduce = transfers.all_reduce_curve(job, prediction.DDP_BYTES * parameters)
     nccl = job.world.nccl and not on_host
     times = {d: prediction.sparse_step(passes, costs[d], exchange, nccl, contention) for d in costs}

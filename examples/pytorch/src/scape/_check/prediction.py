@@ -60,17 +60,31 @@ class Curve(NamedTuple):
 
 class Transport(NamedTuple):
     """A way between GPUs: over NCCL, or through the host. The host's `exchange` includes the copies
-    over PCIe. A matmul takes `slowdown` times as long beside a transfer.
+    over PCIe, and uses `connections` per peer. A matmul takes `slowdown` times as long beside a
+    transfer.
     """
 
     on_host: bool
     exchange: Curve
     slowdown: float
+    connections: int = 1
 
     @property
     def contention(self) -> float:
         """The share of a transfer's time that the compute beside it loses."""
         return 1 - 1 / (1 + MATMUL_SHARE * max(self.slowdown - 1, 0))
+
+
+class Message(NamedTuple):
+    """The times of an all-to-all that brings `size` bytes to each rank: back to back, and after
+    `pause` seconds. `connections` are those per peer, or None over NCCL.
+    """
+
+    size: int
+    seconds: float
+    pause: float
+    paused_seconds: float
+    connections: int | None
 
 
 class Cost(NamedTuple):

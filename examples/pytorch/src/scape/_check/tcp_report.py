@@ -11,6 +11,7 @@ from .rendezvous import Rendezvous
 # A socket buffer may limit the rate once this fraction of it is in flight, since the kernel's
 # overhead can take half of the buffer.
 TIGHT = 0.25
+HOST_REMEDY = 'transport="host" opens as many connections as the buffers call for, without root'
 
 
 def describe(host: tcp.HostSettings, states: Sequence[tcp.SocketState]) -> Iterator[str]:
@@ -35,16 +36,20 @@ def describe(host: tcp.HostSettings, states: Sequence[tcp.SocketState]) -> Itera
 def limits(
     host: tcp.HostSettings, states: Sequence[tcp.SocketState], in_flight: float
 ) -> list[str]:
-    """Returns warnings about TCP settings that may slow training down. `in_flight` is the largest
-    bandwidth-delay product measured for a connection, in bytes.
+    """Returns warnings about TCP settings that may slow training down. `in_flight` is the bytes
+    that a connection must carry per round trip, where further connections are not available.
     """
     far, found = [state for state in states if state.round_trip >= tcp.LONG_SECONDS], []
     if far and not any(state.has_bbr for state in far):
         found.append("Without BBR, a little packet loss can make a step ten times as long.")
     buffers = filter(None, (host.send_buffer, host.receive_buffer))
     if far and any(in_flight > TIGHT * size for size in buffers):
-        found.append("The buffers may limit the rate at this round trip.")
+        found.append("The buffers may limit these connections' rate at this round trip.")
     return found
+
+
+def remedies(nccl: bool) -> list[str]:
+    return [*tcp.remedies(nccl), *[HOST_REMEDY] * nccl]
 
 
 def lines(rendezvous: Rendezvous, backend: str, in_flight: float) -> Iterator[str]:
@@ -58,4 +63,4 @@ def lines(rendezvous: Rendezvous, backend: str, in_flight: float) -> Iterator[st
         settings, limited = every[peer.rank]
         yield "\n    ".join([f"  {peer}", *settings, *limited])
     if any(every[peer.rank][1] for peer in firsts):
-        yield from (f"  {line}" for line in tcp.remedies(backend == "nccl"))
+        yield from (f"  {line}" for line in remedies(backend == "nccl"))

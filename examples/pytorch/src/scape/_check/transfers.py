@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 import statistics
+import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
@@ -12,9 +13,10 @@ import torch
 
 from .._comm.all_reduces import sum_each_over
 from .._comm.communicator import Communicator
-from .._comm.priming import noise_exchange, prime, spread
+from .._comm.mailbox import mailbox_of
+from .._comm.priming import MOST_CONNECTIONS, noise_exchange, prime, spread
 from .job import Job
-from .prediction import Curve
+from .prediction import Curve, Message
 
 # The test message grows until it takes both ENOUGH_SECONDS and ENOUGH_LATENCIES times the latency.
 ENOUGH_SECONDS, ENOUGH_LATENCIES = 0.6, 6
@@ -25,6 +27,32 @@ GROWTH = 4
 # in being ahead.
 STANDARD_ERROR, MOST_SECONDS = 0.03, 10
 BATCH_SECONDS, FEWEST_SAMPLES, MOST_SAMPLES, MOST_BATCHES = 2, 2, 8, 5
+# The model's own message is shortened to what the link carries in MESSAGE_SECONDS. It is also timed
+# after a pause, in which TCP may narrow its windows.
+MESSAGE_SECONDS, PAUSE_SECONDS, PAUSES = 2, 1.0, 2
+
+
+def prime_for(job: Job, comm: Communicator, parameters: int | None = None) -> None:
+    """Collective. Primes and spreads `comm`'s connections as an optimizer does for a model of so
+    many parameters, by default a large one.
+    """
+    job.progress("priming the links")
+    prime(comm.group, job.device, parameters // job.ranks_per_node if parameters else MOST_BYTES)
+
+
+def connections_of(comm: Communicator) -> int:
+    """Returns the gloo connections per peer that carry `comm`'s long messages."""
+    mailbox = None if comm.nccl else mailbox_of(comm.group)
+    return 1 if mailbox is None else mailbox.connections
+
+
+def in_flight_per_connection(comm: Communicator, in_flight: float) -> float:
+    """Divides a rank's bytes per round trip among all its gloo connections, which a step uses at
+    once. Returns 0 if priming could have opened more of them, and found no need.
+    """
+    mailbox, peers, connections = mailbox_of(comm.group), comm.size - 1, connections_of(comm)
+    has_spare = mailbox is not None and mailbox.is_far and connections < MOST_CONNECTIONS // peers
+    return 0 if has_spare else in_flight / (peers * connections)
 
 
 def _ends(job: Job, activity: str, call: Callable[[], object], repeats: int) -> list[float]:
@@ -60,6 +88,18 @@ def _steady_seconds(job: Job, call: Callable[[], object], rough: float) -> float
         if not any_goes_on:
             break
     return mean
+
+
+def _paused_seconds(job: Job, call: Callable[[], object]) -> float:
+    """Returns the mean time of a collective that follows a pause."""
+    times = []
+    for _ in range(PAUSES):
+        job.progress("timing the links")
+        time.sleep(PAUSE_SECONDS)
+        start = job.clock()
+        call()
+        times.append(job.clock() - start)
+    return job.largest([statistics.mean(times)])[0]
 
 
 def _next_size(size: int, seconds: float, latency: float, most: float = MOST_BYTES) -> int:
@@ -120,8 +160,17 @@ def rough_curve(job: Job, comm: Communicator, most: float = math.inf) -> Curve:
     return _curve(job, lambda n: _seconds(job, "timing the links", all_to_all(comm, n), 2), most)
 
 
-def all_to_all_curve(job: Job, parameters: int, most: float, on_host: bool = False) -> Curve:
-    """Like rough_curve(), but more accurate. `on_host` is as in Job.new_between().
+def message_size(rough: Curve, wanted: float) -> int:
+    """Returns `wanted`, or as many bytes as are affordable to time."""
+    affordable = max(rough.sizes[-1] * MESSAGE_SECONDS / rough.seconds[-1], rough.sizes[-1])
+    return math.ceil(min(wanted, affordable, MOST_BYTES))
+
+
+def all_to_all_curve(
+    job: Job, parameters: int, most: float, wanted: float, on_host: bool = False
+) -> tuple[Curve, Message]:
+    """Like rough_curve(), but more accurate, and with the times of the model's own message of
+    `wanted` bytes. `on_host` is as in Job.new_between().
 
     With packet loss, short messages lower BBR's estimate of the rate, which recovers slowly. So
     after a rough pass has found the sizes, they are timed from the longest down, on new
@@ -129,10 +178,17 @@ def all_to_all_curve(job: Job, parameters: int, most: float, on_host: bool = Fal
     rough = rough_curve(job, job.between, most)
     job.progress("connecting a new group")
     comm = job.new_between(on_host)
-    job.progress("priming the links")
-    prime(comm.group, job.device, parameters // job.ranks_per_node)
-    seconds = [_steady_seconds(job, all_to_all(comm, n), rough(n)) for n in reversed(rough.sizes)]
-    return Curve(rough.sizes, seconds[::-1])
+    prime_for(job, comm, parameters)
+    size, paused, seconds = message_size(rough, wanted), 0.0, {}
+    sizes = sorted({size, *(n for n in rough.sizes if not size / 2 < n < size)})
+    for n in reversed(sizes):
+        exchange = all_to_all(comm, n)
+        seconds[n] = _steady_seconds(job, exchange, rough(n))
+        if n == size:
+            paused = _paused_seconds(job, exchange)
+    connections = None if comm.nccl else connections_of(comm)
+    message = Message(size, seconds[size], PAUSE_SECONDS, paused, connections)
+    return Curve(sizes, [seconds[n] for n in sizes]), message
 
 
 def all_reduce_curve(job: Job, most: float) -> Curve:

@@ -91,8 +91,9 @@ def measure(job: Job, with_host: bool) -> tuple[float, float, list[Transport]]:
     for on_host in (False, True) if with_host else (False,):
         job.progress("connecting a new group")
         comm = job.new_between(on_host) if on_host else job.between
+        transfers.prime_for(job, comm)
         curve = transfers.rough_curve(job, comm)
         repeats = min(math.ceil(SECONDS / curve.seconds[-1]), MOST_EXCHANGES)
         beside = _beside(job, matmuls, comm, curve.sizes[-1], repeats)
-        found.append(Transport(on_host, curve, beside / alone))
+        found.append(Transport(on_host, curve, beside / alone, transfers.connections_of(comm)))
     return own, alone, found

@@ -264,5 +264,6 @@ convergence_extras() { convergence_smoke train_gpt slow; }
 step_timer() {
   needs_suite frameworks || return 0
   pip_install -r bench/convergence/requirements.txt
+  sh cmake/bootstrap.sh install iperf3
   sh tests/step_cli.sh "$env/bin/python"
 }

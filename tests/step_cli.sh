@@ -3,6 +3,7 @@
 # The step benchmark from the outside, also through the released scripts that forward to it: every
 # workload once at a tiny size.
 # Usage: step_cli.sh <absolute path of a python with scape, transformers and matplotlib>
+# It also needs iperf3.
 set -u
 program=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -44,6 +45,41 @@ step --time-ramp --peers ddp scape && fail 'a warm-up was timed without one'
 grep -q 'needs a peer with a recipe' stderr || fail '--time-ramp without a warm-up'
 step --layer-ms nan && fail 'a layer of nan ms ran'
 grep -q 'must be finite' stderr || fail 'a layer of nan ms'
+
+# The stand-in sends what the recipe does for the whole model, and DDP 2 bytes per parameter.
+step --size 8 --layer-ms 0 --steps 1 --warmup 2 --rounds 1 --peers scape:recipe=recommended ||
+  fail 'the recipe'
+says '^scape:recipe=recommended( +[0-9.]+){2} +0\.7[0-3] '
+step --workload messages --parameters 8388608 --compute 0.01 --steps 1 --warmup 3 \
+  --ddp-connections 2 || fail 'the messages of a model'
+says '^scape( +[0-9.]+){3} +0\.7[0-3]$' '^ddp-bf16( +[0-9.]+){3} +16\.78$' \
+  '^scape: rank 0: connections per peer: [0-9]+$'
+step --workload messages --peers scape:density=0.5 && fail 'the stand-in took a density'
+grep -q 'takes no density' stderr || fail "the stand-in's density"
+
+PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} "$program" -m bench.exchange --megabytes 1 \
+  --repeats 1 --pause 0.01 --streams 2 --seconds 1 --omit 0 > stdout 2> stderr || fail 'an exchange'
+says '^exchange, back to back( +[0-9.]+){3,5}$' '^iperf3 -P 2, both directions +[0-9.]+$' \
+  '^iperf3 -P 2, one direction +[0-9.]+$'
+
+# The delay line cuts lost packets out of a segmented frame, and leaves the others intact.
+PYTHONPATH=$root "$program" - << 'END' > stdout 2> stderr || fail 'a lost packet'
+import random, struct
+from bench.step.delay_line import Loss
+random.seed(1)
+data, loss, arrived = random.randbytes(4050), Loss(0.1), 0
+headers = struct.pack("=BBHH4x", 1, 1, 40, 100)
+headers += struct.pack("!BxH16x4xI4xBB6x", 0x45, 40 + len(data), 2**32 - 1000, 5 << 4, 0x11)
+for _ in range(200):
+    for part in map(bytes, loss.survivors(memoryview(headers + data))):
+        length, sequence, flags = struct.unpack_from("!12xH20xI5xB", part)
+        first, payload = (sequence + 1000) % 2**32, part[50:]
+        assert payload and payload == data[first:][: length - 40] and first % 100 == 0
+        assert flags & 1 == (first + len(payload) == len(data))
+        assert part == headers + data or sum(struct.unpack_from("!10H", part, 10)) % 0xFFFF == 0
+        arrived += len(payload)
+assert 0.88 < arrived / 200 / len(data) < 0.92
+END
 
 PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} "$program" -m bench.hooks time --tensors 20 --steps 3 \
   > stdout 2> stderr || fail 'the hooks'

@@ -6,6 +6,7 @@
     python -m bench.step --links 1gbit:20ms 1gbit:100ms   # the round trips that a step waits for
     python -m bench.step --peers alone ddp scape:recipe=recommended,density=0.04
     python -m bench.step --device cuda --ranks 8 --size 256
+    python -m bench.step --workload messages --links 10gbit:100ms:0%    # those of a 1 B model
     python -m bench.step --workload synthetic             # synchronization and optimizer alone
     python -m bench.step --workload pretrained            # whole steps of a language model
     python -m bench.step --workload gpt --links 1gbit     # time to a loss
@@ -23,7 +24,8 @@ import importlib
 from . import mpi_engine, table
 from .launcher import LOOPBACK
 
-WORKLOADS = ("layers", "synthetic", "pretrained", "gpt")  # modules, each with a class WORKLOAD
+# These are modules, each with a class WORKLOAD.
+WORKLOADS = ("layers", "messages", "synthetic", "pretrained", "gpt")
 SYNTHETIC_PEERS = ("fp32-", "bf16-", "hidden")  # how the names of its own peers begin
 
 
@@ -45,7 +47,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    links = "loopback (the default), or RATE[:ROUND_TRIP[:LOSS]], as in 1gbit or 1gbit:50ms:0.1%%"
+    links = "loopback (the default), or RATE[:ROUND_TRIP[:LOSS]], as in 1gbit or 1gbit:50ms:0.1%%."
+    links += " With a loss, even of 0%%, the hosts have Linux's default TCP; otherwise it is tuned"
     parser.add_argument("--links", nargs="+", default=[LOOPBACK], help=links)
     parser.add_argument("--ranks", type=int, default=2, help="(default: %(default)s)")
     if chosen.engine == "mpi":

@@ -74,12 +74,18 @@ def sleeper(device: torch.device) -> Callable[[float], None]:
 
 class Model(torch.nn.Module):  # type: ignore[misc]
     def __init__(
-        self, layers: int, layer_ms: float, device: torch.device, dtype: torch.dtype = torch.float32
+        self,
+        layers: int,
+        layer_ms: float,
+        device: torch.device,
+        dtype: torch.dtype = torch.float32,
+        rows: int = SIDE,  # of each layer, at most SIDE
     ) -> None:
         super().__init__()
         self.weights = torch.nn.ParameterList(
-            torch.full((SIDE, SIDE), 0.1, device=device, dtype=dtype) for _ in range(layers)
+            torch.full((rows, SIDE), 0.1, device=device, dtype=dtype) for _ in range(layers)
         )
+        self.rows = rows
         self.noise = torch.randn(2 * LAYER, device=device, dtype=dtype).mul_(1e-4)
         self.random = random.Random(dist.get_rank())
         self.sleep = sleeper(device)
@@ -102,8 +108,8 @@ class Layer(torch.autograd.Function):  # type: ignore[misc]
     def backward(ctx: Any, dy: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, None]:
         model = ctx.model
         model.sleep(2 * model.forward_seconds)
-        noise = model.noise.narrow(0, model.random.randrange(LAYER), LAYER)
-        return dy, noise.view(SIDE, SIDE).clone(), None
+        noise = model.noise.narrow(0, model.random.randrange(LAYER), model.rows * SIDE)
+        return dy, noise.view(-1, SIDE).clone(), None
 
 
 def pass_early_steps(

@@ -124,13 +124,13 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
             stacklevel=1,
         )
 
-    warmup, traffic = workload.warmup(peer), Traffic()
+    warmup, timed, traffic = workload.warmup(peer), workload.steps(peer), Traffic()
     evaluate = run.loss if workload.has_curve else None
     curve = [Point(0, 0, 0, mean(evaluate()))] if evaluate else []
     steps, seconds, rows = 0, 0.0, []
-    counts = [n for of in (warmup, workload.args.steps) for n in intervals(of, workload.interval)]
+    counts = [n for of in (warmup, timed) for n in intervals(of, workload.interval)]
     if workload.back_to_back:
-        times = time_back_to_back(run, warmup, workload.args.steps, device)
+        times = time_back_to_back(run, warmup, timed, device)
         counts, rows = [], [[*times, *phases_ms(run, device)]]
     for count in counts:
         wall, cpu = time_steps(run, count, device, traffic if evaluate else None)
@@ -154,12 +154,13 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
         finish(run)
         time_steps(run, 1, device, traffic)
         received = mean(traffic.received)
+    has_memory = workload.measures_memory
     return Result(
         step_ms=step_ms,
         received_mb=received / 1e6,
         cpu_ms=cpu_ms,
-        peak_mib=peak,
-        bytes_per_parameter=peak * memory.MIB / run.parameters,
+        peak_mib=peak if has_memory else None,
+        bytes_per_parameter=peak * memory.MIB / run.parameters if has_memory else None,
         loss=loss,
         phases_ms=phases,
         curve=curve,

@@ -61,6 +61,7 @@ class Workload(ABC):
     pins_ranks = True  # to one core each
     interval = 1  # steps that run back to back between two readings of the clock
     back_to_back = False  # in place of intervals: no barrier or pause between any two steps
+    measures_memory = True
     has_curve = False  # the loss is evaluated after every interval
     seconds = math.inf  # a run stops after the interval that exceeds them
 
@@ -89,6 +90,9 @@ class Workload(ABC):
 
     def warmup(self, peer: Peer) -> int:
         return int(self.args.warmup)
+
+    def steps(self, peer: Peer) -> int:
+        return int(self.args.steps)
 
     def baselines(self) -> Mapping[str, Sequence[str]]:
         """The groups of peers that speed-ups refer to."""

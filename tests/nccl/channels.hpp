@@ -9,6 +9,7 @@
 #include <chrono>
 #include <cstdint>
 #include <cstdlib>
+#include <memory>
 #include <numeric>
 #include <span>
 #include <string>
@@ -21,6 +22,7 @@
 #include "nccl/nccl_probe.hpp"
 #include "nccl/rank_processes.hpp"
 #include "nccl/rank_threads.hpp"
+#include "support/warning_log.hpp"
 
 namespace scape::testing {
 
@@ -29,11 +31,12 @@ TEST_CASE("channels follow the machines and the latency, within the user's limit
   nccl_probe probe;
   probe.version = NCCL_VERSION(2, 30, 7);
   ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-  auto const bounds = [&](int ranks, int per_machine, int round_trip_us = 100'000) {
+  auto const bounds = [&](int ranks, int per_machine, int round_trip_us = 100'000,
+                          bool is_delayed = false) {
     std::vector<std::uint64_t> machines(at(ranks));
     for (int r = 0; r < ranks; ++r) machines[at(r)] = at(r / per_machine);
     detail::rank_survey const found{machines, std::chrono::microseconds(round_trip_us)};
-    auto const chosen = detail::with_channels(config, detail::needed_channels(found));
+    auto const chosen = detail::with_channels(config, detail::needed_channels(found, is_delayed));
     return std::pair(chosen.minCTAs, chosen.maxCTAs);
   };
   CHECK(bounds(8, 1) == std::pair(unset, unset));
@@ -46,6 +49,10 @@ TEST_CASE("channels follow the machines and the latency, within the user's limit
   CHECK(bounds(16, 1, 5000) == std::pair(9, 64));
   CHECK(bounds(64, 1, 700) == std::pair(unset, unset));
   CHECK(bounds(64, 1, 720) == std::pair(33, 64));
+  CHECK(bounds(16, 1, 49'999, true) == std::pair(unset, unset));
+  CHECK(bounds(16, 1, 50'000, true) == std::pair(9, 64));
+  CHECK(bounds(64, 1, 7000, true) == std::pair(unset, unset));
+  CHECK(bounds(64, 1, 7200, true) == std::pair(33, 64));
   probe.version = NCCL_VERSION(2, 28, 9);
   CHECK(bounds(16, 1) == std::pair(17, 64));
   config.maxCTAs = 12;
@@ -72,13 +79,61 @@ TEST_CASE("a survey takes the fastest all-reduce, as its slowest rank has timed 
   }
 }
 
-//! In a rank process, which is a machine of its own. Rank 1 alone is slow.
+TEST_CASE("a survey divides the all-reduce's time by the depth of the tree of all machines") {
+  constexpr int ranks = 64;
+  for (auto const& [machines, depth] :
+       {std::pair(2, 1), std::pair(9, 4), std::pair(16, 4), std::pair(64, 6)}) {
+    std::vector<std::uint64_t> others;  // Each has a color of its own, and reports 12 hours.
+    for (int r = 1; r < ranks; ++r)
+      others.insert(others.end(),
+                    {at(r), detail::nccl_machine() + at(r % machines), 43'200'000'000});
+    auto const sum = [&](std::span<std::uint64_t> words, cudaStream_t) {
+      copy_memory(words.data() + 3, others.data(), std::span(others).size_bytes());
+    };
+    auto const found = detail::survey_ranks({"survey", 0, ranks}, 0, sum);
+    CHECK(found.round_trip == std::chrono::hours(12 / depth));
+  }
+}
+
+TEST_CASE("the first delayed step warns of channels that the delay makes needless") {
+  nccl_communicator const parent(nccl_unique_id(), 0, 1);
+  std::vector<std::uint64_t> machines(16);
+  std::iota(machines.begin(), machines.end(), 0);
+  for (int const milliseconds : {1, 10, 100}) {
+    detail::rank_survey const found{machines, std::chrono::milliseconds(milliseconds)};
+    struct surveyed : nccl_communicator {
+      surveyed(ncclComm_t comm, detail::rank_survey const& survey)
+          : nccl_communicator(
+                std::make_unique<detail::nccl_engine>(comm, 0, 0, nccl_options{}, survey), {}) {}
+    } comm(parent.native_handle(), found);
+    warning_log const log;
+    for (int step = 0; step < 2; ++step) detail::hints<nccl_communicator>::note_delay(comm);
+    CHECK(warning_log::count("minCTAs = 1") == (milliseconds == 10 ? 1 : 0));
+  }
+}
+
+TEST_CASE("only several long tails in a row give the warning of NCCL's kernel") {
+  warning_log const log;
+  detail::nccl_kernel_watch watch;
+  auto const warnings_after = [&](int count, float tail, float step) {
+    for (int i = 0; i < count; ++i) watch.note("watch", tail, step);
+    return warning_log::count("host_staged_communicator");
+  };
+  CHECK(warnings_after(9, 99, 100) == 0);
+  CHECK(warnings_after(2, 600, 1000) == 0);
+  CHECK(warnings_after(9, 240, 1000) == 0);
+  CHECK(warnings_after(2, 600, 1000) == 0);
+  CHECK(warnings_after(9, 600, 1000) == 1);
+}
+
+//! In a rank process, which is a machine of its own. Rank 1 alone is slow: by 6 ms for each
+//! of an all-reduce's 4 round trips.
 inline void check_distant_ranks(process_rank const& self) {
   setenv("NCCL_HOSTID", std::to_string(self.rank).c_str(), 1);
   setenv("NCCL_NET", "Socket", 1);
   setenv("NCCL_SOCKET_IFNAME", "lo", 1);
   nccl_probe probe;
-  if (self.rank == 1) probe.all_reduce_delay = std::chrono::milliseconds(6);
+  if (self.rank == 1) probe.all_reduce_delay = std::chrono::milliseconds(24);
   nccl_communicator const created(self.id, self.rank, self.size);
   auto const split = nccl_communicator::split(created.native_handle(), 0, self.rank);
   REQUIRE(probe.created.size() == 3);

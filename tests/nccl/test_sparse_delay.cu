@@ -6,6 +6,7 @@
 
 #include <atomic>
 #include <chrono>
+#include <cstdint>
 #include <cstdlib>
 #include <thread>
 
@@ -75,6 +76,26 @@ TEST_CASE("rank 0 warns once that NCCL's implicit launch order defeats the delay
     });
     unsetenv(name);
     CHECK(warning_log::count(name) == (*value == '1' ? 1 : 0));
+  }
+}
+
+TEST_CASE("rank 0 warns once if delayed steps wait long for another machine") {
+  if (!has_devices(2)) return;
+  for (std::uint64_t const other_machine : {0U, 1U}) {
+    warning_log const log;
+    nccl_backend::ranks(2, [&](auto& comm) {
+      device_trainer r(comm, buckets::model_layout(2),
+                       {.ramp_steps = 0, .delay = 1, .delay_start = 1});
+      r.step();  // The first step finds the machines.
+      std::uint64_t const machines[] = {0, other_machine};
+      scape::detail::hints<nccl_communicator>::set_machines(comm, machines);
+      for (int t = 0; t < 10; ++t) {
+        if (comm.rank() == 1) std::this_thread::sleep_for(std::chrono::milliseconds(300));
+        r.step();
+        r.opt.synchronize();
+      }
+    });
+    CHECK(warning_log::count("host_staged_communicator") == (other_machine == 0 ? 0 : 1));
   }
 }
 

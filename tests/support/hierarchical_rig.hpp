@@ -81,6 +81,12 @@ struct scape::detail::hints<scape::testing::counted_level<C>> : hints<C> {
     hints<C>::set_machines(*level.counted, all);
   }
   static void note_delay(testing::counted_level<C>& level) { hints<C>::note_delay(*level.counted); }
+  static void begin_tail(testing::counted_level<C>& level, auto const& work) {
+    hints<C>::begin_tail(*level.counted, work);
+  }
+  static void end_tail(testing::counted_level<C>& level, auto const& work) {
+    hints<C>::end_tail(*level.counted, work);
+  }
 };
 
 template <scape::detail::has_scattered_exchange C>

@@ -9,6 +9,7 @@
 #include <nanobind/stl/unique_ptr.h>
 #include <nanobind/stl/vector.h>
 
+#include "channels.hpp"
 #include "optimizer.hpp"
 #include "reshard.hpp"
 
@@ -20,6 +21,7 @@ using namespace scape::pytorch;
 #include <scape/context/cuda.hpp>
 
 #include "device_problem.hpp"
+#include "device_threads.hpp"
 #include "nonfinite.hpp"
 
 extern template std::unique_ptr<optimizer> scape::pytorch::make_optimizer<scape::cuda_context>(
@@ -88,8 +90,8 @@ owned_bytes tensor_of(std::string&& text) {
 
 owned_bytes pinned_bytes([[maybe_unused]] std::size_t size) {
 #if SCAPE_CUDA
-  auto buffer = unlocked([&] { return std::make_unique<scape::pinned_buffer>(size); });
-  auto* const data = buffer->bytes().data();
+  auto buffer = unlocked([&] { return std::make_unique<shared_pinned_buffer>(size); });
+  auto* const data = buffer->data();
   return tensor_of(std::move(buffer), data, size);
 #else
   throw std::invalid_argument(without_cuda);
@@ -299,9 +301,12 @@ NB_MODULE(_core, m) {
 
   bind_resharding(m);
   bind_regrouping(m);
+  bind_channels(m);
 #if SCAPE_CUDA
   m.def("flag_nonfinite", &flag_nonfinite);
+  m.def("relax_capture_mode", &relax_capture_mode);
 #endif
+  m.def("warm_up_allowance", &scape::detail::warm_up_allowance, "parameters"_a);
   m.def("recipes", &recipes);
   m.def("pinned_bytes", pinned_bytes, "size"_a);
   m.def("device_problem", []() -> std::string {

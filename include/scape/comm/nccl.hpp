@@ -48,6 +48,7 @@
 #include <scape/detail/comm/handle.hpp>
 #include <scape/detail/comm/nccl/channels.hpp>
 #include <scape/detail/comm/nccl/engine.hpp>
+#include <scape/detail/comm/nccl/kernel_watch.hpp>
 #include <scape/detail/comm/nccl/launch_order.hpp>
 #include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/options.hpp>
@@ -347,6 +348,7 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
 
   void set_machines(std::span<std::uint64_t const> machines) {
     if (!rings_) rings_ = detail::share_a_machine(machines);
+    spans_machines_ = detail::spans_machines(machines);
   }
   [[nodiscard]] bool uses_ring(std::span<std::int64_t const> counts, std::int64_t unit) const {
     if (size_ == 1) return true;  // NCCL makes it a copy
@@ -380,7 +382,8 @@ class nccl_communicator : public typed_operations<nccl_communicator, cuda_contex
   int rank_;
   int size_;
   std::optional<bool> rings_;
-  bool has_delay_ = false;
+  bool has_delay_ = false, spans_machines_ = false;
+  std::optional<detail::nccl_kernel_watch> watch_;
 };
 
 //! A rank that uses a communicator which somebody else, such as a trainer, owns and destroys later.
@@ -426,7 +429,16 @@ struct hints<C> {
   }
   static void note_delay(nccl_communicator& comm) {
     if (std::exchange(comm.has_delay_, true)) return;
-    warn_of_launch_order(comm.engine().name("nccl_communicator"));
+    auto const who = comm.engine().name("nccl_communicator");
+    warn_of_launch_order(who);
+    if (comm.engine().has_spare_channels()) warn_of_spare_channels(who);
+    if (comm.spans_machines_) comm.watch_.emplace();
+  }
+  static void begin_tail(nccl_communicator& comm, cuda_context const& work) {
+    if (comm.watch_) comm.watch_->begin_tail(comm.engine().name("nccl_communicator"), work.stream);
+  }
+  static void end_tail(nccl_communicator& comm, cuda_context const& work) noexcept {
+    if (comm.watch_) comm.watch_->end_tail(work.stream);
   }
 };
 

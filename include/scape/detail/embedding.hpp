@@ -3,8 +3,8 @@
 
 //! @file
 //! Everything that a framework's binding needs beyond the public headers: the individual phases of
-//! a step, a checkpoint loader, hierarchical sync over the framework's own collectives, and the
-//! building blocks of resharding and regrouping.
+//! a step, a checkpoint loader, hierarchical sync over the framework's own collectives, the
+//! building blocks of resharding and regrouping, and the rules for channels and a warm-up's memory.
 
 #include <cstddef>
 #include <cstdint>
@@ -18,7 +18,9 @@
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
+#include <scape/detail/comm/channel_count.hpp>
 #include <scape/detail/embedding/embedded_node.hpp>
+#include <scape/detail/optimizer/warm_up_sizes.hpp>
 #include <scape/detail/regroup/choice.hpp>
 #include <scape/detail/regroup/move.hpp>
 #include <scape/optim/sparse_optimizer.hpp>

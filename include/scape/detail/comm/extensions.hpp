@@ -36,6 +36,9 @@ struct default_hints {
   static void set_machines(C&, std::span<std::uint64_t const>) noexcept {}
   //! Declares that a delayed step starts on this communicator. Only the job's rank 0 calls it.
   static void note_delay(C&) noexcept {}
+  //! Mark the work that a delayed step runs in the background, on that work's context.
+  static void begin_tail(C&, auto const&) noexcept {}
+  static void end_tail(C&, auto const&) noexcept {}
 };
 
 template <class C>

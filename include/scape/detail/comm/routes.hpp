@@ -7,7 +7,6 @@
 
 #include <algorithm>
 #include <bit>
-#include <chrono>
 #include <cstdint>
 #include <numeric>
 
@@ -40,14 +39,6 @@ inline constexpr int nccl_least_channels = 2, nccl_most_channels = 64;
   if (ranks <= per_machine) return 1;
   auto const parts = [](int all, int each) { return (all + each - 1) / each; };
   return std::min(parts(ranks, nccl_batch_peers), parts(peer_groups(ranks, per_machine), channels));
-}
-
-//! Whether further channels are worth the multiprocessors that their kernels hold. They are if the
-//! batches of NCCL's default channels would add 10 ms to the four collectives of a step.
-[[nodiscard]] constexpr bool batches_are_slow(int ranks, int per_machine,
-                                              std::chrono::microseconds round_trip) noexcept {
-  auto const further = nccl_batches(ranks, per_machine, nccl_least_channels) - 1;
-  return 4 * further * round_trip / 2 >= std::chrono::milliseconds(10);
 }
 
 //! Returns how many channels an all-to-all needs to cost a single one-way latency, which requires

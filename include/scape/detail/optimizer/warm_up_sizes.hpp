@@ -18,14 +18,18 @@
 
 namespace scape::detail {
 
+//! Returns the bytes that a warm-up may allocate: one for every four parameters, but enough for a
+//! small model to send all buckets at once, since its steps are bound by latency.
+[[nodiscard]] inline std::size_t warm_up_allowance(std::int64_t parameters) noexcept {
+  return std::max(at(parameters / 4), std::size_t{256} << 20);
+}
+
 //! The sizes are equal on all ranks. Without step_config::short_warm_up() they are 0.
 template <communicator C>
 class warm_up_sizes {
  public:
-  //! Returns the bytes that a warm-up may allocate: one for every four parameters, but enough for
-  //! a small model to send all buckets at once, since its steps are bound by latency.
   [[nodiscard]] static std::size_t allowance(optimizer_shape const& shape) noexcept {
-    return std::max(at(shape.layout.size() / 4), std::size_t{256} << 20);
+    return warm_up_allowance(shape.layout.size());
   }
 
   SCAPE_COLD warm_up_sizes(optimizer_shape const& shape, step_config const& config,

@@ -369,9 +369,11 @@ struct optimizer_step {
   step_report const& run_beside(Rest const& rest, Weights const& weights) const {
     auto const job = [rest](context_type const& work) {
       auto const step = rest.on(work);
+      hints<C>::begin_tail(*step.s.comm, work);
       step.send();
       step.s.delay->background.release(step.op, work);
       step.finish(step.sum());
+      hints<C>::end_tail(*step.s.comm, work);
     };
     if (s.call() == s.config.delay_start() && s.noise_rank() == 0)
       warn_of_early_delay(op, s.config);

@@ -3,16 +3,12 @@
 
 //! @file
 //! On a high-latency link, gives an NCCL communicator enough channels for an all-to-all to cost a
-//! single one-way latency; see routes.hpp. The Python package has the same rules in
-//! _comm/channels.py.
+//! single one-way latency; see routes.hpp. channel_count.hpp has the rules.
 
 #include <nccl.h>
 
-#include <algorithm>
 #include <atomic>
-#include <bit>
 #include <cstdint>
-#include <cstdlib>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -22,6 +18,7 @@
 #include <string>
 
 #include <scape/detail/base/warning.hpp>
+#include <scape/detail/comm/channel_count.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
 #include <scape/detail/comm/nccl/survey.hpp>
 #include <scape/detail/comm/routes.hpp>
@@ -29,15 +26,9 @@
 
 namespace scape::detail {
 
-//! Returns the channels that an all-to-all needs to cost a single one-way latency. This is
-//! one_trip_channels(), adjusted for the loaded NCCL version.
+//! Returns the channels that an all-to-all needs to cost a single one-way latency.
 [[nodiscard]] inline int needed_channels(int ranks, int per_machine) {
-  auto const channels = one_trip_channels(ranks, per_machine);
-  // With at most two ranks per channel, NCCL 2.28 spreads a message of over 128 KiB onto a second
-  // peer's channel, so it needs twice as many channels.
-  bool const spreads = channels > nccl_least_channels && ranks <= 2 * channels &&
-                       nccl_version() / 100 == NCCL_VERSION(2, 28, 0) / 100;
-  return std::min(spreads ? 2 * channels : channels, nccl_most_channels);
+  return one_trip_channels_on(nccl_version(), ranks, per_machine);
 }
 
 //! Returns the largest number that divides every machine's ranks, given each rank's machine.
@@ -50,31 +41,12 @@ namespace scape::detail {
 }
 
 //! Returns the channels for the surveyed ranks, which are NCCL's default on a low-latency link.
-[[nodiscard]] inline int needed_channels(rank_survey const& found) {
+[[nodiscard]] inline int needed_channels(rank_survey const& found, bool is_delayed = false) {
   auto const ranks = static_cast<int>(found.machines.size());
   auto const per_machine = ranks_per_machine(found.machines);
-  if (!batches_are_slow(ranks, per_machine, found.round_trip)) return nccl_least_channels;
+  if (!batches_are_slow(ranks, per_machine, found.round_trip, is_delayed))
+    return nccl_least_channels;
   return needed_channels(ranks, per_machine);
-}
-
-//! Returns the smallest minCTAs that yields `channels` point-to-point channels. NCCL rounds their
-//! number up to a power of two, but does not round the number of collective channels. Those have
-//! large buffers, so the smallest value saves memory.
-[[nodiscard]] constexpr int min_ctas_for(int channels) noexcept { return channels / 2 + 1; }
-
-[[nodiscard]] inline int channel_variable(char const* name, int otherwise) {
-  char const* const text = std::getenv(name);
-  auto const value = text == nullptr ? 0 : std::strtol(text, nullptr, 0);
-  return value > 0 ? static_cast<int>(std::min<long>(value, nccl_most_channels)) : otherwise;
-}
-
-//! Caps `channels` at the user's limits, and rounds down to a power of two. scape must apply the
-//! cap itself, because its minCTAs would override NCCL_MAX_NCHANNELS.
-[[nodiscard]] inline int allowed_channels(int channels, int max_ctas = NCCL_CONFIG_UNDEF_INT) {
-  if (max_ctas > 0) channels = std::min(channels, max_ctas);
-  for (auto const* name : {"NCCL_MAX_CTAS", "NCCL_MAX_NCHANNELS", "NCCL_MAX_P2P_NCHANNELS"})
-    channels = std::min(channels, channel_variable(name, channels));
-  return static_cast<int>(std::bit_floor(static_cast<unsigned>(channels)));
 }
 
 //! Raises minCTAs to give the `needed` channels, unless the user has set it.
@@ -134,15 +106,22 @@ inline void advise_on_channels(caller who, ncclComm_t comm,
                                std::span<std::uint64_t const> machines) {
   auto const ranks = static_cast<int>(machines.size());
   auto const channels = allowed_channels(needed_channels(ranks, ranks_per_machine(machines)));
-  if (who.rank != 0 || channels <= nccl_least_channels || requested_config::of(comm)) return;
-  for (auto const* name : {"NCCL_MIN_CTAS", "NCCL_MIN_NCHANNELS", "NCCL_MIN_P2P_NCHANNELS"})
-    if (channel_variable(name, 0) >= min_ctas_for(channels)) return;
+  if (who.rank != 0 || has_channels(channels) || requested_config::of(comm)) return;
   static std::atomic<bool> has_warned = false;
   if (has_warned.exchange(true)) return;
   auto const count = std::to_string(channels);
   warn(who, "with fewer than " + count + " channels, NCCL serves these ranks in batches, at a " +
                 "one-way latency each. On a high-latency link, set NCCL_MIN_P2P_NCHANNELS=" +
                 count + " on all ranks, or use nccl_communicator::split with nccl_options::config");
+}
+
+//! Warns, at the first delayed step, of channels that only a step without a delay needs. NCCL fixes
+//! them when it creates a communicator, before an optimizer's options are known.
+inline void warn_of_spare_channels(caller who) {
+  warn(who,
+       "this communicator has further channels to save a latency that the delay hides, and each "
+       "holds a multiprocessor during a transfer. To keep NCCL's number, set minCTAs = 1 and "
+       "maxCTAs = 64 in nccl_options::config");
 }
 
 }  // namespace scape::detail

@@ -89,7 +89,7 @@ class nccl_engine {
 
   //! Splits a communicator of the current device, and owns the result. See nccl_split::run.
   nccl_engine(ncclComm_t parent, int color, int key, nccl_options const& options,
-              std::optional<int> channels = std::nullopt)
+              std::optional<rank_survey> const& found = std::nullopt)
       : owner_(true), timeouts_(options) {
     constexpr auto operation = "nccl_communicator::split";
     expect(parent != nullptr, operation, "the parent communicator is null");
@@ -97,9 +97,10 @@ class nccl_engine {
     poll_for(timeouts_.startup, [&] { return async_state(parent) != ncclInProgress; });
     attach(operation, parent);
     auto const child = nccl_split::run(name(operation), parent, device_, color, key, options,
-                                       timeouts_.startup, channels);
+                                       timeouts_.startup, found);
     attach(operation, child.comm);
     if (child.requested) record(*child.requested);
+    has_spare_channels_ = child.has_spare_channels;
     fault_flags::instance().forget_undelivered(device_);
   }
 
@@ -121,6 +122,7 @@ class nccl_engine {
   [[nodiscard]] int rank() const noexcept { return rank_; }
   [[nodiscard]] int size() const noexcept { return size_; }
   [[nodiscard]] int device() const noexcept { return device_; }
+  [[nodiscard]] bool has_spare_channels() const noexcept { return has_spare_channels_; }
   [[nodiscard]] caller name(std::string_view operation) const noexcept {
     return {operation, rank_, size_};
   }
@@ -170,9 +172,9 @@ class nccl_engine {
       synchronize(who, "1 or more ranks did not connect", stream);
       forget_used_kinds();
     };
-    auto const channels = needed_channels(survey_ranks(who, 0, sum));
-    if (channels <= nccl_least_channels) return nullptr;
-    auto copy = std::make_unique<nccl_engine>(native_handle(), 0, rank_, options, channels);
+    auto const found = survey_ranks(who, 0, sum);
+    if (needed_channels(found) <= nccl_least_channels) return nullptr;
+    auto copy = std::make_unique<nccl_engine>(native_handle(), 0, rank_, options, found);
     copy->aborts_ = aborts_;
     return copy;
   }
@@ -525,6 +527,7 @@ class nccl_engine {
   nccl_progress progress_;
   bool continues_ = false;
   bool chooses_channels_ = false;
+  bool has_spare_channels_ = false;
 };
 
 }  // namespace scape::detail

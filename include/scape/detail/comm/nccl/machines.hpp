@@ -37,4 +37,8 @@ inline std::uint64_t nccl_machine() {
   return std::set(machines.begin(), machines.end()).size() < machines.size();
 }
 
+[[nodiscard]] inline bool spans_machines(std::span<std::uint64_t const> machines) {
+  return std::set(machines.begin(), machines.end()).size() > 1;
+}
+
 }  // namespace scape::detail

@@ -42,20 +42,21 @@ class nccl_split {
     //! The child's config before scape raised minCTAs; empty if the child inherited its parent's
     //! config.
     std::optional<ncclConfig_t> requested;
+    bool has_spare_channels;  //!< whether scape has added channels that a delay makes needless
   };
 
-  //! Returns the new communicator, ready for use. `device` is the parent's. Without `channels`,
-  //! which all ranks give or none, a survey of the parent chooses them.
+  //! Returns the new communicator, ready for use. `device` is the parent's. `found` chooses the
+  //! channels. All ranks give it or none, in which case they survey the parent.
   static outcome run(caller who, ncclComm_t parent, int device, int color, int key,
                      nccl_options const& options, std::chrono::milliseconds timeout,
-                     std::optional<int> channels) {
+                     std::optional<rank_survey> const& found) {
     auto const job = std::make_shared<nccl_split>();
     auto const of_parent = options.config ? std::nullopt : requested_config::of(parent);
     job->config_ = of_parent ? *of_parent : checked_config(who, options);
     bool const may_inherit = !options.config && !of_parent && job->config_.blocking == 0;
     std::packaged_task<outcome()> task([=] {
       check_cuda(cudaSetDevice(device), who, "cudaSetDevice");
-      return job->split(who, parent, color, key, may_inherit, channels);
+      return job->split(who, parent, color, key, may_inherit, found);
     });
     auto result = task.get_future();
     std::thread worker(std::move(task));
@@ -74,16 +75,17 @@ class nccl_split {
 
  private:
   outcome split(caller who, ncclComm_t parent, int color, int key, bool may_inherit,
-                std::optional<int> channels) {
+                std::optional<rank_survey> found) {
     bool const inherits = may_inherit && is_nonblocking(who, parent);
     auto const requested = config_;
-    if (!channels && who.size > nccl_batch_peers)
-      channels = needed_channels(survey(who, parent, color));
-    if (channels) config_ = with_channels(config_, *channels);
+    if (!found && who.size > nccl_batch_peers) found = survey(who, parent, color);
+    if (found) config_ = with_channels(config_, needed_channels(*found));
+    bool const is_spare = found && !inherits && config_.minCTAs != requested.minCTAs &&
+                          needed_channels(*found, /*is_delayed=*/true) <= nccl_least_channels;
     check_nccl(ncclCommSplit(parent, color, key, &child_, inherits ? nullptr : &config_), who);
     await_ready(who, parent);  // once the parent is ready, NCCL has written child_
     await_ready(who, child_);
-    return {child_, inherits ? std::nullopt : std::optional(requested)};
+    return {child_, inherits ? std::nullopt : std::optional(requested), is_spare};
   }
 
   //! Collective over the parent.

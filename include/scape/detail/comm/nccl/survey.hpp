@@ -12,10 +12,12 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <set>
 #include <span>
 #include <vector>
 
 #include <scape/context/cuda.hpp>
+#include <scape/detail/comm/channel_count.hpp>
 #include <scape/detail/comm/nccl/machines.hpp>
 #include <scape/detail/comm/nccl/support.hpp>
 #include <scape/error.hpp>
@@ -24,8 +26,8 @@ namespace scape::detail {
 
 struct rank_survey {
   std::vector<std::uint64_t> machines;  //!< of the ranks that have this rank's color
-  //! The time of a tiny all-reduce on its slowest rank, which bounds the latency from above. It is
-  //! equal on all ranks, and 0 if they share one machine.
+  //! The time of a tiny all-reduce on its slowest rank, divided by the round trips that it takes.
+  //! It is equal on all ranks, and 0 if they share one machine.
   std::chrono::microseconds round_trip{0};
 };
 
@@ -73,15 +75,19 @@ template <class Sum>
 
   gather();
   rank_survey found;
-  for (auto const& other : all)
+  std::set<std::uint64_t> distinct;  // The all-reduce spans the ranks of all colors.
+  for (auto const& other : all) {
+    distinct.insert(other.machine);
     if (other.color == own.color) found.machines.push_back(other.machine);
-  if (std::ranges::count(all, own.machine, &member::machine) == who.size) return found;
+  }
+  if (distinct.size() == 1) return found;
   found.round_trip = microseconds::max();
   for (int i = 1; i < sums; ++i) {
     gather();
     auto const slowest = std::ranges::max(all, {}, &member::microseconds).microseconds;
     found.round_trip = std::min(found.round_trip, microseconds(static_cast<std::int64_t>(slowest)));
   }
+  found.round_trip /= all_reduce_round_trips(static_cast<int>(distinct.size()));
   return found;
 }
 

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from .._core import pinned_bytes
+from .device_threads import use_device
 from .mailbox import mailbox_of
 
 Waiter = Callable[[bool], bool]  # see cpp/groups.hpp
@@ -71,8 +72,11 @@ class Staging:
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._device, self._reserve = device, _Reserve(0)
         self._mailbox, group = mailbox_of(group), group or dist.group.WORLD
-        # The copies to the host run beside the caller's kernels.
-        self._stream = _streams.get(group) or _streams.setdefault(group, torch.cuda.Stream(device))
+        # The copies to the host run beside the caller's kernels. torch hands out each priority's
+        # streams in rotation, so one of the usual priority could later capture a graph.
+        if group not in _streams:
+            _streams.setdefault(group, torch.cuda.Stream(device, priority=-1))
+        self._stream = _streams[group]
 
     @property
     def pinned_bytes(self) -> int:
@@ -82,7 +86,8 @@ class Staging:
         """Replaces the pinned memory. Transfers in flight keep theirs."""
         if size != self.pinned_bytes:
             self._reserve = _Reserve(0)  # frees the old memory first
-            self._reserve = _Reserve(size)
+            with torch.cuda.device(self._device):
+                self._reserve = _Reserve(size)
 
     def start(
         self, start: HostStart, sent: torch.Tensor, target: torch.Tensor, own: int | None = None
@@ -120,8 +125,12 @@ class Staging:
         return finish
 
     def _in_turn(self, send: Callable[[], Waiter]) -> Callable[[], Waiter]:
+        def on_courier() -> Waiter:
+            use_device(self._device)
+            return send()
+
         if self._mailbox is not None:
-            return self._mailbox.courier.submit(send)
+            return self._mailbox.courier.submit(on_courier)
         # Without a mailbox, the transfer is one of torch's collectives, which must keep their order
         # with the script's own.
         waiter = send()

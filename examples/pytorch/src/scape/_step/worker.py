@@ -16,6 +16,7 @@ from queue import SimpleQueue
 import torch
 
 from .._comm.communicator import PeerError
+from .._comm.device_threads import use_device
 from .._torch import internals
 
 Job = Callable[[], object]
@@ -330,7 +331,7 @@ class ThreadedStreamWorker(_SideStream, ThreadWorker):
 
 
 def _run_on(stream: torch.cuda.Stream, ready: Sequence[torch.cuda.Event], job: Job) -> None:
-    torch.cuda.set_device(stream.device)
+    use_device(stream.device)
     with torch.cuda.stream(stream):
         for event in ready:
             stream.wait_event(event)

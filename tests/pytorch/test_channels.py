@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """NCCL groups of many machines get the channels with which an all-to-all takes one trip."""
 
+import gc
 import math
 import re
 from datetime import timedelta
@@ -48,11 +49,23 @@ def test_channels_follow_the_machines(monkeypatch, size, per_machine, minor, giv
 
 
 @pytest.mark.parametrize(
-    ("size", "farthest", "is_raised"),
-    [(16, 0.0048, False), (16, 0.005, True), (64, 0.0005, False), (64, 0.0007, True)],
+    ("size", "farthest", "is_delayed", "is_raised"),
+    [
+        (16, 0.0048, False, False),
+        (16, 0.005, False, True),
+        (64, 0.0005, False, False),
+        (64, 0.0007, False, True),
+        (16, 0.049, True, False),
+        (16, 0.05, True, True),
+        (64, 0.007, True, False),
+        (64, 0.0072, True, True),
+        (16, math.inf, True, True),
+    ],
 )
 @pytest.mark.filterwarnings("error")
-def test_all_ranks_follow_the_longest_round_trip(monkeypatch, size, farthest, is_raised):
+def test_all_ranks_follow_the_longest_round_trip(
+    monkeypatch, size, farthest, is_delayed, is_raised
+):
     store, group = dist.HashStore(), dist.ProcessGroup(0, size)
     for rank in range(size):
         store.set(f"machine {rank}", str(rank))
@@ -60,7 +73,7 @@ def test_all_ranks_follow_the_longest_round_trip(monkeypatch, size, farthest, is
     for rank in 0, 3:  # Their own pings of this store would be infinite, but the first ones count.
         monkeypatch.setenv("NCCL_HOSTID", str(rank))
         options = dist.ProcessGroupNCCL.Options()
-        choice = channels.choose(options, store, rank, size, TIMEOUT)
+        choice = channels.choose(options, store, rank, size, TIMEOUT, is_delayed)
         assert (options.config.min_ctas != UNSET) == is_raised
     monkeypatch.setattr(channels, "_has_warned", False)
     channels.record(group, choice)
@@ -91,6 +104,26 @@ def test_a_borrowed_group_gets_advice_once(monkeypatch):
     with pytest.warns(UserWarning, match="NCCL_MIN_P2P_NCHANNELS=16"):
         channels.advise(None, options, machines)
     channels.advise(None, options, machines)
+
+
+def groups_of_optimizers(folder):
+    """Notes what each new NCCL group is chosen for, as if it had many ranks."""
+    rank, device, delayed = dist.get_rank(), machine.device(), []
+    alone = standalone.connect(dist.FileStore(str(folder / "store")), rank, 2, device, TIMEOUT)
+    channels.are_chosen = lambda size: True
+    channels.choose = lambda *arguments: delayed.append(arguments[5])
+    weights = [torch.nn.Parameter(torch.ones(8, 8, device=device))]
+    for group in None, alone:
+        for options, expected in ({"delay": 1}, [True] * 2), ({"overlap_backward": True}, [False]):
+            scape.SparseAdamW(weights, process_group=group, **options)
+            gc.collect()  # The next optimizer could now reuse the groups.
+            assert delayed == expected
+            delayed.clear()
+
+
+@pytest.mark.gpu_only
+def test_the_channels_of_an_optimizers_groups_follow_its_delay(ranks, tmp_path):
+    ranks(2, groups_of_optimizers, tmp_path)
 
 
 def own_groups(folder):

@@ -2,14 +2,13 @@
 """On a high-latency link, gives an NCCL group enough channels for an all-to-all to take a single
 one-way latency.
 
-A channel serves its peers in batches, and each batch costs a one-way latency. The C++ headers
-detail/comm/routes.hpp and detail/comm/nccl/channels.hpp use the same rules, and explain them.
+A channel serves its peers in batches, and each batch costs a one-way latency. The rules are
+those of the C++ header detail/comm/channel_count.hpp, which explains them.
 """
 
 from __future__ import annotations
 
 import math
-import os
 import time
 import warnings
 from collections import Counter
@@ -21,11 +20,9 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from .. import _core
 from . import routes
 
-BATCH_PEERS = 8
-LEAST_CHANNELS, MOST_CHANNELS = 2, 64
-SLOW_BATCHES_SECONDS = 0.01  # batches that add less to a step are not worth further channels
 PINGS = 3
 _UNSET = -(2**31)  # NCCL_CONFIG_UNDEF_INT
 
@@ -44,32 +41,21 @@ _choices: WeakKeyDictionary[dist.ProcessGroup, Choice] = WeakKeyDictionary()
 _has_warned = False
 
 
-def _variables(bound: str) -> list[int]:
-    names = (f"NCCL_{bound}_{what}" for what in ("CTAS", "NCHANNELS", "P2P_NCHANNELS"))
-    return [int(text) for name in names if (text := os.environ.get(name, "")).isdecimal()]
+def are_chosen(size: int) -> bool:
+    """Whether a group has more ranks than a channel serves in one batch."""
+    return bool(size > _core.NCCL_BATCH_PEERS)
+
+
+def _per_machine(machines: Sequence[str]) -> int:
+    return math.gcd(*Counter(machines).values())
 
 
 def _wanted(machines: Sequence[str], max_ctas: int) -> int:
     """Returns how many channels serve all peers in one batch, capped by the user's limits."""
-    ranks, counts = len(machines), Counter(machines).values()
-    if ranks <= BATCH_PEERS or len(counts) == 1:
-        return LEAST_CHANNELS
-    channels = 1 << (ranks // math.gcd(BATCH_PEERS, *counts) - 1).bit_length()
-    if ranks <= 2 * channels and torch.cuda.nccl.version()[:2] == (2, 28):
-        channels *= 2
-    limits = channels, MOST_CHANNELS, max_ctas, *_variables("MAX")
-    return 1 << (min(limit for limit in limits if limit > 0).bit_length() - 1)
-
-
-def _min_ctas_for(channels: int) -> int:
-    return channels // 2 + 1  # NCCL rounds up to a power of two
-
-
-def _batches_are_slow(machines: Sequence[str], round_trip: float) -> bool:
-    """Whether the batches of NCCL's default channels would delay the four collectives of a step."""
-    groups = len(machines) // math.gcd(BATCH_PEERS, *Counter(machines).values())
-    batches = math.ceil(min(len(machines) / BATCH_PEERS, groups / LEAST_CHANNELS))
-    return batches > 1 and 4 * (batches - 1) * round_trip / 2 >= SLOW_BATCHES_SECONDS
+    major, minor = torch.cuda.nccl.version()[:2]
+    version = 10000 * major + 100 * minor
+    channels = _core.one_trip_channels_on(version, len(machines), _per_machine(machines))
+    return int(_core.allowed_channels(channels, max_ctas))
 
 
 def _ping(store: dist.Store) -> float:
@@ -89,14 +75,19 @@ def _ping(store: dist.Store) -> float:
 
 
 def choose(
-    options: Any, store: dist.Store, rank: int, size: int, timeout: timedelta
+    options: Any,
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    is_delayed: bool = False,
 ) -> Choice | None:
     """Increases min_ctas in the NCCL `options` of a group that is about to be created, if the
     latency calls for it and the user has not set it. Collective over that group's ranks, which
     exchange their machine ids and their round trips to `store` through it. Pass the result to
-    record() once the group exists.
+    record() once the group exists. `is_delayed` says that the group carries delayed steps.
     """
-    if options is None or size <= BATCH_PEERS:
+    if options is None or not are_chosen(size):
         return None
     keys = [f"{what} {r}" for what in ("machine", "ping") for r in range(size)]
     store.set(keys[rank], routes.machine())
@@ -109,11 +100,11 @@ def choose(
     round_trip = sum(sorted(map(float, values[size:]))[-2:])  # no longer than by way of the store
     choice = Choice(machines, config.min_ctas, config.max_ctas)
     channels = _wanted(machines, config.max_ctas)
-    is_needed = channels > LEAST_CHANNELS and _batches_are_slow(machines, round_trip)
-    if is_needed and config.min_ctas == _UNSET:
-        config.min_ctas = _min_ctas_for(channels)
+    is_slow = _core.batches_are_slow(size, _per_machine(machines), round_trip, is_delayed)
+    if is_slow and channels > _core.NCCL_LEAST_CHANNELS and config.min_ctas == _UNSET:
+        config.min_ctas = _core.min_ctas_for(channels)
         if config.max_ctas == _UNSET:  # NCCL refuses a minimum without a maximum
-            config.max_ctas = MOST_CHANNELS
+            config.max_ctas = _core.NCCL_MOST_CHANNELS
     return choice
 
 
@@ -149,7 +140,7 @@ def advise(group: dist.ProcessGroup | None, options: Any, machines: Sequence[str
     if _has_warned or not hasattr(options, "config") or (group is not None and group in _choices):
         return
     channels = _wanted(machines, options.config.max_ctas)
-    if max(LEAST_CHANNELS, options.config.min_ctas, *_variables("MIN")) < _min_ctas_for(channels):
+    if not _core.has_channels(channels, options.config.min_ctas):
         _has_warned = True
         warnings.warn(
             f"scape: with fewer than {channels} channels, NCCL serves the {len(machines)} ranks of "

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d
-from . import standalone, topology
+from . import channels, standalone, topology
 from .collectives import maximum_over, objects_of
 from .connections import abort_together, backend_of
 from .failures import guarded
@@ -174,13 +174,16 @@ class PrivateGroups:
         device: torch.device,
         node_options: Any = None,
         on_host: bool = False,
+        is_delayed: bool = False,
     ) -> None:
         """Collective. Reuses matching groups that are free on all ranks, or creates new ones.
-        `size` is the number of ranks per node. With `on_host`, all groups use gloo.
+        `size` is the number of ranks per node. With `on_host`, all groups use gloo. For
+        `is_delayed`, see topology.new_part().
         """
         parent = group or dist.group.WORLD
         timeout = c10d.timeout_of(topology.options_of(parent, device))
-        settings = topology.settings_key(node_options), checks_waits(parent, device)
+        is_delayed = is_delayed and channels.are_chosen(parent.size())
+        settings = topology.settings_key(node_options), checks_waits(parent, device), is_delayed
         kind = size, timeout, device.type, on_host, dist.get_backend(parent), *settings
         made = _made_for(parent)
         taken = [g.kind != kind or g.live_user() is not None or g.retired for g in made]
@@ -188,9 +191,12 @@ class PrivateGroups:
         if all(taken):
             on = HOST if on_host else carrier(parent, device)
             within, between = (
-                topology.new_subgroups(parent, size, device, node_options, on_host)
+                topology.new_subgroups(parent, size, device, node_options, on_host, is_delayed)
                 if size > 1
-                else (None, topology.new_part(parent, [ranks_of(parent)], device, on=on))
+                else (
+                    None,
+                    topology.new_part(parent, [ranks_of(parent)], device, None, on, is_delayed),
+                )
             )
             made.append(_Groups(kind, within, between, device, on == HOST, weakref.ref(self)))
         self._groups = made[[*taken, False].index(False)]

@@ -18,7 +18,8 @@ import torch.distributed as dist
 
 SHORT_BYTES = 256 << 10  # a collective is short if all ranks' blocks total at most this
 
-_shares_a_machine: WeakKeyDictionary[dist.ProcessGroup, bool] = WeakKeyDictionary()
+# The number of machines of each group that may send directly.
+_machines: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
 
 
 def machine() -> str:
@@ -31,9 +32,14 @@ def machine() -> str:
 
 def allow_direct(group: dist.ProcessGroup | None, machines: Sequence[str]) -> None:
     """Enables direct sends for a group that connects all pairs of ranks. Others use the ring."""
-    _shares_a_machine[group or dist.group.WORLD] = len(set(machines)) < len(machines)
+    _machines[group or dist.group.WORLD] = len(set(machines))
+
+
+def spans_machines(group: dist.ProcessGroup) -> bool:
+    """Whether allow_direct() has found the group's ranks on several machines."""
+    return _machines.get(group, 1) > 1
 
 
 def is_direct(group: dist.ProcessGroup | None, total_bytes: int) -> bool:
-    shares = _shares_a_machine.get(group or dist.group.WORLD)
-    return shares is not None and (total_bytes <= SHORT_BYTES or not shares)
+    count = _machines.get(group := group or dist.group.WORLD)
+    return count is not None and (total_bytes <= SHORT_BYTES or count == group.size())

@@ -57,6 +57,7 @@ def _make(
     job_size: int,
     lifeline: Lifeline,
     options: Any = None,
+    is_delayed: bool = False,
 ) -> dist.ProcessGroup:
     size, nccl = len(job_ranks), device.type == "cuda"
     choice = None
@@ -64,7 +65,7 @@ def _make(
     def link() -> Link:
         nonlocal choice
         if nccl:
-            choice = channels.choose(options, store, rank, size, timeout)
+            choice = channels.choose(options, store, rank, size, timeout, is_delayed)
             with tuning_new(timeout):
                 backend = c10d.new_nccl(store, rank, size, timeout, options, device)
         else:
@@ -162,6 +163,7 @@ def derive(
     options: Any = None,
     as_job: bool = False,
     device: torch.device | None = None,
+    is_delayed: bool = False,
 ) -> dist.ProcessGroup:
     """Creates a subgroup of a standalone `parent`, which is closed when the parent is.
 
@@ -179,7 +181,8 @@ def derive(
     else:
         job = tuple(link.job_ranks[member] for member in part), link.job_size, link.lifeline
     rank = part.index(parent.rank())
-    return _make(store, rank, ranks, device or link.device, timeout, link.address, *job, options)
+    device = device or link.device
+    return _make(store, rank, ranks, device, timeout, link.address, *job, options, is_delayed)
 
 
 def close(group: dist.ProcessGroup | None, reason: str = "this rank has closed it") -> None:

@@ -223,14 +223,16 @@ def new_subgroups(
     device: torch.device,
     node_options: Any = None,
     on_host: bool = False,
+    is_delayed: bool = False,
 ) -> Subgroups:
     """Like subgroups(), but not shared with other optimizers. With `on_host`, the group within the
-    node uses gloo too."""
+    node uses gloo too. `is_delayed` goes to new_part() for the group between the nodes."""
     ranks = ranks_of(parent)
     nodes = [ranks[first : first + size] for first in range(0, len(ranks), size)]
     positions = [ranks[position::size] for position in range(size)]
     on = HOST if on_host else _carrier_within(parent, size, device)
-    return new_part(parent, nodes, device, node_options, on), new_part(parent, positions, device)
+    within = new_part(parent, nodes, device, node_options, on)
+    return within, new_part(parent, positions, device, is_delayed=is_delayed)
 
 
 def _new_group(
@@ -239,6 +241,7 @@ def _new_group(
     device: torch.device,
     settings: Any,
     backend: str | None = None,
+    is_delayed: bool = False,
     **how: bool,
 ) -> dist.ProcessGroup:
     if [*ranks] != sorted(ranks):
@@ -249,7 +252,9 @@ def _new_group(
     choice = None
     if (rank := dist.get_rank()) in ranks:
         store = dist.PrefixStore(f"scape {digest(ranks).hex()}", default_store())
-        choice = channels.choose(settings, store, ranks.index(rank), len(ranks), timeout)
+        choice = channels.choose(
+            settings, store, ranks.index(rank), len(ranks), timeout, is_delayed
+        )
     with reading_at_once(default_store(), timeout) if has_gloo else tuning_new(timeout):
         group = dist.new_group([*ranks], timeout, backend, settings, **how)
     channels.record(group, choice)
@@ -262,11 +267,12 @@ def new_part(
     device: torch.device,
     settings: Any = None,
     on: torch.device | None = None,
+    is_delayed: bool = False,
 ) -> dist.ProcessGroup:
     """Splits `parent` into `parts`, and returns the new group that contains this rank. Only the
     ranks of `parent` call it. On a GPU, `settings` replace the parent's NCCL options, except for
     the timeout. `on` is the new group's carrier: the host for gloo, a GPU for NCCL, and by default
-    the parent's.
+    the parent's. A group that `is_delayed` carries delayed steps, and needs fewer NCCL channels.
     """
     options, usual = options_of(parent, device), carrier(parent, device)
     on = on or usual
@@ -279,16 +285,21 @@ def new_part(
     if link_of(parent) is not None:
         members = [dist.get_group_rank(parent, rank) for rank in parts[own]]
         return standalone.derive(
-            parent, members, timeout_of(options), inherited(settings), device=on
+            parent,
+            members,
+            timeout_of(options),
+            inherited(settings),
+            device=on,
+            is_delayed=is_delayed,
         )
     with explain_errors():
+        how = device, settings, backend, is_delayed
         # torch would split an NCCL default group on the ranks outside a group of another backend.
         if parent.size() == dist.get_world_size() and backend is None:
-            return [_new_group(parent, ranks, device, settings) for ranks in parts][own]
+            return [_new_group(parent, ranks, *how) for ranks in parts][own]
         count = _made_alone.setdefault(dist.group.WORLD, Counter())
         count[ranks_of(parent)] += 1
         with without_other_ranks(f"scape {ranks_of(parent)} {count[ranks_of(parent)]} {own}"):
-            how = device, settings, backend
             return _new_group(parent, parts[own], *how, use_local_synchronization=True)
 
 

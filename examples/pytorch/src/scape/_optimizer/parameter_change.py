@@ -180,7 +180,9 @@ def _groups_for(
         parts.stage, tail = old.parts.stage, None
     group, size, device = old.replicas.group, training.node_size, training.device
     if options.runs_beside_model:
-        private = private or PrivateGroups(group, size, device, options.node_pg_options)
+        private = private or PrivateGroups(
+            group, size, device, options.node_pg_options, is_delayed=bool(options.delay)
+        )
     elif not old.regrouped:
         private = None
     if options.delay:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from .._comm import launch_order
 from .._comm.communicator import Communicator, explain_errors
+from .._comm.kernel_watch import KernelWatch
 from .._comm.private_groups import PrivateGroups
 from .._comm.transport import is_staged
 from .._model.parallel import ModelParts
@@ -78,7 +79,9 @@ class TailGroups:
         # The tail's sums wait for ranks whose messages are late. So if those messages go through
         # the host, the sums do too, and no NCCL kernel waits for the link.
         on_host = is_staged(group, device)
-        self.replicas = PrivateGroups(group, node_size, device, node_options, on_host)
+        self.replicas = PrivateGroups(
+            group, node_size, device, node_options, on_host, is_delayed=True
+        )
         for made in filter(None, (self.replicas.within, self.replicas.between)):
             Communicator(made, device).connect(pairwise=False, direct=made is self.replicas.between)
         copies = copies or PrivateParts(parts, device, on_host=on_host)
@@ -93,6 +96,7 @@ class Delay:
 
     Attributes:
         worker: runs the tails. Optimizers that share a step use the first one's.
+        watch: times the tails on NCCL.
         agreement: the StepAgreement of the step in flight.
         has_arrived: whether the tail of the step in flight has ended, without an error.
         sent: the outcome of the last delayed step, once its tail has ended.
@@ -117,6 +121,7 @@ class Delay:
         self.sent_bytes = self.delivered_bytes = self._calls = 0
         self._started: dict[Communicator, torch.Tensor] = {}
         self._warning: weakref.finalize[[int], Delay] | None = None
+        self.watch = KernelWatch(groups.replicas.between, device)
         launch_order.warn_under_delay(groups.replicas.between, device)
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:

@@ -66,6 +66,8 @@ def take_step(
         replica.edits.after_step()
         replica.end_shares()
     replicas[0].end_call()
+    if replicas[0].delay is not None:
+        replicas[0].delay.watch.check()
 
 
 def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
@@ -197,7 +199,9 @@ class _Step:
             self._used, moves, scalars, self._settings, device, request, votes, times
         )
         self._health.request_change(replica, agreement.change_request)
-        if self.delay is not None:
+        if self.delay is not None and self._queue is not None and replica.comm.shares_messages:
+            replica.comm.any_rank(agreement.message, holds=True)  # It travels with the values.
+        elif self.delay is not None:
             self.delay.start_maximum(agreement.message)
         else:
             # With buckets, the densities have been compared already, so this message can be
@@ -280,7 +284,7 @@ class _Step:
         delay.worker, delay.agreement, delay.has_arrived = worker, self._agreement, False
         delay.note_delayed(self.replica.replicas.received, self.replica.calls)
         memory = (t for s in self._sets for t in (s.comm.memory, *s.comm.stagings))
-        worker.share(*self._started.values(), delay.sent, *memory)
+        worker.share(*self._started.values(), self._agreement.message, delay.sent, *memory)
         with explain_errors():
             have_copies = [s.hand_over(held) for s, held in zip(self._sets, self._held)]
         if self._queue is not None:
@@ -308,8 +312,9 @@ class _Step:
     def update_delayed(self) -> None:
         """Updates the shards, and gathers the weight updates that Replica.deliver() will apply."""
         assert self.delay is not None
-        for engine in self.engines:
-            engine.core.update_delayed(engine.stream())
+        for each in self._sets:
+            with each.comm.sharing_messages():
+                each.engine.core.update_delayed(each.engine.stream())
         self.delay.sent.copy_(self.engines[0].outcome())
         self.delay.has_arrived = True
         if self._queue is not None:
@@ -489,7 +494,7 @@ def _start_tail(steps: Sequence[_Step]) -> None:
     assert steps[0].delay is not None
     worker = steps[0].delay.worker
     have_copies = [step.hand_over(worker) for step in steps]
-    worker.submit(partial(_run_tail, steps))
+    worker.submit(partial(steps[0].delay.watch.run, partial(_run_tail, steps)))
     if not all(have_copies):
         worker.wait()
 

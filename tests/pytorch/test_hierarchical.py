@@ -19,6 +19,7 @@ from collective_log import logged
 from conftest import Ranks
 from reference import no_warning
 from runs import WAYS, Run
+from scape._comm import grouped
 from scape._comm.node import NodeCommunicator
 from small_model import loss
 from torch import nn
@@ -129,6 +130,25 @@ def test_weights_are_gathered_in_place_unless_an_abort_needs_them(ranks: Ranks) 
     ranks(4, in_place)
     ranks.environment = lambda _: {"TORCH_NCCL_BLOCKING_WAIT": "1"}
     assert all(ranks(2, lambda: gathered([(16, 32)], machine.device())[1]))
+
+
+def in_one_call() -> None:
+    """Buckets split every tensor evenly. Without them, the node splits the model as a whole."""
+    shapes, gloo = [(16, 32)] * 5, dist.new_group(backend="gloo")
+    for buckets, expected in (1, [[5, 5], []]), (None, [[1, 1], [4, 4]]):
+        names = "all_gather_each", "broadcast_each"
+        spies = {name: mock.Mock(wraps=getattr(grouped, name)) for name in names}
+        with mock.patch.multiple(grouped, **spies):
+            weights, staged = gathered(shapes, machine.device(), buckets=buckets)
+        tensors = [[len(call.args[0]) for call in spy.call_args_list] for spy in spies.values()]
+        assert not staged and tensors == expected
+        assert torch.equal(weights, gathered(shapes, "cpu", gloo, buckets)[0])
+
+
+@pytest.mark.gpu_only
+@pytest.mark.parametrize("nccl", ["any", pytest.param("NVIDIA's", marks=pytest.mark.nvidia)])
+def test_a_nodes_weights_are_gathered_in_one_call(ranks: Ranks, nccl: str) -> None:
+    ranks(2, in_one_call)
 
 
 def overflow() -> None:

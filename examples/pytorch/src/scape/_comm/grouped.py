@@ -20,6 +20,34 @@ from .._torch import c10d
 from .connections import starting
 
 
+def all_gather_each(
+    wholes: list[torch.Tensor],
+    owns: list[torch.Tensor],
+    group: dist.ProcessGroup | None,
+    async_op: bool,
+) -> dist.Work:
+    """Starts an all-gather into each of `wholes`, in one call. torch's coalescing ends in the same
+    call, but first spends Python time on every tensor."""
+    assert async_op
+    group = group or dist.group.WORLD
+    start = getattr(group, "all_gather_single_coalesced", None)  # the name in newer torch
+    return (start or group.allgather_into_tensor_coalesced)(wholes, owns)
+
+
+def broadcast_each(
+    pieces: list[tuple[torch.Tensor, int]], group: dist.ProcessGroup | None, async_op: bool
+) -> dist.Work:
+    """Starts to broadcast each tensor from its rank of `group`, in one launch. torch has no single
+    call for that, so this only bypasses dist.broadcast's Python."""
+    assert async_op
+    group = group or dist.group.WORLD
+    with c10d.coalescing(group, pieces[0][0].device, async_ops=True) as manager:
+        for tensor, rank in pieces:
+            group.broadcast(tensor, rank)
+    (work,) = manager.works
+    return work
+
+
 class _Launch:
     """A batch of collectives of the same kind that start together. It serves as the Work of each,
     and starts the batch at the latest when it is waited for or polled.

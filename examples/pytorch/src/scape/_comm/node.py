@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import torch
 import torch.distributed as dist
 
+from . import grouped
 from .collectives import sum_over
 from .communicator import Communicator
 from .failures import explain_errors
@@ -56,21 +57,28 @@ class NodeCommunicator(Communicator):
     ) -> None:
         """All-gathers 1-D tensors over NCCL, in at most two launches. `lengths` has each tensor's
         slices by rank. An abort may leave any bytes in the other ranks' slices."""
-        even = [(t, each) for t, each in zip(tensors, lengths) if min(each) == max(each) > 0]
-        uneven = [(t, each) for t, each in zip(tensors, lengths) if min(each) < max(each)]
-        works = []
+        wholes, owns, pieces, works = [], [], [], []
+        for tensor, each in zip(tensors, lengths):
+            length = each[self.rank]
+            self.received += tensor.nbytes - length * tensor.itemsize
+            if each.count(length) < self.size:
+                begin = 0
+                for rank, count in enumerate(each):
+                    if count > 0:
+                        is_whole = count == tensor.numel()
+                        pieces.append(
+                            (tensor if is_whole else tensor.narrow(0, begin, count), rank)
+                        )
+                        begin += count
+            elif length > 0:
+                wholes.append(tensor)
+                owns.append(tensor.narrow(0, self.rank * length, length))
         with self._dense("all_gather"):
-            with self.grouping.together():
-                for tensor, (length, *_) in even:
-                    own = tensor.narrow(0, self.rank * length, length)
-                    works.append(self._start(dist.all_gather_into_tensor, tensor, own))
-                for tensor, each in uneven:
-                    for rank, piece in enumerate(tensor.split([*each])):
-                        if piece.numel() > 0:
-                            works.append(self._start(dist.broadcast, piece, self.global_rank(rank)))
+            if wholes:
+                works.append(self._start(grouped.all_gather_each, wholes, owns))
+            if pieces:
+                works.append(self._start(grouped.broadcast_each, pieces))
             self._wait(works)
-        for tensor, each in *even, *uneven:
-            self.received += tensor.nbytes - each[self.rank] * tensor.element_size()
 
     def exchange_rows(self, rows: int, inbox: int, row_bytes: int) -> None:
         counts = [row_bytes] * self.size
